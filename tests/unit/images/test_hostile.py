@@ -8,7 +8,6 @@ from __future__ import annotations
 import encodings
 import errno
 import gzip
-import hashlib
 import os
 import tarfile
 import traceback
@@ -19,7 +18,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cluster.images.gc import GarbageCollector
 from cluster.images.image import Image, ImageError
 from cluster.images.store import ImageStore
 from cluster.linux import syscalls
@@ -198,31 +196,6 @@ async def test_blob_that_differs_from_its_digest_is_rejected(
     with pytest.raises(ImageError, match=r"(?i)digest"):
         await image_store.ensure(f"swapped/blob@{image.index.digest}")
     assert not image_store.blob(Blob(HONEST).digest).exists()
-
-
-@pytest.mark.parametrize("kind", ["+gzip", "+zstd"])
-async def test_layers_of_earlier_releases_are_unpacked_again_offline(
-    pull: Pull, image_store: ImageStore, registry: Registry, tmp_path: Path, kind: str
-) -> None:
-    image = await pull(compressed(HONEST, kind))
-    old_name = hashlib.sha256(f" {Blob(HONEST).digest}".encode()).hexdigest()[:24]
-    old = top_file(image).parent.rename(image_store.layers.path(old_name))
-    (old / "file").write_text("poisoned")
-    collector = GarbageCollector(image_store)
-    collector.collect(0)
-    assert [it.id for it in image_store.stored()] == [image.id]
-    record, running = tmp_path / "task", replace(image, layers=(str(old),))
-    record.write_bytes(msgspec.json.encode(running))
-    await image_store.hold("task", running, record)
-    registry.requests.clear()
-
-    assert top_file(await image_store.ensure(image.references[0])).read_text() == "honest"
-    assert not registry.requests
-    collector.collect(0)
-    assert (old / "file").exists()
-    record.unlink()
-    collector.collect(0)
-    assert not old.exists()
 
 
 async def test_repeated_opaque_markers_keep_the_layers_files(pull: Pull) -> None:

@@ -266,7 +266,7 @@ def test_network_uses_the_mtu_option() -> None:
             seen, assignment=replace(seen.assignment, networks={NET: replace(tuned, spec=spec)})
         )
     )
-    assert made.mtu == 1300
+    assert made.mtu == 1250  # the option is the links' MTU, and VXLAN needs 50 bytes
 
 
 def encrypted(seen: PlanInputs, keys: dict[NodeId, bytes]) -> PlanInputs:

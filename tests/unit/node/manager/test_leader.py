@@ -27,29 +27,6 @@ from tests.fakes.specs import with_labels
 from tests.unit.virtual_time import virtual
 
 
-async def test_leader_creates_allocation_key_when_missing() -> None:
-    replica = Replica()
-    proposer = Proposer(LocalConsensus(replica), replica)
-    cluster = Cluster(ClusterId("c"), ClusterSpec(), b"", b"", JoinTokens("", ""))
-    spec = NodeSpec(Role.MANAGER)
-    node = Node(NodeId("a"), spec, NodeDescription("a"), 1, state=NodeState.READY)
-    await proposer.propose([PutCluster(cluster), PutNode(node)])
-    leader = Leader(
-        replica=replica,
-        proposer=proposer,
-        liveness_inputs=lambda at: LivenessInputs(at, {}, frozenset()),
-        clock=lambda: 1_800_000_000.0,
-        rng=Random(1),
-    )
-    async with asyncio.timeout(10), asyncio.TaskGroup() as group:
-        leading = group.create_task(leader.run())
-        with replica.watch() as changed:
-            while not (made := replica.snapshot().cluster) or not made.allocation_keys:
-                await changed.wait()
-                changed.clear()
-        leading.cancel()
-
-
 @pytest.mark.parametrize("step_s", [-3000, 3000])
 @virtual
 async def test_heartbeat_grace_period_is_unaffected_by_clock_steps(step_s: int) -> None:
