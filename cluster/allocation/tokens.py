@@ -27,7 +27,6 @@ Any other kind of message signed with the same key must use a different prefix, 
 signature cannot be passed off as that of an endpoint record.
 """
 SECRET_BYTES = 32
-PUBLIC_BYTES = 32
 TOKEN_BYTES = 64
 
 _encode = msgspec.msgpack.Encoder().encode

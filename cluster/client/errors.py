@@ -11,8 +11,6 @@ from cluster.model.text import printable
 
 EXIT_ERROR = 1
 """Exit code when the daemon rejects a request or the command fails."""
-EXIT_USAGE = 2
-"""Exit code for an invalid command line, set by click."""
 EXIT_UNREACHABLE = 125
 """Exit code when the daemon is unreachable."""
 EXIT_INTERRUPTED = 130

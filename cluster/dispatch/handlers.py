@@ -56,7 +56,6 @@ from cluster.dispatch.requests import (
     JOIN_PATH,
     LIVENESS_PATH,
     NODE_API_PATH,
-    OBSOLETE_PATH,
     RAFT_JOIN_PATH,
     RENEW_PATH,
     REPORT_BYTES_MAX,
@@ -84,7 +83,6 @@ from cluster.images.manifest import is_digest
 from cluster.model.container import is_engine_socket
 from cluster.model.errors import (
     ClusterError,
-    FailedPreconditionError,
     ForbiddenError,
     UnavailableError,
     error_code,
@@ -164,7 +162,6 @@ class Handlers:
         )
         application.add_routes(
             [
-                web.route("*", OBSOLETE_PATH, self._obsolete),
                 web.get(CA_PATH, self._ca),
                 web.post(JOIN_PATH, self._join),
                 web.post(RENEW_PATH, self._renew),
@@ -183,12 +180,6 @@ class Handlers:
         return application
 
     # Endpoints for any client.
-
-    async def _obsolete(self, _: web.Request) -> web.Response:
-        raise FailedPreconditionError(
-            "this node runs a release before 0.4, which has no protocol level: install the release "
-            "that the managers run"
-        )
 
     async def _ca(self, _: web.Request) -> web.Response:
         return web.Response(

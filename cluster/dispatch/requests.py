@@ -36,8 +36,6 @@ ERROR_HEADER = "Hivewire-Error"
 
 It exists because a client cannot read the response body when its WebSocket upgrade is rejected.
 """
-OBSOLETE_PATH = "/v1/{rest:.*}"
-"""The paths of the releases before 0.4, whose requests are all rejected."""
 CA_PATH = "/v2/ca"
 JOIN_PATH = "/v2/join"
 RENEW_PATH = "/v2/renew"

@@ -48,7 +48,7 @@ def parse_upstreams(text: str) -> tuple[str, ...]:
     found: list[str] = []
     for line in text.splitlines():
         words = line.split()
-        if len(words) > 1 and words[0] == "nameserver" and _is_address(words[1]):
+        if len(words) > 1 and words[0] == "nameserver" and is_ip_address(words[1]):
             found.append(words[1])
     return tuple(dict.fromkeys(found))[:UPSTREAMS_MAX]
 
@@ -61,7 +61,8 @@ def _with_index(address: str) -> str:
     return address
 
 
-def _is_address(text: str) -> bool:
+def is_ip_address(text: str) -> bool:
+    """Return whether `text` is an IPv4 or IPv6 address."""
     try:
         ip_address(text)
     except ValueError:

@@ -179,9 +179,9 @@ def decode_request(document: bytes) -> ProxyRequest:
                 for chain, key, client_ca in read["credentials"]
             ),
             tuple(read["listeners"]),
-            _transparency(read["transparency"], read.get("tunnel_address", "")),
-            read.get("keeps_hostnames", False),
-            limits=ProcessLimits(*read.get("processes", ())),
+            _transparency(read["transparency"], read["tunnel_address"]),
+            read["keeps_hostnames"],
+            limits=ProcessLimits(*read["processes"]),
         )
     except (ValueError, LookupError, TypeError, AttributeError) as error:
         # The original error may quote the input, which contains private keys.
@@ -225,8 +225,8 @@ def _port(plain: Any) -> ProxyPort:  # noqa: ANN401  (JSON from `_plain_port`)
         tuple(map(_route, plain["routes"])),
         tuple(map(ip_network, plain["balancers"])),
         tuple(plain["key_authorizations"]),
-        plain.get("address", ""),
-        plain.get("is_listening", True),
+        plain["address"],
+        plain["is_listening"],
     )
 
 
@@ -239,5 +239,5 @@ def _route(plain: Any) -> ProxyRoute:  # noqa: ANN401  (JSON from `_plain`)
         plain["credential"],
         plain["proxy_protocol"],
         balancing=Balancing(**plain["balancing"]),
-        access=Access(*map(tuple, plain.get("access", ()))),
+        access=Access(*map(tuple, plain["access"])),
     )

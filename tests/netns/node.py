@@ -13,7 +13,8 @@ import msgspec
 from dataplane.driver import DriverError
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.netns import CLONE_NEWNET, open_namespace
-from dataplane.kernel.rules.ingress_rules import MINIMAL_FEATURES, KernelFeatures
+from dataplane.kernel.rules.ingress_rules import KernelFeatures
+from tests.fakes.kernel import MINIMAL_FEATURES
 from tests.netns.wire import NodeReply, decode_plan
 
 

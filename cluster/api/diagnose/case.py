@@ -24,6 +24,7 @@ from cluster.model.text import loggable
 from cluster.state.snapshot import Snapshot
 from dataplane.addressing import gateway_address
 from dataplane.affinity import score
+from dataplane.dns.resolv_conf import is_ip_address
 from dataplane.dns.zone import SEARCH_DOMAIN
 from dataplane.dual_stack import SubnetPair
 
@@ -51,7 +52,7 @@ class Target:
     @property
     def is_address(self) -> bool:
         """Whether `host` is an IP address."""
-        return _is_address(self.host)
+        return is_ip_address(self.host)
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,11 +178,11 @@ def parse_target_untrusted(text: str) -> Target:
     Raises:
         InvalidArgumentError: If the text is malformed.
     """
-    if "%" not in text and _is_address(text):
+    if "%" not in text and is_ip_address(text):
         return Target(str(ip_address(text)))
     if match := _TARGET.fullmatch(text):
         name, address, port = match["name"] or "", match["address"], int(match["port"] or 0)
-        is_host_valid = _is_address(address) if address else len(name) <= _NAME_LENGTH_MAX
+        is_host_valid = is_ip_address(address) if address else len(name) <= _NAME_LENGTH_MAX
         if is_host_valid and (match["port"] is None or 0 < port <= _PORT_MAX):
             host = str(ip_address(address)) if address else name.lower()
             return Target(host, port, "udp" if text.lower().endswith("/udp") else "tcp")
@@ -256,7 +257,7 @@ def _hosts_address(snapshot: Snapshot, source: Task, host: str) -> str:
     if address == HOST_GATEWAY and snapshot.cluster is not None and node is not None:
         pool = IPv4Network(snapshot.cluster.gateway_pool)
         return str(gateway_address(node.index, pool))
-    return str(ip_address(address)) if "%" not in address and _is_address(address) else ""
+    return str(ip_address(address)) if "%" not in address and is_ip_address(address) else ""
 
 
 def _find_destination(snapshot: Snapshot, source: Task, target: Target) -> Destination | None:
@@ -351,11 +352,3 @@ def _as_ipv4(snapshot: Snapshot, target: Target) -> str:
 def _vips(service: Service) -> dict[NetworkId, str]:
     addresses = service.endpoint.virtual_addresses if service.endpoint else ()
     return {it.network: it.address for it in addresses}
-
-
-def _is_address(text: str) -> bool:
-    try:
-        ip_address(text)
-    except ValueError:
-        return False
-    return True

@@ -160,9 +160,9 @@ def _network(plain: Any) -> NetworkNames:  # noqa: ANN401  (JSON from `_plain`)
         standalone=frozenset(plain["standalone"]),
         starting={name: tuple(map(ip_address, a)) for name, a in plain["starting"].items()},
         subnet=None if plain["subnet"] is None else ip_network(plain["subnet"]),
-        other_subnets=tuple(map(ip_network, plain.get("other_subnets", ()))),
+        other_subnets=tuple(map(ip_network, plain["other_subnets"])),
         dual_stack=SubnetPair(IPv4Network(plain["subnet"]), IPv6Network(plain["subnet6"]))
-        if plain.get("subnet6")
+        if plain["subnet6"]
         else None,
-        ipv4_only=frozenset(map(ip_address, plain.get("ipv4_only", ()))),
+        ipv4_only=frozenset(map(ip_address, plain["ipv4_only"])),
     )

@@ -138,12 +138,6 @@ class KernelFeatures:
     """
 
 
-MINIMAL_FEATURES = KernelFeatures(
-    has_egress_hook=False, has_timeouts=False, has_bridge_filter=False, has_hash=False
-)
-"""The feature set of a kernel that meets only the minimum requirements."""
-
-
 @dataclass(frozen=True, slots=True)
 class Rendered:
     """The node's rules prepared for nftables: their load-balancing targets and content digest."""

@@ -182,7 +182,6 @@ ROUTES = {
     r.VOLUME_REMOVAL_PATH,  # see SAMPLES
     r.DIAL_BACK_PATH,  # reports in SAMPLES; HTTP in api/test_node_client.py
     r.IMAGE_SOURCES_PATH, r.IMAGE_BLOB_PATH,  # see test_image_access.py
-    "/v1/{rest}",  # rejects every request
     r.CA_PATH, r.API_PATH,  # read-only; see api/test_forwarding.py
     r.RAFT_JOIN_PATH, r.LIVENESS_PATH, r.NODE_API_PATH,  # managers only
 }  # fmt: skip

@@ -28,9 +28,10 @@ from dataplane.kernel.rules import (
     vip_rules,
 )
 from dataplane.kernel.rules.family import IPV4, IPV6
-from dataplane.kernel.rules.ingress_rules import MINIMAL_FEATURES, KernelFeatures
+from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.policy import BridgePort, Callers, Policy, SourceCheck, SourceFilter
 from dataplane.state import EncryptionState, desired_state
+from tests.fakes.kernel import MINIMAL_FEATURES
 from tests.netns.world import VIP, Replica, World
 
 TESTDATA = Path(__file__).parent / "testdata"
