@@ -48,6 +48,27 @@ def _address_options(command: Callable[..., None]) -> Callable[..., None]:
     return command
 
 
+def _spec_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the settings that `init` and `update` share. The daemon defines their defaults."""
+    command = click.option(
+        "--cert-expiry",
+        type=duration_ns,
+        metavar="DURATION",
+        help="Validity period of node certificates. New swarms default to 2160h.",
+    )(command)
+    command = click.option(
+        "--dispatcher-heartbeat",
+        type=duration_ns,
+        metavar="DURATION",
+        help="Interval between node heartbeats. New swarms default to 5s.",
+    )(command)
+    return click.option(
+        "--task-history-limit",
+        type=int,
+        help="Number of tasks to keep in the history of each replica. New swarms default to 5.",
+    )(command)
+
+
 def _acme_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options that configure the ACME server for HTTPS hostnames."""
     for option in (
@@ -151,29 +172,7 @@ def swarm() -> None:
     show_default=True,
     help="Initial availability of the node.",
 )
-@click.option(
-    "--task-history-limit",
-    type=int,
-    default=5,
-    show_default=True,
-    help="Number of tasks to keep in the history of each replica.",
-)
-@click.option(
-    "--dispatcher-heartbeat",
-    type=duration_ns,
-    metavar="DURATION",
-    default="5s",
-    show_default=True,
-    help="Interval between node heartbeats.",
-)
-@click.option(
-    "--cert-expiry",
-    type=duration_ns,
-    metavar="DURATION",
-    default="2160h",
-    show_default=True,
-    help="Validity period of node certificates.",
-)
+@_spec_options
 @click.option("--autolock", is_flag=True, help="Require an unlock key to start a stopped manager.")
 @click.option(
     "--ipv6-clients/--no-ipv6-clients",
@@ -199,9 +198,9 @@ def init(
     default_addr_pool_mask_length: int,
     gateway_addr_pool: str,
     availability: str,
-    task_history_limit: int,
-    dispatcher_heartbeat: int,
-    cert_expiry: int,
+    task_history_limit: int | None,
+    dispatcher_heartbeat: int | None,
+    cert_expiry: int | None,
     autolock: bool,
     ipv6_clients: bool | None,
     force_new_cluster: bool,
@@ -213,12 +212,8 @@ def init(
     """Initialize a swarm with this node as its first manager."""
     daemon = client()
     acme = _acme(JsonObject({}), acme_directory, acme_mail, acme_ca, is_agreed=acme_agree)
-
-    def given(parameter: str, value: object) -> object:
-        """Return None for a default, which must not count as a change to a recovered cluster."""
-        source = click.get_current_context().get_parameter_source(parameter)
-        return None if force_new_cluster and source is ParameterSource.DEFAULT else value
-
+    source = click.get_current_context().get_parameter_source("availability")
+    keeps_availability = force_new_cluster and source is ParameterSource.DEFAULT
     node_id = daemon.post("/swarm/init", body={
         "ListenAddr": listen_addr,
         "AdvertiseAddr": advertise_addr,
@@ -230,13 +225,11 @@ def init(
         "SubnetSize": default_addr_pool_mask_length,
         "GatewayAddrPool": gateway_addr_pool,
         "ForceNewCluster": force_new_cluster,
-        "Availability": given("availability", availability),
+        "Availability": None if keeps_availability else availability,
         "Spec": {
-            "Orchestration": {
-                "TaskHistoryRetentionLimit": given("task_history_limit", task_history_limit)
-            },
-            "Dispatcher": {"HeartbeatPeriod": given("dispatcher_heartbeat", dispatcher_heartbeat)},
-            "CAConfig": {"NodeCertExpiry": given("cert_expiry", cert_expiry)},
+            "Orchestration": {"TaskHistoryRetentionLimit": task_history_limit},
+            "Dispatcher": {"HeartbeatPeriod": dispatcher_heartbeat},
+            "CAConfig": {"NodeCertExpiry": cert_expiry},
             "EncryptionConfig": {"AutoLockManagers": autolock},
             **({} if ipv6_clients is None else {"IPv6Clients": ipv6_clients}),
             **({"ACME": acme} if any(acme.values()) else {}),
@@ -343,26 +336,12 @@ def join_token(role: str, *, quiet: bool, rotate: bool) -> None:
 
 
 @swarm.command()
-@click.option(
-    "--task-history-limit", type=int, help="Number of tasks to keep in the history of each replica."
-)
-@click.option(
-    "--dispatcher-heartbeat",
-    type=duration_ns,
-    metavar="DURATION",
-    help="Interval between node heartbeats.",
-)
+@_spec_options
 @click.option(
     "--replacement-delay",
     type=duration_ns,
     metavar="DURATION",
     help="Time to wait before replacing the tasks of a failed node. New swarms default to 30s.",
-)
-@click.option(
-    "--cert-expiry",
-    type=duration_ns,
-    metavar="DURATION",
-    help="Validity period of node certificates.",
 )
 @click.option(
     "--cert-renewal-grace",
