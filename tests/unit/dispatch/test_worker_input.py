@@ -211,7 +211,9 @@ def initial_state() -> Snapshot:
         Snapshot(),
         c.PutCluster(replace(WORLD.cluster, allocation_keys=(new_key(bytes(32)),))),
         c.PutNode(make_node(WORKER, "w1", Role.WORKER)),
-        c.PutNode(replace(manager, spec=NodeSpec(Role.MANAGER, Availability.DRAIN), index=2)),
+        c.PutNode(
+            replace(manager, spec=NodeSpec(Role.MANAGER, availability=Availability.DRAIN), index=2)
+        ),
         c.PutNetwork(Network(NETWORK, NetworkSpec("shop", attachable=True))),
         c.PutNetwork(Network(SPARE, NetworkSpec("spare", attachable=True, subnets=(SUBNET,)))),
         c.PutService(
