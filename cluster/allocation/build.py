@@ -44,7 +44,6 @@ def gateway_address(
     """Return the address that a task uses for egress and published ports.
 
     Args:
-        task: The task.
         networks: The known networks, by ID.
         subnet: The gateway subnet of the task's node.
 

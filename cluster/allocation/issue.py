@@ -86,7 +86,6 @@ class Issuer:
         Args:
             cluster: Provides the signing key. If it has none yet, the result is empty.
             node: The node that runs the task.
-            task: The task.
             service: The task's service.
             networks: The known networks, by ID.
         """

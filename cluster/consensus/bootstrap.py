@@ -64,7 +64,6 @@ def initialize_storage(
         initial: Whether to create a cluster or join one.
         directory: Raft directory, which must not contain a log.
         node_id: This manager's node ID.
-        cluster_id: ID of the cluster.
         disk_id: ID of the new log, from `new_disk_id`.
         address: Address at which other managers reach this one.
         sessions: Initial state to store in a new cluster's snapshot.

@@ -102,7 +102,6 @@ class RaftNode:
 
         Args:
             node_id: This manager's node ID.
-            cluster_id: ID of the cluster.
             directory: Directory for the log and snapshots.
             address: Address at which other managers reach this one.
             machine: State machine that receives committed commands.

@@ -54,7 +54,6 @@ def replay_log(
     Args:
         directory: Raft directory of a stopped manager.
         node_id: This manager's node ID.
-        cluster_id: ID of the cluster.
         data_key: 32-byte key for encryption at rest.
         machine: State machine to restore in place.
 
@@ -101,7 +100,6 @@ def write_recovery_snapshot(
         directory: Raft directory, which must contain this manager's log.
         recovered: Metadata of the old cluster.
         node_id: This manager's node ID.
-        cluster_id: ID of the cluster.
         data_key: 32-byte key for encryption at rest.
         address: Address at which other managers will reach this one.
         machine: State machine that holds the recovered state.

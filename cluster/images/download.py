@@ -29,7 +29,6 @@ async def supervise(
 
     Args:
         directory: The directory whose disk is watched.
-        copy: The copy.
         written: Returns the number of bytes copied so far. It is called in a thread.
         on_progress: Called with that number as it grows.
 

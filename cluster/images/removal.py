@@ -24,7 +24,6 @@ def names_to_remove(
     """Return the references that `docker rmi` removes from an image.
 
     Args:
-        image: The image.
         requested: The user's argument: a reference, the image ID or a prefix of the ID.
         tasks: IDs of the tasks that use the image.
         is_forced: Whether `--force` was given.

@@ -83,7 +83,6 @@ def status_of(
     """Compute a service's progress from Engine API objects (pure).
 
     Args:
-        service: The service.
         tasks: Its tasks that have the current spec.
         nodes: State of each node, keyed by ID. Tasks on nodes that are down are not counted.
         outdated: Its tasks with an earlier spec. A global service has not converged while any of

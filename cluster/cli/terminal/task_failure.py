@@ -33,7 +33,6 @@ def failure_lines(
 
     Args:
         daemon: Client for a manager.
-        service: The service.
         states: The task states that count as a failure.
         past: IDs of tasks that failed before the deployment.
     """

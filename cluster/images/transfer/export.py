@@ -143,7 +143,6 @@ async def push(
     """Push a tag to its registry. The blobs are sent as stored, so that no digest changes.
 
     Args:
-        store: The store.
         entry: The catalog entry of the tag.
         auth: Credentials, in the format of Docker's X-Registry-Auth header.
         on_progress: Called with `Preparing`, `Pushing` and `Pushed` for each layer.

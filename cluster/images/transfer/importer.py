@@ -46,9 +46,7 @@ async def add_images(
     """Verify and unpack untrusted images, and then store their names.
 
     Args:
-        store: The store.
         staging: The manifests, configurations and layers that the store does not have yet.
-        images: The images.
         on_progress: Called with `Extracting` and `Pull complete` for the layers.
 
     Returns:

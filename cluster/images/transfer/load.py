@@ -55,7 +55,6 @@ def stage_stored_layers(
     """Stage the layers of some images that the store already has. Blocks.
 
     Args:
-        store: The store.
         staging: Holds the images' configurations.
         image_ids: The digests of those configurations.
 
@@ -85,9 +84,7 @@ async def load(
     """Verify staged images and store them under local names: all of them, or none.
 
     Args:
-        store: The store.
         staging: Holds the configurations, and the layers that the store lacks.
-        images: The images.
         layers: The digest of the staged blob that is claimed to contain each layer, by diff ID.
         on_progress: Called as layers are unpacked.
 
