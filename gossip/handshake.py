@@ -56,8 +56,8 @@ class Handshakes:
                 packets and the monotonic time.
         """
         self._core, self._outbox, self._on_verified = core, outbox, on_verified
-        self.local_hello = Hello(core.incarnation, "127.0.0.1", 1, "127.0.0.1", 0, 0)
-        """Template of outgoing Hello messages, with this node's incarnation and addresses."""
+        self.local_hello = Hello(core.incarnation, "", 0, "", 0, 0)
+        """Template of outgoing Hello messages. Its addresses are empty until gossip starts."""
         self.send_via_relays: Callable[[Member, int, Iterable[Message]], object]
         """`Prober.send_via_relays`, used for members that may be unreachable directly."""
         self._reverify_budget = TokenBucket(rate=_REVERIFY_PER_S, burst=_REVERIFY_BURST)

@@ -50,6 +50,14 @@ async def test_peers_replicate_records_and_detect_failure(tmp_path: Path) -> Non
         assert all(records_of(peer) == {} for peer in rest)
 
 
+async def test_own_address_is_unknown_until_the_peer_runs(tmp_path: Path) -> None:
+    """A manager dials itself at this address, and an IPv6 host would refuse a placeholder."""
+    a = make_peer(tmp_path, A)
+    assert [member.address for member in a.members()] == [""]
+    async with running(a):
+        assert [member.address for member in a.members()] == [address_of(a)[0]]
+
+
 async def test_departed_peer_is_marked_left(tmp_path: Path) -> None:
     a, b = make_peer(tmp_path, A), make_peer(tmp_path, B)
     async with running(a, b):
