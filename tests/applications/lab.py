@@ -19,14 +19,16 @@ import signal
 import struct
 import subprocess
 import sys
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 from cluster.linux import syscalls
 from cluster.model.host_port import host_port
 from cluster.runtime.cgroups import Cgroups
+from dataplane.kernel.netns import run_in_namespace
 from deploy.demo.api import Api
 from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
 from tests.applications.images import Image
@@ -42,6 +44,8 @@ IPV6_REGISTRY = "registry.test"
 """The name of `IPV6_GATEWAY` on the nodes, because skopeo takes no IPv6 address as a registry."""
 COMMAND_TIMEOUT_S = 240.0
 CONVERGENCE_TIMEOUT_S = 120.0
+_HOST_NETWORK = os.open("/proc/self/ns/net", os.O_RDONLY)
+T = TypeVar("T")
 DISK_BYTES = 16 << 30
 HIVEWIRE = f"{sys.prefix}/bin/hivewire"
 _EXT4_IOC_SHUTDOWN = 0x8004587D
@@ -349,6 +353,11 @@ def running_lab(
             node.docker(f"swarm join --token {token} {host_port(first.address, 2377)}")
         wait_until("nodes are ready", lambda: first.docker("node ls").count("Ready") == len(nodes))
         yield Lab(nodes, registry)
+
+
+def on_host_network(download: Callable[[], T]) -> T:
+    """Call a function that needs the host's network. The thread of a running lab has no uplink."""
+    return run_in_namespace(Path(f"/proc/self/fd/{_HOST_NETWORK}"), download)
 
 
 @contextmanager

@@ -16,6 +16,7 @@ from deploy.demo.registry.images import PATH, base
 from deploy.demo.registry.packing import Entry, PackedImage, layer, pack
 from deploy.demo.registry.server import Registry
 from tests.applications.images import NGINX, POSTGRES, Image
+from tests.applications.lab import on_host_network
 from tests.images import libraries_of
 from tests.prerequisites import Prerequisite, program
 
@@ -94,4 +95,4 @@ def serve_images(registry: Registry, example: str) -> None:
     for reference in re.findall(r"^ +image: (\S+)", compose, re.MULTILINE):
         name = reference if "/" in reference else f"library/{reference}"
         if name not in registry.images:
-            registry.images[name] = RECIPES[reference].build()
+            registry.images[name] = on_host_network(RECIPES[reference].build)

@@ -15,7 +15,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.applications.lab import Node
+from tests.applications.lab import Node, on_host_network
 from tests.guests.guest import NETWORK, Guest, web_server
 from tests.prerequisites import Prerequisite, program, require
 
@@ -51,7 +51,7 @@ class Podman:
         require(program("conmon"), program("runc"))
         require(program("podman") if backend == "cni" else _MICROMAMBA)
         self._node, self._home = node, f"{HOME}/{backend}"
-        prefix = None if backend == "cni" else _conda_prefix()
+        prefix = None if backend == "cni" else on_host_network(_conda_prefix)
         self._program = shutil.which("podman") if prefix is None else prefix / "bin/podman"
         install_plugin(node, backend)
         home = node.path(self._home)

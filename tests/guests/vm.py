@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from tests.applications.lab import HIVEWIRE, Node
+from tests.applications.lab import HIVEWIRE, Node, on_host_network
 from tests.guests.guest import NETWORK, Guest, web_server
 from tests.prerequisites import Prerequisite, program, require, succeeds
 from tests.vm import kernels
@@ -46,7 +46,7 @@ DHCP = "udhcpc --now --quit --retries 20 --timeout 1 -O mtu --script /dhcp-hook"
 def running_vm(node: Node, directory: Path, name: str, port: int) -> Generator[Guest]:
     """Run a VM during the block, and publish its web server on `port`. It stays attached."""
     require(_QEMU)
-    kernel = kernels.fetch(kernels.releases()[0])
+    kernel = on_host_network(lambda: kernels.fetch(kernels.releases()[0]))
     initramfs = directory / "initramfs"
     scripts = {"init": _INIT.encode(), "dhcp-hook": _DHCP_HOOK.encode()}
     initramfs.write_bytes(kernels.initramfs_with(kernel.modules / kernel.release, scripts))
