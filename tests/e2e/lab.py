@@ -27,6 +27,7 @@ from deploy.demo.traffic import fetch_whoami
 
 T = TypeVar("T")
 WAIT_S = 30.0
+_PAUSE_S_MAX = 0.3
 DNS_QUERY_SCRIPT = """
 import sys, dns.message, dns.query
 response = dns.query.udp(dns.message.make_query(sys.argv[1], "A"), "127.0.0.11", timeout=5)
@@ -178,20 +179,21 @@ def wait_until(
         description: The awaited state, for the failure message.
         condition: The function to poll.
         seconds: Timeout.
-        interval_s: Pause between attempts.
+        interval_s: Minimum pause between attempts. The pause grows with the time waited, because
+            polling takes CPU time from the cluster.
 
     Raises:
         AssertionError: If the timeout expires.
     """
-    deadline = time.monotonic() + seconds
+    started = time.monotonic()
     last: Exception | None = None
-    while time.monotonic() < deadline:
+    while (waited_s := time.monotonic() - started) < seconds:
         try:
             if result := condition():
                 return result
         except (ClusterError, OSError) as error:
             last = error
-        time.sleep(interval_s)
+        time.sleep(max(interval_s, min(waited_s / 5, _PAUSE_S_MAX)))
     raise AssertionError(
         f"timed out after {seconds} s waiting until {description} (last error: {last})"
     )
