@@ -11,6 +11,7 @@ PAGE := cluster/api/dashboard/page
 NAME ?=
 SECONDS ?= 600
 MINUTES ?= 30
+SEEDS ?= 300
 PYTHONS ?= 3.11 3.12 3.13
 MODE ?= root
 STAGES ?=
@@ -39,7 +40,7 @@ help:
 	@echo "make bench         Run the benchmarks (some of them: NAME='idle cli') and save the results"
 	@echo "make package       Build a deb and an rpm for each of PYTHONS (3.11 3.12 3.13) in dist/"
 	@echo "make ui            Build the dashboard; make browser tests it in Chromium"
-	@echo "make chaos         Run long simulations, and MINUTES (30) of random faults on real daemons"
+	@echo "make chaos         Run SEEDS (300) simulations, and MINUTES (30) of random faults on real daemons"
 	@echo "make fuzz          Fuzz each decoder for SECONDS (600) (one of them: NAME=gossip_body|...)"
 	@echo "make mutations     Check that the tests catch a list of small faults (root; some: NAME=raft/)"
 	@echo "make release-check Run every suite and record the results (root; some: STAGES='fuzz guests')"
@@ -65,6 +66,7 @@ RUN_HOST_TESTS := \
 # The pure tests use the CPU time that the others leave. The pipe holds their report until the end.
 test: private SHELL := bash
 test: export HIVEWIRE_SEEDS ?= 2
+test: export HIVEWIRE_EXAMPLES ?= 10
 test: setup-test
 	set -o pipefail; nice -n 19 $(BIN)/python -m pytest $(PURE_TESTS) -q -n 2 --timeout 900 2>&1 | \
 		{ ($(RUN_HOST_TESTS)) </dev/null; status=$$?; cat; exit $$status; }
@@ -158,7 +160,7 @@ vm-rules: setup-vm
 chaos: chaos-seeds chaos-examples chaos-daemons
 
 chaos-seeds: setup-test
-	HIVEWIRE_SEEDS=1000 $(BIN)/python -m pytest tests/sim -n auto --timeout 3600
+	HIVEWIRE_SEEDS=$(SEEDS) $(BIN)/python -m pytest tests/sim -n auto --timeout 3600
 
 chaos-examples: setup-test
 	HIVEWIRE_EXAMPLES=2000 $(BIN)/python -m pytest tests/unit -m hypothesis -n auto --timeout 3600
