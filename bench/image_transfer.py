@@ -58,7 +58,9 @@ def _speed(lab: Lab, source: str, image: str, size_mb: float) -> float:
         begin = time.perf_counter()
         manager.api.call("POST", "/services/create", {"Name": "timed", "TaskTemplate": task})
         wait_until(
-            "the task runs", lambda: json.loads(receiver.api.call("GET", "/containers/json"))
+            "the task runs",
+            lambda: json.loads(receiver.api.call("GET", "/containers/json")),
+            interval_s=0.05,
         )
         speeds.append(size_mb / (time.perf_counter() - begin))
         manager.docker("service rm timed")

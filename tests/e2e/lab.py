@@ -27,7 +27,7 @@ from deploy.demo.traffic import fetch_whoami
 
 T = TypeVar("T")
 WAIT_S = 30.0
-_PAUSE_S_MAX = 0.3
+_PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 0.3
 DNS_QUERY_SCRIPT = """
 import sys, dns.message, dns.query
 response = dns.query.udp(dns.message.make_query(sys.argv[1], "A"), "127.0.0.11", timeout=5)
@@ -171,7 +171,7 @@ def wait_until(
     condition: Callable[[], T],
     *,
     seconds: float = WAIT_S,
-    interval_s: float = 0.05,
+    interval_s: float | None = None,
 ) -> T:
     """Poll `condition` and return its first true result, retrying on cluster and OS errors.
 
@@ -179,7 +179,7 @@ def wait_until(
         description: The awaited state, for the failure message.
         condition: The function to poll.
         seconds: Timeout.
-        interval_s: Minimum pause between attempts. The pause grows with the time waited, because
+        interval_s: Pause between attempts. By default it grows with the time waited, because
             polling takes CPU time from the cluster.
 
     Raises:
@@ -193,7 +193,7 @@ def wait_until(
                 return result
         except (ClusterError, OSError) as error:
             last = error
-        time.sleep(max(interval_s, min(waited_s / 5, _PAUSE_S_MAX)))
+        time.sleep(interval_s or min(max(_PAUSE_S_MIN, waited_s / 5), _PAUSE_S_MAX))
     raise AssertionError(
         f"timed out after {seconds} s waiting until {description} (last error: {last})"
     )
