@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Awaitable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -469,7 +470,7 @@ async def test_read_on_a_follower_waits_until_it_has_applied_the_read_index(
     async with running(tmp_path, 2) as (cluster, _):
         leader = await one_leader(cluster)
         follower = cluster.running[names(cluster, leader=False)[0]]
-        monkeypatch.setattr(RaftCore, "expedite_commit_notice", lambda _: None)
+        monkeypatch.setattr(RaftCore, "expedite_commit_notice", Mock())
         for command in (b"1", b"2", b"3"):
             await leader.node.propose(command)
 
