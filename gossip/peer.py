@@ -219,6 +219,10 @@ class Peer:
         """
         return self._protocol.records(scope)
 
+    def awaited(self, scope: str) -> Sequence[str]:
+        """Return the live members of a scope whose records have not arrived here yet."""
+        return self._protocol.awaited(scope)
+
     def logs(self) -> Sequence[LogView]:
         """Return a summary of the stored records for each scope and publishing node, sorted."""
         return self._protocol.logs()

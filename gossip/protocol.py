@@ -334,6 +334,10 @@ class GossipProtocol:
         """Return the records that live nodes, including this one, have published in `scope`."""
         return self._scopes.records(scope)
 
+    def awaited(self, scope: str) -> list[str]:
+        """Return the live members of a scope whose records have not arrived here yet."""
+        return [it for it in self._scopes.peers(scope) if not self._scopes.is_current(scope, it)]
+
     def logs(self) -> list[LogView]:
         """Return a summary of the stored records for each scope and publishing node, sorted."""
         return report.logs(self._scopes)

@@ -170,7 +170,7 @@ class GossipWatcher:
         return any(at > moment for at in self._synced_at.values())
 
     def is_synced(self, scope: str, before: float) -> bool:
-        """Return whether other nodes' records for a network had arrived by monotonic time `before`.
+        """Return whether all nodes' records for a network had arrived by monotonic time `before`.
 
         The records supply the network's DNS names, so a task that starts without them could fail to
         resolve other tasks. The result is also true if there is no other live node, or if this node
@@ -226,6 +226,7 @@ class GossipWatcher:
             asyncio.get_running_loop().call_later(RECALL_SILENT_S, self._request_refresh)
         cached = self._remembered if is_recent else self._restarts.cached_view
         current = _gossip_view(self._gossip, scopes, cached)
+        arrived = {it for it in scopes - self._synced_at.keys() if not self._gossip.awaited(it)}
         is_confirmed = bool(scopes) and is_cache_confirmed(
             current, self._remembered, scopes, self._node
         )
@@ -258,7 +259,7 @@ class GossipWatcher:
         )
         self.reading = only_lost(self._with_dead, self._hosts.living)
         self._read_scopes = scopes
-        for scope in scopes - self._synced_at.keys():
+        for scope in arrived:
             if any(record.owner != self._node for record in current.records[scope]):
                 self._synced_at[scope] = asyncio.get_running_loop().time()
         is_late = now - self._started_at >= RECALL_FIRST_S

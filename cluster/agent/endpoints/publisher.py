@@ -64,6 +64,10 @@ class Gossip(Protocol):
         """Return the records of all nodes, including this one, in the gossip topic `scope`."""
         ...
 
+    def awaited(self, scope: str) -> Sequence[str]:
+        """Return the live members of a scope whose records have not arrived here yet."""
+        ...
+
     def logs(self) -> Sequence[LogView]:
         """Return how much of each node's record history has arrived here, for each gossip topic."""
         ...

@@ -21,6 +21,8 @@ class Ether:
         """(scope, owner) -> key -> value."""
         self.partial: set[tuple[str, NodeId]] = set()
         """The (scope, owner) pairs whose records have only partly arrived."""
+        self.awaited: set[NodeId] = set()
+        """The nodes that are in every scope, but none of whose records have arrived."""
         self.unresponsive: set[NodeId] = set()
         self.watchers: set[asyncio.Event] = set()
 
@@ -90,6 +92,9 @@ class EtherPeer:
             and self._ether.states.get(owner, MemberState.DEAD) <= MemberState.SUSPECT
             for key, value in sorted(said.items())
         ]
+
+    def awaited(self, scope: str) -> Sequence[str]:
+        return sorted(self._ether.awaited) if scope in self.scopes else ()
 
     def logs(self) -> Sequence[LogView]:
         return [

@@ -19,7 +19,7 @@ from cluster.allocation.records import INGRESS_SCOPE, Phase, decode_untrusted
 from cluster.linux.atomic_file import next_of
 from cluster.model.assignment import Assignment, FileContent
 from cluster.model.container import ContainerOptions, FileReference, NodeNetwork
-from cluster.model.ids import FileId
+from cluster.model.ids import FileId, NodeId
 from cluster.model.labels import (
     ServiceSettings,
 )
@@ -995,6 +995,21 @@ async def test_task_starts_once_remote_records_have_arrived(tmp_path: Path) -> N
         await asyncio.sleep(0.2)
         assert bench.states(ONE.id)[-1] is S.STARTING
         bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
+        assert await wait_until(lambda: S.RUNNING in bench.states(ONE.id)) < 0.2
+
+
+@virtual
+async def test_task_waits_for_the_records_of_every_node_in_its_network(tmp_path: Path) -> None:
+    bench, late = Bench(tmp_path, B), NodeId("late")
+    bench.ether.awaited.add(late)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(ONE))
+        bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
+        await asyncio.sleep(0.3)
+        assert bench.states(ONE.id)[-1] is S.STARTING
+        bench.ether.awaited.clear()
+        bench.ether.say(late, NET, APPLIED_KEY, encode_applied([]))
         assert await wait_until(lambda: S.RUNNING in bench.states(ONE.id)) < 0.2
 
 

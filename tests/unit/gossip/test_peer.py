@@ -58,6 +58,17 @@ async def test_own_address_is_unknown_until_the_peer_runs(tmp_path: Path) -> Non
         assert [member.address for member in a.members()] == [address_of(a)[0]]
 
 
+async def test_member_of_a_scope_is_awaited_until_its_records_arrive(tmp_path: Path) -> None:
+    a, b = make_peer(tmp_path, A, config=FAST), make_peer(tmp_path, B, config=FAST)
+    b.attach("net")
+    b.publish("net", "key", b"1")
+    async with running(a, b):
+        await wait_until(lambda: list(a.awaited("net")) == [B])
+        a.attach("net")
+        await wait_until(lambda: not a.awaited("net"))
+        assert records_of(a) == {(B, "key"): b"1"}
+
+
 async def test_departed_peer_is_marked_left(tmp_path: Path) -> None:
     a, b = make_peer(tmp_path, A), make_peer(tmp_path, B)
     async with running(a, b):
