@@ -1,7 +1,7 @@
 """The commands of README.md and of the tutorial work as written.
 
-Both pages use the same cluster directory, so their tests must stay in one file, which runs
-sequentially.
+Only the cluster's directory is replaced, because the reader's own cluster, or that of an
+interrupted run, may be in the documented one.
 """
 
 from __future__ import annotations
@@ -19,24 +19,26 @@ from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.local.layout import load
 from cluster.local.lifecycle import stop
 from deploy.demo.registry.server import Registry, write_registries_conf
-from tests.e2e.lab import api_of, wait_until
+from tests.e2e.lab import api_of, short_directory, wait_until
 from tests.prerequisites import CLUSTER_CONTAINERS, program, requires
 from tests.walkthrough import CHECKOUT, Walkthrough, walkthrough
 
 pytestmark = [requires(CLUSTER_CONTAINERS, program("curl")), pytest.mark.timeout(240)]
-CLUSTER = Path("/tmp/hive")  # noqa: S108
+DOCUMENTED_DIRECTORY = "/tmp/hive"  # noqa: S108
+CLUSTER = short_directory()
 
 
 @contextmanager
 def following(page: str, registry: Registry, directory: Path) -> Generator[Walkthrough]:
     """Follow a page in an empty directory. The page must remove the cluster that it starts."""
-    assert not CLUSTER.exists(), f"{CLUSTER} is in use: run `hivewire local down --dir {CLUSTER}`"
+    copy = directory / Path(page).name
+    copy.write_text((CHECKOUT / page).read_text().replace(DOCUMENTED_DIRECTORY, str(CLUSTER)))
     (directory / ".venv").symlink_to(sys.prefix)
     conf = directory / "registries.conf"
     write_registries_conf(conf, registry.address)
     env = {REGISTRIES_CONF: str(conf), "TMPDIR": str(directory)}
     try:
-        with walkthrough(CHECKOUT / page, directory, env) as reader:
+        with walkthrough(copy, directory, env) as reader:
             yield reader
         assert not CLUSTER.exists()
     finally:
