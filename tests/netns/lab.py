@@ -30,6 +30,7 @@ from dataplane.kernel import netns
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
 from dataplane.plan import NodePlan
+from dataplane.wireguard.client import WireGuardClient
 from tests.netns.node import run_node
 from tests.netns.wire import NodeReply, encode_plan
 from tests.netns.world import CLIENT, TCP_PORT, UDP_PORT, Replica, World, underlay
@@ -169,6 +170,9 @@ async def lab(
         made.stop(*tuple(made.servers))
         for node in made.nodes.values():
             await node.kill()
+            with contextlib.suppress(OSError):  # the sidecar is meant to outlive its driver
+                if (sidecar := WireGuardClient.find(node.directory)) is not None:
+                    sidecar.stop()
             if (node.directory / "netns").exists():
                 for path in (node.directory / "netns").iterdir():
                     if not path.is_dir():  # a test may have created a directory to cause a failure
