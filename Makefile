@@ -15,6 +15,7 @@ SEEDS ?= 300
 PYTHONS ?= 3.11 3.12 3.13
 MODE ?= root
 STAGES ?=
+MARKERS ?= not slow
 
 .PHONY: help setup demo test test-host check format lint types unit sim netns e2e coverage docs reference fresh
 .PHONY: applications guests examples tutorial postgres smoke machines machines-all release-check
@@ -23,7 +24,7 @@ STAGES ?=
 
 help:
 	@echo "make demo          Run a five-node cluster on this host, send traffic and kill nodes"
-	@echo "make test          Run the unit, simulation, network, end-to-end and chaos tests"
+	@echo "make test          Run the unit, simulation, network, end-to-end and chaos tests (all: MARKERS=)"
 	@echo "make check         Run the formatter, linters, type checkers, unit tests and simulations"
 	@echo "make docs          Build the manual in docs/_build/html"
 	@echo "make reference     Regenerate the pages in docs/reference that are derived from the code"
@@ -61,7 +62,7 @@ PURE_TESTS := tests/sim $(addprefix tests/unit/,agent allocation ca control mode
 # End-to-end tests are often idle, so several files run in parallel, each with its own cluster.
 RUN_HOST_TESTS := \
 	$(BIN)/python -m pytest tests/netns tests/unit $(PURE_TESTS:%=--ignore %) -n 4 --dist worksteal && \
-	$(BIN)/python -m pytest tests/chaos tests/e2e -n 4 --dist loadfile --no-loadscope-reorder
+	$(BIN)/python -m pytest tests/chaos tests/e2e -m '$(MARKERS)' -n 4 --dist loadfile --no-loadscope-reorder
 
 # The pure tests use the CPU time that the others leave. The pipe holds their report until the end.
 test: private SHELL := bash
@@ -116,7 +117,7 @@ reference: setup
 
 # Run this whenever a dependency changes. It tests the last commit, not the working tree.
 fresh: setup-fresh
-	tests/fresh $(MODE) demo test
+	tests/fresh $(MODE) demo test MARKERS=
 
 applications: setup-applications
 	$(BIN)/python -m pytest tests/applications -n 3 --dist loadfile --timeout 900

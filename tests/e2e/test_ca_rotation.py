@@ -21,7 +21,7 @@ from tests.e2e.lab import (
 )
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
 
 
 def test_ca_rotation_reissues_all_node_certificates(tmp_path: Path) -> None:

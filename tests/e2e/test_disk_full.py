@@ -25,7 +25,7 @@ from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, NAMESPACES, requires
 
-pytestmark = [requires(LOCAL_CLUSTER, NAMESPACES), pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER, NAMESPACES), pytest.mark.timeout(180), pytest.mark.slow]
 DISK_MB = 24
 REPLICAS = 4
 

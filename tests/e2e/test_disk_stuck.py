@@ -18,7 +18,7 @@ from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, LOOP_DEVICES, requires
 
-pytestmark = [requires(LOCAL_CLUSTER, LOOP_DEVICES), pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER, LOOP_DEVICES), pytest.mark.timeout(180), pytest.mark.slow]
 DISK_BYTES = 64 << 20
 REPLICAS = 4
 SESSIONS_CLOSED = (

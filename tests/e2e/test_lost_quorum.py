@@ -23,7 +23,7 @@ from tests.e2e.lab import (
 )
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
 FORCE = ("swarm", "init", "--force-new-cluster")
 
 

@@ -24,7 +24,7 @@ from tests.e2e.lab import (
 )
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
 REPLICAS = 4
 MANAGERS = ("m1", "m2", "m3")
 WATCHED_S = 3.0

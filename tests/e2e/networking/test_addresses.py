@@ -28,7 +28,7 @@ from tests.e2e.lab import (
 from tests.e2e.test_backup import serves
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
 
 
 @contextmanager
