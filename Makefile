@@ -19,7 +19,8 @@ MARKERS ?= not slow
 
 .PHONY: help setup demo test test-host check format lint types unit sim netns e2e coverage docs reference fresh
 .PHONY: applications guests examples tutorial postgres smoke machines machines-all release-check
-.PHONY: vm vm-quick vm-clusters vm-rules chaos chaos-seeds chaos-examples chaos-daemons
+.PHONY: vm vm-quick vm-clusters vm-package vm-reboot vm-rules
+.PHONY: chaos chaos-seeds chaos-examples chaos-daemons
 .PHONY: fuzz mutations bench ui browser package lock clean
 
 help:
@@ -149,14 +150,17 @@ machines-all: setup-test
 vm-quick: setup-vm
 	$(BIN)/python -m pytest tests/vm/test_cluster.py
 
-vm: machines-all vm-clusters vm-rules
+vm: machines-all vm-clusters vm-package vm-reboot vm-rules
 
 vm-clusters: setup-vm
-	HIVEWIRE_KERNELS=all $(BIN)/python -m pytest tests/vm --ignore tests/vm/test_kernel_rules.py \
-		--log-cli-level INFO
+	HIVEWIRE_KERNELS=all $(BIN)/python -m pytest tests/vm --log-cli-level INFO \
+		$(patsubst %,--ignore tests/vm/test_%.py,package reboot kernel_rules)
+
+vm-package vm-reboot: vm-%: setup-vm
+	HIVEWIRE_KERNELS=all $(BIN)/python -m pytest tests/vm/test_$*.py --log-cli-level INFO
 
 vm-rules: setup-vm
-	$(BIN)/python -m pytest tests/vm/test_kernel_rules.py --verbose
+	$(BIN)/python -m pytest tests/vm/test_kernel_rules.py -n 2 --dist worksteal --verbose
 
 chaos: chaos-seeds chaos-examples chaos-daemons
 

@@ -32,6 +32,8 @@ STAGES = (
     "machines-all",
     "fresh",
     "vm-clusters",
+    "vm-package",
+    "vm-reboot",
     "vm-rules",
     "chaos-seeds",
     "chaos-examples",

@@ -5,6 +5,7 @@ The kernels are downloaded with apt and unpacked into the user's cache; nothing 
 
 from __future__ import annotations
 
+import fcntl
 import io
 import lzma
 import os
@@ -50,13 +51,19 @@ def fetch(release: str) -> Kernel:
     """Return a Debian kernel, downloading it unless it is cached."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     place = cache / "hivewire" / "kernels" / release
-    if not place.exists():
-        place.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=place.parent) as scratch:
-            _unpack(release, Path(scratch))
-            (Path(scratch) / "root").rename(place)
     modules, initramfs = place / "lib/modules", place / "initramfs"
-    initramfs.write_bytes(_initramfs(modules / release))
+    place.parent.mkdir(parents=True, exist_ok=True)
+    with (
+        (place.parent / "lock").open("w") as lock,
+        tempfile.TemporaryDirectory(dir=place.parent) as name,
+    ):
+        fcntl.flock(lock, fcntl.LOCK_EX)  # parallel tests share the cache
+        scratch = Path(name)
+        if not place.exists():
+            _unpack(release, scratch)
+            (scratch / "root").rename(place)
+        (scratch / "initramfs").write_bytes(_initramfs(modules / release))
+        (scratch / "initramfs").rename(initramfs)
     return Kernel(release, place / "boot" / f"vmlinuz-{release}", initramfs, modules)
 
 

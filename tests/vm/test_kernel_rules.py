@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 import shlex
+import subprocess
 import sys
 import time
 from collections.abc import Generator
@@ -38,6 +39,9 @@ pytestmark = [requires(VIRTUAL_MACHINES), pytest.mark.timeout(FILE_S + 600)]
 
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Generator[Machine]:
+    # Collecting caches the bytecode of everything that the tests import, which is slow in the VM.
+    collect = [sys.executable, "-m", "pytest", "--collect-only", "tests/netns"]
+    subprocess.run(collect, cwd=CHECKOUT, check=True, stdout=subprocess.DEVNULL)
     kernel = kernels.fetch(kernels.releases()[0])
     made = Machine(1, tmp_path_factory.mktemp("vm"), random.randrange(20000, 60000), kernel)
     try:
