@@ -90,6 +90,5 @@ class _Collector:
                 self.is_stopping = True
             case Command.STATUS | Command.CHANNEL:
                 pass
-        return msgspec.json.encode(
-            reply
-        ), self._channel if request.command is Command.CHANNEL else ()
+        attached = self._channel if request.command is Command.CHANNEL else ()
+        return msgspec.json.encode(reply), attached

@@ -116,10 +116,8 @@ async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
 async def remove(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
     """Remove a floating address."""
     snapshot = await fresh_snapshot(backend)
-    floating, cluster = (
-        _find(snapshot, request.match_info["address"]),
-        require_cluster(snapshot),
-    )
+    floating = _find(snapshot, request.match_info["address"])
+    cluster = require_cluster(snapshot)
     others = tuple(it for it in cluster.floating_addresses if it is not floating)
     changed = replace(cluster, floating_addresses=others)
     await backend.propose([PutCluster(changed, expect=cluster.meta.version)])

@@ -116,10 +116,8 @@ async def _change(backend: LocalNode, task: Task, update: UpdateContainer) -> Ta
         async with asyncio.timeout(UPDATE_TIMEOUT_S):
             while (latest := local_task(backend, task.id)) is not None:
                 restart = (latest.container or ContainerSettings()).restart
-                if update.name in ("", latest.service_name) and update.restart in (
-                    None,
-                    restart,
-                ):
+                has_name = update.name in ("", latest.service_name)
+                if has_name and update.restart in (None, restart):
                     return latest
                 await asyncio.sleep(POLL_S)
     return task
