@@ -202,7 +202,9 @@ def _problem_reported_by(world: World, manager: LocalNode) -> str:
     if leaders != 1 or any(status["Reachability"] != "reachable" for status in standing):
         return f"{manager.name} has managers {standing}"
     log = world.layout.log(manager).read_text().rpartition("control port open")[2]
-    if "lost contact with the leader" in log.rpartition("contact with the leader restored")[2]:
+    # The node's agent also logs the first words, when another manager rejects it for this reason.
+    isolated = "lost contact with the leader, closing node sessions"
+    if isolated in log.rpartition("contact with the leader restored")[2]:
         return f"{manager.name} accepts no sessions: it has lost contact with the leader"
     return ""
 
