@@ -29,6 +29,8 @@ TRACES = (
 
 
 def test_installation_starts_working_daemon(debian: Machine) -> None:
+    # The kernel adds this route only after duplicate address detection.
+    wait_until("eth0 has a link-local address", lambda: "local fe80:" in debian.run(TRACES))
     debian.run(f"({TRACES}) >/before 2>&1")
     begun, used = time.monotonic(), debian.cpu_time_s()
 
