@@ -45,6 +45,7 @@ WITH_INGRESS = replace(WORLD, is_ingress_encrypted=True)
 SECRET = b"a secret that must not be seen"
 _ETH_P_ALL = 3
 _UDP = 17
+_INITIATION_BYTES = 148
 
 
 @pytest.fixture
@@ -185,7 +186,9 @@ async def test_tunnel_has_no_handshake_when_peer_port_is_blocked(three: Lab) -> 
         assert unix_time() - (found[keys[there]].handshake_at or 0) < 30
         assert found[keys[there]].received_bytes > len(SECRET)
         assert found[keys[3]].handshake_at is None
-        assert found[keys[3]].sent_bytes > found[keys[3]].received_bytes == 0
+        assert found[keys[3]].sent_bytes > 0
+        # The blocked node can still send handshake initiations, which the kernel counts.
+        assert found[keys[3]].received_bytes % _INITIATION_BYTES == 0
 
 
 async def test_wireguard_namespace_has_no_other_link(three: Lab) -> None:
