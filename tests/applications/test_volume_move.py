@@ -152,8 +152,9 @@ def test_move_is_undone_when_the_target_disk_fills(database: Database) -> None:
     with while_copying(database.lab["m1"], 1, "space left"):
         in_volumes(target, "fallocate -l $(($(stat -fc '%a*%S' .) - 200000000)) ../filler")
     database.assert_move_was_undone()
-    in_volumes(target, "rm ../filler; sync -f .")
     inspect = database.lab["m1"].docker
+    wait_until("w2 reports the full disk", lambda: "DiskPressure" in inspect("node inspect w2"))
+    in_volumes(target, "rm ../filler; sync -f .")
     wait_until("w2 has space again", lambda: "DiskPressure" not in inspect("node inspect w2"))
 
 
