@@ -152,10 +152,10 @@ def test_move_is_undone_when_the_target_disk_fills(database: Database) -> None:
     with while_copying(database.lab["m1"], 1, "space left"):
         in_volumes(target, "fallocate -l $(($(stat -fc '%a*%S' .) - 200000000)) ../filler")
     database.assert_move_was_undone()
-    inspect = database.lab["m1"].docker
-    wait_until("w2 reports the full disk", lambda: "DiskPressure" in inspect("node inspect w2"))
+    list_nodes = partial(database.lab["m1"].hivewire, "node ls")  # Docker omits the conditions
+    wait_until("w2 reports the full disk", lambda: "DiskPressure" in list_nodes())
     in_volumes(target, "rm ../filler; sync -f .")
-    wait_until("w2 has space again", lambda: "DiskPressure" not in inspect("node inspect w2"))
+    wait_until("w2 has space again", lambda: "DiskPressure" not in list_nodes())
 
 
 @pytest.mark.parametrize("victim", ["w1", "w2"])
