@@ -24,6 +24,8 @@ _OPTIONS = (
     "ConnectTimeout=15",
     "ServerAliveInterval=15",
 )
+_ISOLATION = ("-T", "-a", "-x", "-oClearAllForwardings=yes")
+"""The host may be compromised, so it gets no terminal, SSH agent, X11 display or forwarded port."""
 _SSH_FAILED = 255
 """Exit status that indicates a failure of ssh itself (ssh(1))."""
 _MARKER = "hivewire-output:"
@@ -107,7 +109,7 @@ def connect(
     # Not in TMPDIR: a socket's path has at most 107 bytes.
     with tempfile.TemporaryDirectory(prefix="hivewire-", dir="/tmp") as directory:
         options = (f"-o{option}" for option in _OPTIONS)
-        ssh = ("ssh", *arguments, "-T", "-S", f"{directory}/ssh", *options)
+        ssh = ("ssh", *arguments, *_ISOLATION, "-S", f"{directory}/ssh", *options)
         try:
             yield _become_root(RemoteShell(name, ssh), ask_password)
         finally:

@@ -1,9 +1,10 @@
-"""`hivewire machine` against a host that reports a false node ID."""
+"""`hivewire machine` against a hostile host, which may report a false node ID."""
 
 from __future__ import annotations
 
 import json
 import socket
+import subprocess
 from collections.abc import AsyncGenerator
 from contextlib import nullcontext
 from pathlib import Path
@@ -15,6 +16,7 @@ from cluster.api.server import serve
 from cluster.cli.commands.machine import has_path_mtu
 from cluster.cli.main import main
 from cluster.cli.provision.ssh import CommandResult, RemoteShell
+from cluster.cli.provision.ssh import connect as connect_ssh
 from cluster.client.json_object import JsonObject
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
@@ -106,3 +108,16 @@ def test_path_mtu_is_recognized_in_the_doctors_wording() -> None:
     ((_, _, text),) = diagnose_path(NODE, PathMtus(1500, {NODE.index: 1500}), 4789, "eth0")
     assert has_path_mtu([JsonObject({"Text": text})])
     assert not has_path_mtu([JsonObject({"Text": "reachable"})])
+
+
+def test_host_gets_nothing_that_the_ssh_configuration_forwards(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = tmp_path / "config"
+    config.write_text("ForwardAgent yes\nForwardX11 yes\nRemoteForward /tmp/gpg /run/gpg\n")
+    monkeypatch.setattr(RemoteShell, "attempt", lambda *_: CommandResult(0, "0", ""))
+    with connect_ssh("host.invalid", ("-F", str(config)), str) as remote:
+        command = [*remote.ssh, "-G", remote.name]
+        settings = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    assert {"forwardagent no", "forwardx11 no"} <= set(settings.splitlines())
+    assert "/run/gpg" not in settings
