@@ -9,11 +9,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network
 
+from cluster.control.constraints import validate_trust_constraints
 from cluster.control.ipam.addresses import capacity, parse_subnet
 from cluster.control.ipam.ipv6 import validate_dual_stack
 from cluster.model.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.ids import ServiceId
-from cluster.model.labels import reject_service_labels
+from cluster.model.labels import (
+    ATTACH_CONSTRAINT_LABEL,
+    NETWORK_LABELS,
+    reject_service_labels,
+    reject_unknown_labels,
+)
 from cluster.model.network import NetworkSpec, SubnetSpec
 from cluster.model.service import PortSpec, PublishMode, ServiceSpec
 from cluster.model.task import is_ended, is_standalone, task_name
@@ -44,6 +50,13 @@ def validate_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
         ConflictError: If a subnet overlaps another network or contains a node's address.
     """
     reject_service_labels("network", spec.labels)
+    reject_unknown_labels(spec.labels, NETWORK_LABELS)
+    validate_trust_constraints("attach", spec.attach_constraints)
+    if spec.attach_constraints and not spec.attachable:
+        raise InvalidArgumentError(
+            f"label {ATTACH_CONSTRAINT_LABEL} applies only to attachable networks: add "
+            "--attachable, or remove the label"
+        )
     if len(spec.subnets) > SUBNETS_MAX:
         raise InvalidArgumentError(f"network {spec.name} has more than {SUBNETS_MAX} subnets")
     earlier: list[IPv4Network] = []

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from random import Random
 
-from cluster.control import orchestrator, reaper, stateful, volume_moves
+from cluster.control import orchestrator, reaper, standalone, stateful, volume_moves
 from cluster.control.ipam import allocator
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.scheduler import assign
@@ -58,6 +58,7 @@ def decide_all(
     """
     loops: tuple[Callable[[Snapshot], list[Change]], ...] = (
         lambda view: reaper.orphan_tasks(view, now),
+        lambda view: standalone.enforce_constraints(view, now),
         lambda view: stateful.adopt(view, services),
         lambda view: volume_moves.stop_users(view, now, rng),
         lambda view: orchestrator.decide(view, now, rng, services),

@@ -18,6 +18,8 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.node import Feature, Node
 from cluster.model.service import TaskSpec
 
+CONSTRAINTS_MAX = 16
+"""Limit on the constraints of an object other than a service."""
 _OPERATORS = ("==", "!=")
 _KEY = re.compile(r"[a-z_][a-z0-9\-_.]+", re.IGNORECASE)
 _VALUE = re.compile(r"[a-z0-9:\-_\s.*()?+\[\]\\^$|/]+", re.IGNORECASE)
@@ -44,6 +46,37 @@ def parse_constraints(texts: Iterable[str]) -> tuple[Constraint, ...]:
         InvalidArgumentError: If an expression is malformed.
     """
     return tuple(_parse(text) for text in texts)
+
+
+def validate_trust_constraints(purpose: str, texts: tuple[str, ...]) -> None:
+    """Validate constraints that select the nodes which are trusted with something.
+
+    A worker reports its own hostname, address, platform and engine labels, so they are rejected.
+
+    Args:
+        purpose: A word for error messages, such as `TLS`.
+        texts: The constraint expressions.
+
+    Raises:
+        InvalidArgumentError: If there are too many constraints, or if one is malformed or uses an
+            attribute that a worker can change.
+    """
+    if len(texts) > CONSTRAINTS_MAX:
+        raise InvalidArgumentError(
+            f"invalid {purpose} constraints: expected at most {CONSTRAINTS_MAX}"
+        )
+    for constraint in parse_constraints(texts):
+        key = constraint.key.lower()
+        is_label = key.startswith(_NODE_LABELS) and key != _NODE_LABELS
+        if not is_label and key not in ("node.id", "node.role"):
+            raise InvalidArgumentError(
+                f"invalid {purpose} constraint key '{constraint.key}': expected node.id, node.role "
+                "or node.labels.NAME, which a worker cannot change"
+            )
+        if key == "node.role" and constraint.value.lower() not in ("manager", "worker"):
+            raise InvalidArgumentError(
+                f"invalid node.role '{constraint.value}': expected manager or worker"
+            )
 
 
 def meets(node: Node, texts: tuple[str, ...]) -> bool:

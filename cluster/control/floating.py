@@ -11,8 +11,8 @@ from dataclasses import replace
 from hashlib import blake2b
 from ipaddress import ip_address, ip_network
 
-from cluster.control.certificates.tls_nodes import CONSTRAINTS_MAX, terminates_tls
-from cluster.control.constraints import meets, parse_constraints
+from cluster.control.certificates.tls_nodes import terminates_tls
+from cluster.control.constraints import CONSTRAINTS_MAX, meets, parse_constraints
 from cluster.model.cluster import (
     FLOATING_ADDRESSES_MAX,
     Cluster,

@@ -4,8 +4,9 @@ A guest is stored as a standalone task without a process. It lasts until it is d
 long its node is down. Repeating the request updates the guest, which keeps its address.
 
 Invariant: a compromised worker can send these requests too. It can attach only on itself and only
-to attachable networks, and can take neither a name nor a port that something else has. It claims a
-port on other nodes only if a manager has allowed that (`model.labels.PUBLISH_LABEL`).
+to attachable networks whose constraints it meets, and can take neither a name nor a port that
+something else has. It claims a port on other nodes only if a manager has allowed that
+(`model.labels.PUBLISH_LABEL`).
 """
 
 from __future__ import annotations
@@ -92,7 +93,7 @@ def decide(
         return decide_container(snapshot, node, request, now)
     check_request(request)
     requested = NetworkAttachmentSpec(NetworkId(request.network), request.aliases)
-    (target,) = resolve_networks(snapshot, [requested])
+    (target,) = resolve_networks(snapshot, node, [requested])
     spec = TaskSpec(HOST_IMAGE, labels=request.labels, networks=(target,))
     own = [it for it in guests(snapshot) if it.node == node]
     old = next((it for it in own if is_same_name(it.service_name, request.name)), None)

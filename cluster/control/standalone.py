@@ -4,8 +4,9 @@ Managers store these containers as tasks, so they get addresses and DNS names an
 all nodes. They are not replaced when they end. The service ID of such a task equals its task ID
 (see `model.task.is_standalone`).
 
-Invariant: a node can manage only its own containers, can attach them only to attachable networks,
-and receives no secrets for them. A compromised worker can send these requests too.
+Invariant: a node can manage only its own containers, can attach them only to attachable networks
+whose constraints it meets, and receives no secrets for them. A compromised worker can send these
+requests too.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from dataclasses import dataclass, fields, replace
 from typing import assert_never
 
 from cluster.control import container_networks
+from cluster.control.constraints import meets
 from cluster.control.ipam import container_claims as claims
 from cluster.control.slots import stop
 from cluster.model.container import NodeNetwork
@@ -32,10 +34,18 @@ from cluster.model.node import Availability, node_name
 from cluster.model.service import NetworkAttachmentSpec, TaskSpec
 from cluster.model.standalone import ContainerRestart, ContainerSettings, RestartMode
 from cluster.model.task import Task, TaskState, TaskStatus, container_id, is_ended, is_standalone
-from cluster.state.changes import Change, ChangeContainer, PutTask, RequestRun, SetDesiredState
+from cluster.state.changes import (
+    Change,
+    ChangeContainer,
+    DisconnectTask,
+    PutTask,
+    RequestRun,
+    SetDesiredState,
+)
 from cluster.state.containers import claims_at_start, is_idle
 from cluster.state.snapshot import Snapshot
 from cluster.state.task_networks import BRIDGE
+from cluster.state.tasks import NO_TASKS, Group
 from cluster.state.volume_moves import locked_nodes
 
 CONTAINERS_MAX = 100
@@ -138,7 +148,7 @@ def decide(snapshot: Snapshot, node: NodeId, request: ContainerRequest, now: flo
         case ConnectContainer(network=requested):
             task = _own_container(snapshot, node, request.id)
             if requested.target != BRIDGE:
-                (requested,) = resolve_networks(snapshot, [requested])
+                (requested,) = resolve_networks(snapshot, node, [requested])
             return [container_networks.connect(snapshot, task, requested)]
         case DisconnectContainer(network=name):
             task = _own_container(snapshot, node, request.id)
@@ -296,7 +306,7 @@ def new_task(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: fl
         service=ServiceId(request.id),
         service_name=request.name,
         spec=replace(
-            request.spec, networks=tuple(resolve_networks(snapshot, request.spec.networks))
+            request.spec, networks=tuple(resolve_networks(snapshot, node, request.spec.networks))
         ),
         node=node,
         desired_state=TaskState.READY,
@@ -307,13 +317,13 @@ def new_task(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: fl
 
 
 def resolve_networks(
-    snapshot: Snapshot, requested: Iterable[NetworkAttachmentSpec]
+    snapshot: Snapshot, node: NodeId, requested: Iterable[NetworkAttachmentSpec]
 ) -> Iterable[NetworkAttachmentSpec]:
     """Yield the requested networks with their IDs in place of names.
 
     Raises:
-        ClusterError: If a network does not exist, is not attachable, is listed twice, or cannot
-            provide the requested static address.
+        ClusterError: If a network does not exist, is not attachable for `node`, is listed twice,
+            or cannot provide the requested static address.
     """
     attached: set[NetworkId] = set()
     for attachment in requested:
@@ -323,10 +333,43 @@ def resolve_networks(
                 f"Could not attach to network {attachment.target}: rpc error: code = "
                 f"PermissionDenied desc = network {attachment.target} not manually attachable"
             )
+        if not _meets_constraints(snapshot, node, network):
+            raise ForbiddenError(
+                f"failed to attach to network {network.spec.name}: this node does not meet its "
+                f"constraint {','.join(network.spec.attach_constraints)}"
+            )
         if network.id in attached:
             raise InvalidArgumentError(f"network {network.spec.name} is specified multiple times")
         attached.add(network.id)
         yield claims.with_static_address(network, replace(attachment, target=network.id))
+
+
+def enforce_constraints(snapshot: Snapshot, now: float) -> list[Change]:
+    """Return the changes that take each network from the nodes which do not meet its constraints.
+
+    Containers are disconnected and keep running. Guests are detached. `now` is in Unix seconds.
+    """
+    constrained = {it.id: it for it in snapshot.networks.values() if it.spec.attach_constraints}
+    changes: list[Change] = []
+    for node in snapshot.nodes if constrained else ():
+        for task in snapshot.tasks.by_node.get(node, NO_TASKS).derive(_assigned_containers):
+            for network in filter(None, (constrained.get(it.target) for it in task.spec.networks)):
+                if _meets_constraints(snapshot, node, network):
+                    continue
+                if task.guest is None:
+                    changes.append(DisconnectTask(task.id, network.id))
+                else:
+                    changes += stop(task, TaskState.REMOVE, now)
+    return changes
+
+
+def _assigned_containers(tasks: Group) -> list[Task]:
+    return [t for t in tasks.values() if is_standalone(t) and t.status.state >= TaskState.ASSIGNED]
+
+
+def _meets_constraints(snapshot: Snapshot, node_id: NodeId, network: Network) -> bool:
+    node, constraints = snapshot.nodes.get(node_id), network.spec.attach_constraints
+    return not constraints or (node is not None and meets(node, constraints))
 
 
 def _find_network(snapshot: Snapshot, text: str) -> Network:

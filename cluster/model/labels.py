@@ -54,6 +54,8 @@ The command activates only nodes with this label, so a node that an operator pau
 """
 PUBLISH_LABEL = "hivewire.attach.publish"
 """Node label that lets a worker's guests publish ports on every node."""
+ATTACH_CONSTRAINT_LABEL = "hivewire.attach.constraint"
+"""Network label that selects the nodes whose containers and guests may join the network."""
 HTTPS_LABEL = "hivewire.https"
 PORT_ADDRESSES_MAX, PORT_SOURCES_MAX = 4, 32
 """Limits for the restrictions of one port, which must fit a gossip record together."""
@@ -385,6 +387,16 @@ _SETTINGS_LABELS = (
 )
 SERVICE_LABELS = (*_COMPOUND_LABELS, *declared_labels(RequestOptions).values(), *_SETTINGS_LABELS)
 """All service labels. Any other with the prefix `hivewire.` is rejected as a likely misspelling."""
+NETWORK_LABELS = (
+    Label(
+        ATTACH_CONSTRAINT_LABEL,
+        Syntax("Constraints on `node.id`, `node.role` or `node.labels`, separated by commas"),
+        "Allows only the nodes that meet all constraints to attach standalone containers and "
+        "guests. A node that stops meeting them has its containers disconnected and its guests "
+        "detached. Services are not affected. Requires an attachable network.",
+        default="All nodes",
+    ),
+)
 NODE_LABELS = (
     Label(
         VOLUMES_MISSING_LABEL,
@@ -418,7 +430,7 @@ def read_settings(labels: Mapping[str, str]) -> ServiceSettings:
     Raises:
         InvalidArgumentError: If a value is malformed, or a `hivewire.*` label is unknown.
     """
-    _reject_unknown_labels(labels)
+    reject_unknown_labels(labels, SERVICE_LABELS)
     traffic = read_labels(TrafficSettings, labels)
     return msgspec.structs.replace(read_labels(ServiceSettings, labels), traffic=traffic)
 
@@ -452,13 +464,13 @@ def reject_service_labels(kind: str, labels: Mapping[str, str]) -> None:
             )
 
 
-def _reject_unknown_labels(labels: Iterable[str]) -> None:
-    """Check the names of a service's `hivewire.*` labels against `SERVICE_LABELS`.
+def reject_unknown_labels(labels: Iterable[str], declared: Iterable[Label]) -> None:
+    """Check the names of an object's `hivewire.*` labels against those declared for its kind.
 
     Raises:
         InvalidArgumentError: If a name is unknown. The message suggests the closest known name.
     """
-    known = [label.name for label in SERVICE_LABELS]
+    known = [label.name for label in declared]
     endings = [label.removeprefix(_PREFIX) for label in known]
     for label in sorted(labels):
         is_literal = label in known and not label.startswith(f"{PORT_LABEL}.")

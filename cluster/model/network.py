@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Interface, IPv6Network
 
 from cluster.model.ids import Meta, NetworkId
+from cluster.model.labels import ATTACH_CONSTRAINT_LABEL
 from dataplane.dual_stack import SubnetPair
 from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, VXLAN_BYTES, WIREGUARD_OVERHEAD_BYTES
 
@@ -59,6 +60,12 @@ class NetworkSpec:
     def is_encrypted(self) -> bool:
         """Whether the network's traffic between nodes is encrypted."""
         return self.options.get(ENCRYPTED_OPTION, "false") not in ("false", "0")
+
+    @property
+    def attach_constraints(self) -> tuple[str, ...]:
+        """The constraints that a node must meet to attach containers and guests."""
+        text = self.labels.get(ATTACH_CONSTRAINT_LABEL)
+        return () if text is None else tuple(text.split(","))
 
     @property
     def overhead_bytes(self) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cluster.model.labels import NODE_LABELS, SERVICE_LABELS
+from cluster.model.labels import NETWORK_LABELS, NODE_LABELS, SERVICE_LABELS
 from docs.generate.markdown import paragraph
 
 _INTRODUCTION = """
@@ -29,9 +29,9 @@ services:
         hivewire.https.port: "80"
 ```
 
-The prefix `hivewire.` is reserved. An unknown service label with this prefix is rejected, and the
-error suggests the closest name. [Durations](configuration.md#durations-and-sizes) are at most 24
-hours, unless stated otherwise.
+The prefix `hivewire.` is reserved. An unknown service or network label with this prefix is
+rejected, and the error suggests the closest name.
+[Durations](configuration.md#durations-and-sizes) are at most 24 hours, unless stated otherwise.
 
 The guides to [HTTPS](../guides/https.md), [HTTP routing](../guides/http-routing.md),
 [volumes](../guides/volumes.md) and [availability](../guides/availability.md) show the labels in
@@ -42,7 +42,8 @@ use.
 def blocks() -> Iterator[str]:
     """Yield the blocks of the page."""
     yield _INTRODUCTION
-    for kind, labels in (("Service", SERVICE_LABELS), ("Node", NODE_LABELS)):
+    kinds = {"Service": SERVICE_LABELS, "Network": NETWORK_LABELS, "Node": NODE_LABELS}
+    for kind, labels in kinds.items():
         yield f"## {kind} labels"
         for label in sorted(labels, key=lambda it: it.name):
             yield f"### `{label.name}`"

@@ -15,7 +15,7 @@ from cluster.api.docker_json.fields import INT64_MAX, Fields, Json, as_object
 from cluster.api.docker_json.formats import nanoseconds
 from cluster.api.docker_json.request_keys import SWARM_INIT, SWARM_JOIN, SWARM_SPEC, canonical
 from cluster.api.docker_json.service_view import meta_view
-from cluster.control.certificates.tls_nodes import validate_tls_constraints
+from cluster.control.constraints import validate_trust_constraints
 from cluster.model.cluster import (
     DEFAULT_ADDRESS_POOL,
     DEFAULT_SUBNET_SIZE,
@@ -171,7 +171,7 @@ def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
     constraints = (
         spec.texts("TLSConstraints") if spec.has("TLSConstraints") else old.tls_constraints
     )
-    validate_tls_constraints(constraints)
+    validate_trust_constraints("TLS", constraints)
     delay_s = spec.fields("Orchestration").seconds("ReplacementDelay", old.replacement_delay_s)
     if delay_s > REPLACEMENT_DELAY_S_MAX:
         raise InvalidArgumentError(

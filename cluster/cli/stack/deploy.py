@@ -18,6 +18,7 @@ from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import ExternalObject, Stack
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.https import Https, read_https
+from cluster.model.labels import ATTACH_CONSTRAINT_LABEL
 from cluster.model.sharing import claim_conflict, disagreement
 
 _NOT_FOUND = 404
@@ -158,6 +159,9 @@ class Deployment:
         else:
             known = {key: found.get(key) for key in ("Driver", "Internal", "Attachable")}
             requested = {key: request.get(key) for key in known}
+            known[ATTACH_CONSTRAINT_LABEL] = found.fields("Labels").get(ATTACH_CONSTRAINT_LABEL)
+            labels = JsonObject(request).fields("Labels")
+            requested[ATTACH_CONSTRAINT_LABEL] = labels.get(ATTACH_CONSTRAINT_LABEL)
             options = found.fields("Options")
             options.pop(_VNI_OPTION, None)
             if _ENCRYPTED_OPTION not in JsonObject(request).fields("Options") and self._daemon.get(

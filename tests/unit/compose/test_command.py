@@ -99,6 +99,19 @@ services:
     assert policy == '{"Services":["myshop_api","myshop_db"],"Attachments":[]}\n'
 
 
+async def test_new_attach_constraint_of_an_existing_network_is_rejected(
+    shell: Shell, here: Path
+) -> None:
+    stack = """
+services: {a: {image: host, command: "true", networks: [open]}}
+networks: {open: {attachable: true, labels: [%s]}}
+"""
+    (here / "stack.yml").write_text(stack % "")
+    await shell.run("stack", "deploy", "--detach", "x")
+    (here / "stack.yml").write_text(stack % "hivewire.attach.constraint=node.role==manager")
+    assert "a network cannot be changed" in await shell.run("stack", "deploy", "x", code=1)
+
+
 async def test_deploy_reports_all_errors_and_changes_nothing(shell: Shell, here: Path) -> None:
     (here / "stack.yml").write_text("""
 services:

@@ -15,6 +15,12 @@ from cluster.state.apply import apply
 from cluster.state.changes import PutCluster, PutNetwork, PutNode, PutService
 from cluster.state.snapshot import Snapshot
 
+CONSTRAINT = "hivewire.attach.constraint"
+
+
+def attachable(labels: dict[str, str]) -> NetworkSpec:
+    return NetworkSpec("app", labels, attachable=True)
+
 
 def reserving(*addresses: str) -> NetworkSpec:
     subnet = SubnetSpec("10.3.0.0/29", aux_addresses={it: it for it in addresses})
@@ -69,6 +75,11 @@ def test_valid_network_is_accepted(requested: NetworkSpec) -> None:
         (spec("10.3.0.0/24", ip_range="x"), "IP range 'x': expected CIDR"),
         (spec("10.3.0.0/24", ip_range="10.3.0.1/32"), "leaves no address"),
         (NetworkSpec("n", labels={"hivewire.allow": "api"}), "expected it on a service"),
+        (NetworkSpec("n", labels={CONSTRAINT: "node.role==manager"}), "add --attachable"),
+        (attachable({"hivewire.attach.constraints": "node.role==manager"}), f"mean {CONSTRAINT}?"),
+        (attachable({CONSTRAINT: "node.hostname==db"}), "which a worker cannot change"),
+        (attachable({CONSTRAINT: "node.role==manager,"}), "expected one operator"),
+        (attachable({CONSTRAINT: ""}), "expected one operator"),
         (spec("10.3.0.0/24", ip_range="10.3.0.255/32"), "leaves no address"),
         (NetworkSpec("app", subnets=(SubnetSpec("10.3.0.0/24"),) * 2), "overlaps subnet"),
         (NetworkSpec("app", subnets=(SubnetSpec("10.3.0.0/24"),) * 17), "more than 16 subnets"),

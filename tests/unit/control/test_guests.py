@@ -15,13 +15,13 @@ from cluster.control import reaper
 from cluster.control.admission import check_ports
 from cluster.control.guests import AttachGuest, decide
 from cluster.control.ipam.allocator import DYNAMIC_PORTS
-from cluster.control.standalone import RemoveContainer
-from cluster.model.errors import ClusterError
+from cluster.control.standalone import ConnectContainer, RemoveContainer, StartContainer
+from cluster.model.errors import ClusterError, ForbiddenError
 from cluster.model.https import Https
 from cluster.model.ids import NetworkId, NodeId, TaskId
 from cluster.model.labels import PUBLISH_LABEL
 from cluster.model.node import Availability, NodeState, Role
-from cluster.model.service import PortSpec, PublishMode
+from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode
 from cluster.model.standalone import GUEST_PORTS_MAX, GuestKind, GuestSpec
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.changes import (
@@ -37,7 +37,7 @@ from cluster.state.changes import (
 from cluster.state.guests import guest_ports, guests
 from cluster.state.ports import TASK_PORTS, published_ports, used_ports
 from cluster.state.snapshot import Snapshot
-from tests.unit.control.test_standalone import after
+from tests.unit.control.test_standalone import after, make
 from tests.unit.control.world import World
 
 TRUSTED, WORKER = NodeId("n1"), NodeId("n2")
@@ -230,3 +230,35 @@ def test_namespace_joins_a_network_only_once(snapshot: Snapshot) -> None:
 def test_network_removal_names_the_guest_that_prevents_it(snapshot: Snapshot) -> None:
     with pytest.raises(ClusterError, match=r"in use by task \w+: detach db first"):
         after(attached(snapshot, WORKER, request()), DeleteNetwork(NetworkId("shop")))
+
+
+@pytest.fixture
+def constrained(snapshot: Snapshot) -> Snapshot:
+    """Return the state in which only the node TRUSTED may attach to the network `shop`."""
+    shop = snapshot.networks[NetworkId("shop")]
+    labels = {"hivewire.attach.constraint": f"node.role==worker, node.labels.{PUBLISH_LABEL}==true"}
+    return after(snapshot, PutNetwork(replace(shop, spec=replace(shop.spec, labels=labels))))
+
+
+def test_worker_outside_the_networks_constraint_cannot_attach(constrained: Snapshot) -> None:
+    unattached = make(2, "unattached")
+    state = after(constrained, *decide(constrained, WORKER, unattached, 9.0))
+    connect = ConnectContainer(unattached.id, NetworkAttachmentSpec(NetworkId("shop")))
+    for wanted in (request(), make(3, "box", "shop"), connect):
+        with pytest.raises(ForbiddenError, match=r"does not meet.*node\.role==worker"):
+            decide(state, WORKER, wanted, 9.0)
+    assert only(attached(state, TRUSTED, request())).attachments
+
+
+def test_node_loses_the_network_when_it_stops_meeting_the_constraint(constrained: Snapshot) -> None:
+    state, box = attached(constrained, TRUSTED, request()), make(2, "box", "shop")
+    state = after(state, *decide(state, TRUSTED, box, 9.0))
+    state = after(state, *decide(state, TRUSTED, StartContainer(box.id), 9.0))
+    assert state.tasks[box.id].attachments
+
+    node = state.nodes[TRUSTED]
+    state = after(state, PutNode(replace(node, spec=replace(node.spec, labels={}))))
+    assert not list(guests(state))
+    container = state.tasks[box.id]
+    assert (container.spec.networks, container.attachments) == ((), ())
+    assert container.desired_state is TaskState.RUNNING

@@ -8,6 +8,7 @@ import pytest
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.label_syntax import declared_labels
 from cluster.model.labels import (
+    NETWORK_LABELS,
     NODE_LABELS,
     SERVICE_LABELS,
     ServiceSettings,
@@ -24,7 +25,7 @@ SETTINGS = [
 
 
 def test_each_label_is_declared_once() -> None:
-    names = [label.name for label in (*SERVICE_LABELS, *NODE_LABELS)]
+    names = [label.name for label in (*SERVICE_LABELS, *NETWORK_LABELS, *NODE_LABELS)]
     assert len(names) == len(set(names))
 
 
