@@ -3,12 +3,9 @@
 The restrictions in the `hivewire.port.*` labels are stored in each `PortSpec`, so that a port and
 its restriction are never apart.
 
-`hivewire.allow` lists names, which need not exist yet. Each name stands for the first of these that
-exists, so that nothing can gain access by taking the name of a service:
-
-1. The service of that name in the same stack, such as `shop_api` for `api`.
-2. The service with exactly that name.
-3. The guest with that name.
+`hivewire.allow` lists callers, which need not exist yet. A name stands for the service of that name
+in the same stack, such as `shop_api` for `api`, or else for the service with exactly that name. A
+guest is listed with the ID of its node, because any worker could create a guest with a free name.
 
 Standalone containers never match, because their names are not unique in the cluster. Neither do
 aliases and hostnames.
@@ -22,6 +19,7 @@ from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.ids import NodeId
 from cluster.model.label_syntax import read_restriction
 from cluster.model.labels import HTTPS_LABEL, PORT_ADDRESSES_MAX, PORT_SOURCES_MAX, STACK_LABEL
 from cluster.model.port_labels import ADDRESS, FROM, port_label, split_port_label
@@ -37,18 +35,27 @@ class AccessPolicy:
     services: tuple[str, ...] = ()
     """Full service names, including the service's own."""
     guests: tuple[str, ...] = ()
+    """See `guest_caller`."""
 
-    def admits(self, name: str, *, is_standalone: bool, is_guest: bool) -> bool:
+    def admits(
+        self, name: str, node: NodeId | None, *, is_standalone: bool, is_guest: bool
+    ) -> bool:
         """Return whether a task may connect.
 
         Args:
             name: The name of the task's service, container or guest.
+            node: The task's node.
             is_standalone: Whether the task belongs to no service.
             is_guest: Whether the task is a guest.
         """
         if is_standalone:
-            return is_guest and name.lower() in self.guests
+            return is_guest and guest_caller(name, node) in self.guests
         return name.lower() in self.services
+
+
+def guest_caller(name: str, node: NodeId | None) -> str:
+    """Return the item of `hivewire.allow` that admits a guest: `NAME@NODE_ID`, in lowercase."""
+    return f"{name.lower()}@{node}"
 
 
 def service_names(services: Iterable[Service]) -> frozenset[str]:
@@ -67,16 +74,14 @@ def access_policy(spec: ServiceSpec, existing: Container[str]) -> AccessPolicy |
     if names is None:
         return None
     stack = spec.labels.get(STACK_LABEL, "").lower()
-    services, guests = {spec.name.lower()}, list[str]()
-    for name in names:
+    services, guests = {spec.name.lower()}, tuple(name for name in names if "@" in name)
+    for name in set(names).difference(guests):
         sibling = f"{stack}_{name}" if stack else name
         # Names of missing services are included, because their last tasks may still be stopping.
         services.add(sibling)
         if sibling not in existing:
             services.add(name)
-            if name not in existing:
-                guests.append(name)
-    return AccessPolicy(tuple(sorted(services)), tuple(guests))
+    return AccessPolicy(tuple(sorted(services)), guests)
 
 
 def may_call(caller: Task, service: Service, services: Iterable[Service]) -> bool:
@@ -89,7 +94,10 @@ def may_call(caller: Task, service: Service, services: Iterable[Service]) -> boo
     """
     policy = access_policy(service.spec, service_names(services))
     return policy is None or policy.admits(
-        caller.service_name, is_standalone=is_standalone(caller), is_guest=caller.guest is not None
+        caller.service_name,
+        caller.node,
+        is_standalone=is_standalone(caller),
+        is_guest=caller.guest is not None,
     )
 
 

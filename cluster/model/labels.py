@@ -20,6 +20,7 @@ from typing import Annotated
 import msgspec
 
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.ids import ID_LENGTH
 from cluster.model.label_syntax import (
     BOOLEAN,
     DURATION,
@@ -70,7 +71,7 @@ STACK_LABEL = "com.docker.stack.namespace"
 _PREFIX = "hivewire."
 ALLOWED_NAMES_MAX = 100
 REQUESTS_MAX = 1_000_000
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
+_CALLER = re.compile(rf"[A-Za-z0-9][A-Za-z0-9_.-]{{0,62}}(@[a-z0-9]{{{ID_LENGTH}}})?")
 _RATE = re.compile(r"([1-9][0-9]{0,6})/([smh])")
 _PERIODS_S = {"s": 1, "m": 60, "h": 3600}
 
@@ -95,7 +96,7 @@ class RateLimit:
 
 def _callers(text: str) -> tuple[str, ...] | None:
     names = [name.strip() for name in text.split(",")] if text.strip() else []
-    if len(names) > ALLOWED_NAMES_MAX or not all(map(_NAME.fullmatch, names)):
+    if len(names) > ALLOWED_NAMES_MAX or not all(map(_CALLER.fullmatch, names)):
         return None
     return tuple(sorted({name.lower() for name in names}))
 
@@ -107,7 +108,7 @@ def _rate_limit(text: str) -> RateLimit | None:
     return RateLimit(int(match[1]), _PERIODS_S[match[2]])
 
 
-_NAMES = f"{ALLOWED_NAMES_MAX} names of services or guests, separated by commas"
+_NAMES = f"{ALLOWED_NAMES_MAX} service names or GUEST@NODE_ID, separated by commas"
 _CALLERS = Syntax(f"Up to {_NAMES}", f"up to {_NAMES}", _callers)
 _RATE_LIMIT = Syntax(
     "Requests per second, minute or hour, such as `100/s`, `600/m` or `50/h`",

@@ -33,17 +33,20 @@ def plan_callers(
         resolved: The network's endpoints after conflict resolution.
         stranded: Its endpoints on nodes whose daemon is dead but whose host responds.
     """
-    records = {address: endpoint.record for address, endpoint in resolved.at.items()}
-    for record in (endpoint.record for endpoint in stranded):
-        address = record.address
-        if address is not None and record.allocation >= records.get(address, record).allocation:
-            records[address] = record
-    allowed = frozenset(
-        address
-        for address, it in records.items()
-        if policy.admits(it.service_name, is_standalone=it.is_standalone, is_guest=it.is_guest)
+    holders = dict(resolved.at)
+    for endpoint in stranded:
+        address, allocation = endpoint.record.address, endpoint.record.allocation
+        if address is not None and allocation >= holders.get(address, endpoint).record.allocation:
+            holders[address] = endpoint
+    allowed = frozenset(address for address, it in holders.items() if _admits(policy, it))
+    return Callers(allowed, frozenset(holders.keys() - allowed))
+
+
+def _admits(policy: AccessPolicy, endpoint: Endpoint) -> bool:
+    it = endpoint.record
+    return policy.admits(
+        it.service_name, endpoint.owner, is_standalone=it.is_standalone, is_guest=it.is_guest
     )
-    return Callers(allowed, frozenset(records.keys() - allowed))
 
 
 def published_targets(task: Task, service: ServiceInfo) -> frozenset[tuple[str, int]]:

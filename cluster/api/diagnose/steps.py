@@ -13,7 +13,7 @@ from cluster.api.diagnose import path_steps
 from cluster.api.diagnose.case import Case, Destination, display_name
 from cluster.api.diagnose.evidence import Evidence, doctor_error, is_internal, listed, serving
 from cluster.api.diagnose.messages import DnsResult, Step, StepResult
-from cluster.model.access import may_call
+from cluster.model.access import guest_caller, may_call
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId
 from cluster.model.labels import ALLOW_LABEL, Balance
@@ -247,6 +247,8 @@ def _check_policy(case: Case, destination: Destination) -> Step:
     name, allowed = service.spec.name, service.spec.settings.allowed_names or ()
     if may_call(case.source, service, case.snapshot.services.values()):
         return Step("policy", _OK, f"the policy of {name} allows {caller}")
+    if case.source.guest is not None:
+        caller = guest_caller(caller, case.source.node)
     text = f"the policy of {name} does not allow {caller} (allowed: {listed(allowed) or 'none'})"
     if is_standalone(case.source) and case.source.guest is None:
         remedy = "A policy cannot allow a standalone container. Run the caller as a service."

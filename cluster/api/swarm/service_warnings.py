@@ -14,11 +14,13 @@ from posixpath import dirname
 
 from cluster.api.backend.node_context import EngineInfo
 from cluster.control.constraints import meets, required_features
+from cluster.model.access import guest_caller
 from cluster.model.container import ENGINE_SOCKETS, HOST_IMAGE, MountKind, is_engine_socket
 from cluster.model.https import REDIRECT_PORT
 from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, STOP_DELAY_LABEL
 from cluster.model.node import Feature, Node, NodeState, node_name
 from cluster.model.service import EndpointMode, PublishMode, Resources, ServiceSpec, TaskSpec
+from cluster.state.guests import guests
 from cluster.state.snapshot import Snapshot
 
 NODES_SHOWN_MAX = 5
@@ -153,6 +155,12 @@ def access_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
         found.append(f"tasks with NET_ADMIN can remove the rules of their own {ALLOW_LABEL} label")
     if not is_restricted and not is_exempt:
         return found
+    found += (
+        f"{ALLOW_LABEL} does not admit the guest {it.service_name} by its name alone: list it as "
+        f"{guest_caller(it.service_name, it.node)}"
+        for it in guests(snapshot)
+        if it.service_name.lower() in (spec.settings.allowed_names or ())
+    )
     networks = {attachment.target for attachment in spec.task.networks}
     for other in (service.spec for service in snapshot.services.values()):
         if other.name == spec.name or networks.isdisjoint(a.target for a in other.task.networks):

@@ -40,7 +40,7 @@ from tests.unit.agent.test_nodes import benches, on, told
 from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
-POLICY = AccessPolicy(services=("api", "web"), guests=("vm",))
+POLICY = AccessPolicy(services=("api", "web"), guests=(f"vm@{B}",))
 WEB = replace(service(EndpointMode.VIP, published()), policy=POLICY)
 RESTRICTED = assignment(task(1), services=(WEB,))
 
@@ -83,6 +83,15 @@ def test_policy_admits_listed_callers_in_every_phase() -> None:
     )
     callers = Callers(addresses(1, 2, 3, 4, 5, 10), addresses(6, 7, 8, 9))
     assert found.policy == Policy((callers,), frozenset({("tcp", 80)}))
+
+
+def test_guest_is_denied_on_another_node_than_the_policy_names() -> None:
+    web = replace(WEB, policy=replace(POLICY, guests=(f"vm@{C}",)))
+    policy = sandbox(
+        assignment(task(1), services=(web,)), standalone(5, "vm", is_guest=True)
+    ).policy
+    assert policy is not None
+    assert policy.callers == (Callers(addresses(1), addresses(5)),)
 
 
 def test_host_mode_port_is_open_on_the_gateway_interface() -> None:

@@ -13,7 +13,7 @@ from cluster.api.swarm.service_warnings import access_warnings
 from cluster.dispatch.assignments import view_of
 from cluster.model.access import access_policy, may_call
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.ids import NetworkId, ServiceId, TaskId
+from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import (
     ALLOW_LABEL,
     ANTI_SPOOFING_LABEL,
@@ -28,8 +28,10 @@ from cluster.model.service import (
     TaskSpec,
     check_label_requirements,
 )
+from cluster.model.standalone import GuestKind, GuestSpec
 from cluster.model.task import Task
 from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import tasks_of
 from tests.fakes.specs import with_labels
 
 TASK = TaskSpec("image", networks=(NetworkAttachmentSpec(NetworkId("net")),))
@@ -43,10 +45,11 @@ def snapshot_of(*services: Service) -> Snapshot:
     return Snapshot(services={it.id: it for it in services})
 
 
-DB = service("shop_db", {ALLOW_LABEL: "API, other_web", STACK_LABEL: "shop"})
+NODE = NodeId("n" * 25)
+DB = service("shop_db", {ALLOW_LABEL: f"API, other_web, other_api@{NODE}", STACK_LABEL: "shop"})
 
 
-@given(st.text() | st.text("aZ9_-., \n"))
+@given(st.text() | st.text("aZ9_-.,@ \n"))
 def test_any_value_is_parsed_or_rejected(text: str) -> None:
     with contextlib.suppress(InvalidArgumentError):
         names = read_settings({ALLOW_LABEL: text}).allowed_names
@@ -58,6 +61,7 @@ def test_any_value_is_parsed_or_rejected(text: str) -> None:
     "labels",
     [
         *({ALLOW_LABEL: it} for it in ("a,,b", "a b", "*", "10.0.0.0/8", ",".join("a" * 101))),
+        *({ALLOW_LABEL: it} for it in ("vm@node2", "vm@", f"@{NODE}")),
         {ANTI_SPOOFING_LABEL: "no"},
     ],
 )
@@ -76,22 +80,22 @@ def test_label_needs_an_overlay_network(label: str) -> None:
 @pytest.mark.parametrize(
     ("existing", "admitted"),
     [
-        (set[str](), {"shop_api", "api", "guest api"}),
+        (set[str](), {"shop_api", "api"}),
         ({"api"}, {"shop_api", "api"}),
         ({"api", "shop_api"}, {"shop_api"}),
     ],
 )
-def test_name_means_the_stacks_service_then_any_service_then_a_guest(
+def test_name_means_the_stacks_service_then_any_service_and_never_a_guest(
     existing: set[str], admitted: set[str]
 ) -> None:
     policy = access_policy(DB.spec, existing)
     assert policy is not None
     kinds = {"": (False, False), "guest ": (True, True), "container ": (True, False)}
-    assert admitted == {
+    assert {*admitted, "guest other_api"} == {
         kind + name
         for name in ("api", "shop_api", "other_api")
         for kind, (is_standalone, is_guest) in kinds.items()
-        if policy.admits(name, is_standalone=is_standalone, is_guest=is_guest)
+        if policy.admits(name, NODE, is_standalone=is_standalone, is_guest=is_guest)
     }
 
 
@@ -110,6 +114,14 @@ def test_nodes_receive_a_new_policy_when_a_named_service_appears_or_disappears()
         view = view_of(snapshot_of(*services), view)
         assert view.services[DB.id].policy == access_policy(DB.spec, {it.id for it in services})
         assert view.directory[NetworkId("net")][DB.id].is_restricted
+
+
+def test_guest_that_is_listed_without_its_node_causes_a_warning() -> None:
+    guest = Task(
+        TaskId("g"), ServiceId("g"), "API", TASK, node=NODE, guest=GuestSpec(GuestKind.HOST)
+    )
+    (warning,) = access_warnings(DB.spec, Snapshot(tasks=tasks_of([guest])))
+    assert f"list it as api@{NODE}" in warning
 
 
 def test_ways_around_a_policy_cause_warnings() -> None:
