@@ -15,15 +15,22 @@ Source: decision 0038.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.ids import NodeId
+from cluster.model.ids import NetworkId, NodeId
 from cluster.model.label_syntax import read_restriction
-from cluster.model.labels import HTTPS_LABEL, PORT_ADDRESSES_MAX, PORT_SOURCES_MAX, STACK_LABEL
+from cluster.model.labels import (
+    ALLOW_LABEL,
+    HTTPS_LABEL,
+    PORT_ADDRESSES_MAX,
+    PORT_SOURCES_MAX,
+    STACK_LABEL,
+)
+from cluster.model.network import Network
 from cluster.model.port_labels import ADDRESS, FROM, port_label, split_port_label
-from cluster.model.service import PortSpec, Service, ServiceSpec
+from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec
 from cluster.model.task import Task, is_standalone
 from dataplane.access import Access, shortened
 
@@ -99,6 +106,30 @@ def may_call(caller: Task, service: Service, services: Iterable[Service]) -> boo
         is_standalone=is_standalone(caller),
         is_guest=caller.guest is not None,
     )
+
+
+def cleartext_warnings(spec: ServiceSpec, networks: Iterable[Network]) -> Iterator[str]:
+    """Yield a warning for each unencrypted network through which a restriction can be bypassed.
+
+    Without encryption, nodes recognize each other only by their source addresses.
+    """
+    attached = {it.target for it in spec.task.networks} if spec.is_restricted else set[NetworkId]()
+    limits_clients = any(it.access.sources for it in spec.ports if it.mode is PublishMode.INGRESS)
+    limits_clients |= spec.https is not None and bool(spec.https.sources or spec.https.client_ca)
+    for network in networks:
+        if network.spec.is_encrypted:
+            continue
+        text = f"network {network.spec.name} is not encrypted, so any node or host on the LAN can"
+        if network.id in attached:
+            yield (
+                f"{text} forge packets that pass the {ALLOW_LABEL} policy of {spec.name}: use a "
+                "network with `--opt encrypted`"
+            )
+        elif network.spec.ingress and limits_clients:
+            yield (
+                f"{text} forge packets that bypass the client restrictions of {spec.name}: "
+                "re-create the network with `--ingress --opt encrypted`"
+            )
 
 
 def with_access(ports: tuple[PortSpec, ...], labels: Mapping[str, str]) -> tuple[PortSpec, ...]:

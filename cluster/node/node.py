@@ -36,8 +36,8 @@ from cluster.model.ids import NodeId
 from cluster.model.node import Condition, Finding, describe_conditions
 from cluster.model.protocol_level import check_features
 from cluster.node.doctor.connectivity_checks import check_cluster
-from cluster.node.doctor.haproxy_checks import diagnose_haproxy
 from cluster.node.doctor.host_checks import check_before_joining, check_host
+from cluster.node.doctor.service_checks import diagnose_haproxy, diagnose_policies
 from cluster.node.manager.runner import Manager
 from cluster.node.member import conditions, description
 from cluster.node.member.agent import Agent
@@ -238,6 +238,7 @@ class Node:
         if member is not None:
             nodes = self.snapshot().nodes.values()
             found += conditions.diagnose_nodes(it for it in nodes if it.id != member.record.node)
+            found += diagnose_policies(self._engine_info.hostname, self.snapshot())
             if (agent := self.agent()) is not None:
                 found += diagnose_haproxy(agent.info)
             device = member.record.data_device

@@ -14,7 +14,7 @@ from posixpath import dirname
 
 from cluster.api.backend.node_context import EngineInfo
 from cluster.control.constraints import meets, required_features
-from cluster.model.access import guest_caller
+from cluster.model.access import cleartext_warnings, guest_caller
 from cluster.model.container import ENGINE_SOCKETS, HOST_IMAGE, MountKind, is_engine_socket
 from cluster.model.https import REDIRECT_PORT
 from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, STOP_DELAY_LABEL
@@ -147,7 +147,7 @@ def _low_ports(spec: ServiceSpec, facts: EngineInfo) -> list[str]:
 
 def access_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     """Return a warning for each way in which a new spec weakens its own or another policy."""
-    found: list[str] = []
+    found = list(cleartext_warnings(spec, snapshot.networks.values()))
     is_restricted, is_exempt = spec.is_restricted, _is_exempt(spec)
     if is_restricted and (spec.ports or spec.https):
         found.append(f"{ALLOW_LABEL} does not restrict published ports or HTTPS hostnames")

@@ -13,6 +13,7 @@ from cluster.api.swarm.service_warnings import access_warnings
 from cluster.dispatch.assignments import view_of
 from cluster.model.access import access_policy, may_call
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.https import Https
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import (
     ALLOW_LABEL,
@@ -20,9 +21,12 @@ from cluster.model.labels import (
     STACK_LABEL,
     read_settings,
 )
+from cluster.model.network import Network, NetworkSpec
+from cluster.model.node import Severity
 from cluster.model.service import (
     NetworkAttachmentSpec,
     PortSpec,
+    PublishMode,
     Service,
     ServiceSpec,
     TaskSpec,
@@ -30,8 +34,10 @@ from cluster.model.service import (
 )
 from cluster.model.standalone import GuestKind, GuestSpec
 from cluster.model.task import Task
+from cluster.node.doctor.service_checks import diagnose_policies
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
+from dataplane.access import Access
 from tests.fakes.specs import with_labels
 
 TASK = TaskSpec("image", networks=(NetworkAttachmentSpec(NetworkId("net")),))
@@ -131,3 +137,34 @@ def test_ways_around_a_policy_cause_warnings() -> None:
     assert access_warnings(router.spec, snapshot_of(DB)) == [warning]
     (warning,) = access_warnings(replace(DB.spec, ports=(PortSpec("tcp", 80),)), Snapshot())
     assert "published ports" in warning
+
+
+@pytest.mark.parametrize("options", [{}, {"encrypted": ""}])
+def test_policy_on_an_unencrypted_network_is_reported(options: dict[str, str]) -> None:
+    network = Network(NetworkId("net"), NetworkSpec("back", options=options))
+    state = replace(snapshot_of(DB, service("web")), networks={network.id: network})
+    warnings = access_warnings(DB.spec, state)
+    assert ["network back is not encrypted" in it for it in warnings] == ([] if options else [True])
+    findings = diagnose_policies("m1", state)
+    assert [(it.severity, it.text) for it in findings] == [
+        (Severity.WARNING, it) for it in warnings
+    ]
+
+
+@pytest.mark.parametrize("options", [{}, {"encrypted": ""}])
+def test_client_restriction_on_an_unencrypted_ingress_network_is_reported(
+    options: dict[str, str],
+) -> None:
+    ingress = Network(NetworkId("in"), NetworkSpec("ingress", options=options, ingress=True))
+    state = Snapshot(networks={ingress.id: ingress})
+    port, site = PortSpec("tcp", 80, 80), Https(("a.test",), 80)
+    restricted = replace(port, access=Access(sources=("10.0.0.0/8",)))
+    spec = ServiceSpec("web", TASK)
+    for exposed in (
+        replace(spec, ports=(restricted,)),
+        replace(spec, https=replace(site, client_ca="ca")),
+        replace(spec, https=replace(site, sources=("10.0.0.0/8",))),
+    ):
+        assert len(access_warnings(exposed, state)) == (not options)
+    local = replace(restricted, mode=PublishMode.HOST)
+    assert not access_warnings(replace(spec, ports=(port, local), https=site), state)

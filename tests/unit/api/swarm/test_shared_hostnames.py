@@ -16,7 +16,7 @@ from cluster.model.assignment import HttpsInfo
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import FileId
 from cluster.model.service import UpdateState, UpdateStatus
-from cluster.node.doctor.haproxy_checks import diagnose_haproxy
+from cluster.node.doctor.service_checks import diagnose_haproxy
 from cluster.node.member.https_proxy import routing_stats
 from cluster.state.changes import PutNode, PutService, RollBackService
 from cluster.state.snapshot import Snapshot

@@ -1,14 +1,14 @@
-"""Checks that the nodes which terminate TLS have HAProxy, if a service uses it (pure)."""
+"""Checks that the nodes and networks provide what the services' settings need (pure)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
+from cluster.model.access import cleartext_warnings
 from cluster.model.assignment import ClusterInfo
 from cluster.model.node import Finding, NodeState, Severity
+from cluster.state.snapshot import Snapshot
 from dataplane.haproxy.program import INSTALL_COMMAND
-
-CHECK = "haproxy"
 
 
 def diagnose_haproxy(info: ClusterInfo) -> Iterator[Finding]:
@@ -25,4 +25,11 @@ def diagnose_haproxy(info: ClusterInfo) -> Iterator[Finding]:
     text = f"HAProxy is missing, so {effect}: run {INSTALL_COMMAND} on that node"
     for node in nodes:
         if not node.has_haproxy:
-            yield Finding(node.hostname, CHECK, severity, text)
+            yield Finding(node.hostname, "haproxy", severity, text)
+
+
+def diagnose_policies(hostname: str, snapshot: Snapshot) -> Iterator[Finding]:
+    """Yield a warning for each restriction of a service that an unencrypted network weakens."""
+    for service in snapshot.services.values():
+        for text in cleartext_warnings(service.spec, snapshot.networks.values()):
+            yield Finding(hostname, "policy", Severity.WARNING, text)
