@@ -106,6 +106,41 @@ def test_guest_keeps_its_address_through_restart_drift_and_new_namespace(layout:
     lab.wait_until("it ends with its guest", lambda: not state_of(layout, "kept"))
 
 
+def test_worker_attaches_only_while_it_meets_the_networks_constraint(layout: Layout) -> None:
+    def run(node: str, command: str) -> str:
+        done = hivewire(layout, node, *command.split())
+        return done.stdout + done.stderr
+
+    constraint = "hivewire.attach.constraint=node.labels.trusted==yes"
+    run(MANAGER, f"network create --attachable --label {constraint} closed")
+    worker = lab.api_of(layout, WORKER)
+    guest = new_namespace(layout, WORKER, "bound")
+    container = {
+        "Image": "host",
+        "Cmd": ["sleep", "600"],
+        "HostConfig": {"NetworkMode": "closed"},
+    }
+    with pytest.raises(ClusterError, match="does not meet"):
+        worker.call("POST", "/containers/create?name=box", container)
+    assert "does not meet" in run(
+        WORKER, f"network attach closed --name g --netns {guest.namespace}"
+    )
+
+    run(MANAGER, f"node update --label-add trusted=yes {WORKER}")
+    worker.call("POST", "/containers/create?name=box", container)
+    worker.call("POST", "/containers/box/start")
+    attach(layout, WORKER, "closed", "bound", "--netns", str(guest.namespace))
+    assert "eth0" in run(WORKER, "exec box cat /proc/net/dev")
+
+    run(MANAGER, f"node update --label-rm trusted {WORKER}")
+    lab.wait_until("the guest is detached", lambda: "eth0" not in guest.run("ip -br link"))
+    lab.wait_until(
+        "it is disconnected", lambda: "eth0" not in run(WORKER, "exec box cat /proc/net/dev")
+    )
+    assert "lo:" in run(WORKER, "exec box cat /proc/net/dev")
+    worker.call("DELETE", "/containers/box?force=1")
+
+
 def test_host_is_a_guest_but_lets_nobody_else_in(layout: Layout) -> None:
     host, neighbor = Place(layout, MANAGER), Place(layout, WORKER)
     manager, worker = (str(node.address) for node in layout.nodes)
