@@ -121,7 +121,7 @@ class Handshakes:
         """
         if source == home:
             member.address, member.translated = home, None
-        elif home != member.address and self._reverify_budget.take(1, now=now):
+        elif home != member.address and self._outbox.may_respond(member, now=now):
             self._send_hello(member, now=now, to=home)
 
     def _make_hello(self, challenge: int, response: int) -> Hello:

@@ -394,7 +394,7 @@ class GossipProtocol:
             case Delta():
                 self._handle_delta(message, member, now=now)
             case wire.Suspect():
-                self._membership.handle_suspect(message, now=now)
+                self._membership.handle_suspect(message, member, now=now)
             case wire.Hello():
                 self._membership.handshakes.handle_hello(message, member, salt, source, now)
             case wire.PingRequest():

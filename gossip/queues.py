@@ -6,12 +6,13 @@ name replaces it. There is one deque per transmission count, so that sending nee
 
 Invariants:
     This node's own updates are sent before relayed ones, regardless of how many are queued.
-    All queues together hold at most `QUEUE_MAX` updates.
+    All queues together hold at most `QUEUE_MAX` updates, and relay at most `OWNER_MAX` records of
+        one node.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Container, Hashable
 from dataclasses import dataclass
 from enum import IntEnum
@@ -21,6 +22,8 @@ QUEUE_MAX = 4096
 
 On overflow, the oldest relayed update is dropped. Anti-entropy delivers it later.
 """
+OWNER_MAX = QUEUE_MAX // 4
+"""Maximum number of queued records of one other node. Further ones are not relayed."""
 _MISFITS_MAX = 8
 """Maximum number of updates that are skipped per packet because they exceed its remaining space."""
 _SLACK = 64
@@ -39,6 +42,7 @@ class Priority(IntEnum):
 @dataclass(slots=True)
 class _Item:
     name: Hashable
+    owner: str
     data: bytes
     left: int
     """Remaining transmissions, or 0 if the update is finished or was replaced."""
@@ -51,6 +55,7 @@ class _Tiers:
     def __init__(self) -> None:
         self._tiers: list[deque[_Item]] = [deque()]
         self._names: dict[Hashable, _Item] = {}
+        self.by_owner = Counter[str]()
 
     def __len__(self) -> int:
         return len(self._names)
@@ -59,11 +64,12 @@ class _Tiers:
     def has_unsent(self) -> bool:
         return any(item.left for item in self._tiers[0])
 
-    def put(self, name: Hashable, data: bytes, packets: int) -> None:
+    def put(self, name: Hashable, owner: str, data: bytes, packets: int) -> None:
         old = self._names.get(name)
         if old is not None:
-            old.left = 0
-        item = self._names[name] = _Item(name, data, packets)
+            self._remove(old)
+        item = self._names[name] = _Item(name, owner, data, packets)
+        self.by_owner[owner] += 1
         self._tiers[0].append(item)
         if sum(map(len, self._tiers)) > 2 * len(self._names) + _SLACK:
             self._tiers = [deque(item for item in tier if item.left) for tier in self._tiers]
@@ -73,7 +79,7 @@ class _Tiers:
             while tier:
                 item = tier.popleft()
                 if item.left:
-                    del self._names[item.name]
+                    self._remove(item)
                     return True
         return False
 
@@ -104,11 +110,16 @@ class _Tiers:
             self._put_back(item)
         return capacity_bytes
 
+    def _remove(self, item: _Item) -> None:
+        item.left = 0
+        del self._names[item.name]
+        self.by_owner[item.owner] -= 1
+
     def _put_back(self, item: _Item) -> None:
         item.left -= 1
         item.sent += 1
         if not item.left:
-            del self._names[item.name]
+            self._remove(item)
             return
         while len(self._tiers) <= item.sent:
             self._tiers.append(deque())
@@ -133,7 +144,14 @@ class Queues:
         return sum(len(tiers) for scopes in self._by_priority for tiers in scopes.values())
 
     def put(
-        self, scope: str, priority: Priority, name: Hashable, data: bytes, *, packets: int
+        self,
+        scope: str,
+        priority: Priority,
+        name: Hashable,
+        data: bytes,
+        *,
+        packets: int,
+        owner: str = "",
     ) -> None:
         """Queue an update for broadcast.
 
@@ -144,12 +162,17 @@ class Queues:
                 priority.
             data: Encoded message.
             packets: Number of times to transmit the update.
+            owner: The node that published the record, if the update is a relayed record.
         """
         if packets <= 0:
             return
+        relayed = self._by_priority[Priority.RELAYED_RECORD].values()
+        if owner and sum(tiers.by_owner[owner] for tiers in relayed) >= OWNER_MAX:
+            self.dropped += 1
+            return
         if len(self) >= QUEUE_MAX:
             self._drop_one()
-        self._by_priority[priority].setdefault(scope, _Tiers()).put(name, data, packets)
+        self._by_priority[priority].setdefault(scope, _Tiers()).put(name, owner, data, packets)
 
     def take(self, capacity_bytes: int, scopes: Container[str]) -> list[bytes]:
         """Return the updates for one packet, and count one transmission of each.

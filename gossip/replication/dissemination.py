@@ -14,7 +14,7 @@ from collections.abc import Hashable
 from functools import partial
 
 from gossip.core import Core
-from gossip.messages import Message
+from gossip.messages import Delta, Message, Update
 from gossip.outbox import Outbox
 from gossip.packets import encode
 from gossip.queues import Priority, Queues
@@ -55,7 +55,9 @@ class Disseminator:
         data = encode(message)
         if packets == 0 or len(data) > self._outbox.capacity_bytes:
             return  # anti-entropy delivers the record later
-        self._queues.put(scope, priority, name, data, packets=packets)
+        is_relayed = priority is Priority.RELAYED_RECORD
+        owner = message.owner if is_relayed and isinstance(message, Update | Delta) else ""
+        self._queues.put(scope, priority, name, data, packets=packets, owner=owner)
         self._step[scope] = 0
         due = now + self._core.rng.uniform(*self._config.batch_window_s)
         if scope not in self._due or self._due[scope][0] > due:

@@ -23,13 +23,13 @@ from gossip.replication.dissemination import Disseminator
 from gossip.scopes import Scopes
 from gossip.swim.probing import Prober, Reachability
 from gossip.swim.suspicion import Suspicions
-from gossip.timers import TokenBucket
+from gossip.timers import TokenBucket, TokenBuckets
 from gossip.views import IdentityConflict, MemberChanged, PathChanged
 
 _SUSPECT_REPORTS_PER_S = 50.0
 _SUSPECT_REPORTS_BURST = 512.0
-"""Burst size of processed Suspect messages, which limits the probes that a malicious node can
-cause.
+"""Burst size of processed Suspect messages per sender, which limits the probes that a malicious
+node can cause.
 """
 _ALARM_PAUSE_S = 60.0
 
@@ -72,7 +72,7 @@ class Membership:
         self.handshakes.send_via_relays = self.prober.send_via_relays
         self._core, self._scopes, self._disseminator = core, scopes, disseminator
         self._on_return = on_return
-        self._report_budget = TokenBucket(rate=_SUSPECT_REPORTS_PER_S, burst=_SUSPECT_REPORTS_BURST)
+        self._reports = TokenBuckets(rate=_SUSPECT_REPORTS_PER_S, burst=_SUSPECT_REPORTS_BURST)
         self._alarms = TokenBucket(rate=1 / _ALARM_PAUSE_S, burst=1)
 
     def set_members(self, listed: Iterable[MemberEntry], *, now: float) -> None:
@@ -86,7 +86,7 @@ class Membership:
             self._forget(member)
         self.handshakes.schedule_hellos(now=now)
 
-    def handle_suspect(self, suspect: Suspect, *, now: float) -> None:
+    def handle_suspect(self, suspect: Suspect, sender: Member, *, now: float) -> None:
         """Ping a node that was reported as possibly failed, and pass the report on if it is new.
 
         The report is ignored unless both the reporting node and the suspected node are currently
@@ -96,7 +96,9 @@ class Membership:
         reporter = self._core.members.get(suspect.reporter)
         if member is None or reporter is None or not (member.is_live and reporter.is_live):
             return
-        if suspect.incarnation != member.incarnation or not self._report_budget.take(1, now=now):
+        if suspect.incarnation != member.incarnation or not self._reports.take(
+            sender.node_id, now=now
+        ):
             return
         if self.suspicions.add(member.node_id, reporter.node_id, now=now):
             self._send_suspect(member, reporter.node_id, Priority.RELAYED_MEMBERSHIP, now=now)

@@ -12,10 +12,12 @@ from gossip.messages import (
     Delta,
     Digest,
     DigestStage,
+    Hello,
     Ping,
     PingRequest,
     Record,
     Stamp,
+    Suspect,
     Update,
 )
 from gossip.queues import QUEUE_MAX
@@ -209,3 +211,40 @@ def test_relayed_packets_are_limited_per_requester(a: SimProtocol, z: Insider) -
         z.send(a, *[PingRequest(number, "b", b"junk")] * 20)
 
     assert sum(data == b"junk" for data, _ in a.datagrams_to_send()) == 64
+
+
+def test_record_flood_leaves_space_in_the_broadcast_queue(a: SimProtocol, z: Insider) -> None:
+    z.attach(a)
+    before = a.stats().queued
+    for number in range(1, 1500):
+        z.send(a, z.write(f"k{number}", number))
+
+    assert a.stats().queued - before <= QUEUE_MAX // 4
+
+
+def _with_two_insiders() -> tuple[SimProtocol, Insider, Insider]:
+    a, y, z = make_protocol("a"), Insider("y"), Insider("z")
+    a.set_members(listed("yz"), now=0.0)
+    y.meet(a)
+    z.meet(a)
+    return a, y, z
+
+
+def test_suspect_flood_does_not_block_reports_of_other_members() -> None:
+    a, y, z = _with_two_insiders()
+    for _ in range(20):
+        z.send(a, *[Suspect("y", y.incarnation, "z")] * 50)
+    before = a.counters.suspicions
+    y.send(a, Suspect("z", z.incarnation, "y"))
+
+    assert a.counters.suspicions == before + 1
+
+
+def test_hello_flood_does_not_block_address_changes_of_other_members() -> None:
+    a, y, z = _with_two_insiders()
+    for _ in range(60):
+        z.send(a, *[z.hello(home=("192.0.2.1", 1))] * 20)
+    a.datagrams_to_send()
+    y.send(a, y.hello(home=("192.0.2.2", 1)))
+
+    assert ("192.0.2.2", 1) in [to for it, to in y.received(a) if isinstance(it, Hello)]

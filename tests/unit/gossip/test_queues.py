@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.queues import QUEUE_MAX, Priority, Queues
+from gossip.queues import OWNER_MAX, QUEUE_MAX, Priority, Queues
 
 
 def test_own_updates_are_sent_before_older_relayed_ones() -> None:
@@ -66,6 +66,18 @@ def test_overflow_drops_oldest_relayed_update_and_keeps_own() -> None:
     assert len(queues) == QUEUE_MAX
     assert queues.dropped == 11
     assert queues.take(5, {"net"}) == [b"own", b"11"]
+
+
+def test_relayed_records_of_one_node_have_a_share_across_scopes() -> None:
+    queues, relayed = Queues(), Priority.RELAYED_RECORD
+    queues.put("net", relayed, "first", b"modest", packets=1, owner="b")
+    for number in range(2 * QUEUE_MAX):
+        queues.put(f"net{number % 8}", relayed, number, b"x", packets=1, owner="z")
+
+    assert len(queues) == 1 + OWNER_MAX
+    assert queues.take(100, {"net", "net0"})[0] == b"modest"
+    queues.put("new", relayed, "later", b"again", packets=1, owner="z")
+    assert queues.has("new")
 
 
 @given(
