@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.ipam.addresses import AddressPool
-from cluster.control.ipam.container_claims import check_address
+from cluster.control.ipam.container_claims import check_address, check_share
 from cluster.model.container import NodeNetwork
 from cluster.model.errors import FailedPreconditionError, ForbiddenError, InvalidArgumentError
 from cluster.model.ids import NetworkId
@@ -42,6 +42,7 @@ def connect(snapshot: Snapshot, task: Task, requested: NetworkAttachmentSpec) ->
         raise FailedPreconditionError(f"container {task.service_name} is being removed")
     if network is not None:
         _check_overlay(snapshot, task, network, is_dynamic=not requested.address)
+        check_share(snapshot, task, [requested])
         check_address(snapshot, task, requested, is_needed_now=False)
         if not is_idle(task):
             check_address(snapshot, task, requested, is_needed_now=True)

@@ -301,7 +301,7 @@ def new_task(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: fl
             raise InvalidArgumentError(
                 f"option {field.name} is supported only for services, not for standalone containers"
             )
-    return Task(
+    task = Task(
         id=request.id,
         service=ServiceId(request.id),
         service_name=request.name,
@@ -314,6 +314,8 @@ def new_task(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: fl
         status=TaskStatus(TaskState.NEW, now, "created"),
         meta=Meta(created_at=now, updated_at=now),
     )
+    claims.check_share(snapshot, task, task.spec.networks)
+    return task
 
 
 def resolve_networks(

@@ -4,29 +4,32 @@ The node's request is checked here first, so that the user gets an error at once
 checks it again and has the last word, because it is the only writer of addresses.
 
 Invariant: a compromised worker can send these requests too. It gets no address that is reserved,
-in use, or configured for a container of another node, and no port on another node.
+in use, or configured for a container of another node, and no port on another node. It cannot
+exhaust a subnet.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from itertools import chain
 from zlib import crc32
 
-from cluster.control.ipam.addresses import reserved_addresses
+from cluster.control.ipam.address_usage import UsageIndex
+from cluster.control.ipam.addresses import address_to_int, capacity, reserved_addresses
 from cluster.control.scheduler.filters import TASKS_PER_NODE_MAX
 from cluster.model.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.network import Network
-from cluster.model.node import SCTP_NEEDS
+from cluster.model.node import SCTP_NEEDS, Role
 from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode
 from cluster.model.standalone import PortRequest
-from cluster.model.task import Task, is_ended, task_name
+from cluster.model.task import Task, is_ended, is_standalone, task_name
 from cluster.model.volume import mounted_volumes
 from cluster.state.guests import guest_ports, guests
 from cluster.state.ports import TASK_PORTS, cluster_ports, published_ports, used_ports
 from cluster.state.snapshot import Snapshot
+from cluster.state.task_networks import is_connected
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volume_moves import locked_nodes
 from dataplane.access import IPV4, Access
@@ -118,6 +121,39 @@ def check_address(
             raise ConflictError(f"{in_use} {task_name(other)}")
         if not is_needed_now and is_configured and other.node != task.node:
             raise ConflictError(f"{in_use} container {task_name(other)} on another node")
+
+
+def check_share(snapshot: Snapshot, task: Task, added: Iterable[NetworkAttachmentSpec]) -> None:
+    """Check that a worker takes at most half of the addresses that others leave free in a network.
+
+    Stopped containers count too, so that starting one is never refused for this reason.
+
+    Args:
+        snapshot: The cluster state.
+        task: A container or a guest.
+        added: The overlay networks that it is about to join.
+
+    Raises:
+        FailedPreconditionError: If the task's node already has its share of one of them.
+    """
+    node = snapshot.nodes.get(task.node) if task.node else None
+    if node is None or node.spec.role is Role.MANAGER:
+        return
+    tasks = [it for it in snapshot.tasks.values() if it.node == node.id and is_standalone(it)]
+    index = UsageIndex()
+    for network in (snapshot.networks[it.target] for it in added):
+        own = [it for it in tasks if is_connected(it, network.id)]
+        if not own or not network.vni:
+            continue
+        claims = (claim for it in own for claim in it.attachments if claim.network == network.id)
+        others = index.usage(snapshot, network.id).held - {
+            address_to_int(it.address) for it in claims
+        }
+        if 2 * len(own) >= sum(map(capacity, network.subnets)) - len(others):
+            raise FailedPreconditionError(
+                f"the containers and guests of this worker have half of the available addresses of "
+                f"network {network.spec.name}: remove some, or use a larger subnet"
+            )
 
 
 def check_volumes(snapshot: Snapshot, task: Task) -> None:

@@ -9,7 +9,13 @@ import pytest
 
 from cluster.control import standalone
 from cluster.control.batch import decide_all
-from cluster.control.standalone import CreateContainer, RemoveContainer, StartContainer, decide
+from cluster.control.standalone import (
+    ConnectContainer,
+    CreateContainer,
+    RemoveContainer,
+    StartContainer,
+    decide,
+)
 from cluster.model.container import FileReference, Mount, MountKind
 from cluster.model.errors import (
     ClusterError,
@@ -19,11 +25,12 @@ from cluster.model.errors import (
     NotFoundError,
 )
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.node import Role
 from cluster.model.service import NetworkAttachmentSpec, TaskSpec
 from cluster.model.task import TaskState, TaskStatus
 from cluster.model.volume import VolumeMove
 from cluster.state.apply import apply
-from cluster.state.changes import BeginMove, Change, DeleteNode, PutNetwork, ReportStatus
+from cluster.state.changes import BeginMove, Change, DeleteNode, PutNetwork, PutNode, ReportStatus
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
 from tests.unit.control.world import World
@@ -146,3 +153,26 @@ def test_task_of_a_service_cannot_be_removed_as_a_container() -> None:
     assert task.node == ME
     with pytest.raises(NotFoundError):
         decide(snapshot, ME, RemoveContainer(task.id), 9.0)
+
+
+@pytest.mark.parametrize("is_connected_later", [False, True])
+def test_worker_cannot_exhaust_a_subnet(snapshot: Snapshot, *, is_connected_later: bool) -> None:
+    def join(node: NodeId, number: int) -> None:
+        nonlocal snapshot
+        request = make(number, f"box{number}", *([] if is_connected_later else ["shop"]))
+        snapshot = after(snapshot, *decide(snapshot, node, request, 9.0))
+        if is_connected_later:
+            connect = ConnectContainer(request.id, NetworkAttachmentSpec(NetworkId("shop")))
+            snapshot = after(snapshot, *decide(snapshot, node, connect, 9.0))
+
+    shop = snapshot.networks[NetworkId("shop")]
+    small = replace(shop, subnet=shop.subnet.replace("/24", "/28"))  # 13 addresses
+    snapshot = replace(snapshot, networks={shop.id: small})
+    for number in range(7):
+        join(ME, number)
+    with pytest.raises(FailedPreconditionError, match="half of the available addresses"):
+        join(ME, 7)
+    join(OTHER, 8)
+    me = snapshot.nodes[ME]
+    snapshot = after(snapshot, PutNode(replace(me, spec=replace(me.spec, role=Role.MANAGER))))
+    join(ME, 9)
