@@ -68,6 +68,16 @@ CHANGES_S = 0.1
 """Minimum interval between assignment updates, as in SwarmKit's dispatcher."""
 SESSIONS_MAX = 6_000
 """Default session limit, which is above the maximum number of nodes in a cluster."""
+INPUT_BYTES_PER_S, INPUT_BURST_BYTES = 512 * 1024, 8 * 1024 * 1024
+"""Rate limit for one node's messages, beyond which its session is closed.
+
+An honest node stays far below it, because it waits for the acknowledgment of each status batch.
+"""
+MESSAGE_BYTES_MIN, HELLO_BYTES = 4096, 256 * 1024
+"""The least size that a message counts as, and the surcharge for opening a session.
+
+A new session costs the manager the node's full assignment.
+"""
 
 
 class SessionClosedError(Exception):
@@ -163,6 +173,7 @@ class SessionServer:
         self._reporter = LivenessReporter(self._liveness, forward, self._wake_all)
         self._statuses = StatusBatcher(propose)
         self._descriptions = TokenBuckets(rate=DESCRIPTIONS_PER_S, burst=DESCRIPTIONS_BURST)
+        self._input = TokenBuckets(rate=INPUT_BYTES_PER_S, burst=INPUT_BURST_BYTES)
         self._begun = self._malformed = self._silent = self._sent = 0
 
     async def run(self) -> None:
@@ -184,7 +195,7 @@ class SessionServer:
             address: The connection's source IP address.
         """
         try:
-            hello = await self._receive_hello(channel)
+            hello = await self._receive_hello(channel, identity.node)
             await self._serve(channel, identity, hello, address)
         except* ChannelClosedError as errors:
             logger.info(
@@ -267,12 +278,13 @@ class SessionServer:
 
     # One session.
 
-    async def _receive_hello(self, channel: Channel) -> Hello:
+    async def _receive_hello(self, channel: Channel, node: NodeId) -> Hello:
         self._check_not_isolated()
         if len(self._sessions) >= self._sessions_max:
             raise SessionClosedError(CloseCode.GOING_AWAY, "this manager has too many sessions")
+        self._charge(node, HELLO_BYTES)
         async with asyncio.timeout(HELLO_S):
-            hello = self._decode(await channel.receive())
+            hello = self._decode(node, await channel.receive())
         if not isinstance(hello, Hello):
             raise MalformedMessageError("protocol error: the node's first message must be Hello")
         self._check_level(hello.registration.description)
@@ -358,7 +370,7 @@ class SessionServer:
                 async with asyncio.timeout(grace_s):  # also covers a node that stops reading
                     data = await session.channel.receive()
                     self._record_contact(session)
-                    await self._receive(session, self._decode(data), group)
+                    await self._receive(session, self._decode(session.node, data), group)
             except TimeoutError:
                 self._silent += 1
                 raise SessionClosedError(
@@ -426,7 +438,12 @@ class SessionServer:
             await self._statuses.submit(session.node, reports)
         await session.send(StatusAck(batch.number))
 
-    def _decode(self, data: bytes) -> NodeMessage:
+    def _charge(self, node: NodeId, size_bytes: int) -> None:
+        if not self._input.take(node, max(size_bytes, MESSAGE_BYTES_MIN), now=self._loop.time()):
+            raise SessionClosedError(CloseCode.GOING_AWAY, "the node has sent too many messages")
+
+    def _decode(self, node: NodeId, data: bytes) -> NodeMessage:
+        self._charge(node, len(data))
         try:
             return decode_from_node_untrusted(data)
         except MalformedMessageError:

@@ -509,6 +509,35 @@ async def test_status_flood_is_throttled(tmp_path: Path) -> None:
     assert 12 * len(encode(batch)) <= BURST_BYTES + BYTES_PER_S * elapsed_s
 
 
+@virtual
+async def test_heartbeat_flood_closes_only_its_own_session(tmp_path: Path) -> None:
+    async def flood(end: NodeEnd) -> None:
+        for number in range(3000):
+            await end.send(Heartbeat(number))
+            await end.expect(HeartbeatAck)
+
+    async with serving(tmp_path) as served:
+        greedy, modest = [await served.session(await served.new_node()) for _ in range(2)]
+        with pytest.raises(ChannelClosedError, match="too many messages"):
+            await flood(greedy)
+        await modest.send(Heartbeat(1))
+        await modest.expect(HeartbeatAck)
+
+
+@virtual
+async def test_sessions_are_rate_limited_per_node(tmp_path: Path) -> None:
+    async def reconnect(served: Served, node: NodeId, pause_s: float) -> None:
+        for _ in range(40):
+            await (await served.session(node)).channel.close(CloseCode.NORMAL, "")
+            await asyncio.sleep(pause_s)
+
+    async with serving(tmp_path) as served:
+        greedy, modest = await served.new_node(), await served.new_node()
+        with pytest.raises(ChannelClosedError, match="too many messages"):
+            await reconnect(served, greedy, 0)
+        await reconnect(served, modest, 1)
+
+
 async def set_level(served: Served, node: NodeId, level: int) -> None:
     stored = served.world.snapshot().nodes[node]
     description = replace(stored.description, protocol_level=level)
