@@ -18,12 +18,14 @@ import socket
 import struct
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
 
 from aiohttp import web
-from aiohttp.typedefs import Handler
+from aiohttp.typedefs import Handler, Middleware
 
 from cluster.aio.connection import Connection
+from cluster.aio.request_shares import RequestShares
 from cluster.aio.task_group import TaskGroup
 from cluster.api import node_proxy
 from cluster.api.admin import (
@@ -63,7 +65,7 @@ from cluster.api.engine.containers import networks as container_networks
 from cluster.api.engine.containers import routes as containers
 from cluster.api.engine.events import EventHistory
 from cluster.api.engine.system import OS_TYPE
-from cluster.api.http.access import authorized
+from cluster.api.http.access import USER_HEADER, authorized, is_read_only
 from cluster.api.http.errors import PAGE_NOT_FOUND, message_of, status_of
 from cluster.api.http.forwarding import Forwarder, worker_readable_routes
 from cluster.api.http.request import (
@@ -96,7 +98,7 @@ from cluster.api.swarm import (
 from cluster.api.swarm import cluster as swarm
 from cluster.api.tcp_port import TcpPort
 from cluster.model.errors import ClusterError
-from gossip.connections import ConnectionLimit
+from gossip.connections import ConnectionLimit, source_network
 
 logger = logging.getLogger(__name__)
 
@@ -138,7 +140,8 @@ def make_app(backend: Backend, history: EventHistory, requests: RequestStats) ->
         requests: The counters that are updated for each request.
     """
     app = web.Application(
-        client_max_size=BODY_BYTES_MAX, middlewares=[requests.count, _error_middleware]
+        client_max_size=BODY_BYTES_MAX,
+        middlewares=[requests.count, _error_middleware, _within_shares(_reader)],
     )
     app.on_response_prepare.append(_add_headers(backend.engine_info().version))
     app[SERVER_STATE] = {}
@@ -239,7 +242,8 @@ async def _serve_public(
 ) -> None:
     """Serve some routes on a TCP address, without authentication, until `stack` is closed."""
     host, port = address
-    app = web.Application(middlewares=[_error_middleware])
+    shares = _within_shares(lambda request: source_network(request.remote or ""))
+    app = web.Application(middlewares=[_error_middleware, shares])
     app[SERVER_STATE] = {}
     app[REQUEST_STATS] = requests
     for route in routes:
@@ -281,6 +285,23 @@ def _limited(
         return None if runner.server is None else runner.server()  # None: shutting down
 
     return lambda: Connection(choose)
+
+
+def _within_shares(client_of: Callable[[web.Request], str | None]) -> Middleware:
+    """Return a middleware that charges each request to its client, unless that is None."""
+    shares = RequestShares()
+
+    @web.middleware
+    async def charge(request: web.Request, handler: Handler) -> web.StreamResponse:
+        if (client := client_of(request)) is None:
+            return await handler(request)
+        return await shares.run(client, partial(handler, request))
+
+    return charge
+
+
+def _reader(request: web.Request) -> str | None:
+    return f"user {request.headers.get(USER_HEADER)}" if is_read_only(request) else None
 
 
 def _peer_process(transport: asyncio.Transport) -> str:

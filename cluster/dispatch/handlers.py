@@ -30,6 +30,7 @@ from urllib.parse import quote
 import msgspec
 from aiohttp import web
 
+from cluster.aio.request_shares import RequestShares
 from cluster.ca.certificates import PeerIdentity
 from cluster.ca.errors import CertificateError
 from cluster.ca.tls import identity_of
@@ -88,10 +89,12 @@ from cluster.model.errors import (
     error_code,
 )
 from cluster.model.ids import ClusterId, NodeId
+from cluster.model.node import Role
 from cluster.model.task import TaskState, is_ended, is_standalone
 from cluster.model.text import loggable
 from cluster.state.changes import Change
 from cluster.store.replica import Replica
+from gossip.connections import source_network
 
 logger = logging.getLogger(__name__)
 
@@ -154,11 +157,13 @@ class Handlers:
     """Responds to a node's request for `IMAGE_BLOB_PATH`, after it has been authorized."""
     image_budget: WriteBudget = field(default_factory=WriteBudget)
     """Limits each node's rate of image requests, which cost a Raft read or a scan of a store."""
+    shares: RequestShares = field(default_factory=RequestShares)
 
     def application(self) -> web.Application:
         """Return the aiohttp application that serves the control port."""
         application = web.Application(
-            middlewares=[_errors_as_bodies, self._protect_api], client_max_size=REPORT_BYTES_MAX
+            middlewares=[_errors_as_bodies, self._within_share, self._protect_api],
+            client_max_size=REPORT_BYTES_MAX,
         )
         application.add_routes(
             [
@@ -271,6 +276,20 @@ class Handlers:
         return identity.node not in self.replica.snapshot().nodes
 
     @web.middleware
+    async def _within_share(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Charge a request to its worker, or else to its address. Managers are not limited."""
+        try:
+            node = self.admission.member(self._identity(request))
+        except ClusterError:
+            client = source_network(remote_address(request))
+        else:
+            if node.spec.role is Role.MANAGER:
+                return await handler(request)
+            # The Engine API requests of a worker's tasks must not delay the worker's own.
+            client = f"{node.id}/api" if request.path.startswith(f"{API_PATH}/") else node.id
+        return await self.shares.run(client, partial(handler, request))
+
+    @web.middleware
     async def _protect_api(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Restrict the Engine API to nodes that run a service task with the API socket mounted.
 
@@ -376,7 +395,10 @@ def remote_address(request: web.Request) -> str:
 
 
 async def _upgrade(request: web.Request, message_bytes_max: int) -> web.WebSocketResponse:
-    socket = web.WebSocketResponse(max_msg_size=message_bytes_max, compress=False, timeout=CLOSE_S)
+    # Nodes send no pings. Answering them would be work that no limit on messages covers.
+    socket = web.WebSocketResponse(
+        max_msg_size=message_bytes_max, compress=False, timeout=CLOSE_S, autoping=False
+    )
     await socket.prepare(request)
     return socket
 

@@ -14,7 +14,9 @@ from random import Random
 from unittest.mock import AsyncMock
 
 import pytest
+from aiohttp import WSMsgType
 
+from cluster.aio import request_shares
 from cluster.ca.certificates import new_request, read_identity_untrusted
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import pinning_context
@@ -25,10 +27,12 @@ from cluster.control.standalone import (
     RunContainer,
     StartContainer,
 )
+from cluster.dispatch.channel import CloseCode
 from cluster.dispatch.client import SessionClient
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
 from cluster.dispatch.http_client import call, http_session
 from cluster.dispatch.messages import ManagerAddress
+from cluster.dispatch.requests import CA_PATH, SESSION_PATH
 from cluster.dispatch.sessions import write_budget
 from cluster.model.container import ENGINE_SOCKETS, Mount, MountKind
 from cluster.model.errors import (
@@ -445,6 +449,39 @@ async def test_container_request_waits_for_the_write_budget_of_its_node_only(
                 await flooding.change_container([manager.at], container_request(2))
         await honest.change_container([manager.at], container_request(3))
         assert {task.service_name for task in world.snapshot().tasks.values()} == {"box1", "box3"}
+
+
+async def test_requests_count_against_the_share_of_their_worker_or_address(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(request_shares, "REQUESTS_MAX", 1)
+    manager, one, two = Manager(world), world.certify(Role.WORKER), world.certify(Role.WORKER)
+    async with running(manager), one.peers() as greedy, two.peers() as modest:
+        await world.add_node(one, Role.WORKER)
+        await world.add_node(two, Role.WORKER)
+        session = await greedy.open_session(manager.at)
+        with pytest.raises(UnavailableError, match="too many concurrent requests"):
+            await greedy.renew([manager.at], new_request().csr)
+        await modest.renew([manager.at], new_request().csr)
+        await session.close(CloseCode.NORMAL, "")
+        monkeypatch.setattr(request_shares, "REQUESTS_MAX", 0)
+        async with http_session() as http:
+            with pytest.raises(UnavailableError, match="too many concurrent requests"):
+                await call(http, manager.address, CA_PATH, context=pinning_context())
+
+
+async def test_websocket_ping_closes_the_session(world: World) -> None:
+    manager, worker = Manager(world), world.certify(Role.WORKER)
+    async with running(manager), http_session() as http:
+        await world.add_node(worker, Role.WORKER)
+        async with http.ws_connect(
+            f"https://{manager.address}{SESSION_PATH}",
+            ssl=worker.contexts().http,
+            server_hostname=manager.node,
+            autoping=False,
+        ) as socket:
+            await socket.ping()
+            assert (await socket.receive()).type is WSMsgType.CLOSE
 
 
 async def test_node_of_a_release_without_a_level_is_rejected(world: World) -> None:
