@@ -2,7 +2,8 @@
 
 aiohttp logs a traceback for every malformed request and every client that disconnects early. These
 become single INFO lines. Any other exception is a bug and keeps its traceback. The rate limit
-prevents unauthenticated clients from filling the disk.
+prevents unauthenticated clients from filling the disk. It covers every record that is logged on
+behalf of an untrusted client (see `cluster.aio.request_shares`), and gives each client a share.
 """
 
 from __future__ import annotations
@@ -13,13 +14,17 @@ from collections.abc import Callable
 
 from aiohttp.http_exceptions import HttpProcessingError
 
-from gossip.timers import TokenBucket
+from cluster.aio.request_shares import CLIENT
+from gossip.timers import TokenBucket, TokenBuckets
 
 _REASON_CHARS_MAX = 100
 """Maximum length of the reason. Only its first line is kept; aiohttp quotes client data below it.
 """
 LINES, LINES_PER_S = 500, 2.0
 """Burst size and sustained rate of client-caused log lines, which allows about 30 MB per day."""
+CLIENT_LINES, CLIENT_LINES_PER_S = 100, 0.5
+"""The share of one client. Lines without a known client count against their logger's share."""
+ARGUMENT_CHARS_MAX = 1000
 CLIENT_LOGGERS = (
     "aiohttp.server",
     "cluster.dispatch.handlers",
@@ -29,21 +34,26 @@ CLIENT_LOGGERS = (
 
 
 class RateLimitedLog(logging.Filter):
-    """A log filter that rate-limits records of level INFO and below."""
+    """A log filter that shortens and rate-limits the records that untrusted clients cause."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         super().__init__()
         self._clock = clock
         self._budget = TokenBucket(rate=LINES_PER_S, burst=LINES)
+        self._shares = TokenBuckets(rate=CLIENT_LINES_PER_S, burst=CLIENT_LINES)
         self._suppressed = 0
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to emit the record, adding the number of records suppressed before it."""
-        if record.levelno > logging.INFO:
+        client, is_problem, now = CLIENT.get(), record.levelno > logging.INFO, self._clock()
+        if not client and (is_problem or record.name not in CLIENT_LOGGERS):
             return True
-        if not self._budget.take(1, now=self._clock()):
+        has_share = self._shares.take(client or record.name, now=now)
+        if not has_share or not (is_problem or self._budget.take(1, now=now)):
             self._suppressed += 1
             return False
+        if isinstance(record.args, tuple):
+            record.args = tuple(map(_shortened, record.args))
         if self._suppressed:
             arguments = record.args
             if not arguments or not isinstance(arguments, tuple):
@@ -52,6 +62,11 @@ class RateLimitedLog(logging.Filter):
             record.args = (*arguments, self._suppressed)
             self._suppressed = 0
         return True
+
+
+def _shortened(argument: object) -> object:
+    is_long = isinstance(argument, str | Exception) and len(str(argument)) > ARGUMENT_CHARS_MAX
+    return str(argument)[:ARGUMENT_CHARS_MAX] if is_long else argument
 
 
 class _ClientErrorFilter(logging.Filter):
@@ -73,8 +88,7 @@ def _make_line(record: logging.LogRecord, message: str, detail: str) -> None:
 
 
 def install_filters() -> None:
-    """Install the shortening and rate-limiting filters on the loggers of the HTTP servers."""
+    """Install the shortening and rate-limiting filters, after logging is configured."""
     logging.getLogger("aiohttp.server").addFilter(_ClientErrorFilter())
-    lines = RateLimitedLog(time.monotonic)
-    for name in CLIENT_LOGGERS:
-        logging.getLogger(name).addFilter(lines)
+    for handler in logging.getLogger().handlers:
+        handler.addFilter(RateLimitedLog(time.monotonic))

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Generator
+from collections.abc import Callable, Generator
+from contextvars import Context
 
 import pytest
 from aiohttp import web
 from aiohttp.http_exceptions import BadStatusLine
 
+from cluster.aio.request_shares import CLIENT
 from cluster.node.process import http_log
 
 LOGGER = logging.getLogger("aiohttp.server")
@@ -17,7 +19,7 @@ LOGGER = logging.getLogger("aiohttp.server")
 
 @pytest.fixture
 def caplog(caplog: pytest.LogCaptureFixture) -> Generator[pytest.LogCaptureFixture]:
-    loggers = [logging.getLogger(name) for name in http_log.CLIENT_LOGGERS]
+    loggers = [LOGGER, *logging.getLogger().handlers]
     before = [list(logger.filters) for logger in loggers]
     http_log.install_filters()
     yield caplog
@@ -41,15 +43,38 @@ def test_a_malformed_request_is_one_line_and_a_bug_keeps_its_traceback(
     assert bug.exc_info is not None
 
 
+def on_behalf_of(client: str, function: Callable[..., object], *arguments: object) -> object:
+    context = Context()
+    context.run(CLIENT.set, client)
+    return context.run(function, *arguments)
+
+
+@pytest.mark.parametrize("level", [logging.INFO, logging.ERROR])
+def test_client_that_floods_any_logger_loses_only_its_own_lines(
+    caplog: pytest.LogCaptureFixture, level: int
+) -> None:
+    caplog.set_level(logging.INFO)
+    log = logging.getLogger("cluster.api.http.access").log
+    for client in [*["greedy"] * 1000, "modest", ""]:
+        on_behalf_of(client, log, level, "user=%s path=%r", client, "x" * 10_000)
+    *flood, modest, own = caplog.messages
+    assert len(flood) < 2 * http_log.CLIENT_LINES
+    assert max(map(len, flood)) < 2 * http_log.ARGUMENT_CHARS_MAX
+    assert modest.startswith("user=modest")
+    assert len(own) > 10_000
+
+
 def test_info_records_are_rate_limited() -> None:
     now = 0.0
     lines = http_log.RateLimitedLog(lambda: now)
 
     def passes(level: int) -> str | None:
-        record = logging.LogRecord("x", level, "", 0, "refused: address=%s", ("192.0.2.1",), None)
+        message, address = "refused: address=%s", "192.0.2.1"
+        record = logging.LogRecord(LOGGER.name, level, "", 0, message, (address,), None)
         return record.getMessage() if lines.filter(record) else None
 
-    assert sum(passes(logging.INFO) is not None for _ in range(2000)) == http_log.LINES
+    found = [on_behalf_of(str(number), passes, logging.INFO) for number in range(2000)]
+    assert sum(it is not None for it in found) == http_log.LINES
     assert passes(logging.WARNING) == "refused: address=192.0.2.1"
     now = 1.0
     assert passes(logging.INFO) == f"refused: address=192.0.2.1 suppressed={2000 - 500}"
