@@ -12,9 +12,8 @@ role is forwarded, and the destination node checks it again (see `http.access`).
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from http import HTTPStatus
 from string import hexdigits
@@ -29,6 +28,7 @@ from cluster.api.engine.hijack import is_upgrade, pass_through
 from cluster.api.http.access import NODE_PATH, ROLE_HEADER, USER_HEADER, is_read_only
 from cluster.api.http.lookup import find_node
 from cluster.api.http.node_client import NodeCall, open_node_call
+from cluster.api.http.reader_slots import ReaderSlots
 from cluster.api.http.request import require_manager
 from cluster.api.http.routes import Route, RouteTable
 from cluster.api.http.streaming import abort_on_error, stream, while_connected
@@ -56,6 +56,8 @@ READERS_MAX = 16
 
 A manager can have twice as many connections to one node, so half remain for administrators.
 """
+READER_MAX = 12
+"""How many of these requests one user may have."""
 _REQUEST_HEADERS = (
     "Accept", "Content-Length", "Content-Type", "Transfer-Encoding", "X-Registry-Auth",
     ROLE_HEADER, USER_HEADER,
@@ -94,7 +96,7 @@ class NodeProxy:
 
     def __init__(self, backend: StoreLocalAndRemote) -> None:
         self._backend = backend
-        self._readers = asyncio.Semaphore(READERS_MAX)
+        self._readers = ReaderSlots("connections", total_max=READERS_MAX, each_max=READER_MAX)
 
     def routed(self, route: Route) -> Route:
         """Wrap a container or exec route so that requests go to the node that has the container.
@@ -122,17 +124,13 @@ class NodeProxy:
         """Wrap a route so that read-only users cannot occupy all proxied connections.
 
         Raises:
-            UnavailableError: From the returned route, beyond `READERS_MAX` concurrent requests.
+            UnavailableError: From the returned route, beyond `READERS_MAX` or `READER_MAX`.
         """
 
         async def handler(request: web.Request) -> web.StreamResponse:
-            if PROXIED_HEADER not in request.headers or not is_read_only(request):
-                return await route.handler(request)
-            if self._readers.locked():
-                raise UnavailableError(
-                    f"too many connections from read-only users to this node (limit: {READERS_MAX})"
-                )
-            async with self._readers:
+            with (
+                self._readers.held(request) if PROXIED_HEADER in request.headers else nullcontext()
+            ):
                 return await route.handler(request)
 
         return replace(route, handler=handler)

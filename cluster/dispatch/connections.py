@@ -31,9 +31,10 @@ API_CONNECTIONS_MAX = 10
 """Maximum concurrent Engine API requests, including event streams, from a worker to a manager."""
 NODE_DIAL_BACKS_MAX = 32
 """Maximum concurrent tunnels from one manager to one node's Engine API, such as for exec."""
-DIAL_BACKS_MAX = 256
+DIAL_BACKS_MAX = 448
 """Maximum concurrent tunnels from one manager to the Engine APIs of all its connected nodes.
 
+It exceeds the sum of the limits that read-only users can reach, so some remain for administrators.
 The manager may open the same number again through other managers.
 """
 IMAGE_CONNECTIONS_MAX = 6
@@ -72,7 +73,7 @@ class PortLimits:
     """
     unauthenticated: int = 128
     workers: int = 8192
-    managers: int = 512
+    managers: int = 768
     raft: int = 64
 
     @property

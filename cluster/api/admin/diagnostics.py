@@ -15,6 +15,7 @@ from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.http.errors import NOT_PART_OF_SWARM, NodeRoleError
+from cluster.api.http.reader_slots import SCANS
 from cluster.api.http.request import json_response
 from cluster.api.http.routes import RouteTable
 from cluster.model.errors import NotFoundError, UnavailableError
@@ -31,9 +32,10 @@ routes = RouteTable()
 
 
 @routes.get(DOCTOR_PATH)
-async def run_diagnostics(backend: LocalNode, _request: web.Request) -> web.Response:
+async def run_diagnostics(backend: LocalNode, request: web.Request) -> web.Response:
     """Run the node's diagnostic checks."""
-    found = await backend.run_diagnostics()
+    with SCANS.of(request).held(request):
+        found = await backend.run_diagnostics()
     return json_response(
         [{"Node": f.node, "Check": f.check, "Severity": f.severity, "Text": f.text} for f in found]
     )

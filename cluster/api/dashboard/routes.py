@@ -24,6 +24,7 @@ from cluster.api.dashboard.overview import REPORT_PATH, Overview
 from cluster.api.dashboard.rows import Tables, Viewer, changes
 from cluster.api.dashboard.sampling import report_node, report_service
 from cluster.api.http.access import is_read_only
+from cluster.api.http.reader_slots import ReaderSlots
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import Write, stream_written
@@ -39,8 +40,9 @@ STREAMS_MAX = {"cluster": 32, "service": 8, "report": 32}
 The kinds are the dashboard's cluster overview, its page for one service, and this node's own
 measurements. The limit for service pages is lower, because each one connects to every node.
 """
-ADMIN_STREAMS = 2
-"""How many of the streams allowed by each `STREAMS_MAX` limit are reserved for administrators."""
+_CLUSTER_READERS = PerServer(lambda: ReaderSlots("dashboards", total_max=30, each_max=8))
+_SERVICE_READERS = PerServer(lambda: ReaderSlots("service pages", total_max=6, each_max=2))
+"""The streams that read-only users may have. Two of each kind remain for administrators."""
 _STATIC = Path(__file__).with_name("static")
 _FILES = {
     "": "text/html",
@@ -74,7 +76,8 @@ async def stream_cluster(backend: StoreLocalAndRemote, request: web.Request) -> 
         send = _sender(backend, write)
         await request.app[OVERVIEW].watch(lambda tables: send({**tables, **viewer}))
 
-    return await _stream(request, "cluster", run)
+    with _CLUSTER_READERS.of(request).held(request):
+        return await _stream(request, "cluster", run)
 
 
 @routes.get(f"{PREFIX}/live/{{id}}")
@@ -89,7 +92,8 @@ async def stream_service(backend: StoreLocalAndRemote, request: web.Request) -> 
         raise NotFoundError(f"service {service} not found")
     slots = request.app[OVERVIEW].connection_slots
     watch = partial(watch_service, backend, slots, service)
-    return await _stream(request, "service", lambda write: watch(_sender(backend, write)))
+    with _SERVICE_READERS.of(request).held(request):
+        return await _stream(request, "service", lambda write: watch(_sender(backend, write)))
 
 
 @routes.post(f"{PREFIX}/actions")
@@ -130,8 +134,7 @@ async def _stream(
     content_type: str = "text/event-stream",
 ) -> web.StreamResponse:
     streams = _STREAMS.of(request)
-    limit = STREAMS_MAX[kind] - (ADMIN_STREAMS if is_read_only(request) else 0)
-    if streams[kind] >= limit:
+    if streams[kind] >= STREAMS_MAX[kind]:
         raise UnavailableError(
             f"too many dashboard views are open on this node ({streams[kind]}): "
             "close one and try again"

@@ -21,6 +21,7 @@ from cluster.api.docker_json.log_driver import SUPPORTED_DRIVERS
 from cluster.api.docker_json.node import PLUGINS
 from cluster.api.engine.images import summarize
 from cluster.api.engine.volumes import volume_view
+from cluster.api.http.reader_slots import SCANS
 from cluster.api.http.request import API_VERSION, API_VERSION_MIN, json_response
 from cluster.api.http.routes import RouteTable
 from cluster.api.swarm.tls_info import desired_tls_info
@@ -212,13 +213,15 @@ def _constant_info() -> Json:
 async def disk_usage(backend: LocalNode, request: web.Request) -> web.Response:
     """Respond with the disk usage of images and volumes, or of the types given by `type`."""
     types = request.query.getall("type", ["image", "volume"])
-    images = await asyncio.to_thread(backend.images.stored) if "image" in types else []
+    with SCANS.of(request).held(request):
+        images = await asyncio.to_thread(backend.images.stored) if "image" in types else []
+        volumes = await _volumes(backend) if "volume" in types else []
     return json_response(
         {
             "LayersSize": total_bytes(images),
             "Images": await summarize(backend.images, images),
             "Containers": [],
-            "Volumes": await _volumes(backend) if "volume" in types else [],
+            "Volumes": volumes,
             "BuildCache": [],
         }
     )

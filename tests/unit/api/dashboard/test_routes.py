@@ -12,7 +12,7 @@ from aiohttp import ClientResponse
 
 from cluster.api.dashboard.collector import CONNECTIONS_MAX
 from cluster.api.dashboard.routes import STREAMS_MAX
-from cluster.api.http.access import ROLE_HEADER
+from cluster.api.http.access import ROLE_HEADER, USER_HEADER
 from cluster.dispatch.connections import DIAL_BACKS_MAX
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
@@ -83,6 +83,19 @@ async def test_viewers_share_one_node_connection_until_last_disconnects() -> Non
             writer.close()
 
 
+async def test_flood_of_reports_is_read_slowly() -> None:
+    backend = Connecting()
+    async with serving(backend) as api:
+        await api.post("/swarm/init", {})
+        await backend.propose([PutNode(make_node(NodeId("w1"), "w1", Role.WORKER, 2))])
+        async with api.client.get(LIVE) as viewer:
+            _, writer = await asyncio.open_unix_connection(sock=await backend.ends.get())
+            report = b'{"load":{"cpu":%d},"traffic":{},"links":{}}\n'
+            writer.write(b"HTTP/1.1 200 OK\r\n\r\n" + report % 0 * 1000 + report % 1)
+            assert (await next_with(viewer, "loads"))["loads"]["w1"]["cpu"] == 0
+        writer.transport.abort()
+
+
 def test_dashboard_leaves_connections_for_exec() -> None:
     assert CONNECTIONS_MAX < DIAL_BACKS_MAX
 
@@ -128,7 +141,8 @@ async def test_static_files_are_served_to_readers_with_strict_csp(outside: Calle
 
 
 async def test_streams_are_reserved_for_administrators(api: Caller) -> None:
-    callers: list[dict[str, str]] = [*[READER] * STREAMS_MAX["service"], {}]
+    readers = [READER | {USER_HEADER: str(number)} for number in range(STREAMS_MAX["service"])]
+    callers: list[dict[str, str]] = [*readers, {}]
     views = [await api.client.get(f"{LIVE}/x", headers=headers) for headers in callers]
     for view in views:
         view.close()

@@ -152,14 +152,17 @@ async def test_ping_returns_api_version_with_non_ascii_headers(site: Site) -> No
 
 async def test_read_only_users_cannot_exhaust_admin_connections(site: Site) -> None:
     def crowd() -> None:
-        rob, passed_on = site.client("rob"), {"Hivewire-Proxied": "1.1 hivewire"}
+        readers = (site.client("rob"), site.client("eve"))
+        passed_on = {"Hivewire-Proxied": "1.1 hivewire"}
         with ExitStack() as stack:
-            for _ in range(NODE_DIAL_BACKS_MAX // 2):
-                stack.enter_context(rob.stream("/events", headers=passed_on))
-            with pytest.raises(ApiError, match="too many connections from read-only users"):
-                rob.get("/info", headers=passed_on)
+            for number in range(NODE_DIAL_BACKS_MAX // 2):
+                stack.enter_context(readers[number % 2].stream("/events", headers=passed_on))
+            for reader in readers:
+                with pytest.raises(ApiError, match="too many connections from read-only users"):
+                    reader.get("/info", headers=passed_on)
             site.client("ann").get("/info", headers=passed_on)
 
+    await site.shell.run("user", "add", "eve", "-o", str(site.home / "eve"))
     await asyncio.to_thread(crowd)
 
 
