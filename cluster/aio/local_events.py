@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-Subscriber = Callable[[str, str, str, Mapping[str, str]], None]
+Subscriber = Callable[[str, str, str, Mapping[str, str], Mapping[str, str]], None]
 """Receives the arguments of `LocalEvents.emit`. It must not block or raise."""
 
 
@@ -21,14 +21,22 @@ class LocalEvents:
         """Deliver all later events to `subscriber`."""
         self._subscribers.append(subscriber)
 
-    def emit(self, kind: str, action: str, actor: str, attributes: Mapping[str, str]) -> None:
+    def emit(
+        self,
+        kind: str,
+        action: str,
+        actor: str,
+        attributes: Mapping[str, str],
+        labels: Mapping[str, str] | None = None,
+    ) -> None:
         """Report an event, in Docker's terms.
 
         Args:
             kind: The object's type: `container`, `image`, `volume` or `network`.
             action: What happened, such as `create`.
             actor: The object's ID.
-            attributes: Docker's `Actor.Attributes`, which include the object's labels.
+            attributes: Docker's `Actor.Attributes`, without the object's labels.
+            labels: The object's labels, which clients also receive as attributes.
         """
         for subscriber in self._subscribers:
-            subscriber(kind, action, actor, attributes)
+            subscriber(kind, action, actor, attributes, labels or {})

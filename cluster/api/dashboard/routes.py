@@ -24,6 +24,7 @@ from cluster.api.dashboard.overview import REPORT_PATH, Overview
 from cluster.api.dashboard.rows import Tables, Viewer, changes
 from cluster.api.dashboard.sampling import report_node, report_service
 from cluster.api.http.access import is_read_only
+from cluster.api.http.allowlist import DASHBOARD, visible
 from cluster.api.http.reader_slots import ReaderSlots
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import PerServer, RouteTable
@@ -73,7 +74,7 @@ async def stream_cluster(backend: StoreLocalAndRemote, request: web.Request) -> 
     viewer = {"viewer": {"self": Viewer(may_act)}}
 
     async def run(write: Write) -> None:
-        send = _sender(backend, write)
+        send = _sender(backend, request, write)
         await request.app[OVERVIEW].watch(lambda tables: send({**tables, **viewer}))
 
     with _CLUSTER_READERS.of(request).held(request):
@@ -93,7 +94,9 @@ async def stream_service(backend: StoreLocalAndRemote, request: web.Request) -> 
     slots = request.app[OVERVIEW].connection_slots
     watch = partial(watch_service, backend, slots, service)
     with _SERVICE_READERS.of(request).held(request):
-        return await _stream(request, "service", lambda write: watch(_sender(backend, write)))
+        return await _stream(
+            request, "service", lambda write: watch(_sender(backend, request, write))
+        )
 
 
 @routes.post(f"{PREFIX}/actions")
@@ -146,7 +149,9 @@ async def _stream(
         streams[kind] -= 1
 
 
-def _sender(backend: StoreLocalAndRemote, write: Write) -> Callable[[Tables], Awaitable[None]]:
+def _sender(
+    backend: StoreLocalAndRemote, request: web.Request, write: Write
+) -> Callable[[Tables], Awaitable[None]]:
     """Return a function that writes the rows changed since its previous call as one event."""
     clock = asyncio.get_running_loop().time
     sent: Tables = {}
@@ -157,7 +162,10 @@ def _sender(backend: StoreLocalAndRemote, write: Write) -> Callable[[Tables], Aw
         found, sent = changes(sent, tables), tables
         if found or clock() >= due_at:
             due_at = clock() + HEARTBEAT_S
-            event = msgspec.json.encode({"now": backend.now(), "changes": found})
+            rows: object = found
+            if is_read_only(request):
+                rows = visible(msgspec.json.decode(msgspec.json.encode(found)), DASHBOARD)
+            event = msgspec.json.encode({"now": backend.now(), "changes": rows})
             await write(b"data: " + event + b"\n\n")
 
     return send

@@ -41,7 +41,7 @@ def failures(tasks: Iterable[Task]) -> dict[str, EventRow]:
             task.status.timestamp,
             "fault",
             replica_name(task),
-            f"failed: {task.status.error}" if has_failed(task) else task.status.error,
+            f"{'failed' if has_failed(task) else 'unhealthy'}: {task.status.error}",
         )
         for task in tasks
         if has_failed(task) or (task.status.state is TaskState.RUNNING and task.status.error)
@@ -64,7 +64,8 @@ def event_row(event: Event) -> EventRow | None:
     if update := details.get("updatestate.new", ""):
         parts.append(_UPDATES.get(update, update))
     if certificate := details.get("certificate"):
-        parts.append(f"certificate {certificate} {details.get('certificate.error', '')}".strip())
+        error = details.get("certificate.error", "")
+        parts.append(f"certificate {certificate}: {error}".removesuffix(": "))
     if not parts:
         return None
     is_fault = details.get("state.new") == "down" or certificate == "failed" or "paused" in update

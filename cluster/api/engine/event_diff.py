@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Generic, Protocol, TypeVar
 
 from cluster.api.docker_json.fields import Json
+from cluster.api.http.allowlist import EVENT_ATTRIBUTES, visible
 from cluster.api.http.filters import Filters
 from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.node import Node, node_name
@@ -91,6 +92,17 @@ def event_view(event: Event) -> Json:
         "time": event.time_ns // 1_000_000_000,
         "timeNano": event.time_ns,
     }
+
+
+def visible_event(event: Event) -> Event:
+    """Return an event with only its labels and listed attributes, and without an exec's command."""
+    attributes = {key: it for key, it in event.attributes.items() if event.labels.get(key) == it}
+    for key, value in event.attributes.items():
+        if listed := EVENT_ATTRIBUTES.child(key):
+            attributes[key] = str(visible(value, listed[1]))
+    name = event.action.partition(":")[0]
+    action = event.action if name == "health_status" else name
+    return replace(event, action=action, attributes=attributes)
 
 
 def selects_cluster_events(filters: Filters) -> bool:

@@ -30,7 +30,9 @@ from cluster.api.engine.event_diff import (
     events_between,
     matches_filters,
     selects_cluster_events,
+    visible_event,
 )
+from cluster.api.http.access import is_read_only
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.forwarding import is_worker
 from cluster.api.http.routes import RouteTable
@@ -133,8 +135,11 @@ class EventHistory:
                     logger.debug("failed to receive events from a manager: error=%s", error)
             await asyncio.sleep(MANAGERS_RETRY_S)
 
-    def _add_local(self, kind: str, action: str, actor: str, attributes: Mapping[str, str]) -> None:
-        self._add([Event(kind, action, actor, attributes, time_ns=int(self._backend.now() * 1e9))])
+    def _add_local(
+        self, kind: str, action: str, actor: str, own: Mapping[str, str], labels: Mapping[str, str]
+    ) -> None:
+        time_ns = int(self._backend.now() * 1e9)
+        self._add([Event(kind, action, actor, {**labels, **own}, labels, time_ns)])
 
     def _add(self, events: list[Event]) -> None:
         for event in events:
@@ -148,7 +153,7 @@ class EventHistory:
         filters = read_filters_untrusted(request.query.get("filters", ""), FILTERS)
         since_ns = read_time_ns_untrusted(request.query.get("since", ""))
         until_ns = read_time_ns_untrusted(request.query.get("until", ""))
-        matching = self._events(filters, since_ns, until_ns)
+        matching = self._events(filters, since_ns, until_ns, is_redacted=is_read_only(request))
         views = (msgspec.json.encode(event_view(event)) + b"\n" async for event in matching)
         with self._listening() if selects_cluster_events(filters) else contextlib.nullcontext():
             return await stream(request, "application/json", views)
@@ -156,7 +161,7 @@ class EventHistory:
     async def stream_to_worker(self, request: web.Request) -> web.StreamResponse:
         """Stream all cluster events from the time `since` to a worker, as encoded `Event` lines."""
         since_ns = read_time_ns_untrusted(request.query.get("since", ""))
-        events = self._events(Filters({}), since_ns, 0)
+        events = self._events(Filters({}), since_ns, 0, is_redacted=True)
         views = (msgspec.json.encode(event) + b"\n" async for event in events if not event.is_local)
         return await stream(request, "application/json", views)
 
@@ -173,10 +178,13 @@ class EventHistory:
                 self._has_listeners.clear()
                 self._has_no_listeners.set()
 
-    async def _events(self, filters: Filters, since_ns: int, until_ns: int) -> AsyncIterator[Event]:
+    async def _events(
+        self, filters: Filters, since_ns: int, until_ns: int, *, is_redacted: bool
+    ) -> AsyncIterator[Event]:
         seen = 0 if since_ns else self._count
         while True:
-            fresh = [event for _, event in self.after(seen)]
+            # Redact before filtering, or a filter could confirm a guess of a hidden value.
+            fresh = [visible_event(it) if is_redacted else it for _, it in self.after(seen)]
             seen = self._count  # also skip filtered events, or the loop would spin
             for event in fresh:
                 if until_ns and event.time_ns > until_ns:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import pwd
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import msgspec
@@ -16,6 +17,8 @@ from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.engine.containers.routes import find_container
+from cluster.api.http.access import is_read_only
+from cluster.api.http.allowlist import HIDDEN
 from cluster.api.http.request import json_response, query_flag
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import stream
@@ -44,6 +47,8 @@ async def top(backend: LocalNode, request: web.Request) -> web.Response:
     if container_state(task) is not ContainerState.RUNNING:
         raise ConflictError(f"container {container_id(task.id)} is not running")
     found = await asyncio.to_thread(processes_of, local.runtime.pid(task.id))
+    if is_read_only(request):
+        found = [replace(process, command=HIDDEN) for process in found]
     now = backend.now()
     return json_response(
         {"Titles": _TITLES, "Processes": [_row(process, now) for process in found]}

@@ -6,8 +6,7 @@ a manager forwards a request to another node. Clients of the Unix socket are adm
 setting the header they can only reduce their own privileges.
 
 Invariant: a read-only user can call only the routes in `READ_ONLY`, so new routes are denied by
-default. None of these routes exposes tokens, keys, environment variables, config data or the files
-of tasks.
+default. Their responses contain only the fields that `allowlist` declares.
 """
 
 from __future__ import annotations
@@ -17,7 +16,8 @@ from dataclasses import replace
 
 from aiohttp import web
 
-from cluster.api.http.forwarding import READABLE, redact_private_fields
+from cluster.api.http.allowlist import VISIBLE
+from cluster.api.http.forwarding import with_visible_fields
 from cluster.api.http.routes import Route
 from cluster.model.cluster import UserRole
 from cluster.model.errors import ForbiddenError
@@ -27,21 +27,8 @@ logger = logging.getLogger(__name__)
 ROLE_HEADER = "Hivewire-Role"
 USER_HEADER = "Hivewire-User"
 NODE_PATH = "/hivewire/nodes/{node}/{path:.+}"
-READ_ONLY = READABLE | {
-    "/_ping", "/version", "/info", "/events", "/metrics", "/plugins", "/plugins/{id:.+}/json",
-    "/services/{id}/logs", "/tasks/{id}/logs", "/hivewire/services/{id}/access-log",
-    "/containers/json", "/containers/{id}/json", "/containers/{id}/logs", "/containers/{id}/stats",
-    "/containers/{id}/top",
-    "/images/json", "/images/{name:.+}/json", "/volumes", "/volumes/{id}", "/system/df",
-    "/hivewire/doctor", "/hivewire/gossip/members", "/hivewire/gossip/tables",
-    "/hivewire/gossip/tables/{scope}", "/hivewire/volume-bindings", "/hivewire/stale-volumes",
-    "/hivewire/ui/", "/hivewire/ui/app.js", "/hivewire/ui/app.css", "/hivewire/ui/icon.svg",
-    "/hivewire/ui/live", "/hivewire/ui/live/{id}",
-    "/hivewire/attachments", "/hivewire/attachments/{id}",
-    "/hivewire/addresses", "/hivewire/addresses/{address}", "/hivewire/address-states",
-    NODE_PATH,
-}  # fmt: skip
-"""Paths that a read-only user may GET."""
+READ_ONLY = frozenset({*VISIBLE, NODE_PATH})
+"""Paths that a read-only user may GET. For `NODE_PATH`, the other node applies the allowlist."""
 
 
 def is_read_only(request: web.Request) -> bool:
@@ -53,13 +40,13 @@ def authorized(route: Route) -> Route:
     """Wrap a route with a role check and an audit log.
 
     Administrators may make any request. Read-only users may only read the paths in `READ_ONLY`, and
-    their responses omit environment variables and config data. Every other request from an
-    authenticated user is logged, whether it is allowed or denied.
+    their responses contain only the listed fields. Every other request from an authenticated user
+    is logged, whether it is allowed or denied.
 
     Raises:
         ForbiddenError: From the returned route, if a read-only user's request is denied.
     """
-    redacted = redact_private_fields(route.handler)
+    redacted = with_visible_fields(route)
 
     async def handler(request: web.Request) -> web.StreamResponse:
         user = request.headers.get(USER_HEADER, "")

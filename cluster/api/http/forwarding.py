@@ -5,8 +5,8 @@ exception is a worker with a task that mounts the Engine API socket, so that too
 and Prometheus can run on any node. Managers authorize the worker from their own state (see
 `dispatch.endpoints`) and serve it with `server.make_worker_app`.
 
-Invariants: a worker cannot change anything, and cannot read tokens, keys, logs, environment
-variables or config data. A compromised worker therefore cannot take over the cluster.
+Invariants: a worker cannot change anything, and cannot read tokens, keys, logs, or any field that
+`allowlist` does not declare. A compromised worker therefore cannot take over the cluster.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from aiohttp import web
 
 from cluster.api.backend.node_context import LocalState, Membership
 from cluster.api.backend.remote_nodes import RemoteNodes
-from cluster.api.docker_json.fields import as_list, as_object
+from cluster.api.docker_json.request_keys import ANY_KEYS, KeyTree
+from cluster.api.http.allowlist import VISIBLE, visible
 from cluster.api.http.routes import Handler, Route
 from cluster.api.http.streaming import stream
 from cluster.model.errors import ForbiddenError, NotFoundError
@@ -29,10 +30,6 @@ from cluster.model.errors import ForbiddenError, NotFoundError
 _KINDS = ("services", "tasks", "nodes", "networks", "secrets", "configs")
 READABLE = frozenset({*(f"/{kind}" for kind in _KINDS), *(f"/{kind}/{{id}}" for kind in _KINDS)})
 """The paths of the GET routes that workers forward to a manager."""
-_PRIVATE = frozenset({"Env", "Data"})
-"""The JSON keys that are redacted, because environment variables and configs often contain
-passwords. Labels with these names are not redacted.
-"""
 FORWARDED_REQUESTS_MAX = 8
 """The limit on a worker's concurrent forwarded requests. Events use one additional connection."""
 
@@ -40,7 +37,7 @@ FORWARDED_REQUESTS_MAX = 8
 def worker_readable_routes(routes: Iterable[Route]) -> list[Route]:
     """Return the subset of routes that managers serve to workers, with redacted responses."""
     return [
-        replace(route, handler=redact_private_fields(route.handler))
+        replace(route, handler=with_visible_fields(route))
         for route in routes
         if route.method == "GET" and route.path in READABLE
     ]
@@ -83,27 +80,19 @@ def is_worker(membership: Membership) -> bool:
     return membership.state is LocalState.ACTIVE and not membership.is_manager
 
 
-def redact_private_fields(handler: Handler) -> Handler:
-    """Wrap a handler to remove environment variables and config data from its JSON responses."""
+def with_visible_fields(route: Route) -> Handler:
+    """Return a route's handler, wrapped so that its JSON responses have only the listed fields.
+
+    A streamed response is passed on unchanged. Its handler, or the node that it is relayed from,
+    applies the allowlist.
+    """
+    tree = VISIBLE.get(route.path, KeyTree())
 
     async def redacting(request: web.Request) -> web.StreamResponse:
-        response = await handler(request)
-        is_json = response.content_type == "application/json"
-        if is_json and isinstance(response, web.Response) and isinstance(response.body, bytes):
-            shown = _redact(msgspec.json.decode(response.body))
-            response.body = msgspec.json.encode(shown)
+        response = await route.handler(request)
+        if tree is not ANY_KEYS and isinstance(response, web.Response):
+            body = response.body if isinstance(response.body, bytes) else b"null"
+            response.body = msgspec.json.encode(visible(msgspec.json.decode(body), tree))
         return response
 
     return redacting
-
-
-def _redact(value: object) -> object:
-    if (items := as_list(value)) is not None:
-        return [_redact(item) for item in items]
-    if (fields := as_object(value)) is not None:
-        return {
-            name: item if name == "Labels" else _redact(item)
-            for name, item in fields.items()
-            if name not in _PRIVATE
-        }
-    return value

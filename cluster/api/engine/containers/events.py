@@ -36,8 +36,8 @@ def emit_container(
         _emit_resources(events, container, "disconnect", "unmount")
     if "signal" in attributes:  # Docker reports its number
         attributes = {**attributes, "signal": str(signal_number(attributes["signal"]))}
-    named = {**labels_of(container), "image": task.spec.image, "name": task_name(task)}
-    events.emit(CONTAINER, action, container_id(task.id), {**named, **attributes})
+    named = {"image": task.spec.image, "name": task_name(task), **attributes}
+    events.emit(CONTAINER, action, container_id(task.id), named, labels_of(container))
 
 
 def emit_network(events: LocalEvents, task: Task, action: str, network_id: str, name: str) -> None:

@@ -13,13 +13,14 @@ from aiohttp.test_utils import TestClient, TestServer
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.node_context import LocalState, ManagerPeer, Membership
 from cluster.api.engine.events import EventHistory
+from cluster.api.http.access import ROLE_HEADER
 from cluster.api.http.forwarding import FORWARDED_REQUESTS_MAX
 from cluster.api.server import make_worker_app
 from cluster.dispatch.connections import API_CONNECTIONS_MAX
 from cluster.model.errors import ForbiddenError
 from cluster.model.ids import NodeId
 from tests.fakes.backend import MemoryBackend
-from tests.unit.api.caller import Caller, container, filters, service_spec, serving
+from tests.unit.api.caller import Caller, call_with, container, filters, service_spec, serving
 
 
 @pytest.fixture
@@ -53,19 +54,20 @@ async def test_worker_returns_manager_responses_for_reads(api: Caller, worker: C
     await api.post("/services/create", service_spec("web"), 201)
     await api.post("/services/create", service_spec("db"), 201)
     for path in ("/services", "/tasks", "/nodes", "/networks", "/v1.51/services/web"):
-        assert await worker.get(path) == await api.get(path)
+        _, expected = await call_with(api, "GET", path, {ROLE_HEADER: "read-only"})
+        assert await worker.get(path) == expected
     (found,) = await worker.get("/services", filters=filters(name=["d"]))
     assert found["Spec"]["Name"] == "db"
     assert await worker.refused("GET", "/services/no", 404) == "service no not found"
 
 
 async def test_environment_variables_are_redacted_for_workers(api: Caller, worker: Caller) -> None:
-    spec = container(Env=["PASSWORD=x"], Dir="/srv") | {"Labels": {"Env": "test"}}
+    spec = container(Env=["PASSWORD=x"], Hostname="box") | {"Labels": {"Env": "test"}}
     await api.post("/services/create", spec, 201)
     for path in ("/services", "/services/web", "/tasks"):
         assert "PASSWORD" in str(await api.get(path))
         shown = str(await worker.get(path))
-        assert "/srv" in shown
+        assert "box" in shown
         assert "PASSWORD" not in shown
     assert (await worker.get("/services/web"))["Spec"]["Labels"] == {"Env": "test"}
 

@@ -1,0 +1,223 @@
+"""The routes and fields that read-only users and workers may read (pure).
+
+Invariant: a route or field that is not listed here is hidden. The manual's page
+`reference/read-only.md` is generated from these declarations.
+
+List a field only if operators have no reason to put a credential in it. An error message can quote
+any field, such as the options of a failed mount, so list it as `REASON` or `HEADLINE`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from cluster.api.docker_json.fields import as_list, as_object
+from cluster.api.docker_json.request_keys import ANY_KEYS, KeyTree, MapOf
+
+HIDDEN = "(details require the admin role)"
+REASON = KeyTree()
+"""Marks an error message, of which only a beginning that matches `REASONS` is visible."""
+HEADLINE = KeyTree()
+"""Marks a message of the form `TEXT` or `TEXT: REASON`, whose `TEXT` quotes only listed fields."""
+REASONS = (
+    r"non-zero exit \(\d+\)(: out of memory|: unhealthy container)?", "unhealthy container",
+    "health check failed", "no suitable node.*", "port already in use", "failed to [a-z]+",
+    "No such image", "its node is not responding", "the node was removed", "the node is drained",
+    "the node does not (respond|meet the constraints)",
+)  # fmt: skip
+"""Regular expressions for the beginnings of error messages that quote no hidden field."""
+_REASON = re.compile(f"(restarted after )?(task: )?({'|'.join(REASONS)})")
+
+
+def _tree(leaves: str = "", whole: str = "", /, **branches: KeyTree) -> KeyTree:
+    """Return a tree in which the space-separated keys of `whole` are visible with any content."""
+    return KeyTree(leaves, **dict.fromkeys(whole.split(), ANY_KEYS), **branches)
+
+
+def _object(leaves: str = "", whole: str = "", /, **branches: KeyTree) -> KeyTree:
+    """Return the tree of a cluster object, with the fields that all of them have."""
+    return _tree(f"ID CreatedAt UpdatedAt {leaves}", f"Version {whole}", **branches)
+
+
+_PORT = _tree("Name Protocol TargetPort PublishedPort PublishMode Addresses Sources")
+_ENDPOINT_SPEC = _tree("Mode", Ports=_PORT)
+_ATTACHMENT = _tree("Target Aliases")
+_FILE = _tree("SecretID SecretName ConfigID ConfigName", File=_tree("Name UID GID Mode"))
+_MOUNT = _tree("Type Name Source Target Destination Driver ReadOnly RW")
+_CHECK = _tree("Interval Timeout Retries StartPeriod StartInterval")
+_UPDATE = _tree("Parallelism Delay FailureAction Monitor MaxFailureRatio Order")
+_SUBNET = _tree("Subnet IPRange Gateway", "AuxiliaryAddresses")
+_RESOURCES = _tree("NanoCPUs MemoryBytes Pids", "GenericResources")
+_TASK_SPEC = _tree(
+    "ForceUpdate Runtime",
+    Resources=_tree(Limits=_RESOURCES, Reservations=_RESOURCES),
+    RestartPolicy=_tree("Condition Delay MaxAttempts Window"),
+    Placement=_tree("Constraints MaxReplicas", "Preferences Platforms"),
+    ContainerSpec=_tree(
+        "Image Hostname TTY OpenStdin ReadOnly Init Isolation StopGracePeriod CapabilityAdd "
+        "CapabilityDrop", "Labels", Mounts=_MOUNT, Secrets=_FILE, Configs=_FILE, Healthcheck=_CHECK,
+    ),
+    Networks=_ATTACHMENT, LogDriver=_tree("Name"),
+)  # fmt: skip
+_SERVICE_SPEC = _tree(
+    "Name", "Labels Mode", TaskTemplate=_TASK_SPEC, UpdateConfig=_UPDATE, RollbackConfig=_UPDATE,
+    Networks=_ATTACHMENT, EndpointSpec=_ENDPOINT_SPEC,
+)  # fmt: skip
+_SERVICE = _object(
+    "HttpsError", "AccessPolicy ImageCopies JobStatus ServiceStatus",
+    Spec=_SERVICE_SPEC, PreviousSpec=_SERVICE_SPEC,
+    Endpoint=_tree(Spec=_ENDPOINT_SPEC, Ports=_PORT, VirtualIPs=_tree("NetworkID Addr")),
+    Certificate=_tree("State ExpiresAt RetryAt", Error=REASON),
+    UpdateStatus=_tree("State StartedAt CompletedAt", Message=HEADLINE),
+)  # fmt: skip
+_TASK = _object(
+    "ServiceID Slot NodeID DesiredState", "Labels JobIteration GenericResources", Spec=_TASK_SPEC,
+    Status=_tree("Timestamp State Message", "ContainerStatus PortStatus", Err=REASON),
+    NetworksAttachments=_tree("Addresses", Network=_object("", "Spec DriverState IPAMOptions")),
+)  # fmt: skip
+_NODE = _object(
+    Spec=_tree("Name Role Availability", "Labels"),
+    Description=_tree("Hostname", "Platform Resources Engine Networking TLSInfo"),
+    Status=_tree("State Addr Message Conditions"), ManagerStatus=_tree("Leader Reachability Addr"),
+)  # fmt: skip
+_NETWORK = _tree(
+    "Name Id Created Scope Driver EnableIPv4 EnableIPv6 Internal Attachable Ingress ConfigOnly "
+    "TaskMTU", "Labels ConfigFrom Containers Peers Services",
+    IPAM=_tree("Driver Options", Config=_SUBNET),
+    Options=_tree(
+        "encrypted com.docker.network.driver.mtu com.docker.network.driver.overlay.vxlanid_list"
+    ),
+)  # fmt: skip
+_SECRET = _object(Spec=_tree("Name", "Labels", Templating=_tree("Name")))
+_CONTAINER = _tree(
+    "Id Name Names Created Image ImageID Status RestartCount Driver Platform", "Labels Ports",
+    State=_tree(
+        "Status Running Paused Restarting OOMKilled Dead Pid ExitCode StartedAt FinishedAt",
+        Error=REASON, Health=_tree("Status FailingStreak", Log=_tree("Start End ExitCode")),
+    ),
+    Config=_tree("Image Hostname Tty OpenStdin", "Labels ExposedPorts", Healthcheck=_CHECK),
+    HostConfig=_tree(
+        "NetworkMode AutoRemove CapAdd CapDrop Privileged ReadonlyRootfs Memory NanoCpus PidsLimit",
+        "RestartPolicy PortBindings", LogConfig=_tree("Type"),
+    ),
+    Mounts=_MOUNT,
+    NetworkSettings=_tree("Gateway IPAddress IPPrefixLen MacAddress", "Ports", Networks=MapOf(_tree(
+        "NetworkID EndpointID Aliases DNSNames MacAddress Gateway IPAddress IPPrefixLen "
+        "IPv6Gateway GlobalIPv6Address GlobalIPv6PrefixLen"
+    ))),
+)  # fmt: skip
+_IMAGE = _tree(
+    "Id ParentId RepoTags RepoDigests LocalTags Created Size SharedSize Containers Architecture Os",
+    "Labels RootFS", Config=_tree("", "Labels ExposedPorts"),
+)  # fmt: skip
+_VOLUME = _tree("Name Driver Scope CreatedAt Mountpoint", "Labels UsageData")
+_GUEST = _tree(
+    "ID Name Kind Network NetworkID Node NodeID State Address Gateway Subnets MacAddress Path "
+    "Interface DefaultRoute PublicKey Aliases AutoRemove", "Labels Tunnel",
+    Ports=_PORT, Error=REASON,
+)  # fmt: skip
+_INFO = _tree(
+    "ID Name Labels ServerVersion OperatingSystem OSType Architecture KernelVersion NCPU MemTotal "
+    "Containers ContainersRunning ContainersPaused ContainersStopped Images Driver LoggingDriver "
+    "DefaultRuntime CgroupDriver MemoryLimit PidsLimit CpuCfsPeriod CpuCfsQuota IPv4Forwarding "
+    "LiveRestoreEnabled IndexServerAddress DockerRootDir SecurityOptions SystemTime Warnings",
+    "Plugins Runtimes GenericResources APIListen ContainerdCommit RuncCommit InitCommit",
+    Swarm=_tree(
+        "NodeID NodeAddr LocalNodeState ControlAvailable Error Nodes Managers", "RemoteManagers",
+        Cluster=_object(
+            "RootRotationInProgress DefaultAddrPool SubnetSize DataPathPort EncryptedPathPort "
+            "EncryptNetworks GatewayAddrPool", "TLSInfo",
+            Spec=_tree(
+                "Name TLSConstraints IPv6Clients",
+                "Labels Orchestration Raft Dispatcher EncryptionConfig",
+                CAConfig=_tree("NodeCertExpiry RenewalGrace"),
+            ),
+        ),
+    ),
+)  # fmt: skip
+_ADDRESS = _tree(
+    "Address Constraints Interface Hook Holders",
+    Nodes=_tree("ID Name State Interface", Detail=REASON),
+)
+_GOSSIP = _tree(
+    "ID Name Self State Since From FromName SuspicionEnds Address DataAddress Incarnation "
+    "RoundTripSeconds RelayOnly Scope ScopeName Owner OwnerName Subscription Version "
+    "CollectedVersion Records Tombstones SizeBytes Visible Written Key Deleted"
+)
+DASHBOARD = _tree(
+    "", "viewer source nodes networks ingress floating loads links traffic balancers expiries logs",
+    services=MapOf(_tree(
+        "name image mode version ready desired level aliases ports hostnames certificate allow "
+        "can_roll_back anti_spoofing balance is_routed", "networks vips6",
+        problem=HEADLINE, update=_tree("state started_at done", message=HEADLINE),
+    )),
+    tasks=MapOf(_tree(
+        "name service node state level since is_serving guest ports", "addresses addresses6",
+        problem=REASON,
+    )),
+    events=MapOf(_tree("at lane subject", text=HEADLINE)),
+    replicas=MapOf(_tree("health last_line")),
+)  # fmt: skip
+"""The dashboard's tables."""
+EVENT_ATTRIBUTES = _tree(
+    "name oldName image type container driver destination propagation read/write execID exitCode "
+    "execDuration signal height width reclaimed certificate state.old state.new role.old role.new "
+    "availability.old availability.new conditions.old conditions.new image.old image.new "
+    "replicas.old replicas.new updatestate.old updatestate.new", **{"certificate.error": REASON},
+)  # fmt: skip
+"""The attributes of an event, besides its object's labels."""
+
+_ROUTES = {
+    "/services /services/{id}": _SERVICE,
+    "/tasks /tasks/{id}": _TASK,
+    "/nodes /nodes/{id}": _NODE,
+    "/networks /networks/{id}": _NETWORK,
+    "/secrets /secrets/{id} /configs /configs/{id}": _SECRET,
+    "/containers/json /containers/{id}/json": _CONTAINER,
+    "/containers/{id}/top": _tree("Titles Processes"),
+    "/images/json /images/{name:.+}/json": _IMAGE,
+    "/volumes": _tree(Volumes=_VOLUME),
+    "/volumes/{id}": _VOLUME,
+    "/system/df": _tree("LayersSize Containers BuildCache", Images=_IMAGE, Volumes=_VOLUME),
+    "/info": _INFO,
+    "/events": EVENT_ATTRIBUTES,
+    "/hivewire/ui/live /hivewire/ui/live/{id}": DASHBOARD,
+    "/hivewire/attachments /hivewire/attachments/{id}": _GUEST,
+    "/hivewire/addresses /hivewire/addresses/{address}": _ADDRESS,
+    "/hivewire/address-states": MapOf(_tree("state interface", detail=REASON)),
+    "/hivewire/volume-bindings /hivewire/stale-volumes":
+        _tree("Name Owner Slot NodeID Node NodeState Moving"),
+    "/hivewire/gossip/members /hivewire/gossip/tables /hivewire/gossip/tables/{scope}": _GOSSIP,
+    "/hivewire/doctor": _tree("Node Check Severity Text"),
+    "/services/{id}/logs /tasks/{id}/logs /containers/{id}/logs /hivewire/services/{id}/access-log "
+    "/containers/{id}/stats /metrics /_ping /version /plugins /plugins/{id:.+}/json /hivewire/ui/ "
+    "/hivewire/ui/app.js /hivewire/ui/app.css /hivewire/ui/icon.svg": ANY_KEYS,
+}  # fmt: skip
+VISIBLE: Mapping[str, KeyTree] = {
+    path: tree for paths, tree in _ROUTES.items() for path in paths.split()
+}
+"""The visible fields of each GET route. The handler of a stream must apply them itself."""
+
+
+def visible(value: object, tree: KeyTree) -> object:
+    """Return the part of a JSON value that a tree lists. A list's tree applies to each item."""
+    if tree is ANY_KEYS:
+        return value
+    if (items := as_list(value)) is not None:
+        return [visible(item, tree) for item in items]
+    if (fields := as_object(value)) is not None:
+        listed = ((key, tree.child(key)) for key in fields)
+        return {key: visible(fields[key], child[1]) for key, child in listed if child}
+    if tree is REASON:
+        return _reason(str(value))
+    if tree is HEADLINE:
+        text, separator, reason = str(value).partition(": ")
+        return text + separator + _reason(reason)
+    return value
+
+
+def _reason(message: str) -> str:
+    match = _REASON.match(message)
+    known = match[0] if match else ""
+    return message if known == message else f"{known} {HIDDEN}".lstrip()

@@ -1,0 +1,61 @@
+"""Generates the list of the routes and fields that read-only users can see."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cluster.api.docker_json.request_keys import ANY_KEYS, KeyTree, MapOf
+from cluster.api.http.allowlist import HEADLINE, HIDDEN, REASON, REASONS, VISIBLE
+from docs.generate.markdown import code_list, paragraph, table
+
+_INTRODUCTION = f"""
+# What read-only users see
+
+A [read-only user](../guides/remote-access.md#choose-a-role) can `GET` the routes on this page, on
+any node, and receives only the listed fields. Workers receive the same fields of cluster objects.
+
+Names, labels, image references, mount paths and logs are visible, so keep passwords out of them.
+Environment variables, commands and their arguments, health check commands and their output, config
+data, and the options of volumes and log drivers are hidden.
+
+- A field that ends in `.*` is visible with all of its content.
+- The fields of `/events` are the attributes of an event, which also include a container's labels.
+  The action of an exec event omits the command.
+- `docker top` shows no command lines.
+- A field marked (error) can quote hidden fields, so its details are replaced with
+  `{HIDDEN}`.
+
+Of an error, only a beginning that matches one of these patterns is visible:
+"""
+
+
+def blocks() -> Iterator[str]:
+    """Yield the Markdown blocks of the page."""
+    yield _INTRODUCTION
+    yield "\n".join(("```text", *REASONS, "```"))
+    for tree in dict.fromkeys(VISIBLE.values()):
+        paths = [path.replace(":.+", "") for path, it in VISIBLE.items() if it is tree]
+        yield "## Other routes" if tree is ANY_KEYS else f"## `{paths[0]}`"
+        if tree is ANY_KEYS:
+            yield paragraph(f"These responses are visible in full: {code_list(paths)}.")
+            continue
+        if paths[1:]:
+            yield paragraph(f"Also {code_list(paths[1:])}.")
+        yield table(("Object", "Fields"), _rows(tree, ""))
+
+
+def _rows(tree: KeyTree, path: str) -> Iterator[tuple[str, str]]:
+    """Yield the path and the listed fields of an object, and then of the objects in it."""
+    children = [it for it in (tree.child("NAME"),) if it] if isinstance(tree, MapOf) else []
+    children += tree.children.values()
+    nested = {key: it for key, it in children if it.children or isinstance(it, MapOf)}
+    if fields := [_field(key, it) for key, it in children if key not in nested]:
+        yield f"`{path}`" if path else "Top level", ", ".join(fields)
+    for key, child in nested.items():
+        yield from _rows(child, f"{path}.{key}".lstrip("."))
+
+
+def _field(key: str, tree: KeyTree) -> str:
+    if tree is ANY_KEYS:
+        return f"`{key}.*`"
+    return f"`{key}` (error)" if tree in (REASON, HEADLINE) else f"`{key}`"
