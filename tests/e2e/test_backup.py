@@ -21,7 +21,7 @@ from tests.e2e.lab import (
     states,
     wait_until,
 )
-from tests.e2e.test_lost_quorum import preserved_state
+from tests.e2e.test_lost_quorum import join_tokens, preserved_state
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
 REPLICAS = 3
@@ -49,6 +49,7 @@ def test_only_manager_is_restored_on_another_host(tmp_path: Path) -> None:
     with local_cluster(short_directory(), managers=1, workers=2) as layout:
         create_web(api_of(layout, "m1"), replicas=REPLICAS, port=8080)
         before = preserved_state(api_of(layout, "m1"))
+        tokens = join_tokens(api_of(layout, "m1"))
         hivewire("w2", "leave")
         # A restored manager would wait three minutes for a node that is Ready in the backup.
         wait_until("w2 is down", lambda: states(api_of(layout, "m1"))["w2"] == "down")
@@ -57,8 +58,11 @@ def test_only_manager_is_restored_on_another_host(tmp_path: Path) -> None:
         restore = ("restore", str(file), "--key-file", str(key))
         assert "already part of a swarm" in hivewire("w1", *restore)
         send_request(layout.control_socket, ControlRequest(command="kill", node="m1", tasks=True))
-        assert "is its only manager" in hivewire("w2", *restore)
+        output = hivewire("w2", *restore)
+        assert "is its only manager" in output
+        assert "# worker w1" in output
         api = api_of(layout, "w2")
+        assert join_tokens(api).isdisjoint(tokens)
         assert {**preserved_state(api), "tasks": None} == {**before, "tasks": None}
         wait_until("the worker is back, too", lambda: states(api)["w1"] == "ready")
         wait_until("all replicas answer", lambda: serves(layout, api))

@@ -39,13 +39,17 @@ def running_tasks(api: Api) -> set[str]:
     return {it["ID"] for it in tasks if it["Status"]["State"] == it["DesiredState"] == "running"}
 
 
+def join_tokens(api: Api) -> set[str]:
+    return set(json.loads(api.call("GET", "/swarm"))["JoinTokens"].values())
+
+
 def preserved_state(api: Api) -> dict[str, object]:
     """Return the cluster state that a recovery must preserve."""
     swarm = json.loads(api.call("GET", "/swarm"))
     services = json.loads(api.call("GET", "/services"))
     networks = json.loads(api.call("GET", "/networks"))
     return {
-        "swarm": (swarm["ID"], swarm["JoinTokens"], swarm["TLSInfo"]),
+        "swarm": (swarm["ID"], swarm["TLSInfo"]),
         "services": [(s["ID"], s["Spec"], s["Endpoint"]) for s in services],
         "networks": sorted((n["Id"], str(n["IPAM"])) for n in networks),
         "secrets": [s["ID"] for s in json.loads(api.call("GET", "/secrets"))],
@@ -57,7 +61,7 @@ def test_force_new_cluster_recovers_from_lost_quorum(layout: Layout, tmp_path: P
     docker, api = Docker(layout, 0, tmp_path), api_of(layout, "m1")
     create_web(api, replicas=4, port=8080)
     api.call("POST", "/secrets/create", {"Name": "key", "Data": "YQ=="})
-    before = preserved_state(api)
+    before, tokens = preserved_state(api), join_tokens(api)
     assert "a majority of managers is reachable" in docker(*FORCE, code=1)
     assert "this node is not a manager" in Docker(layout, 3, tmp_path)(*FORCE, code=1)
 
@@ -67,6 +71,7 @@ def test_force_new_cluster_recovers_from_lost_quorum(layout: Layout, tmp_path: P
     with assert_no_outage(layout, "w1"):
         docker(*FORCE)
         assert preserved_state(api) == before
+        assert join_tokens(api).isdisjoint(tokens)
         docker("service", "scale", "--detach", "web=5")
         wait_until("the service is scaled", lambda: len(running_tasks(api)) == 5)
         wait_until("m2 and m3 are down", lambda: docker("node", "ls").count("Down") == 2)

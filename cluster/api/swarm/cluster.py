@@ -41,7 +41,12 @@ from cluster.ca.rotation import next_root
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.cluster import JoinTokens
 from cluster.model.errors import ConflictError, FailedPreconditionError
+from cluster.model.ids import NodeId
+from cluster.model.node import Role, node_name
+from cluster.model.text import printable
 from cluster.state.changes import PutCluster
+from cluster.state.guests import guests
+from cluster.state.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
 
@@ -89,6 +94,9 @@ async def init(backend: StoreAndMembership, request: web.Request) -> web.Respons
         raise NodeRoleError(str(error)) from None
     if parsed.is_forced and parsed.spec.autolock:
         await _enable_autolock(backend)
+    if parsed.is_forced:  # the Docker CLI cannot show these
+        for command in _revocation_commands(backend.snapshot(), node):
+            logger.warning("repeat this revocation if the recovery undid it: command=%r", command)
     return json_response(node)
 
 
@@ -241,3 +249,27 @@ def leave_warning(raft: RaftView) -> str:
             "quorum your swarm will be inaccessible. "
         )
     return text + LEAVE_WARNING
+
+
+@routes.get("/hivewire/revocations")
+async def list_revocations(backend: StoreAndMembership, _request: web.Request) -> web.Response:
+    """List the commands that revoke each user, node, guest and key, to review a recovery."""
+    snapshot = await fresh_snapshot(backend)
+    return json_response(_revocation_commands(snapshot, backend.membership().node))
+
+
+def _revocation_commands(snapshot: Snapshot, own: NodeId | None) -> list[str]:
+    """Return a shell command for each credential that the cluster accepts, except for `own`.
+
+    Workers choose hostnames and the names of guests, so these appear only in comments.
+    """
+    cluster = require_cluster(snapshot)
+    commands = [f"user rm {user.name}  # {user.role}" for user in cluster.users]
+    for node in (it for it in snapshot.nodes.values() if it.id != own):
+        demote = f"node demote {node.id} && hivewire " if node.spec.role is Role.MANAGER else ""
+        commands.append(f"{demote}node rm --force {node.id}  # {node.spec.role} {node_name(node)}")
+    commands += [f"network detach {it.id}  # {it.service_name}" for it in guests(snapshot)]
+    commands += ["swarm ca --rotate", "swarm rotate-tls-keys", "swarm backup-key --rotate"]
+    if cluster.unlock_key:
+        commands.append("swarm unlock-key --rotate")
+    return [printable(f"hivewire {command}") for command in commands]

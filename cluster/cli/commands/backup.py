@@ -10,6 +10,7 @@ import click
 
 from cluster.cli.terminal.options import client
 from cluster.cli.terminal.output import echo
+from cluster.client.api import Client
 from cluster.linux.atomic_file import write_private
 
 _KEY_HEADER = "Hivewire-Backup-Key"
@@ -76,7 +77,8 @@ def restore(*, file: BinaryIO, key_file: TextIO | None, advertise_addr: str) -> 
     """Restore a swarm from a backup.
 
     This node takes the identity of the manager that wrote the backup. That manager must no longer
-    be running.
+    be running. The join tokens are replaced, and the command lists the users, nodes and guests
+    that have access again.
     """
     text = key_file.read() if key_file else click.prompt("Backup key", hide_input=True)
     key = (text.split() or [""])[-1]  # the file may hold the whole output of `backup`
@@ -87,6 +89,7 @@ def restore(*, file: BinaryIO, key_file: TextIO | None, advertise_addr: str) -> 
         headers={_KEY_HEADER: key},
     )
     echo(f"Swarm restored: current node ({node_id.text('')}) is its only manager.")
+    print_revocations(client())
     if client().get(f"/nodes/{node_id.text('')}").text("Spec.Availability") == "pause":
         echo(
             "WARNING: this node is paused. A backup contains no volume data: restore the node's "
@@ -94,3 +97,14 @@ def restore(*, file: BinaryIO, key_file: TextIO | None, advertise_addr: str) -> 
             "`hivewire node update --availability active self`.",
             err=True,
         )
+
+
+def print_revocations(daemon: Client) -> None:
+    """Print the credentials that a recovered cluster accepts, as the commands that revoke them."""
+    echo(
+        "\nThe join tokens have been replaced. Any other revocation or rotation that is newer than "
+        "the recovered state has been undone. Repeat those that apply:\n",
+        err=True,
+    )
+    for command in daemon.get("/hivewire/revocations").items():
+        echo(f"    {command.text('')}", err=True)

@@ -11,7 +11,7 @@ from typing import TextIO
 import click
 from click.core import ParameterSource
 
-from cluster.cli.commands.backup import backup, backup_key, restore
+from cluster.cli.commands.backup import backup, backup_key, print_revocations, restore
 from cluster.cli.terminal.options import client
 from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.values import duration_ns
@@ -214,6 +214,7 @@ def init(
     acme = _acme(JsonObject({}), acme_directory, acme_mail, acme_ca, is_agreed=acme_agree)
     source = click.get_current_context().get_parameter_source("availability")
     keeps_availability = force_new_cluster and source is ParameterSource.DEFAULT
+    is_recovery = force_new_cluster and bool(daemon.get("/info").text("Swarm.NodeID"))
     node_id = daemon.post("/swarm/init", body={
         "ListenAddr": listen_addr,
         "AdvertiseAddr": advertise_addr,
@@ -240,6 +241,8 @@ def init(
     echo("To add a manager to this swarm, run 'hivewire swarm join-token manager'.")
     if autolock:
         _print_unlock_key(daemon)
+    if is_recovery:
+        print_revocations(daemon)
     _warn(daemon)
 
 

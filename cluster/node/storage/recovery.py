@@ -2,6 +2,9 @@
 
 The cluster keeps its ID, CA, keys and objects, so workers reconnect automatically. The other
 managers rejoin with an empty state. The member must be stopped while these functions run.
+
+Invariant: the recovered state has new join tokens from its first snapshot on, because the old ones
+may have been rotated after that state was saved.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from cluster.ca.authority import new_join_tokens
 from cluster.consensus.bootstrap import Bootstrap, initialize_storage, new_disk_id
 from cluster.consensus.errors import StorageError
 from cluster.consensus.recovery import RecoveredState, replay_log, write_recovery_snapshot
@@ -149,7 +153,8 @@ def _revive(
     *,
     changes: Sequence[Change] = (),
 ) -> None:
-    cluster = replica.snapshot().cluster
+    if (cluster := replica.snapshot().cluster) is not None:
+        cluster = replace(cluster, join_tokens=new_join_tokens(cluster.signer.certificate))
     write_recovery_snapshot(
         DiskDirectory(keystore.root / RAFT_DIRECTORY),
         remains,

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from cluster.api.admin.metrics import RequestStats
+from cluster.api.backend.node_context import Membership
 from cluster.api.engine.events import EventHistory
 from cluster.api.http.access import READ_ONLY, ROLE_HEADER
 from cluster.api.http.request import API_VERSION
@@ -22,9 +23,12 @@ from cluster.ca.certificates import issue_for_api, new_request, new_root_ca
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, DaemonUnreachableError
 from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
-from cluster.model.ids import NodeId
+from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Role
-from cluster.state.changes import PutNode
+from cluster.model.service import TaskSpec
+from cluster.model.standalone import GuestKind, GuestSpec
+from cluster.model.task import Task
+from cluster.state.changes import PutNode, PutTask
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.cli.conftest import Shell
 from tests.unit.free_port import free_port
@@ -70,6 +74,36 @@ async def test_users_are_listed_and_their_files_private(site: Site) -> None:
     assert (site.home / "ann/key.pem").stat().st_mode & 0o777 == 0o600
     assert "exists" in await site.shell.run("user", "add", "ann", "-o", f"{site.home}/2", code=1)
     assert not (site.home / "2").exists()
+
+
+async def test_recovery_lists_what_it_admits_again(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, guest = NodeId("w" * 25), TaskId("g" * 25)
+    laptop = Task(
+        guest, ServiceId(guest), "laptop", TaskSpec(""), node=node, guest=GuestSpec(GuestKind.TAP)
+    )
+    await site.backend.commit([PutNode(make_node(node, "w1\nx", Role.WORKER, 2)), PutTask(laptop)])
+    await site.shell.run("swarm", "update", "--autolock")
+    active = site.backend.membership()
+    assert active.node is not None
+
+    async def recover(_request: object) -> NodeId | None:
+        site.backend.set_membership(active)
+        return active.node
+
+    monkeypatch.setattr(site.backend, "swarm_init", recover)
+    forced = await site.shell.run("swarm", "init", "--force-new-cluster")
+    site.backend.set_membership(Membership())
+    (site.home / "key").write_text(site.backend.backup_key())
+    restore = ("swarm", "restore", "--key-file", str(site.home / "key"), "-")
+    for output in (forced, await site.shell.run(*restore, stdin="sealed")):
+        assert "hivewire user rm ann  # admin\n" in output
+        assert "hivewire user rm rob  # read-only\n" in output
+        assert re.search(f"hivewire node rm --force {node}  # worker w1.+x\n", output)
+        assert f"hivewire network detach {guest}  # laptop\n" in output
+        assert "hivewire swarm unlock-key --rotate" in output
+        assert f"--force {active.node}" not in output
 
 
 async def test_read_only_user_sees_no_credentials(site: Site) -> None:

@@ -12,21 +12,26 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.consensus.recovery import RecoveredState
+from cluster.ca.authority import authority_of
+from cluster.consensus.recovery import RecoveredState, replay_log
+from cluster.consensus.storage.files import DiskDirectory
 from cluster.control.certificates import ca_rotation
-from cluster.model.cluster import NextCa, RootCa
+from cluster.model.cluster import Cluster, NextCa, RootCa
 from cluster.model.errors import InvalidArgumentError, UnavailableError
-from cluster.model.node import Availability
+from cluster.model.node import Availability, Role
 from cluster.model.volume import VolumeBinding
 from cluster.node.manager.backup_schedule import keep_backups, name_of
 from cluster.node.storage.backup import Backup, encrypt_backup, format_key, open_untrusted
+from cluster.node.storage.bootstrap import RAFT_DIRECTORY, data_key
 from cluster.node.storage.config import BackupPlan
-from cluster.node.storage.recovery import pause_if_volumes_are_missing
+from cluster.node.storage.keystore import KeyStore
+from cluster.node.storage.recovery import force_new_cluster, pause_if_volumes_are_missing, restore
 from cluster.node.storage.state_file import MembershipRecord
 from cluster.state.apply import apply
 from cluster.state.changes import PutCluster, PutVolumeBinding
 from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot
+from cluster.store.replica import Replica
 from cluster.volumes.catalog import data_directory
 from tests.unit.node.founded import MADE
 from tests.unit.virtual_time import virtual
@@ -123,3 +128,31 @@ def test_restored_manager_is_paused_only_if_it_lacks_a_bound_volume(tmp_path: Pa
     assert restored.nodes[node].spec.availability is Availability.PAUSE
     data_directory(tmp_path, "data").mkdir(parents=True)
     assert not pause_if_volumes_are_missing(snapshot, node, tmp_path)
+
+
+def test_recovered_state_on_disk_accepts_only_new_join_tokens(tmp_path: Path) -> None:
+    keystore = KeyStore(tmp_path)
+
+    def check_stored(old: Cluster) -> Cluster:
+        replica = Replica()
+        replay_log(
+            DiskDirectory(tmp_path / RAFT_DIRECTORY),
+            node_id=RECORD.node,
+            cluster_id=RECORD.cluster,
+            data_key=data_key(keystore),
+            machine=replica,
+        )
+        new = replica.snapshot().cluster
+        assert new is not None
+        role_of = authority_of(new).role_of_token_untrusted
+        for token in (old.join_tokens.worker, old.join_tokens.manager):
+            with pytest.raises(InvalidArgumentError, match="join token"):
+                role_of(token)
+        assert role_of(new.join_tokens.worker) is Role.WORKER
+        assert role_of(new.join_tokens.manager) is Role.MANAGER
+        return new
+
+    restore(keystore, RECORD, BACKUP, 1.7e9)
+    restored = check_stored(MADE.cluster)
+    force_new_cluster(keystore, RECORD, 1.7e9)
+    check_stored(restored)
