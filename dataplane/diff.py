@@ -134,6 +134,7 @@ class CreateSandbox:
     """Create a task's network namespace with only a loopback interface."""
 
     sandbox: str
+    has_user_namespace: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -392,7 +393,7 @@ def _sandboxes(found: NodeState, desired: NodeState) -> list[Operation]:
     for name, sandbox in desired.sandboxes.items():
         current = found.sandboxes.get(name)
         if current is None:
-            made.append(CreateSandbox(name))
+            made.append(CreateSandbox(name, sandbox.has_user_namespace))
             if sandbox.policy is not None:
                 made.append(SetPolicy(name, None, sandbox.policy))
             current = SandboxState()

@@ -265,6 +265,8 @@ class Sandbox:
     guest: Guest | None = None
     """The workload for which this sandbox is the router, or None if a process runs in it."""
     is_ipv6_disabled: bool = False
+    has_user_namespace: bool = False
+    """Whether a user namespace of its own owns the sandbox. This cannot change later."""
 
     @property
     def has_ipv6(self) -> bool:

@@ -118,6 +118,8 @@ class SandboxState:
     policy: Policy | None = None
     guest: GuestState | None = None
     """The sandbox's guest. Always None in a state that was read from the kernel."""
+    has_user_namespace: bool = field(default=False, compare=False)
+    """See `Sandbox.has_user_namespace`. It applies at creation, and is not read from the kernel."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -323,6 +325,7 @@ def desired_state(
                 services.of(sandbox),
                 _policy(sandbox, networks),
                 _guest(sandbox, networks, base),
+                sandbox.has_user_namespace,
             )
             for sandbox in plan.sandboxes
         },

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from cluster.model.container import ContainerOptions
+from cluster.model.container import ContainerOptions, NodeNetwork
 
 _NAMES = """
     CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID KILL SETGID SETUID SETPCAP LINUX_IMMUTABLE
@@ -30,6 +30,12 @@ and some nodes have no device cgroup. NET_RAW, which Podman also drops, would le
 the addresses of other tasks by ARP spoofing.
 """
 ALL = "ALL"
+NET_ADMIN = "CAP_NET_ADMIN"
+_NAMESPACED = DEFAULT | {NET_ADMIN, "CAP_NET_BROADCAST", "CAP_NET_RAW", "CAP_SYS_PTRACE"}
+"""The capabilities that keep their effect on a task's own resources in a user namespace.
+
+AUDIT_WRITE is the exception. The kernel reports there that auditing is off, which programs accept.
+"""
 
 
 def granted_capabilities(options: ContainerOptions) -> Sequence[str]:
@@ -38,6 +44,24 @@ def granted_capabilities(options: ContainerOptions) -> Sequence[str]:
     held = frozenset(NAMES) if ALL in added else DEFAULT
     held = (held - frozenset(NAMES if ALL in dropped else dropped)) | frozenset(added)
     return tuple(name for name in NAMES if name in held)
+
+
+def host_capabilities(options: ContainerOptions) -> Sequence[str]:
+    """Return those of a task's capabilities that need the node's own user namespace."""
+    return tuple(name for name in granted_capabilities(options) if name not in _NAMESPACED)
+
+
+def needs_user_namespace(options: ContainerOptions) -> bool:
+    """Return whether a task runs in a user namespace of its own, which owns its sandbox.
+
+    In the node's user namespace, NET_ADMIN also applies to the network namespaces at the other end
+    of the task's veth pairs. A task that has NET_ADMIN but gets no user namespace is trusted.
+    """
+    return (
+        NET_ADMIN in granted_capabilities(options)
+        and options.network is not NodeNetwork.HOST
+        and not host_capabilities(options)
+    )
 
 
 def mask_of(names: Collection[str]) -> int:

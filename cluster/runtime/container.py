@@ -186,6 +186,9 @@ class ContainerDriver:
         )
         return ShimConfig(
             directory=str(directory),
+            sandbox=str(sandbox) if sandbox else "",
+            rlimits=oci.rlimits(configuration),
+            oom_score_adjustment=run_spec.options.oom_score_adjustment,
             layer=str(directory / prepare.LAYER),
             layers=image.layers,
             console=prepare.console(run_spec),

@@ -140,7 +140,7 @@ def to_shim_config(config: Json) -> ShimConfig:
         filter=compile_filter(capabilities),
         may_gain_privileges=not process["noNewPrivileges"],
         oom_score_adjustment=process["oomScoreAdj"],
-        rlimits=tuple(map(_rlimit, process["rlimits"])),
+        rlimits=rlimits(config),
         sysctls=tuple(linux["sysctl"].items()),
         masked_paths=linux["maskedPaths"],
         read_only_paths=linux["readonlyPaths"],
@@ -171,6 +171,11 @@ def to_exec_config(
     launch.working_directory = spec.working_directory or launch.working_directory
     launch.console = terminal.TERMINAL if spec.has_tty else ""
     return launch
+
+
+def rlimits(config: Json) -> tuple[tuple[int, int, int], ...]:
+    """Return the resource limits of an OCI configuration, in the form of `ShimConfig.rlimits`."""
+    return tuple(map(_rlimit, config["process"]["rlimits"]))
 
 
 def _rlimit(limit: Json) -> tuple[int, int, int]:

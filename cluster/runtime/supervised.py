@@ -45,7 +45,7 @@ from cluster.images.image import Image
 from cluster.linux import syscalls
 from cluster.linux.atomic_file import sync_directory
 from cluster.linux.file_tree import remove_tree
-from cluster.model.container import MountKind, is_container_image, is_engine_socket
+from cluster.model.container import Mount, MountKind, is_container_image, is_engine_socket
 from cluster.model.errors import ClusterError
 from cluster.runtime import eviction, prepare, restart
 from cluster.runtime.base import (
@@ -59,7 +59,7 @@ from cluster.runtime.base import (
     TaskRuntimeError,
     ignore,
 )
-from cluster.runtime.capabilities import granted_capabilities
+from cluster.runtime.capabilities import granted_capabilities, needs_user_namespace
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.console_client import attach
 from cluster.runtime.container import ENDED_IMAGE, IMAGE, ContainerDriver, ImageProvider, image_of
@@ -69,6 +69,7 @@ from cluster.runtime.logs import read_logs
 from cluster.runtime.remount import remount
 from cluster.runtime.shim import console
 from cluster.runtime.shim import main as shim
+from cluster.runtime.shim.binds import TUN
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.layers import is_in_user_namespace
 from cluster.runtime.stats import command_pid, processes_of
@@ -351,6 +352,7 @@ class SupervisedRuntime:
             launch = self._driver_for(run_spec).exec_config(run_spec, directory, spec)
             launch.directory = str(directory)
             launch.cgroups = self._cgroups.members_files(run_spec.task_id)
+            launch.has_user_namespace = needs_user_namespace(run_spec.options)
             return await self._launcher.enter(launch, shim, has_input=spec.has_input)
         except OSError as error:
             raise TaskRuntimeError(f"failed to start the exec process: {error}") from error
@@ -499,7 +501,7 @@ class SupervisedRuntime:
             await self._mounts.prepare(task_id, others, ImageFiles())
             self._standbys.add(task_id)
             return
-        if mounts := await self._mounts.prepare(task_id, run_spec.mounts, files):
+        if mounts := await self._mounts.prepare(task_id, _with_tun(run_spec), files):
             prepare.save_mounts(directory, mounts)
         self._standbys.discard(task_id)
 
@@ -519,6 +521,7 @@ class SupervisedRuntime:
             describe = partial(self._driver_for(run_spec).shim_config, run_spec, directory, sandbox)
             launch = await self._in_thread(describe)
             launch.cgroups = self._cgroups.members_files(run_spec.task_id)
+            launch.has_user_namespace = needs_user_namespace(run_spec.options)
             launch.is_volatile = not run_spec.is_durable
             await self._launcher.launch(launch)
             (directory / console.AWAITED).unlink(missing_ok=True)  # not for the next start
@@ -571,6 +574,14 @@ class SupervisedRuntime:
             with contextlib.suppress(ProcessLookupError):
                 syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
             os.close(pidfd)
+
+
+def _with_tun(run_spec: RunSpec) -> Sequence[Mount]:
+    """Return a task's mounts, with the TUN device if a user namespace keeps it from making one."""
+    is_replaced = any(Path(TUN).is_relative_to(mount.target) for mount in run_spec.mounts)
+    if is_replaced or not needs_user_namespace(run_spec.options) or not Path(TUN).exists():
+        return run_spec.mounts
+    return (*run_spec.mounts, Mount(kind=MountKind.BIND, source=TUN, target=TUN))
 
 
 async def _signal_and_wait(directory: Path, number: int, timeout_s: float) -> bool:

@@ -293,7 +293,7 @@ class Executor:
     def _on_sandbox(self, operation: _OnSandbox) -> None:
         match operation:
             case diff.CreateSandbox():
-                sandboxes.create_sandbox(self._directory, operation.sandbox)
+                sandboxes.create_sandbox(self._directory, operation)
             case diff.Attach():
                 sandboxes.attach(self._directory, operation)
             case diff.Detach():

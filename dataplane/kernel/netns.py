@@ -7,7 +7,7 @@ which it was opened, and can then be used from any thread.
 
 Invariant: no thread that outlives a call into this module has changed its namespace.
 
-Source: namespaces(7), setns(2), network_namespaces(7).
+Source: namespaces(7), setns(2), network_namespaces(7), user_namespaces(7).
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from __future__ import annotations
 import ctypes
 import os
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -23,13 +25,35 @@ from typing import TypeVar
 T = TypeVar("T")
 
 CLONE_NEWNET = 0x40000000
+_CLONE_NEWUSER = 0x10000000
 _MS_BIND = 4096
 _MNT_DETACH = 2
 _OWN = "/proc/thread-self/ns/net"
+_HOLDER = f"""\
+import ctypes, os, resource, sys
+# The creator's values of these limits cap the whole user namespace, whatever a task's ulimits are.
+for name in ("NPROC", "MEMLOCK", "MSGQUEUE", "SIGPENDING"):
+    limit = getattr(resource, "RLIMIT_" + name)
+    try:
+        resource.setrlimit(limit, (resource.RLIM_INFINITY,) * 2)
+    except ValueError:
+        resource.setrlimit(limit, (resource.getrlimit(limit)[1],) * 2)
+if ctypes.CDLL(None, use_errno=True).unshare({_CLONE_NEWUSER | CLONE_NEWNET}):
+    sys.exit(ctypes.get_errno())
+print(os.readlink("/proc/self"), flush=True)
+sys.stdin.read()
+"""
+"""Program that creates both namespaces, prints its name in /proc, and exits at end of input.
+
+A process with several threads, such as the daemon, cannot create a user namespace.
+"""
 
 
-def create_namespace(path: Path) -> None:
+def create_namespace(path: Path, *, has_user_namespace: bool = False) -> None:
     """Create a network namespace and pin it at `path`, which must not exist yet.
+
+    With `has_user_namespace`, a new user namespace owns it, in which every ID maps to itself. That
+    one needs no pin, because it lives as long as the network namespace (see NS_GET_USERNS).
 
     Raises:
         OSError: If the namespace cannot be created or pinned. Nothing is left behind.
@@ -42,14 +66,43 @@ def create_namespace(path: Path) -> None:
         _mount_bind(_OWN, path)
 
     try:
-        run_in_thread(create)
+        if has_user_namespace:
+            _create_with_owner(path)
+        else:
+            run_in_thread(create)
     except OSError:
         path.unlink(missing_ok=True)
         raise
 
 
+def _create_with_owner(path: Path) -> None:
+    command = (sys.executable, "-I", "-S", "-c", _HOLDER)
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        pid = holder.stdout.readline().decode().strip() if holder.stdout else ""
+        if not pid:
+            raise OSError(
+                f"failed to create a user namespace: {os.strerror(holder.wait())}; a task with "
+                "NET_ADMIN needs one, so check the sysctl user.max_user_namespaces"
+            )
+        for name in ("uid_map", "gid_map"):
+            Path("/proc", pid, name).write_text(_identity_map(name))
+        _mount_bind(f"/proc/{pid}/ns/net", path)  # last, so that a pinned namespace is complete
+
+
+def _identity_map(name: str) -> str:
+    """Return a `uid_map` or `gid_map` in which each ID of this user namespace maps to itself."""
+    ranges = map(str.split, Path("/proc/self", name).read_text().splitlines())
+    identity = "".join(f"{first} {first} {count}\n" for first, _, count in ranges)
+    # crun and other programs take a single range of all IDs for the initial user namespace.
+    return "0 0 1\n1 1 4294967294\n" if identity == "0 0 4294967295\n" else identity
+
+
 def ensure_namespace(
-    path: Path, sysctls: Iterable[tuple[str, str]], initialize: Callable[[], object]
+    path: Path,
+    sysctls: Iterable[tuple[str, str]],
+    initialize: Callable[[], object],
+    *,
+    has_user_namespace: bool = False,
 ) -> None:
     """Create a network namespace if it does not exist, and configure it.
 
@@ -59,13 +112,14 @@ def ensure_namespace(
         path: Path at which the namespace is pinned.
         sysctls: The (name, value) pairs to set inside the namespace.
         initialize: Called inside the namespace after the sysctls are set. Must be idempotent.
+        has_user_namespace: See `create_namespace`.
 
     Raises:
         OSError: If the namespace cannot be created, entered or configured.
     """
     if not is_namespace(path):
         delete_namespace(path)
-        create_namespace(path)
+        create_namespace(path, has_user_namespace=has_user_namespace)
 
     def fill() -> None:
         for name, value in sysctls:

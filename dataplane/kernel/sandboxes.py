@@ -15,7 +15,7 @@ from ipaddress import ip_network
 from pathlib import Path
 
 from dataplane.addressing import Address, endpoint_mac
-from dataplane.diff import Attach, Detach, RemoveSandboxes
+from dataplane.diff import Attach, CreateSandbox, Detach, RemoveSandboxes
 from dataplane.dual_stack import UPLINK_HOP
 from dataplane.kernel import ipv6
 from dataplane.kernel.names import (
@@ -66,14 +66,17 @@ def uplink_sysctls(far: str, *, has_ipv6: bool) -> tuple[tuple[str, str], ...]:
     )
 
 
-def create_sandbox(directory: Path, sandbox: str) -> None:
+def create_sandbox(directory: Path, operation: CreateSandbox) -> None:
     """Create a sandbox's network namespace, if necessary, and bring up its loopback interface."""
 
     def enable_loopback() -> None:
         with Channel() as channel:
             channel.request(rt.set_link(_LOOPBACK_INDEX))
 
-    ensure_namespace(sandbox_path(directory, sandbox), SYSCTLS, enable_loopback)
+    path = sandbox_path(directory, operation.sandbox)
+    ensure_namespace(
+        path, SYSCTLS, enable_loopback, has_user_namespace=operation.has_user_namespace
+    )
 
 
 def attach(directory: Path, operation: Attach) -> None:

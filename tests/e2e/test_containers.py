@@ -95,6 +95,27 @@ def test_docker_run_starts_standalone_containers(docker: Docker) -> None:
     assert docker("ps", "--all", "--quiet", "--filter", "is-task=false") == ""
 
 
+@pytest.mark.slow
+def test_container_with_net_admin_stays_in_its_user_namespace(
+    layout: Layout, tmp_path: Path
+) -> None:
+    docker = Docker(layout, 1, tmp_path)
+    namespace = "readlink /proc/self/ns/user"
+    check = f"test $({namespace}) = $(cat /owner)"
+    options = ("--name", "vpn", "--cap-add", "NET_ADMIN", "--health-cmd", check)
+    script = f"{namespace} >/owner; exec sleep 1000"
+    docker("run", "-dt", *options, "--health-interval", "1s", "alpine", "sh", "-c", script)
+    docker("network", "connect", "shop", "vpn")
+    for step in (("cp", __file__, "vpn:/copied"), ("restart", "--time", "0", "vpn")):
+        docker(*step)
+        wait_until("it is healthy", lambda: "(healthy)" in docker("ps", "--filter", "name=vpn"))
+        script = "ip address add 10.9.0.1/32 dev lo && test -f /copied && wget -qO- http://web"
+        assert docker("exec", "vpn", "sh", "-c", f"{script} && ip address del 10.9.0.1/32 dev lo")
+    node = docker("run", "--rm", "alpine", "sh", "-c", namespace)
+    assert docker("exec", "--user", "1000", "vpn", "sh", "-c", namespace) != node
+    docker("rm", "--force", "vpn")
+
+
 def test_container_can_use_mounted_docker_socket(docker: Docker) -> None:
     client = os.path.realpath(shutil.which("docker") or "")
     libraries = [f"--volume={os.path.realpath(it)}:{it}:ro" for it in libraries_of(client)]

@@ -47,6 +47,7 @@ from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.service import PublishMode
 from cluster.model.task import Attachment, Task, can_use_ipv6, is_standalone
+from cluster.runtime.capabilities import needs_user_namespace
 from cluster.state.containers import is_container
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.affinity import ROUND_ROBIN, Balancing
@@ -352,6 +353,7 @@ def _sandboxes(node: _Node, cache: PlanCache) -> Iterator[Sandbox]:
             policy=_policy(node, task, cache),
             guest=plan_guest(task, assignment),
             is_ipv6_disabled=not can_use_ipv6(task),
+            has_user_namespace=needs_user_namespace(task.spec.options),
         )
 
 

@@ -15,11 +15,24 @@ from posixpath import dirname
 from cluster.api.backend.node_context import EngineInfo
 from cluster.control.constraints import meets, required_features
 from cluster.model.access import cleartext_warnings, guest_caller
-from cluster.model.container import ENGINE_SOCKETS, HOST_IMAGE, MountKind, is_engine_socket
+from cluster.model.container import (
+    ENGINE_SOCKETS,
+    HOST_IMAGE,
+    MountKind,
+    NodeNetwork,
+    is_engine_socket,
+)
 from cluster.model.https import REDIRECT_PORT
 from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, STOP_DELAY_LABEL
 from cluster.model.node import Feature, Node, NodeState, node_name
 from cluster.model.service import EndpointMode, PublishMode, Resources, ServiceSpec, TaskSpec
+from cluster.runtime.capabilities import (
+    ALL,
+    NET_ADMIN,
+    granted_capabilities,
+    host_capabilities,
+    needs_user_namespace,
+)
 from cluster.state.guests import guests
 from cluster.state.snapshot import Snapshot
 
@@ -189,6 +202,23 @@ def traefik_warnings(spec: ServiceSpec) -> list[str]:
     warning = (
         "Traefik refreshes task addresses only every 15 s, so updates and drains lose requests. "
         f"Set the service label {first_choice}{STOP_DELAY_LABEL}=20s"
+    )
+    return [warning]
+
+
+def trust_warnings(task: TaskSpec) -> list[str]:
+    """Return a warning if a task has NET_ADMIN, and no user namespace can confine it."""
+    options = task.options
+    if NET_ADMIN not in granted_capabilities(options) or needs_user_namespace(options):
+        return []
+    names = [ALL] if ALL in options.capabilities_added else host_capabilities(options)
+    cause = ", ".join(name.removeprefix("CAP_") for name in names)
+    if options.network is NodeNetwork.HOST:
+        cause = "the host network"
+    hint = " (a confined task gets /dev/net/tun without MKNOD)" if cause == "MKNOD" else ""
+    warning = (
+        f"NET_ADMIN cannot be confined together with {cause}, so the task is trusted with its "
+        f"node: it can change the node's network and bypass access policies{hint}"
     )
     return [warning]
 

@@ -41,6 +41,7 @@ from cluster.api.swarm.service_warnings import (
     capability_warnings,
     socket_warnings,
     traefik_warnings,
+    trust_warnings,
 )
 from cluster.api.swarm.volume_bindings import (
     second_writer_warnings,
@@ -227,6 +228,7 @@ def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[
     return [
         *ignored_setting_warnings(spec),
         *socket_warnings(spec.task),
+        *trust_warnings(spec.task),
         *update_order_warnings(spec),
         *traefik_warnings(spec),
         *access_warnings(spec, snapshot),

@@ -29,10 +29,13 @@ RSLAVE = "rslave"
 """Mount option that propagates later mounts on the host into the task."""
 _PLACEHOLDER = "placeholder="
 _DEVICES = "/dev"
-SAFE_DEVICES = tuple(
+DEFAULT_DEVICES = tuple(
     f"{_DEVICES}/{name}" for name in ("null", "zero", "full", "random", "urandom", "tty")
 )
-"""Host devices that every task may open."""
+"""Host devices that every task has."""
+TUN = f"{_DEVICES}/net/tun"
+SAFE_DEVICES = (*DEFAULT_DEVICES, TUN)
+"""Host devices that every task may open. `TUN` acts only on the opener's network namespace."""
 
 
 def stage(mounts: Mounts, directory: str) -> list[str]:

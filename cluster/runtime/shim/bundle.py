@@ -21,7 +21,7 @@ from collections.abc import Callable
 
 from cluster.linux import syscalls
 from cluster.linux.syscalls import CLONE_NEWCGROUP, CLONE_NEWNS, MNT_DETACH, MS_REC, MS_SLAVE
-from cluster.runtime.shim import binds, secret_mounts, terminal
+from cluster.runtime.shim import binds, isolation, secret_mounts, terminal
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.environment import (
     CGROUP_ROOT,
@@ -78,7 +78,12 @@ def start(config: ShimConfig, source: int, output: int, errors: int) -> tuple[in
         *crun, "create", "--pid-file", f"{bundle}/pid", "--bundle", bundle,
         *(("--console-socket", f"{bundle}/{_TERMINALS}") if terminals else ()), name,
     ]  # fmt: skip
-    is_created = _in_child(lambda: _exec(create, environment, groups, (source, output, errors)))
+
+    def run_create() -> None:
+        _join_task(config, groups, log)
+        _exec(create, environment, (source, output, errors))
+
+    is_created = _in_child(run_create)
     for group in groups:
         os.close(group)
     if not is_created:
@@ -87,7 +92,7 @@ def start(config: ShimConfig, source: int, output: int, errors: int) -> tuple[in
         pid = int(file.read())
     if failure := _secure_root(pid, bundle):
         return 0, failure
-    if not _in_child(lambda: _exec([*crun, "start", name], environment, [], ())):
+    if not _in_child(lambda: _exec([*crun, "start", name], environment, ())):
         return 0, _reason(log)
     if terminals:
         _forward_terminal(terminals, source)
@@ -147,17 +152,33 @@ def _forward_terminal(terminals: socket.socket, receiver: int) -> None:
     terminals.close()
 
 
-def _exec(
-    arguments: list[str], environment: dict[str, str], groups: list[int], streams: tuple[int, ...]
-) -> None:
-    """Join the task's cgroups and execute crun, whose standard streams the container inherits."""
+def _join_task(config: ShimConfig, groups: list[int], log: str) -> None:
+    """Join the task's cgroups and its user namespace, if any. Failing to join that is logged.
+
+    crun then runs as it does on a rootless node. If the OCI configuration named the namespace
+    instead, crun 1.8 would bind each mount without its submounts, which include the masks over the
+    node's private files.
+    """
+    for group in groups:
+        os.write(group, b"0")
+    if not config.has_user_namespace:
+        return
+    try:
+        isolation.adjust_oom_score(config)
+        isolation.apply_limits_and_user_namespace(config)
+    except (StartError, ValueError) as error:
+        with open(log, "w", encoding="utf-8") as file:
+            file.write(str(error))
+        raise
+
+
+def _exec(arguments: list[str], environment: dict[str, str], streams: tuple[int, ...]) -> None:
+    """Execute crun, whose standard streams the container inherits."""
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores both signals
     signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
-    for group in groups:
-        os.write(group, b"0")
     os.execve(arguments[0], arguments, environment)  # noqa: S606
 
 

@@ -43,6 +43,7 @@ class ShimConfig:
         "files",
         "filter",
         "groups",
+        "has_user_namespace",
         "hidden",
         "homes",
         "hostname",
@@ -69,6 +70,7 @@ class ShimConfig:
         *,
         directory: str = "",
         sandbox: str = "",
+        has_user_namespace: bool = False,
         root: str = HOST_ROOT,
         layer: str = "",
         is_volatile: bool = True,
@@ -102,6 +104,8 @@ class ShimConfig:
         Args:
             directory: The task's directory, which holds its log, exit status and /etc files.
             sandbox: Path of the network namespace. If empty, the daemon's namespace is used.
+            has_user_namespace: Whether the command joins the user namespace that owns its network
+                namespace. It does not start if that is the daemon's user namespace.
             root: Directory that becomes the root file system, or `HOST_ROOT`. Empty for an exec
                 process, which joins an existing root.
             layer: Directory for the task's writable layer. If empty, the task writes to `root`
@@ -137,6 +141,7 @@ class ShimConfig:
         """
         self.directory = directory
         self.sandbox = sandbox
+        self.has_user_namespace = has_user_namespace
         self.root = root
         self.layer = layer
         self.is_volatile = is_volatile

@@ -59,7 +59,7 @@ def run(config: ShimConfig, daemon: socket.socket, shim: int, streams: Sequence[
     try:
         isolation.adjust_oom_score(config)
         groups = [os.open(path, os.O_WRONLY | os.O_CLOEXEC) for path in config.cgroups]
-        syscalls.setns(_first_process(config.directory, shim), _NAMESPACES)
+        syscalls.setns(_first_process(config, shim), _NAMESPACES)
     except (OSError, ValueError) as error:
         daemon.sendall(f"failed to enter the task's namespaces: {error}\n".encode())
         return 1
@@ -87,14 +87,15 @@ def run(config: ShimConfig, daemon: socket.socket, shim: int, streams: Sequence[
     return 0
 
 
-def _first_process(directory: str, shim: int) -> int:
+def _first_process(config: ShimConfig, shim: int) -> int:
     """Return a pidfd of the task's main process.
 
     Its recorded PID is valid only in the shim's PID namespace, so a child opens it there.
     """
-    with open(f"{directory}/{ALIVE}", encoding="ascii") as file:
+    with open(f"{config.directory}/{ALIVE}", encoding="ascii") as file:
         pid = int(file.read())
-    syscalls.setns(shim, CLONE_NEWPID)
+    # The task may see the child, which therefore must not be in the node's network namespace.
+    syscalls.setns(shim, CLONE_NEWPID | (CLONE_NEWNET if config.has_user_namespace else 0))
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     helper = os.fork()
     if helper == 0:

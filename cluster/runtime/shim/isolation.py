@@ -6,7 +6,7 @@ namespace. Exec processes use `enter`. Neither returns.
 Invariants:
 - Privileges are only ever reduced. The command cannot regain them (bounding set, no_new_privs, no
   new namespaces).
-- The command cannot administer its network namespace (no CAP_NET_ADMIN).
+- With `ShimConfig.has_user_namespace`, the command has no capability in the node's user namespace.
 - Only the three standard descriptors survive execve.
 """
 # ruff: noqa: PTH123
@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import resource
 import socket
@@ -25,6 +26,7 @@ from cluster.linux.syscalls import (
     CLONE_NEWIPC,
     CLONE_NEWNET,
     CLONE_NEWNS,
+    CLONE_NEWUSER,
     CLONE_NEWUTS,
 )
 from cluster.runtime.shim import mounts, terminal
@@ -33,6 +35,8 @@ from cluster.runtime.shim.rootfs import StartError, find_command
 from cluster.runtime.shim.users import User, find_user
 
 _CAPABILITY_NUMBERS_MAX = 64
+_SIOCGSKNS, _NS_GET_USERNS = 0x894C, 0xB701
+"""Requests that open the network namespace of a socket, and the owner of a namespace."""
 _HIDDEN_PATH_HINT = (
     "tasks with image 'host' cannot see /home, /root, /mnt, /run or /tmp; share a directory "
     "with `--share DIR` on `hivewire daemon` or `hivewire local up`"
@@ -86,13 +90,42 @@ def adjust_oom_score(config: ShimConfig) -> None:
         file.write(b"%d" % config.oom_score_adjustment)
 
 
+def join_sandbox(config: ShimConfig) -> None:
+    """Move this process into the task's network namespace."""
+    namespace = os.open(config.sandbox, os.O_RDONLY | os.O_CLOEXEC)
+    syscalls.setns(namespace, CLONE_NEWNET)
+    os.close(namespace)
+
+
+def apply_limits_and_user_namespace(config: ShimConfig) -> None:
+    """Set the resource limits, then join the task's user namespace if it has one.
+
+    Only the node's user namespace permits raising a limit. Drop capabilities afterward, because
+    joining grants all of them in the new namespace. /proc is not used, since it may be the task's.
+
+    Raises:
+        StartError: If this process's own user namespace owns its network namespace.
+    """
+    for limit, soft, hard in config.rlimits:
+        resource.setrlimit(limit, (soft, hard))
+    if not config.has_user_namespace:
+        return
+    try:
+        with socket.socket(socket.AF_UNIX) as probe:
+            network = fcntl.ioctl(probe, _SIOCGSKNS)
+        syscalls.setns(fcntl.ioctl(network, _NS_GET_USERNS), CLONE_NEWUSER)  # both close on exec
+    except OSError as error:
+        raise StartError(
+            f"failed to confine NET_ADMIN: the sandbox has no user namespace ({error.strerror})"
+        ) from error
+
+
 def _isolate(config: ShimConfig) -> None:
     for members in config.cgroups:
         with open(members, "w", encoding="ascii") as file:
             file.write("0")
     if config.sandbox:
-        namespace = os.open(config.sandbox, os.O_RDONLY | os.O_CLOEXEC)
-        syscalls.setns(namespace, CLONE_NEWNET)
+        join_sandbox(config)
     syscalls.unshare(CLONE_NEWNS | CLONE_NEWUTS | CLONE_NEWIPC | CLONE_NEWCGROUP)
     _set_sysctls(config)
     adjust_oom_score(config)
@@ -110,8 +143,7 @@ def _exec(config: ShimConfig) -> None:
     os.umask(0o022)
     user = find_user(["/"], config.user, config.groups)
     environment = {"HOME": user.home} | dict(config.environment)
-    for limit, soft, hard in config.rlimits:
-        resource.setrlimit(limit, (soft, hard))
+    apply_limits_and_user_namespace(config)
     _reduce_privileges(config, user)
     program = _find_program(config, environment["PATH"])
     os.execve(program, config.arguments, environment)  # noqa: S606

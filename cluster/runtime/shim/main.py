@@ -2,7 +2,8 @@
 
 The shim starts the command, logs its output, forwards signals to it (as PID 1, the command would
 ignore them), reaps orphans and records the exit code. Only the command is confined: the shim stays
-in the daemon's network namespace and, unless the task is a container, in its mount namespace.
+in the daemon's user namespace and, unless the task is a container, in its mount namespace. It
+leaves the daemon's network namespace only for a task that has a user namespace.
 
 `zygote` calls `supervise` in a forked process. After the start, the daemon learns the task's state
 only through the task's directory.
@@ -137,6 +138,14 @@ class _Streams:
 
 def _start(config: ShimConfig) -> tuple[int, _Streams, bytes]:
     """Start the command, and return its PID, its streams and an error message, if any."""
+    if config.has_user_namespace:
+        # A task can create a veth peer in the network namespace of any process that it sees, such
+        # as this one. Many kernels check no capability there.
+        try:
+            isolation.join_sandbox(config)
+        except OSError as error:
+            reason = f"failed to enter the task's network namespace: {error.strerror}".encode()
+            return 0, _Streams({}, has_terminal=False), reason
     start = bundle.start if config.container else _start_process
     stdout, stdout_in = os.pipe2(os.O_CLOEXEC)
     stderr, stderr_in = os.pipe2(os.O_CLOEXEC)

@@ -111,7 +111,7 @@ def _mount_devices(root: str) -> None:
     devices = _directory(root, "/dev")
     flags = MS_NOSUID | MS_NOEXEC
     syscalls.mount("tmpfs", devices, "tmpfs", flags, "mode=0755,size=64k")
-    for device in filter(os.path.exists, binds.SAFE_DEVICES):
+    for device in filter(os.path.exists, binds.DEFAULT_DEVICES):
         create_file(root + device)
         bind_device(device, root + device)
     for name, target in _DEVICE_LINKS:

@@ -29,12 +29,14 @@ class Harness:
         root: Files of the image, for the kinds `container` and `directory`.
         config: Configuration of the container image.
         cgroups: Cgroups of the tasks. None detects them.
+        sandbox: Network namespace of the next task. None is the test's own.
     """
 
     def __init__(self, directory: Path, programs: Path) -> None:
         self.root = directory / "image"
         self.config = ImageConfig()
         self.cgroups: Cgroups | None = None
+        self.sandbox: Path | None = None
         shutil.copytree(programs, self.root, copy_function=os.link)
         self.root.chmod(0o755)
         (self.root / "etc").mkdir()
@@ -58,7 +60,7 @@ class Harness:
         task = RunSpec(f"h{os.getpid()}x{next(_numbers)}", "web.1", image, _shell(script))
         task = replace(replace(task, user="0"), **fields)
         await self.runtime.prepare(task)
-        await self.runtime.start(task, None)
+        await self.runtime.start(task, self.sandbox)
         return task
 
     async def run(self, kind: str, script: str, **fields: Any) -> str:

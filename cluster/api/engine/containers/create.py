@@ -29,7 +29,7 @@ from cluster.api.engine.unsupported import reject_builder
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
-from cluster.api.swarm.service_warnings import socket_warnings
+from cluster.api.swarm.service_warnings import socket_warnings, trust_warnings
 from cluster.control.standalone import CreateContainer
 from cluster.images.inventory import is_id_prefix, is_image_id
 from cluster.model.container import is_container_image
@@ -84,7 +84,7 @@ async def create(backend: LocalNode, request: web.Request) -> web.Response:
     except BaseException:
         await remove_container(backend, task_id, deletes_volumes=True)
         raise
-    warnings = run_warnings(body) + socket_warnings(spec)
+    warnings = run_warnings(body) + socket_warnings(spec) + trust_warnings(spec)
     return json_response({"Id": container_id(task_id), "Warnings": warnings}, 201)
 
 

@@ -485,3 +485,10 @@ def test_link_local_access_follows_the_service(*, is_allowed: bool) -> None:
     web = replace(service(), settings=ServiceSettings(allows_link_local=is_allowed))
     seen = replace(view(), assignment=assignment(ONE, services=(web,)))
     assert planned(seen).sandboxes[0].allows_link_local == is_allowed
+
+
+@pytest.mark.parametrize("added", [(), ("CAP_NET_ADMIN",), ("CAP_NET_ADMIN", "CAP_SYS_TIME")])
+def test_sandbox_has_user_namespace_for_net_admin_alone(added: tuple[str, ...]) -> None:
+    one = task(options=ContainerOptions(capabilities_added=added))
+    seen = replace(view(), assignment=assignment(one))
+    assert planned(seen).sandboxes[0].has_user_namespace == (added == ("CAP_NET_ADMIN",))
