@@ -58,6 +58,8 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Generator[Machine]:
 def test_file_passes_on_debians_kernel(machine: Machine, name: str) -> None:
     command = ["timeout", str(FILE_S), sys.executable, "-m", "pytest", "-q", "--timeout=0"]
     command += ["-p", "no:cacheprovider", f"tests/netns/{name}"]
+    if name == "test_net_admin.py":  # the VM's /tmp is an overlay, which cannot hold a task's layer
+        command.append("--basetemp=/var/lib/hivewire/tests")
     log, status = f"/run/{name}.log", f"/run/{name}.status"
     machine.start(f"cd {CHECKOUT} && {shlex.join(command)}; echo $? >{status}", log=log)
     while machine.try_run(f"test -s {status}")[0]:
