@@ -10,6 +10,7 @@ make a modified copy.
 
 from __future__ import annotations
 
+import signal
 from enum import StrEnum
 
 from msgspec import Struct
@@ -23,6 +24,22 @@ A task that bind-mounts one of them gets its node's hivewire API socket instead 
 """
 HOST_IMAGE = "host"
 """The special image name that runs a task with the programs installed on the host."""
+SIGNAL_NAMES = {
+    **{signal.SIGRTMIN + offset: f"SIGRTMIN+{offset}" for offset in range(1, 16)},
+    **{signal.SIGRTMAX - offset: f"SIGRTMAX-{offset}" for offset in range(1, 15)},
+    **{it.value: it.name for it in signal.Signals},
+}
+"""The name of each signal by its number, as in Docker."""
+_SIGNAL_NUMBERS = {
+    **{name: it.value for name, it in signal.Signals.__members__.items()},  # includes aliases
+    **{text: number for number, name in SIGNAL_NAMES.items() for text in (name, str(number))},
+}
+
+
+def find_signal(text: str) -> int | None:
+    """Return the number of a signal such as `TERM`, `sigrtmin+3` or `15`, or None if unknown."""
+    name = text.strip().upper()
+    return _SIGNAL_NUMBERS.get(name) or _SIGNAL_NUMBERS.get(f"SIG{name}")
 
 
 def is_container_image(image: str) -> bool:

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import re
-import signal
 from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 
 from cluster.linux.state_version import encode_json
-from cluster.model.container import HOST_IMAGE
+from cluster.model.container import HOST_IMAGE, find_signal
 from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.id_map import has_group, has_user, is_host_root
 from cluster.runtime.shim import rootfs, terminal
@@ -245,13 +244,9 @@ def signal_number(name: str) -> int:
     Raises:
         TaskRuntimeError: If the signal is unknown.
     """
-    upper = (name or "SIGTERM").upper()
-    if upper.isdecimal() and int(upper) in signal.valid_signals():
-        return int(upper)
-    full = upper if upper.startswith("SIG") else f"SIG{upper}"
-    if full not in signal.Signals.__members__:
+    if (number := find_signal(name or "SIGTERM")) is None:
         raise TaskRuntimeError(f"Invalid signal: {name}")
-    return int(signal.Signals[full])
+    return number
 
 
 def is_task_id(task_id: str) -> bool:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 import re
-import signal
 from contextlib import suppress
 from datetime import UTC, datetime
 
 from cluster.api.docker_json.fields import INT64_MAX
+from cluster.model.container import SIGNAL_NAMES, find_signal
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.units import parse_duration_ns
 
@@ -158,14 +158,6 @@ def signal_name(text: str) -> str:
     Raises:
         InvalidArgumentError: If the signal does not exist.
     """
-    requested = text.strip().upper()
-    if requested.isdecimal() and len(requested) <= len("999"):
-        number = int(requested)
-        names = [s.name for s in signal.Signals if s.value == number]
-        if names:
-            return names[0]
-    else:
-        name = requested if requested.startswith("SIG") else f"SIG{requested}"
-        if name in signal.Signals.__members__:
-            return signal.Signals[name].name
-    raise InvalidArgumentError(f"invalid stop signal: {text!r}")
+    if (number := find_signal(text)) is None:
+        raise InvalidArgumentError(f"invalid stop signal: {text!r}")
+    return SIGNAL_NAMES[number]
