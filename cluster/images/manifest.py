@@ -1,5 +1,7 @@
 """Parses image manifests, indexes and configurations, which are untrusted input (pure).
 
+Every way into the store passes these parsers, so later code may rely on their limits.
+
 Source: OCI image-spec 1.0. Docker's manifests have the same fields, and its configurations add a
 health check.
 """
@@ -8,14 +10,17 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import posixpath
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Annotated, TypeVar
+from functools import lru_cache
+from typing import Annotated, TypeVar, cast
 
 import msgspec
 
 from cluster.images.image import ImageConfig, ImageError
-from cluster.model.container import HealthCheck
+from cluster.model.container import HealthCheck, find_signal
 from cluster.model.service import Platform
 
 T = TypeVar("T")
@@ -34,8 +39,28 @@ For each path, every task of the image needs a new volume, a mount, and a copy o
 """
 VARIANTS_MAX = 8
 """Maximum number of an index's manifests for one CPU architecture that are considered."""
+VALUES_MAX = 100_000
+"""Maximum number of commas and opening brackets in a document, which bounds its parsing time."""
+DEPTH_MAX = 64
+"""Maximum nesting depth of a document, as for a request of the API."""
+ITEMS_MAX = 1024
+"""Maximum number of labels, variables, arguments, or entries of an index."""
+PORTS_MAX = 20_000
+"""Maximum number of exposed ports. Builders expand a range such as 16384-32768 into its ports."""
+HISTORY_MAX = 4096
+LABELS_BYTES_MAX = 1024 * 1024
+"""Total size of the labels, in which buildpacks list all packages."""
+PROCESS_BYTES_MAX = 256 * 1024
+"""Total size of the environment and the commands."""
+INTERVAL_S_MIN = 1.0
+"""Shortest interval of an image's health check. Only an operator can set a shorter one."""
+_ARGUMENT_BYTES_MAX = 128 * 1024 - 1
+"""MAX_ARG_STRLEN of execve(2), without the terminating NUL."""
 _PATH_BYTES_MAX = 4095
 _Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
+_Name = Annotated[str, msgspec.Meta(max_length=255, pattern=r"\A[^\x00-\x1f\x7f-\x9f]*\Z")]
+"""A short text without control characters."""
+_Texts = Annotated[list[str], msgspec.Meta(max_length=ITEMS_MAX)]
 CHAIN_CHARS = 24
 """Number of characters in the directory name of an unpacked layer."""
 IMAGE_TYPE = "application/vnd.oci.image.manifest.v1+json"
@@ -48,8 +73,8 @@ _PORT_MAX = 65535
 
 class _Descriptor(msgspec.Struct):
     digest: str
-    size: int = 0
-    mediaType: str = ""  # noqa: N815 - field name from the specification
+    size: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] = 0
+    mediaType: _Name = ""  # noqa: N815 - field name from the specification
     urls: list[str] | None = None
 
 
@@ -61,8 +86,8 @@ class _Manifest(msgspec.Struct):
 
 
 class _Platform(msgspec.Struct):
-    architecture: str = ""
-    os: str = ""
+    architecture: _Name = ""
+    os: _Name = ""
 
 
 class _Listed(msgspec.Struct):
@@ -71,30 +96,30 @@ class _Listed(msgspec.Struct):
 
 
 class _Index(msgspec.Struct):
-    mediaType: str = ""  # noqa: N815
-    manifests: list[_Listed] | None = None
+    mediaType: _Name = ""  # noqa: N815
+    manifests: Annotated[list[_Listed], msgspec.Meta(max_length=ITEMS_MAX)] | None = None
     """Entries of an index, or None if the document is the manifest of a single image."""
 
 
 class _Health(msgspec.Struct, rename="pascal"):
-    test: list[str] | None = None
-    interval: _Int64 = 0
-    timeout: _Int64 = 0
-    start_period: _Int64 = 0
-    start_interval: _Int64 = 0
-    retries: _Int64 = 0
+    test: _Texts | None = None
+    interval: _Int64 | None = None
+    timeout: _Int64 | None = None
+    start_period: _Int64 | None = None
+    start_interval: _Int64 | None = None
+    retries: Annotated[int, msgspec.Meta(le=2**31 - 1)] | None = None
 
 
 class _Config(msgspec.Struct, rename="pascal"):
-    env: list[str] | None = None
-    entrypoint: list[str] | None = None
-    cmd: list[str] | None = None
-    user: str | None = None
+    env: _Texts | None = None
+    entrypoint: _Texts | None = None
+    cmd: _Texts | None = None
+    user: _Name | None = None
     working_dir: str | None = None
-    stop_signal: str | None = None
-    volumes: dict[str, object] | None = None
-    exposed_ports: dict[str, object] | None = None
-    labels: dict[str, str] | None = None
+    stop_signal: _Name | None = None
+    volumes: Annotated[dict[str, object], msgspec.Meta(max_length=VOLUMES_MAX)] | None = None
+    exposed_ports: Annotated[dict[str, object], msgspec.Meta(max_length=PORTS_MAX)] | None = None
+    labels: Annotated[dict[str, str | None], msgspec.Meta(max_length=ITEMS_MAX)] | None = None
     healthcheck: _Health | None = None
 
 
@@ -103,20 +128,20 @@ class _RootFs(msgspec.Struct):
 
 
 class _History(msgspec.Struct):
-    created: str = ""
-    created_by: str = ""
-    comment: str = ""
-    empty_layer: bool = False
+    created: _Name | None = None
+    created_by: str | None = None
+    comment: str | None = None
+    empty_layer: bool | None = None
 
 
 class _Description(msgspec.Struct):
     rootfs: _RootFs
     config: _Config | None = None
-    architecture: str = ""
-    os: str = ""
-    created: str | None = None
-    author: str = ""
-    history: list[_History] | None = None
+    architecture: _Name = ""
+    os: _Name = ""
+    created: _Name | None = None
+    author: str | None = None
+    history: Annotated[list[_History], msgspec.Meta(max_length=HISTORY_MAX)] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,6 +221,7 @@ def read_manifest_untrusted(content: bytes) -> Manifest:
     return Manifest(digests[0], digests[1:], has_zstd)
 
 
+@lru_cache(maxsize=8)  # the store reads it again for each task
 def read_description_untrusted(content: bytes) -> ImageDescription:
     """Parse and validate an image configuration.
 
@@ -212,9 +238,11 @@ def read_description_untrusted(content: bytes) -> ImageDescription:
         architecture=found.architecture,
         os=found.os,
         created=found.created or "",
-        author=found.author,
+        author=found.author or "",
         history=tuple(
-            HistoryEntry(it.created, it.created_by, it.comment, it.empty_layer)
+            HistoryEntry(
+                it.created or "", it.created_by or "", it.comment or "", bool(it.empty_layer)
+            )
             for it in found.history or ()
         ),
     )
@@ -297,24 +325,52 @@ def _check_layers(digests: tuple[str, ...] | list[str]) -> None:
 def _decode(content: bytes, kind: type[T], what: str) -> T:
     if len(content) > MANIFEST_BYTES_MAX:
         raise ImageError(f"invalid image {what}: expected at most {MANIFEST_BYTES_MAX} bytes")
+    if sum(map(content.count, b",[{")) > VALUES_MAX:
+        raise ImageError(f"invalid image {what}: expected at most {VALUES_MAX} values")
     try:
-        return msgspec.json.decode(content, type=kind)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        document = msgspec.json.decode(content)  # rejects lone surrogates
+        _check_depth(document)
+        return msgspec.convert(document, kind)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ImageError(f"invalid image {what}: {error}") from None
 
 
+def _check_depth(document: object) -> None:
+    level = [document]
+    for _ in range(DEPTH_MAX):
+        lists = (cast("list[object]", it) for it in level if isinstance(it, list))
+        objects = (cast("dict[str, object]", it).values() for it in level if isinstance(it, dict))
+        level = [value for values in (*lists, *objects) for value in values]
+    if level:
+        raise ValueError(f"nested deeper than {DEPTH_MAX} levels")
+
+
 def _check_config(found: _Config) -> None:
-    """Reject values that no system call accepts, and an excessive number of volumes."""
-    volumes = found.volumes or {}
-    if len(volumes) > VOLUMES_MAX:
-        raise ImageError(f"invalid image configuration: expected at most {VOLUMES_MAX} volumes")
+    """Reject values with which a task could not start or stop, or would be expensive to list."""
+    volumes, labels = found.volumes or {}, found.labels or {}
+    lists = (found.env, found.entrypoint, found.cmd, (found.healthcheck or _Health()).test)
+    arguments = [text for texts in lists for text in texts or ()]
     paths = (*volumes, found.working_dir or "")
-    if any(len(path.encode()) > _PATH_BYTES_MAX for path in paths):
-        raise ImageError(f"invalid image configuration: a path exceeds {_PATH_BYTES_MAX} bytes")
-    check = (found.healthcheck or _Health()).test
-    lists = (paths, found.env, found.entrypoint, found.cmd, check, [found.user or ""])
-    if any("\0" in text for texts in lists for text in texts or ()):
-        raise ImageError("invalid image configuration: a value contains a NUL character")
+    _check_texts("Volumes and WorkingDir", paths, _PATH_BYTES_MAX, PROCESS_BYTES_MAX)
+    _check_texts("Env and commands", arguments, _ARGUMENT_BYTES_MAX, PROCESS_BYTES_MAX)
+    _check_texts(
+        "Labels", (*labels, *filter(None, labels.values())), LABELS_BYTES_MAX, LABELS_BYTES_MAX
+    )
+    if any(posixpath.normpath(path) in ("/", "//") for path in volumes):
+        raise ImageError("invalid image configuration: a volume cannot be mounted at '/'")
+    if found.stop_signal and find_signal(found.stop_signal) is None:
+        raise ImageError(f"invalid image configuration: unknown StopSignal {found.stop_signal!r}")
+
+
+def _check_texts(what: str, texts: Sequence[str], each_bytes_max: int, bytes_max: int) -> None:
+    sizes = [len(text.encode()) for text in texts]
+    if max(sizes, default=0) > each_bytes_max or sum(sizes) > bytes_max:
+        raise ImageError(
+            f"invalid image configuration: expected at most {bytes_max} bytes in {what}, and "
+            f"{each_bytes_max} in one value"
+        )
+    if any("\0" in text for text in texts):
+        raise ImageError(f"invalid image configuration: a value in {what} has a NUL character")
 
 
 def _config(found: _Config) -> ImageConfig:
@@ -325,24 +381,29 @@ def _config(found: _Config) -> ImageConfig:
         entry_point=tuple(found.entrypoint or ()),
         command=tuple(found.cmd or ()),
         user=found.user or "",
-        working_directory=found.working_dir or "",
+        working_directory=posixpath.join("/", found.working_dir) if found.working_dir else "",
         stop_signal=found.stop_signal or "",
         volumes=tuple(sorted(path for path in found.volumes or () if path.startswith("/"))),
         health=_health(found.healthcheck or _Health()),
         exposed_ports=tuple(sorted(filter(None, map(_port, found.exposed_ports or ())))),
-        labels=tuple((found.labels or {}).items()),
+        labels=tuple((name, value or "") for name, value in (found.labels or {}).items()),
     )
 
 
 def _health(found: _Health) -> HealthCheck:
     return HealthCheck(
         test=tuple(found.test or ()),
-        interval_s=max(0, found.interval) / _NANOSECONDS,
-        timeout_s=max(0, found.timeout) / _NANOSECONDS,
-        retries=max(0, found.retries),
-        start_period_s=max(0, found.start_period) / _NANOSECONDS,
-        start_interval_s=max(0, found.start_interval) / _NANOSECONDS,
+        interval_s=_seconds(found.interval, INTERVAL_S_MIN),
+        timeout_s=_seconds(found.timeout),
+        retries=max(0, found.retries or 0),
+        start_period_s=_seconds(found.start_period),
+        start_interval_s=_seconds(found.start_interval, INTERVAL_S_MIN),
     )
+
+
+def _seconds(duration_ns: int | None, minimum_s: float = 0.001) -> float:
+    """Convert a duration of a health check. 0 selects the default."""
+    return max(duration_ns / _NANOSECONDS, minimum_s) if duration_ns and duration_ns > 0 else 0.0
 
 
 def _port(text: str) -> tuple[str, int] | None:
@@ -353,4 +414,6 @@ def _port(text: str) -> tuple[str, int] | None:
     number, _, protocol = text.partition("/")
     if not (number.isascii() and number.isdecimal()) or len(number) > len(str(_PORT_MAX)):
         return None
-    return (protocol or "tcp", int(number)) if 0 < int(number) <= _PORT_MAX else None
+    protocol = protocol.lower() or "tcp"
+    is_valid = protocol in ("tcp", "udp", "sctp") and 0 < int(number) <= _PORT_MAX
+    return (protocol, int(number)) if is_valid else None

@@ -14,6 +14,7 @@ import contextlib
 import os
 import shutil
 from collections.abc import Callable
+from functools import lru_cache
 from pathlib import Path
 from typing import Protocol
 
@@ -224,11 +225,17 @@ def image_of(directory: Path, record: str = IMAGE) -> Image | None:
     result is None from then on.
     """
     try:
-        return msgspec.json.decode((directory / record).read_bytes(), type=Image)
+        return _decode_image((directory / record).read_bytes())
     except (FileNotFoundError, NotADirectoryError):
         return None
     except msgspec.DecodeError:
         return None  # truncated by a power loss, which also stopped the task
+
+
+@lru_cache(maxsize=64)
+def _decode_image(record: bytes) -> Image:
+    """Decode a record once for all health checks and listings of the tasks that share it."""
+    return msgspec.json.decode(record, type=Image)
 
 
 def _runtime() -> tuple[str, ...]:

@@ -2,21 +2,33 @@
 
 The task runner calls `monitor` for each task with a health check. A node starts only a few checks
 concurrently, but a check that hangs does not delay the others.
+
+Starting a check and reading its output cost the daemon CPU time, which no limit of the task covers.
+All checks therefore share a budget. Waiting for it delays a result, and does not change it.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
-from dataclasses import dataclass
+from contextlib import ExitStack, aclosing
+from dataclasses import dataclass, field
 
 from cluster.agent.tasks.health import Probe, judge, pause_s
 from cluster.model.task import CheckResult, Health, HealthReport
 from cluster.runtime.base import Exec, ExecSpec, TaskRuntimeError
+from gossip.timers import TokenBucket
 
 OUTPUT_BYTES_MAX = 4096
 """Maximum output kept per health check, as in Docker."""
+CHECKS_PER_S, READS_PER_S = 100.0, 1000.0
+"""The checks that a node starts, and the chunks of their output that it reads."""
+BURST_S = 2.5
+"""Time for which an unused budget accumulates, so that 250 checks can be due at once."""
+EXCUSED_READS = 64
+"""Number of reads whose wait for the budget extends the timeout. Endless output still times out."""
+START_SLOT_S = 0.25
+"""Time after which a check that is still starting no longer keeps others from starting."""
 _DID_NOT_END = -1
 """Docker's exit code for a health check that was killed or could not be started."""
 
@@ -25,14 +37,30 @@ Execute = Callable[[ExecSpec], Awaitable[Exec]]
 """Starts an exec process in a task (see `Runtime.execute`)."""
 
 
+class _Budget:
+    """A token bucket with a FIFO queue. A task waits at most once at a time, so all take turns."""
+
+    def __init__(self, per_s: float) -> None:
+        self._per_s = per_s
+        self._bucket = TokenBucket(rate=per_s, burst=per_s * BURST_S)
+        self._queue = asyncio.Lock()
+
+    async def spend(self) -> None:
+        async with self._queue:
+            while not self._bucket.take(1, now=asyncio.get_running_loop().time()):  # noqa: ASYNC110
+                await asyncio.sleep(1 / self._per_s)
+
+
 @dataclass(frozen=True, slots=True)
 class HealthChecks:
-    """Runs the health checks of all tasks on a node, with a shared concurrency limit."""
+    """Runs the health checks of all tasks on a node, with a shared concurrency limit and budget."""
 
     starts: asyncio.Semaphore
     """Limits the number of checks that start concurrently."""
     now: Callable[[], float]
     """Returns the Unix time in seconds."""
+    _checks: _Budget = field(default_factory=lambda: _Budget(CHECKS_PER_S))
+    _reads: _Budget = field(default_factory=lambda: _Budget(READS_PER_S))
 
     async def monitor(
         self, execute: Execute, probe: Probe, before: HealthReport, *, is_endless: bool = False
@@ -55,10 +83,14 @@ class HealthChecks:
 
     async def check(self, execute: Execute, probe: Probe) -> CheckResult:
         """Run one health check until it exits or times out, and return its result."""
-        output = bytearray()
-        async with self.starts:
+        loop, output, reads = asyncio.get_running_loop(), bytearray(), 0
+        await self._checks.spend()
+        await self.starts.acquire()
+        with ExitStack() as slot:
+            slot.callback(self.starts.release)
+            slot.callback(loop.call_later(START_SLOT_S, slot.close).cancel)
             began_at = self.now()
-            deadline = asyncio.get_running_loop().time() + probe.timeout_s
+            deadline = loop.time() + probe.timeout_s
             try:
                 async with asyncio.timeout_at(deadline):
                     check = await execute(ExecSpec(probe.command))
@@ -66,9 +98,17 @@ class HealthChecks:
                 reason = str(error) or _too_long(probe)
                 return CheckResult(began_at, self.now(), _DID_NOT_END, reason)
         try:
-            async with asyncio.timeout_at(deadline), aclosing(check.output()) as written:
+            async with asyncio.timeout_at(deadline) as timeout, aclosing(check.output()) as written:
                 async for _, data in written:
                     output += data[: OUTPUT_BYTES_MAX - len(output)]
+                    reads += 1
+                    if reads <= EXCUSED_READS:
+                        left_s = deadline - loop.time()
+                        timeout.reschedule(None)
+                        await self._reads.spend()
+                        timeout.reschedule(deadline := loop.time() + left_s)
+                    else:
+                        await self._reads.spend()
                 code = await check.wait()
         except TimeoutError:
             code = _DID_NOT_END

@@ -28,6 +28,8 @@ setresuid(2) treats as "keep the current ID".
 """
 FILE_BYTES_MAX = 1024 * 1024
 """Size limit of /etc/passwd and /etc/group, enough for about 15,000 accounts."""
+GROUPS_MAX = 1024
+"""Maximum number of a user's groups, which the daemon passes on for each health check."""
 _LAYER_LINKS_MAX = 8
 _PASSWD_FIELDS, _GROUP_FIELDS = 6, 4
 
@@ -68,7 +70,7 @@ def resolve_user(passwd_file: str, group_file: str, user: str, groups: Sequence[
         groups: Names or IDs of additional groups.
 
     Raises:
-        StartError: If a name is unknown or an ID is out of range.
+        StartError: If a name is unknown, an ID is out of range, or there are too many groups.
     """
     name, _, group = user.partition(":")
     login, found = _find_account(passwd_file, name or "0")
@@ -80,6 +82,8 @@ def resolve_user(passwd_file: str, group_file: str, user: str, groups: Sequence[
         found.groups = [int(entry[2]) for entry in entries if login in entry[3].split(",")]
     # Include the primary group, or a setgid program could drop it (CVE-2022-36109).
     found.groups = sorted({found.gid, *found.groups, *(_find_group(gids, it) for it in groups)})
+    if len(found.groups) > GROUPS_MAX:
+        raise StartError(f"invalid user {name!r}: expected at most {GROUPS_MAX} groups")
     return found
 
 

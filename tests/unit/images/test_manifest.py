@@ -44,6 +44,19 @@ def configuration(config: object) -> bytes:
         {"Env": ["A=\0"]},
         {"Healthcheck": {"Interval": 10**400}},
         {"Labels": {"large": "x" * MANIFEST_BYTES_MAX}},
+        {"Labels": {"large": "x" * (MANIFEST_BYTES_MAX // 2)}},
+        {"Labels": dict.fromkeys(map(str, range(2000)), "")},
+        {"Labels": {"a": "\0"}},
+        {"Labels": {"a": "\ud800"}},
+        {"Env": ["A=1"] * 2000},
+        {"Cmd": ["ö" * 100_000]},
+        {"Cmd": ["x" * 100_000] * 10},
+        {"Volumes": {"//a/..": None}},
+        {"StopSignal": "SIGNOPE"},
+        {"User": "x" * 1000},
+        {"ExposedPorts": dict.fromkeys(map(str, range(30_000)))},
+        {"Unknown": [0] * 200_000},
+        {"Unknown": json.loads("[" * 100 + "]" * 100)},
     ],
 )
 def test_excessive_configuration_is_rejected(config: object) -> None:
@@ -58,12 +71,47 @@ def test_excessive_configuration_is_rejected(config: object) -> None:
         {"layers": [{"digest": "sha256:../../etc"}]},
         {"layers": [{"digest": DIGEST}] * 128},
         {"layers": ()},
+        {"layers": [{"digest": DIGEST, "size": -1}]},
+        {"annotations": dict.fromkeys(map(str, range(200_000)), "")},
     ],
 )
 def test_invalid_manifest_is_rejected(change: dict[str, object]) -> None:
     assert read_manifest_untrusted(json.dumps(MANIFEST).encode()).layers
     with pytest.raises(ImageError):
         read_manifest_untrusted(json.dumps({**MANIFEST, **change}).encode())
+
+
+@pytest.mark.parametrize(
+    "index",
+    [
+        {"manifests": [{"platform": {"os": str(number)}} for number in range(2000)]},
+        {"manifests": [{"platform": {"os": "x" * 1000}}]},
+        {"manifests": [{"platform": {"architecture": "\x1b[2J"}}]},
+        {"mediaType": "a\r\nb"},
+    ],
+)
+def test_excessive_index_is_rejected(index: object) -> None:
+    with pytest.raises(ImageError):
+        read_manifest_or_index_untrusted(json.dumps(index).encode())
+
+
+def test_values_of_large_real_images_are_accepted() -> None:
+    packages = json.dumps([{"name": "p" * 40, "version": "1"}] * 10_000)  # as buildpacks write
+    config = {
+        "Labels": {"io.buildpacks.build.metadata": packages, "empty": None},
+        "ExposedPorts": {f"{number}/udp": {} for number in range(16384, 32769)},
+        "Volumes": {"data": {}, '["/data"]': {}, "/srv/": None},
+        "Env": ["SCRIPT=a\nb", "BARE"],
+        "Cmd": None,
+        "WorkingDir": "app",
+        "StopSignal": "SIGRTMIN+3",
+        "Healthcheck": {"Test": ["NONE"], "Interval": None, "Timeout": 500_000_000},
+    }
+    step = {"created": "2024-01-01T00:00:00.123456789Z", "created_by": "x" * 1000, "comment": None}
+    document = {"rootfs": {"diff_ids": [DIGEST] * 127}, "history": [step] * 1000, "author": None}
+    found = read_description_untrusted(json.dumps({**document, "config": config}).encode()).config
+    assert (found.volumes, found.working_directory) == (("/srv/",), "/app")
+    assert (found.health.interval_s, found.health.timeout_s) == (0.0, 0.5)
 
 
 @given(st.dictionaries(KEYS, VALUES, max_size=2))

@@ -76,7 +76,7 @@ async def test_docker_manifests_keep_their_health_check(store: ImageStore) -> No
     image = await store.ensure("test/health")
 
     assert image.config.health.test == ("CMD-SHELL", "test -e /tmp/well")
-    assert image.config.health.interval_s == 0.2
+    assert image.config.health.interval_s == 1.0  # raised from 0.2
 
 
 async def test_stored_image_is_used_when_registry_is_unreachable(

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncGenerator, Sequence
 from pathlib import Path
+from typing import cast
 
-from cluster.agent.tasks.health_monitor import OUTPUT_BYTES_MAX
+import pytest
+
+from cluster.agent.task_manager import CHECKS_MAX
+from cluster.agent.tasks.health import Probe
+from cluster.agent.tasks.health_monitor import OUTPUT_BYTES_MAX, HealthChecks
+from cluster.aio.task_group import TaskGroup
 from cluster.allocation.records import Phase, decode_untrusted
 from cluster.model.container import HealthCheck
-from cluster.model.task import Health, TaskState
+from cluster.model.task import Health, HealthReport, LogStream, TaskState
 from cluster.runtime.base import Exec, ExecSpec, RunSpec
 from tests.fakes.runtime import MemoryRuntime
 from tests.unit.agent.bench import Bench
@@ -138,3 +145,68 @@ async def test_checks_stop_after_the_task_exits(tmp_path: Path) -> None:
         await asyncio.sleep(60)
         assert bench.checked.executed == executed
     assert bench.states(bench.task.id)[-1] is S.COMPLETE
+
+
+class Counted:
+    """The health check of one task, which counts the work that it causes."""
+
+    def __init__(self, interval_s: float, *, chunks: int = 1, start_s: float = 0.0) -> None:
+        self._probe = Probe(("check",), interval_s, timeout_s=start_s + 0.1, retries=1)
+        self._chunks, self._start_s = chunks, start_s
+        self.starts = self.reads = self.failures = 0
+
+    async def monitor(self, checks: HealthChecks) -> None:
+        healthy = HealthReport(Health.HEALTHY)
+        async for report in checks.monitor(self.execute, self._probe, healthy, is_endless=True):
+            self.failures += report.health is not Health.HEALTHY
+
+    async def execute(self, _spec: ExecSpec) -> Exec:
+        self.starts += 1
+        await asyncio.sleep(self._start_s)
+        return cast("Exec", self)
+
+    async def output(self) -> AsyncGenerator[tuple[LogStream, bytes]]:
+        for _ in range(self._chunks):
+            self.reads += 1
+            await asyncio.sleep(0)
+            yield LogStream.STDOUT, b"x"
+
+    async def wait(self) -> int:
+        return 0
+
+    async def close(self) -> None:
+        pass
+
+
+async def monitor_all(tasks: Sequence[Counted], duration_s: float) -> None:
+    checks = HealthChecks(asyncio.Semaphore(CHECKS_MAX), lambda: 0.0)
+    async with TaskGroup() as group:
+        monitors = [group.create_task(it.monitor(checks)) for it in tasks]
+        await asyncio.sleep(duration_s)
+        for monitor in monitors:
+            monitor.cancel()
+
+
+@pytest.mark.parametrize(
+    ("count", "chunks", "start_s"), [(30, 0, 0.0), (2, 20_000, 0.0), (CHECKS_MAX, 0, 30.0)]
+)
+@virtual
+async def test_greedy_checks_share_a_budget_and_fail_no_other_task(
+    count: int, chunks: int, start_s: float
+) -> None:
+    greedy = [Counted(0.05, chunks=chunks, start_s=start_s) for _ in range(count)]
+    honest = Counted(1.0, chunks=2)
+    await monitor_all([*greedy, honest], 5.0)
+    assert sum(it.starts for it in greedy) <= 750
+    assert sum(it.reads for it in greedy) <= 7500
+    assert max(it.starts for it in greedy) - min(it.starts for it in greedy) <= 1
+    assert honest.starts >= 3
+    assert honest.failures == 0
+    assert all(it.failures for it in greedy) or not chunks, "endless output still times out"
+
+
+@virtual
+async def test_budget_delays_no_check_of_a_full_node() -> None:
+    tasks = [Counted(5.0) for _ in range(250)]
+    await monitor_all(tasks, 15.01)
+    assert {(it.starts, it.failures) for it in tasks} == {(3, 0)}
