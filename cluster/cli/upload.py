@@ -62,7 +62,8 @@ def upload_images(
     Args:
         daemon: The node.
         source: An OCI layout directory, a Docker or OCI archive, or `-` for standard input.
-        names: Tags that replace those in `source`, which must then contain one image.
+        names: Tags that the operator has chosen. They replace those of a single image, or select
+            from those of several. Without any, the node does not trust the tags in `source`.
         quiet: Show no progress.
 
     Raises:
@@ -77,7 +78,8 @@ def upload_images(
             scratch = Path(directory)
             files = open_source(source, scratch)
             images = _read_images(files, architecture, names)
-            return _Upload(daemon, files, scratch, _Display(draw, is_quiet=quiet)).run(images)
+            upload = _Upload(daemon, files, scratch, _Display(draw, is_quiet=quiet))
+            return upload.run(images, is_confirmed=bool(names))
     except ArchiveError as error:
         raise CliError(f"invalid image archive: {error}") from None
     except ImageError as error:
@@ -90,9 +92,17 @@ def _read_images(files: Files, architecture: str, names: Sequence[str]) -> list[
     images = read_images(files, architecture)
     if not names:
         return images
-    if len(images) > 1:
-        raise CliError(f"failed to name the image: expected one image, found {len(images)}")
-    return [replace(images[0], names=read_names_untrusted(names))]
+    wanted = read_names_untrusted(names)
+    if len(images) == 1:
+        return [replace(images[0], names=wanted)]
+    for name in wanted:
+        if sum(name in image.names for image in images) != 1:
+            raise CliError(
+                f"invalid tag {name.familiar()!r}: expected one of the archive's {len(images)} "
+                "images to have it"
+            )
+    selected = (replace(it, names=tuple(n for n in it.names if n in wanted)) for it in images)
+    return [image for image in selected if image.names]
 
 
 class _Display:
@@ -137,7 +147,7 @@ class _Upload:
     scratch: Path
     display: _Display
 
-    def run(self, images: Sequence[SourceImage]) -> list[Uploaded]:
+    def run(self, images: Sequence[SourceImage], *, is_confirmed: bool) -> list[Uploaded]:
         configs = [base64.b64encode(image.config).decode() for image in images]
         started = self.daemon.post(_UPLOADS, body={"Configs": configs})
         path = f"{_UPLOADS}/{started.text('ID')}"
@@ -153,7 +163,10 @@ class _Upload:
                     self.display.finish(layer, "Layer already exists")
                 else:
                     blobs[layer], sent_bytes[layer] = self._send(path, layer, name)
-            named = [{"ID": image, "Names": tags} for image, tags in names.items()]
+            named = [
+                {"ID": image, "Names": tags, "Confirmed": is_confirmed}
+                for image, tags in names.items()
+            ]
             stored = self.daemon.post(f"{path}/commit", body={"Images": named, "Layers": blobs})
         except BaseException:
             with suppress(CliError):  # the node has deleted it already, or does so later

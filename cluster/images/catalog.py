@@ -40,6 +40,8 @@ class Entry(msgspec.Struct, frozen=True):
     Such a name is never resolved in a registry, where anyone might own it, until it is pulled
     explicitly.
     """
+    is_unconfirmed: bool = False
+    """Whether this is a local tag that an archive has chosen, and no operator has named."""
 
     @property
     def reference(self) -> Reference:

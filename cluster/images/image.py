@@ -85,3 +85,5 @@ class Image:
     layers: tuple[str, ...]
     """Layer directories, topmost first, which is the order that overlayfs expects."""
     config: ImageConfig = ImageConfig()
+    is_unconfirmed: bool = False
+    """Whether it was found under a tag that only an archive has chosen."""

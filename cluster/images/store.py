@@ -119,6 +119,7 @@ class ImageStore:
             references=(entry.reference.familiar(),),
             layers=tuple(map(self.layers.path, reversed(layers))),
             config=description.config,
+            is_unconfirmed=entry.is_unconfirmed,
         )
 
     def stored(self) -> list[StoredImage]:
@@ -182,6 +183,7 @@ class ImageStore:
     async def tag(self, image: StoredImage, name: Reference) -> None:
         """Add the tag `name` to a stored image. It is local if the image is, or if it was local."""
         source = max(image.names, key=lambda entry: entry.is_local)
+        source = msgspec.structs.replace(source, is_unconfirmed=False)
         if self.local(name):
             source = msgspec.structs.replace(source, digest=source.manifest, is_local=True)
         if source.is_local:  # services refer to it by digest, and cannot pull that reference

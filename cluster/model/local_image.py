@@ -26,6 +26,8 @@ class ImageTag:
     platform: Platform = Platform()
     image_id: str = ""
     """The image's ID, which, unlike its digest, is independent of the layers' compression."""
+    is_unconfirmed: bool = False
+    """Whether only an archive has chosen the tag. Services then cannot use it without a digest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,3 +47,20 @@ class ImageCopies:
 def digest_of(image: str) -> str:
     """Return the digest in an image reference, or an empty string if it has none."""
     return image.partition("@")[2]
+
+
+def unconfirmed_message(name: str, node: str) -> str:
+    """Return the error for a service whose image has a tag that only an archive has chosen."""
+    return (
+        f"image {name} got its name from an archive, and might pose as another image. On {node}, "
+        f"run `hivewire image tag {name} {name}` to use the loaded image, or "
+        f"`hivewire image pull {name}` to use the registry's"
+    )
+
+
+def taken_message(name: str, reason: str) -> str:
+    """Return the error for an archive that has a tag of another image."""
+    return (
+        f"refusing to load the archive's tag {name}: {reason}. Name the tags that you want with "
+        "`hivewire image load --tag NAME`"
+    )

@@ -21,8 +21,10 @@ from typing import Protocol
 import msgspec
 
 from cluster.images.image import Image, ImageError, OnProgress
+from cluster.images.inventory import is_image_id
 from cluster.linux.atomic_file import write_private
 from cluster.linux.state_version import encode_json
+from cluster.model.local_image import unconfirmed_message
 from cluster.runtime import oci, prepare
 from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError
 from cluster.runtime.id_map import unmapped_user_error
@@ -120,6 +122,8 @@ class ContainerDriver:
                 is_restart=run_spec.is_restart,
                 is_local=run_spec.is_image_local,
             )
+            if image.is_unconfirmed and not (run_spec.is_standalone or is_image_id(run_spec.image)):
+                raise TaskRuntimeError(unconfirmed_message(run_spec.image, "the task's node"))
             if not oci.arguments(run_spec, image.config):
                 raise TaskRuntimeError("No command specified")
             prepare.check_groups(image.layers, run_spec.options.groups)

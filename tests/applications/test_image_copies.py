@@ -26,8 +26,9 @@ CREATE = "service create --detach --restart-delay 1s --stop-grace-period 0s"
 def load(node: Node, name: str, *layers: Layer) -> None:
     """Load an image that consists of busybox and `layers`."""
     path = node.log.with_name("image.tar")
-    path.write_bytes(archive(docker_entries(([name], [base(), *layers]))))
-    node.docker(f"load --input {path}")
+    path.write_bytes(archive(docker_entries(([], [base(), *layers]))))
+    image = node.docker(f"load --quiet --input {path}").split()[-1]
+    node.docker(f"tag {image} {name}")
 
 
 def digest_of(manager: Node, service: str) -> str:

@@ -85,6 +85,7 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         pids_max=spec.limits.pids,
         is_standby=task.standby_for is not None,
         is_restart=history.is_restart and history.last_good_node == task.node,
+        is_standalone=is_standalone(task),
         keeps_layer=is_standalone(task),
         is_durable=is_standalone(task) and not task.is_removed_at_end,
     )

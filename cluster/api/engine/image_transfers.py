@@ -36,7 +36,7 @@ from cluster.api.engine.images import emit_image_event, image_reference
 from cluster.api.http.request import json_response, query_flag, read_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import abort_on_error, stream, while_connected
-from cluster.api.local_images.pinning import check_pullable
+from cluster.api.local_images.pinning import check_archive_tag, check_pullable
 from cluster.api.local_images.tags import publish_pull, publish_tags
 from cluster.api.swarm.registries import api_error_for, registry_auth
 from cluster.images.image import ImageError, ImageNotFoundError, OnProgress, Progress
@@ -86,6 +86,8 @@ class _Start(msgspec.Struct, rename="pascal"):
 class _Named(msgspec.Struct, rename="pascal"):
     id: str = msgspec.field(name="ID")
     names: list[str] = []
+    confirmed: bool = False
+    """Whether the operator has chosen the names, instead of the archive."""
 
 
 class _Commit(msgspec.Struct, rename="pascal"):
@@ -100,6 +102,7 @@ async def load_images(backend: StoreLocalAndRemote, request: web.Request) -> web
 
     Raises:
         InvalidArgumentError: If the archive is invalid.
+        ConflictError: If one of its tags belongs to another image of the cluster.
         UnavailableError: If the disk is nearly full, or there are too many transfers.
     """
     _check_platform(request)
@@ -225,10 +228,13 @@ async def commit_upload(backend: StoreLocalAndRemote, request: web.Request) -> w
     Raises:
         NotFoundError: If there is no such upload.
         InvalidArgumentError: If a name is invalid, or an image is incomplete or invalid.
+        ConflictError: If a name that is not `Confirmed` belongs to another image of the cluster.
     """
     async with _using(_find_upload(backend, request)) as staging:
         commit = await _read(request, _Commit)
-        images = [StagedImage(it.id, read_names_untrusted(it.names)) for it in commit.images]
+        images = [
+            StagedImage(it.id, read_names_untrusted(it.names), it.confirmed) for it in commit.images
+        ]
         digests = await while_connected(request, _load(backend, staging, images, commit.layers))
     loaded = [{"ID": it.id, "Digest": digest} for it, digest in zip(images, digests, strict=True)]
     return json_response({"Images": loaded})
@@ -253,10 +259,14 @@ async def _load(
     on_progress: OnProgress = lambda _: None,
 ) -> list[str]:
     """Store and name images, and return the digest to which the first name of each resolves."""
+    for image in images:
+        for name in () if image.is_confirmed else image.names:
+            check_archive_tag(backend.snapshot(), name, image.id)
     entries = await load(backend.images, staging, images, layers, on_progress)
     for image in images:
         emit_image_event(backend, "load", image.id)
-    recorded = await publish_tags(backend, [name for it in images for name in it.names])
+    local = [name for it in images for name in it.names if backend.images.local(name)]
+    recorded = await publish_tags(backend, local)
     return [
         recorded.get(str(image.names[0]), entry.digest) if image.names else entry.digest
         for image, entry in zip(images, entries, strict=True)

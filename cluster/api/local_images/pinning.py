@@ -2,11 +2,14 @@
 
 The manager does this for every client, because some send tags without digests, and a node cannot
 resolve the tag of a local image.
+
+Invariant: a tag that only an archive has chosen resolves neither to its image nor to a registry.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import msgspec
@@ -20,7 +23,7 @@ from cluster.images.store import ImageStore
 from cluster.model.container import is_container_image
 from cluster.model.errors import ConflictError, UnavailableError
 from cluster.model.ids import NodeId
-from cluster.model.local_image import ImageTag
+from cluster.model.local_image import ImageTag, taken_message, unconfirmed_message
 from cluster.model.node import node_name
 from cluster.model.service import Platform, ServiceSpec, TaskSpec
 from cluster.state.snapshot import Snapshot
@@ -66,6 +69,36 @@ def check_pullable(backend: StoreAndLocal, name: Reference) -> None:
         )
 
 
+def check_archive_tag(snapshot: Snapshot, name: Reference, image_id: str) -> None:
+    """Check that the tag that an archive gives to an image means no other image to the cluster.
+
+    Raises:
+        ConflictError: If it does.
+    """
+    recorded = snapshot.image_tags.get(str(name))
+    if recorded is not None and recorded.image_id == image_id:
+        return
+    for service in snapshot.services.values():
+        for spec in filter(None, (service.spec, service.previous_spec)):
+            if (used := _named(spec.task.image, None)) and used.tagged == name:
+                reason = f"service {service.spec.name} uses it"
+                raise ConflictError(taken_message(name.familiar(), reason))
+    if recorded is not None:
+        raise ConflictError(taken_message(name.familiar(), "another image has it"))
+
+
+def local_image_warnings(spec: ServiceSpec, current: ServiceSpec | None) -> Iterator[str]:
+    """Yield a warning if `spec` moves a service from a registry's image to a local one."""
+    was_pulled = (
+        current and is_container_image(current.task.image) and not current.task.is_image_local
+    )
+    if current and was_pulled and spec.task.is_image_local:
+        yield (
+            f"the service now runs the loaded image {spec.task.image} instead of a registry's "
+            f"image ({current.task.image})"
+        )
+
+
 def resolve_local(
     name: Reference, snapshot: Snapshot, store: ImageStore | None
 ) -> LocalImage | None:
@@ -75,10 +108,17 @@ def resolve_local(
         name: A reference with a tag, a digest or both.
         snapshot: The cluster state.
         store: This manager's store, whose tags may not be recorded yet.
+
+    Raises:
+        ConflictError: If `name` has no digest, and only an archive has chosen its tag.
     """
     if name.digest:
         return _resolve_digest(name, snapshot, store)
     tag = snapshot.image_tags.get(str(name)) or _stored(store, name)
+    if tag is not None and tag.is_unconfirmed:
+        owner = snapshot.nodes.get(tag.node)
+        node = f"node {node_name(owner)}" if owner else "this node"
+        raise ConflictError(unconfirmed_message(name.familiar(), node))
     if tag is not None:
         return LocalImage(replace(name, digest=tag.digest), (tag.platform,)) if tag.digest else None
     # The tag is gone, but must not reach a registry while a service uses it.
@@ -98,8 +138,10 @@ def _resolve_digest(
         if used.pinned == name.pinned:
             return LocalImage(name, spec.placement.platforms) if spec.is_image_local else None
     # An earlier version of a local tag, which some manager may still have.
-    is_local = name.tag and resolve_local(name.tagged, snapshot, store)
-    return LocalImage(name, ()) if is_local else None
+    with suppress(ConflictError):  # an archive's tag says nothing about another digest
+        if name.tag and resolve_local(name.tagged, snapshot, store):
+            return LocalImage(name, ())
+    return None
 
 
 def _stored(store: ImageStore | None, name: Reference) -> ImageTag | None:

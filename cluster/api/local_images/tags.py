@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.images.catalog import Entry
@@ -68,7 +69,8 @@ def _tag_to_record(snapshot: Snapshot, name: str, tag: ImageTag) -> ImageTag:
     if recorded is None or not tag.image_id or recorded.image_id != tag.image_id:
         return tag
     is_kept = recorded.digest != tag.digest and live_copies(snapshot, recorded.digest)
-    return recorded if is_kept else tag
+    is_unconfirmed = recorded.is_unconfirmed and tag.is_unconfirmed
+    return replace(recorded if is_kept else tag, is_unconfirmed=is_unconfirmed)
 
 
 async def publish_pull(backend: StoreAndLocal, name: Reference) -> None:
@@ -140,7 +142,7 @@ def _tag_of(store: ImageStore, node: NodeId, entry: Entry) -> ImageTag | None:
     except (ImageError, FileNotFoundError):
         return None
     platform = Platform(description.os, description.architecture)
-    return ImageTag(entry.digest, node, platform, entry.config)
+    return ImageTag(entry.digest, node, platform, entry.config, entry.is_unconfirmed)
 
 
 def _stored_tags(store: ImageStore, node: NodeId) -> dict[str, ImageTag]:

@@ -30,7 +30,7 @@ from cluster.api.http.request import (
     require_manager,
 )
 from cluster.api.http.routes import PerServer, RouteTable
-from cluster.api.local_images.pinning import with_local_image
+from cluster.api.local_images.pinning import local_image_warnings, with_local_image
 from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
 from cluster.api.swarm.http_routing import routing_warnings
 from cluster.api.swarm.https_commit import commit_service
@@ -237,6 +237,7 @@ def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[
         *capability_warnings(spec, snapshot, facts),
         *certificate_warnings(spec, snapshot),
         *routing_warnings(spec, snapshot),
+        *local_image_warnings(spec, _current_spec(spec, snapshot)),
         *port_warnings(spec, _current_spec(spec, snapshot), snapshot),
     ]
 

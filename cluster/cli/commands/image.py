@@ -165,14 +165,19 @@ def push(*, name: str, all_tags: bool, quiet: bool) -> None:
     help="Archive or OCI layout directory to read instead of standard input.",
 )
 @click.option(
-    "-t", "--tag", "tags", multiple=True, help="Name the image, instead of the archive's names."
+    "-t",
+    "--tag",
+    "tags",
+    multiple=True,
+    help="Name the image, instead of the archive's names. Of several images, load only those "
+    "with these tags.",
 )
 @click.option("-q", "--quiet", is_flag=True, help="Do not show the progress.")
 def load(*, source: Path, tags: tuple[str, ...], quiet: bool) -> None:
     """Load images from a Docker archive, an OCI archive or an OCI layout.
 
     Sends only the layers that the node does not have. The archive may be compressed with gzip,
-    bzip2 or xz.
+    bzip2 or xz. Services can use a tag only after you name it, with --tag or `image tag`.
     """
     from cluster.cli.image_source import STANDARD_INPUT  # noqa: PLC0415
     from cluster.cli.upload import upload_images  # noqa: PLC0415  (slow to import)
@@ -238,7 +243,7 @@ def inspect(*, names: tuple[str, ...], style: str) -> None:
 @click.argument("source", help="Image name or ID.")
 @click.argument("target", help="New name: NAME or NAME:TAG.")
 def tag(*, source: str, target: str) -> None:
-    """Give an image another name, for example to push it to a registry."""
+    """Give an image another name, or confirm the name that an archive gave it."""
     client().post(f"/images/{segment(source)}/tag", {"repo": target})
 
 

@@ -11,6 +11,8 @@ import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+import msgspec
+
 from cluster.images.catalog import Entry
 from cluster.images.gc import GarbageCollector
 from cluster.images.image import ImageError, OnProgress
@@ -19,6 +21,7 @@ from cluster.images.reference import UNNAMED, Reference
 from cluster.images.staging import Staging
 from cluster.images.store import LOCK, ImageStore
 from cluster.linux import syscalls
+from cluster.model.local_image import taken_message
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +38,8 @@ class NewImage:
     """
     is_local: bool = True
     """Whether the image is in no registry. See `Entry.is_local`."""
+    is_unconfirmed: bool = False
+    """Whether an archive has chosen the names. They then replace no other image's."""
 
 
 async def add_images(
@@ -53,16 +58,21 @@ async def add_images(
         For each image, a catalog entry that names it by digest.
 
     Raises:
-        ImageError: If an image is incomplete or invalid, or does not fit on the disk.
+        ImageError: If an image is incomplete or invalid, does not fit on the disk, or has an
+            unconfirmed name that belongs to another image.
     """
     try:
         store.create_directories()
         async with locked(store.directory / LOCK, is_shared=True):
             entries = [await _unpack(store, staging, image, on_progress) for image in images]
             await asyncio.to_thread(syscalls.sync_file_system, str(store.directory))
-            for names in entries:
-                for entry in names:
-                    await store.save_name(entry)
+            checked = [
+                _unconfirmed(store, entry) if image.is_unconfirmed else entry
+                for image, names in zip(images, entries, strict=True)
+                for entry in names
+            ]
+            for entry in checked:
+                await store.save_name(entry)
             requested = [name for image in images for name in image.names]
             await asyncio.to_thread(store.remove_placeholders, requested)
     except BaseException as error:
@@ -72,6 +82,18 @@ async def add_images(
             raise ImageError(f"failed to store image: {error.strerror or error}") from error
         raise
     return [names[0] for names in entries]
+
+
+def _unconfirmed(store: ImageStore, entry: Entry) -> Entry:
+    """Return the entry to store for a name that an archive chose. A known name keeps its kind."""
+    known = store.catalog.find(entry.reference)
+    if known is None:
+        return msgspec.structs.replace(entry, is_unconfirmed=bool(entry.reference.tag))
+    if known.config != entry.config:
+        raise ImageError(taken_message(entry.reference.familiar(), "another image has it"))
+    if not known.is_local:
+        return known
+    return msgspec.structs.replace(entry, is_unconfirmed=known.is_unconfirmed)
 
 
 async def _unpack(

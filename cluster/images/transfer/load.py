@@ -41,6 +41,8 @@ class StagedImage:
 
     id: str
     names: tuple[Reference, ...]
+    is_confirmed: bool = False
+    """Whether the operator has chosen the names, instead of the archive."""
 
 
 def own_architecture() -> str:
@@ -105,6 +107,7 @@ async def load(
                 _stored_manifest(store, staging, [it for it in entries if it.config == image.id])
                 or _new_manifest(staging, image.id, blobs),
                 image.names,
+                is_unconfirmed=bool(image.names) and not image.is_confirmed,
             )
             for image in images
         ]

@@ -68,6 +68,8 @@ async def test_images_are_loaded_saved_and_loaded_again(
     assert (await outside.get(f"/images/{unnamed}/json"))["RepoDigests"] == []
     assert sorted((await outside.get(f"/images/{web}/json"))["LocalTags"]) == ["web:1", "web:2"]
     digests = (await outside.get("/images/web:1/json"))["RepoDigests"]
+    assert "from an archive" in await outside.refused("GET", "/distribution/web:1/json", 409)
+    await outside.post("/images/web:1/tag", expect=201, repo="web:1")
     pinned = (await outside.get("/distribution/web:1/json"))["Descriptor"]["digest"]
     assert digests == [f"web@{pinned}"]
 
@@ -88,7 +90,7 @@ async def test_images_are_loaded_saved_and_loaded_again(
     assert (await outside.get("/images/web:1/json"))["RepoDigests"] == digests
     assert await outside.refused("GET", "/images/db/get", 404) == "No such image: db:latest"
     actions = [it.action for _, it in outside.events.after(0) if it.id == web]
-    assert actions == ["load", "save", "save", "untag", "delete", "load"]
+    assert actions == ["load", "tag", "save", "save", "untag", "delete", "load"]
 
 
 async def test_image_is_found_by_id_without_a_registry(
