@@ -10,8 +10,9 @@ skipped immediately. The query fails after `TIMEOUT_S`, or as soon as no upstrea
 tries upstreams sequentially for 4 s each, which is longer than clients wait.)
 
 Invariants: `reply` is called exactly once per `forward`, unless `close` is called first. At most
-`EXCHANGES_MAX` queries are in flight. A new one evicts the oldest, so a task whose queries go
-unanswered cannot block other tasks.
+`EXCHANGES_MAX` queries of all sandboxes are in flight. A new one evicts the oldest of the sandbox
+that has the most. A sandbox can make any upstream time out, by asking for a name whose servers do
+not respond, so each sandbox has its own record of the upstreams that are down.
 
 Source: moby daemon/libnetwork/resolver.go, for the order and number of upstreams and for the
 responses that count as failures.
@@ -27,6 +28,7 @@ from random import Random
 
 from dataplane.dns.codec import HEADER_BYTES, Rcode, rcode_of_untrusted
 from dataplane.dns.upstreams import Upstream, UpstreamOrder, Upstreams, socket_address
+from dataplane.ingress.shares import Shares
 
 TIMEOUT_S = 2.0
 """Total time until a query fails with SERVFAIL. It is below the C library's 5 s retry timeout."""
@@ -62,14 +64,20 @@ class Timeouts:
         return self.timeout_s if query_order.up else self.down_timeout_s
 
 
+Exchanges = Shares["_Exchange"]
+"""The UDP queries that are in flight on a node, by sandbox."""
+
+
 class Forwarder:
-    """Forwards queries to one list of upstream resolvers."""
+    """Forwards the queries of one sandbox to its upstream resolvers."""
 
     def __init__(
         self,
         read_upstreams: Callable[[], Sequence[Upstream]],
         rng: Random,
         *,
+        sandbox_id: str = "",
+        shared: Exchanges | None = None,
         timeouts: Timeouts | None = None,
         exchanges_max: int = EXCHANGES_MAX,
     ) -> None:
@@ -78,16 +86,19 @@ class Forwarder:
         Args:
             read_upstreams: Returns the resolvers in order of preference. Called for every query.
             rng: Source of query IDs.
+            sandbox_id: The holder of this forwarder's queries in `shared`.
+            shared: The queries of all forwarders that share the limit.
             timeouts: Overrides the default timeouts.
-            exchanges_max: Maximum number of UDP queries in flight.
+            exchanges_max: Maximum number of queries in `shared`.
         """
         self._read_upstreams = read_upstreams
         self._upstreams = Upstreams()
         self._rng = rng
         self._timeouts = timeouts or Timeouts()
         self._exchanges_max = exchanges_max
-        self._exchanges: dict[_Exchange, None] = {}
-        """In-flight queries, oldest first."""
+        self._sandbox_id = sandbox_id
+        self._shared = Exchanges() if shared is None else shared
+        self._exchanges: set[_Exchange] = set()
         self.failures = 0
         """Number of upstream queries that timed out, failed or were refused."""
 
@@ -103,17 +114,19 @@ class Forwarder:
 
     def forward(self, query: bytes, reply: Callable[[bytes | Rcode], None]) -> None:
         """Forward a query over UDP, and call `reply` with the response or with an error code."""
-        if len(self._exchanges) >= self._exchanges_max:
-            next(iter(self._exchanges)).give_up()
+        if len(self._shared) >= self._exchanges_max:
+            self._shared.victim().give_up()
 
         def finish(result: bytes | Rcode) -> None:
-            self._exchanges.pop(exchange, None)
+            self._exchanges.discard(exchange)
+            self._shared.discard(exchange)
             self.failures += exchange.failures
             reply(result)
 
         self._upstreams.configure(self._read_upstreams())
         exchange = _Exchange(query, self._upstreams, self._rng, self._timeouts, finish)
-        self._exchanges[exchange] = None
+        self._exchanges.add(exchange)
+        self._shared.add(exchange, self._sandbox_id)
         exchange.begin()
 
     async def forward_stream(self, query: bytes) -> bytes | Rcode:
@@ -149,6 +162,7 @@ class Forwarder:
         """Abandon all in-flight UDP queries without calling their callbacks."""
         for exchange in self._exchanges:
             exchange.close()
+            self._shared.discard(exchange)
         self._exchanges.clear()
 
 

@@ -145,6 +145,7 @@ class Listener:
             writer.close()
             return
         self._writers.add(writer)
+        writer.transport.set_write_buffer_limits(0)  # `drain` then waits for the whole response
         try:
             while await self._serve_query(reader, writer):
                 pass
@@ -152,7 +153,7 @@ class Listener:
             pass
         finally:
             self._writers.discard(writer)
-            writer.close()
+            writer.transport.abort()  # `close` would wait forever for a client that does not read
 
     async def _serve_query(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -171,6 +172,7 @@ class Listener:
         async with asyncio.timeout(TCP_IDLE_S):
             writer.write(len(response).to_bytes(2) + response)
             await writer.drain()
+        await asyncio.sleep(0)  # reading a pipelined query does not yield to the event loop
         return True
 
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Annotated
 
-from dataplane.dns.forwarder import Forwarder
+from dataplane.dns.forwarder import Exchanges, Forwarder
 from dataplane.dns.listener import Counters, Listener
 from dataplane.dns.upstreams import Upstream
 from dataplane.dns.zone import Names
@@ -74,10 +74,8 @@ class DnsServer:
             rng: Shuffles answers and generates query IDs.
         """
         self._rng = rng
-        self._forwarders: dict[tuple[Upstream, ...], Forwarder] = {
-            (): Forwarder(read_upstreams, rng)
-        }
-        """Forwarders by their list of upstreams. The empty list means the host's resolvers."""
+        self._read_upstreams = read_upstreams
+        self._exchanges = Exchanges()
         self._failures = 0
         """Upstream failures counted by forwarders that have since been closed."""
         self._counters = Counters()
@@ -89,15 +87,9 @@ class DnsServer:
         """Replace all DNS records, and stop answering tasks that `names.views` omits."""
         self.names = names
         for sandbox_id in self._listeners.keys() - names.views.keys():
-            self._listeners.pop(sandbox_id).close()
+            self._close(sandbox_id)
         for sandbox_id, listener in self._listeners.items():
             listener.zone = names.zone(sandbox_id)
-            listener.forwarder = self._forwarder(sandbox_id)
-        used = {(), *(view.upstreams for view in names.views.values())}
-        for upstreams in self._forwarders.keys() - used:
-            forwarder = self._forwarders.pop(upstreams)
-            self._failures += forwarder.failures
-            forwarder.close()
 
     async def serve(self, sandbox_id: str, udp: socket.socket, tcp: socket.socket) -> None:
         """Start answering a sandbox's queries. The server takes ownership of the sockets.
@@ -107,8 +99,7 @@ class DnsServer:
             udp: Bound UDP socket in the sandbox's network namespace.
             tcp: Listening TCP socket in the same namespace.
         """
-        if (former := self._listeners.pop(sandbox_id, None)) is not None:
-            former.close()
+        self._close(sandbox_id)
         zone, forwarder = self.names.zone(sandbox_id), self._forwarder(sandbox_id)
         listener = Listener(zone, forwarder, self._rng, self._counters)
         self._listeners[sandbox_id] = listener
@@ -135,42 +126,41 @@ class DnsServer:
     @property
     def is_idle(self) -> bool:
         """Whether no query is in flight and no TCP client is connected."""
-        return not self._in_flight and all(
+        return not self._exchanges and all(
             listener.is_idle for listener in self._listeners.values()
         )
 
     def close(self) -> None:
         """Close all sockets and abandon the queries in flight."""
-        for listener in self._listeners.values():
-            listener.close()
-        self._listeners.clear()
-        for forwarder in self._forwarders.values():
-            forwarder.close()
+        for sandbox_id in self.sandboxes:
+            self._close(sandbox_id)
 
     def stats(self) -> DnsStats:
         """Return a snapshot of the server's counters."""
         counters = self._counters
+        failures = sum(listener.forwarder.failures for listener in self._listeners.values())
         return DnsStats(
             sandboxes=len(self._listeners),
             queries=counters.queries,
             answered=counters.answered,
             forwarded=counters.forwarded,
             malformed=counters.malformed,
-            upstream_failures=self._failures + sum(f.failures for f in self._forwarders.values()),
-            in_flight=self._in_flight,
+            upstream_failures=self._failures + failures,
+            in_flight=len(self._exchanges),
         )
 
-    @property
-    def _in_flight(self) -> int:
-        return sum(forwarder.in_flight for forwarder in self._forwarders.values())
+    def _close(self, sandbox_id: str) -> None:
+        if (listener := self._listeners.pop(sandbox_id, None)) is not None:
+            self._failures += listener.forwarder.failures
+            listener.forwarder.close()
+            listener.close()
 
     def _forwarder(self, sandbox_id: str) -> Forwarder:
-        """Return a sandbox's forwarder. Sandboxes with the same upstreams share one."""
-        view = self.names.views.get(sandbox_id)
-        upstreams = () if view is None else view.upstreams
-        if upstreams not in self._forwarders:
-            self._forwarders[upstreams] = Forwarder(lambda: upstreams, self._rng)
-        return self._forwarders[upstreams]
+        def read_upstreams() -> Sequence[Upstream]:
+            view = self.names.views.get(sandbox_id)
+            return view.upstreams if view and view.upstreams else self._read_upstreams()
+
+        return Forwarder(read_upstreams, self._rng, sandbox_id=sandbox_id, shared=self._exchanges)
 
 
 def open_listening_sockets(address: tuple[str, int]) -> Sockets:
