@@ -22,6 +22,7 @@ from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from ipaddress import IPv6Address
 from pathlib import Path
 
@@ -54,13 +55,13 @@ from dataplane.kernel.deferred_flows import DeferredFlows
 from dataplane.kernel.executor import Executor, OperationFailures, subject
 from dataplane.kernel.features import detect_features
 from dataplane.kernel.guests.namespaces import inspect_target
-from dataplane.kernel.host import forwarding, forwarding6, tables
+from dataplane.kernel.host import conntrack_shares, forwarding, forwarding6, tables
 from dataplane.kernel.host.uplink import device_mtu
 from dataplane.kernel.listeners import open_ports, own_listeners, task_listeners
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.observe import observe
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
-from dataplane.kernel.rules.nftables import find_nft
+from dataplane.kernel.rules.nftables import NftError, find_nft
 from dataplane.kernel.watch import Drift, DriftWatcher
 from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, VXLAN_BYTES, NodePlan
 from dataplane.state import IngressRules, NodeState, Port, desired_state
@@ -143,12 +144,28 @@ class KernelDriver:
     async def run(self) -> None:
         """Run the driver's background tasks until cancelled.
 
-        One task flushes stale conntrack entries at a limited rate. The other repairs changes that
-        other programs make to the node's network configuration.
+        One task flushes stale conntrack entries at a limited rate. Another repairs changes that
+        other programs make to the node's network configuration. A third keeps room in the conntrack
+        table.
         """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._flush_deferred())
             group.create_task(self._watch_for_drift())
+            group.create_task(self._share_conntrack())
+
+    async def _share_conntrack(self) -> None:
+        shares, took_s = conntrack_shares.ConntrackShares(), 0.0
+        while True:
+            pause_s = took_s * conntrack_shares.PAUSE_PER_SCAN
+            await asyncio.sleep(max(conntrack_shares.CHECK_INTERVAL_S, pause_s))
+            started = time.perf_counter()
+            if self._enforced is not None:
+                check = partial(shares.check, self._enforced, self._prepare().nft)
+                try:
+                    await asyncio.to_thread(self._on_node, check)
+                except (OSError, NftError) as error:
+                    logger.warning("failed to evict conntrack entries, will retry: error=%s", error)
+            took_s = time.perf_counter() - started
 
     async def _flush_deferred(self) -> None:
         """Execute the deferred conntrack flushes one at a time, until cancelled.
@@ -417,6 +434,7 @@ class KernelDriver:
         """
         has_ipv6 = desired.base is not None and desired.base.pool6 is not None
         if desired.rules is None:
+            self._enforced = None
             self._forwarding(forwarding.restore)
         if not has_ipv6:
             self._forwarding(forwarding6.restore)

@@ -15,6 +15,8 @@ from pathlib import Path
 
 TABLE = "hivewire"
 """Name of hivewire's nftables tables, in the node's namespace and in every sandbox."""
+SHARES_TABLE = f"inet {TABLE}_shares"
+"""Family and name of the table that blocks the sources that fill the conntrack table."""
 FILTER_TABLE = "hivewire_filter"
 """Name of the nftables table with a sandbox's access policy or a network's anti-spoofing rules."""
 GUEST_TABLE = f"{TABLE}_guest"

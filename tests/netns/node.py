@@ -7,15 +7,20 @@ import ctypes
 import os
 import socket
 from pathlib import Path
+from unittest.mock import patch
 
 import msgspec
 
 from dataplane.driver import DriverError
 from dataplane.kernel.driver import KernelDriver
+from dataplane.kernel.host import conntrack_shares, tables
 from dataplane.kernel.netns import CLONE_NEWNET, open_namespace
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from tests.fakes.kernel import MINIMAL_FEATURES
 from tests.netns.wire import NodeReply, decode_plan
+
+SMALL_CONNTRACK = 100
+"""The conntrack limit that the driver sees with `small-conntrack`. The real one is the host's."""
 
 
 async def serve(channel: socket.socket, run_directory: Path, options: tuple[str, ...]) -> None:
@@ -51,9 +56,13 @@ async def answer(channel: socket.socket, driver: KernelDriver) -> None:
 def run_node(
     channel: socket.socket, namespace: Path, run_directory: Path, options: tuple[str, ...]
 ) -> None:
-    """Serve requests until `channel` is closed. The only option is `bare-kernel`."""
+    """Serve requests until `channel` is closed. Options: `bare-kernel`, `small-conntrack`."""
     descriptor = open_namespace(namespace)
     if ctypes.CDLL(None, use_errno=True).setns(descriptor, CLONE_NEWNET) != 0:
         raise OSError(ctypes.get_errno(), "setns", str(namespace))
     os.close(descriptor)
+    if "small-conntrack" in options:
+        usage = tables.conntrack_usage
+        patch.object(tables, "conntrack_usage", lambda: (usage()[0], SMALL_CONNTRACK)).start()
+        patch.object(conntrack_shares, "CHECK_INTERVAL_S", 0.1).start()
     asyncio.run(serve(channel, run_directory, options))

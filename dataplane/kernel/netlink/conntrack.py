@@ -11,6 +11,7 @@ Source: linux/netfilter/nfnetlink_conntrack.h, net/netfilter/nf_conntrack_netlin
 from __future__ import annotations
 
 import struct
+from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -50,6 +51,12 @@ _NUMBERS = {Protocol.TCP: 6, Protocol.UDP: 17, Protocol.SCTP: 132}
 _CTA_PROTOINFO, _CTA_PROTOINFO_TCP, _CTA_PROTOINFO_TCP_STATE = 4, 1, 1
 _OPEN_TCP_STATES = (b"\x03", b"\x04", b"\x05")
 """The conntrack TCP states ESTABLISHED, FIN_WAIT and CLOSE_WAIT."""
+_CLOSED_TCP_STATES = (b"\x07", b"\x08")
+"""The conntrack TCP states TIME_WAIT and CLOSE."""
+_CTA_STATUS, _IPS_ASSURED = 3, 4
+_NLM_F_DUMP_FILTERED = 0x20
+_SOURCE_OFFSET = 16
+"""Offset of the original source address, which the kernel writes first in every entry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +141,33 @@ def list_all(family: int = AF_INET) -> Message:
     return Message(_LIST, 0, _HEADER.pack(family, 0))
 
 
+def list_assured() -> Message:
+    """Build a dump request for the assured entries of all families.
+
+    Kernels before 5.15 ignore the filter and list every entry, so check `is_assured`.
+    """
+    status = attribute(_CTA_STATUS, _IPS_ASSURED.to_bytes(4, "big"))
+    return Message(_LIST, 0, _HEADER.pack(0, 0) + status)
+
+
+def is_assured(entry: Received) -> bool:
+    """Return whether an entry from `list_assured` has seen traffic in both directions."""
+    if entry.flags & _NLM_F_DUMP_FILTERED:
+        return True
+    status = unpack_attributes(entry.body[_HEADER.size :])[_CTA_STATUS]
+    return bool(int.from_bytes(status, "big") & _IPS_ASSURED)
+
+
+def packed_source(entry: Received) -> bytes:
+    """Return an entry's packed original source address, much faster than `read_connection`."""
+    return entry.body[_SOURCE_OFFSET : _SOURCE_OFFSET + (4 if entry.body[0] == AF_INET else 16)]
+
+
+def is_closed(entry: Received) -> bool:
+    """Return whether an entry is a TCP connection that has ended."""
+    return _tcp_state(unpack_attributes(entry.body[_HEADER.size :])) in _CLOSED_TCP_STATES
+
+
 def is_unbalanced(entry: Received, operation: FlushUnbalanced) -> bool:
     """Return whether a UDP conntrack entry for a service was never directed to a backend.
 
@@ -159,9 +193,13 @@ def read_connection(entry: Received) -> Connection:
     """Parse one entry of a conntrack dump."""
     found = unpack_attributes(entry.body[_HEADER.size :])
     original, reply = (_read_tuple(found[kind]) for kind in (_CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY))
+    is_open_tcp = _tcp_state(found) in _OPEN_TCP_STATES
+    return Connection(*original, reply[0], is_open_tcp, backend_port=reply[1])
+
+
+def _tcp_state(found: Mapping[int, bytes]) -> bytes | None:
     tcp = unpack_attributes(found.get(_CTA_PROTOINFO, b"")).get(_CTA_PROTOINFO_TCP, b"")
-    state = unpack_attributes(tcp).get(_CTA_PROTOINFO_TCP_STATE)
-    return Connection(*original, reply[0], state in _OPEN_TCP_STATES, backend_port=reply[1])
+    return unpack_attributes(tcp).get(_CTA_PROTOINFO_TCP_STATE)
 
 
 def _read_tuple(value: bytes) -> tuple[Address, int, Address, int]:

@@ -51,6 +51,7 @@ from dataplane.kernel.names import (
     MARK,
     PROXY_MARK,
     RETURN_MAC,
+    SHARES_TABLE,
     TABLE,
     port_chain,
 )
@@ -288,8 +289,8 @@ def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
 
 
 def remove() -> str:
-    """Return nftables commands that delete the node's `ip` and `netdev` tables, if they exist."""
-    return nft.delete_table(IPV4.table) + nft.delete_table(EGRESS_TABLE_NAME)
+    """Return nftables commands that delete the node's tables, except `ip6`, if they exist."""
+    return "".join(map(nft.delete_table, (IPV4.table, EGRESS_TABLE_NAME, SHARES_TABLE)))
 
 
 def _hooks(rules: IngressRules, family: Family, *, has_egress_hook: bool) -> list[str]:
