@@ -235,7 +235,7 @@ class Device:
 
     def _receive_initiation(self, message: bytes, source: Address, now: float) -> None:
         has_cookie = self._checker.has_valid_mac2(message, source, now)
-        match self._limiter.admit(now, has_cookie=has_cookie):
+        match self._limiter.admit(source, now, has_cookie=has_cookie):
             case InitiationAction.ANSWER:
                 received = read_initiation_untrusted(self._shared.identity, message[:-MACS_BYTES])
                 peer = self._peers.get(received.key)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hmac
 import struct
+from collections import Counter
 from collections.abc import Callable
 from enum import Enum, auto
 from hashlib import blake2s
@@ -37,6 +38,12 @@ because a node that starts receives a handshake from every other node at once.
 HANDSHAKES_PER_S_MAX = 500
 """Total number of initiations per second that are processed, with or without a cookie."""
 COOKIES_PER_S_MAX = 1000
+SOURCE_REPLIES_PER_S_MAX = 50
+"""Number of initiations per second from one address that get any reply.
+
+IPv6 addresses are not grouped by prefix, because the nodes usually share one. Initiations with a
+cookie are counted separately, so that a forged address cannot use up their share.
+"""
 
 _NO_MAC = bytes(MAC_BYTES)
 _REPLY = struct.Struct("<II24s32s")
@@ -152,16 +159,28 @@ class HandshakeLimiter:
     def __init__(self) -> None:
         self._until = 0.0
         self._answered = self._cookies = 0
+        self._replies = Counter[tuple[str, bool]]()
 
-    def admit(self, now: float, *, has_cookie: bool) -> InitiationAction:
+    def admit(self, source: Address, now: float, *, has_cookie: bool) -> InitiationAction:
         """Decide how to treat a handshake initiation, and count it toward the rate limits.
 
         Args:
+            source: The sender's address and port.
             now: Current time in monotonic seconds.
             has_cookie: Whether the initiation has a valid mac2.
         """
         if now >= self._until:
             self._until, self._answered, self._cookies = now + 1.0, 0, 0
+            self._replies.clear()
+        holder = (source[0], has_cookie)
+        if self._replies[holder] >= SOURCE_REPLIES_PER_S_MAX:
+            return InitiationAction.DROP
+        action = self._admit_any_source(has_cookie=has_cookie)
+        if action is not InitiationAction.DROP:  # which also bounds the size of `_replies`
+            self._replies[holder] += 1
+        return action
+
+    def _admit_any_source(self, *, has_cookie: bool) -> InitiationAction:
         if self._answered < (HANDSHAKES_PER_S_MAX if has_cookie else HANDSHAKES_PER_S):
             self._answered += 1
             return InitiationAction.ANSWER

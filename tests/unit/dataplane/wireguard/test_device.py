@@ -250,14 +250,33 @@ def test_known_peer_connects_with_cookie_under_load() -> None:
     two.device.set_peers([one.as_peer(), three.as_peer(is_found=False)], link.now)
     link.collect()
     for _ in range(60):  # 6 seconds of 1,000 datagrams each
-        for _ in range(100):
-            link.inject(two, burst.datagrams[0], ("198.18.66.66", 666))
+        for host in range(100):
+            link.inject(two, burst.datagrams[0], (f"198.18.66.{host}", 666))
         link.run(0.1)
     link.send(three, two, b"through")
     link.run(1)
 
     assert two.received == [b"through"]
     assert two.device.dropped["unknown_key"] <= 7 * HANDSHAKES_PER_S
+
+
+def test_known_peer_connects_during_a_flood_from_one_address() -> None:
+    link, one, two = connected()
+    three = Link(3, seed=5).ends[2]
+    link.ends.append(three)
+    flood = Link(1, seed=9).ends[0]
+    flood.device.set_peers([two.as_peer()], 0)
+    (burst,) = flood.device.take_outgoing()
+    two.device.set_peers([one.as_peer(), three.as_peer(is_found=False)], link.now)
+    link.run(1.5)
+
+    for port in range(1, 1500):
+        link.inject(two, burst.datagrams[0], ("198.18.66.66", port))
+    link.run(0.1)
+    three.device.set_peers([two.as_peer()], link.now)
+    link.send(three, two, b"through")
+    link.run(0.5)
+    assert two.received == [b"through"]
 
 
 @given(st.integers(0, 10**6), st.sampled_from([0.0, 0.1, 0.4]))

@@ -102,13 +102,22 @@ def test_cookie_is_bound_to_one_address_and_one_message() -> None:
 
 def test_handshakes_and_cookie_replies_are_rate_limited() -> None:
     limiter = HandshakeLimiter()
-    verdicts = [limiter.admit(0.5, has_cookie=False) for _ in range(5000)]
+    sources = [(f"198.18.{number // 250}.{number % 250}", 1) for number in range(5000)]
+    verdicts = [limiter.admit(source, 0.5, has_cookie=False) for source in sources]
     assert verdicts.count(InitiationAction.ANSWER) == HANDSHAKES_PER_S
     assert verdicts.count(InitiationAction.SEND_COOKIE) == COOKIES_PER_S_MAX
 
-    verdicts = [limiter.admit(0.9, has_cookie=True) for _ in range(5000)]
+    verdicts = [limiter.admit(source, 0.9, has_cookie=True) for source in sources]
     assert verdicts.count(InitiationAction.ANSWER) == HANDSHAKES_PER_S_MAX - HANDSHAKES_PER_S
-    assert limiter.admit(1.5, has_cookie=False) == InitiationAction.ANSWER
+    assert limiter.admit(SOURCE, 1.5, has_cookie=False) == InitiationAction.ANSWER
+
+
+@pytest.mark.parametrize("has_cookie", [False, True])
+def test_one_address_gets_only_its_share_of_handshakes(*, has_cookie: bool) -> None:
+    limiter = HandshakeLimiter()
+    for port in range(5000):
+        limiter.admit(("198.18.66.66", port), 0.5, has_cookie=has_cookie)
+    assert limiter.admit(SOURCE, 0.6, has_cookie=False) is InitiationAction.ANSWER
 
 
 def test_modified_message_is_rejected_and_original_still_accepted() -> None:
