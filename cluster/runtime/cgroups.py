@@ -40,6 +40,8 @@ UNLIMITED_CONTROLLERS = ("cpuacct", "cpuset")
 The JVM ignores a container's memory and CPU limits unless it also finds these controllers.
 """
 DEFAULT_PIDS_MIN, DEFAULT_PIDS_MAX = 2048, 32_768
+TASKS_PIDS_RATIO = 0.75
+"""Fraction of the host's PIDs that all tasks together may use. The daemon needs threads too."""
 KERNEL_SETTINGS = Path("/proc/sys/kernel")
 REMOVE_ATTEMPTS = 50
 REMOVE_PAUSE_S = 0.01
@@ -116,6 +118,8 @@ class Cgroups:
                 path = group / file
                 if path.exists():
                     path.write_text(value)
+            if (all_tasks := group.parent / "pids.max").exists():
+                all_tasks.write_text(str(int(_host_pids_max() * TASKS_PIDS_RATIO)))
         if self.device_parent:
             devices.restrict(self.device_parent / name)
 
@@ -174,8 +178,11 @@ class Cgroups:
 
 def default_pids_max(settings: Path = KERNEL_SETTINGS) -> int:
     """Return a task's default PID limit: a quarter of the host's limit, within fixed bounds."""
-    host_limit = min(int((settings / name).read_text()) for name in ("pid_max", "threads-max"))
-    return min(max(DEFAULT_PIDS_MIN, host_limit // 4), DEFAULT_PIDS_MAX)
+    return min(max(DEFAULT_PIDS_MIN, _host_pids_max(settings) // 4), DEFAULT_PIDS_MAX)
+
+
+def _host_pids_max(settings: Path = KERNEL_SETTINGS) -> int:
+    return min(int((settings / name).read_text()) for name in ("pid_max", "threads-max"))
 
 
 def _detect_unified(mount_point: Path, own_groups: Path) -> Cgroups | None:  # noqa: ARG001

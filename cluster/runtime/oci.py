@@ -27,6 +27,7 @@ from cluster.runtime.shim.binds import RSLAVE, SAFE_DEVICES
 from cluster.runtime.shim.bundle import BUNDLE, CGROUPS, FILES, MOUNTS
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.environment import CGROUP_ROOT, has_unified_cgroups
+from cluster.runtime.shim.mounts import DEVPTS_OPTIONS
 from cluster.runtime.shim.rootfs import DEFAULT_PATH, is_kernel_path
 from cluster.runtime.shim.secret_mounts import SECRETS, SECRETS_SUBDIRECTORY, staged_path
 from cluster.runtime.shim.users import ID_MAX, User
@@ -234,10 +235,7 @@ def _mounts(directory: Path) -> list[Json]:
     return [
         _mount("/proc", "proc", "proc", *_RESTRICTED_OPTIONS),
         _mount("/dev", "tmpfs", "tmpfs", "nosuid", "strictatime", "mode=755", "size=65536k"),
-        _mount(
-            "/dev/pts", "devpts", "devpts", "nosuid", "noexec", "newinstance", "ptmxmode=0666",
-            "mode=0620",
-        ),
+        _mount("/dev/pts", "devpts", "devpts", "nosuid", "noexec", *DEVPTS_OPTIONS.split(",")),
         _mount("/dev/shm", "tmpfs", "shm", *_RESTRICTED_OPTIONS, "mode=1777", "size=67108864"),  # noqa: S108
         _mount("/dev/mqueue", "mqueue", "mqueue", *_RESTRICTED_OPTIONS),
         _mount("/sys", "sysfs", "sysfs", *_RESTRICTED_OPTIONS, "ro"),

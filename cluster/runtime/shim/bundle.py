@@ -64,6 +64,7 @@ def start(config: ShimConfig, source: int, output: int, errors: int) -> tuple[in
     """
     bundle = f"{config.directory}/{BUNDLE}"
     try:
+        isolation.adjust_oom_score(config)  # crun 1.8 takes a score of 0 to mean "inherit"
         groups = [os.open(path, os.O_WRONLY | os.O_CLOEXEC) for path in config.cgroups]
         _mount(config, bundle)
     except OSError as error:

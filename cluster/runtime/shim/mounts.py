@@ -46,6 +46,8 @@ ETC_FILES = ("resolv.conf", "hosts", "hostname")
 """Names of the files that are generated for each task and bind-mounted into its /etc."""
 ROOT_MOUNT_POINT = "root"
 """Subdirectory of the task's directory in which its root file system is assembled."""
+DEVPTS_OPTIONS = "newinstance,ptmxmode=0666,mode=0620,max=1024"
+"""By default, the kernel has 3,072 pseudoterminals for all containers together (`kernel.pty`)."""
 _DEVICE_LINKS = (
     ("fd", "/proc/self/fd"),
     ("stdin", "/proc/self/fd/0"),
@@ -119,8 +121,7 @@ def _mount_devices(root: str) -> None:
     os.mkdir(f"{devices}/shm")
     syscalls.mount("shm", f"{devices}/shm", "tmpfs", RESTRICTED_FLAGS, "mode=1777,size=64m")
     os.mkdir(f"{devices}/pts")
-    options = "newinstance,ptmxmode=0666,mode=0620"
-    try_mount("devpts", f"{devices}/pts", "devpts", flags, options)
+    try_mount("devpts", f"{devices}/pts", "devpts", flags, DEVPTS_OPTIONS)
 
 
 def _mount_sys(root: str) -> None:

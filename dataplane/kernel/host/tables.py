@@ -29,6 +29,18 @@ CONNECTIONS_PER_CPU, CONNECTIONS_MIN, CONNECTIONS_MAX = 32_768, 131_072, 1_048_5
 _CONNECTIONS_PER_BUCKET = 4
 """Conntrack entries per hash bucket. The kernel drops new connections if a chain gets too long."""
 
+_PER_USER_LIMITS = (
+    "fs.epoll.max_user_watches",
+    "fs.inotify.max_user_instances",
+    "fs.inotify.max_user_watches",
+)
+"""Limits that all processes with one user ID share, such as the daemon and every root task.
+
+No capability exempts the daemon, whose event loop needs epoll watches. The kernel charges these
+objects to their creator's memory cgroup, which bounds them once the limits are lifted.
+"""
+_INT_MAX = 2**31 - 1
+
 _RTM_GETNEIGHTBL = 66
 _NDTMSG = struct.Struct("=Bxxx")
 _NDTA_THRESH2, _NDTA_THRESH3, _NDTA_CONFIG, _NDTA_STATS = 3, 4, 5, 7
@@ -39,7 +51,7 @@ _FORCED_GC_RUNS = struct.Struct("=72xQ")
 
 
 def raise_limits(cpus: int, sysctls: Path = _SYSCTLS) -> dict[str, int]:
-    """Raise the conntrack and neighbor table limits that are too low for a node.
+    """Raise the conntrack, neighbor table, epoll and inotify limits that are too low for a node.
 
     No limit is lowered. A sysctl that this process may not write, as in a container or in rootless
     mode, is skipped. The conntrack module must already be loaded.
@@ -57,6 +69,7 @@ def raise_limits(cpus: int, sysctls: Path = _SYSCTLS) -> dict[str, int]:
         NEIGHBOR_SOFT_LIMIT: NEIGHBORS // 2,
         CONNTRACK_BUCKETS: connections // _CONNECTIONS_PER_BUCKET,
         CONNTRACK_LIMIT: connections,
+        **dict.fromkeys(_PER_USER_LIMITS, _INT_MAX),
     }
     return _raise(desired, sysctls)
 

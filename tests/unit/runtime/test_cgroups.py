@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.runtime.cgroups import Cgroups, default_pids_max
+from cluster.runtime.cgroups import KERNEL_SETTINGS, Cgroups, default_pids_max
 
 
 @pytest.fixture
@@ -90,3 +90,10 @@ def test_default_pids_limit_scales_with_host_limit(
     (tmp_path / "pid_max").write_text("4194304")
     (tmp_path / "threads-max").write_text(str(threads))
     assert default_pids_max(tmp_path) == limit
+
+
+def test_tasks_together_leave_a_quarter_of_the_pids(tmp_path: Path) -> None:
+    (tmp_path / "pids.max").write_text("max")
+    Cgroups(2, (tmp_path,)).create("task", memory_bytes_max=0, nano_cpus_max=0, pids_max=0)
+    host = min(int((KERNEL_SETTINGS / name).read_text()) for name in ("pid_max", "threads-max"))
+    assert (tmp_path / "pids.max").read_text() == str(host * 3 // 4)

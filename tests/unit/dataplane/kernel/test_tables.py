@@ -30,3 +30,10 @@ def test_limits_are_raised_and_never_lowered(tmp_path: Path) -> None:
 def test_missing_and_unlimited_limits_are_left_alone(tmp_path: Path) -> None:
     write(tmp_path, {tables.CONNTRACK_LIMIT: 0})
     assert tables.raise_limits(2, tmp_path) == {}
+
+
+def test_limits_that_tasks_share_by_user_id_are_lifted(tmp_path: Path) -> None:
+    names = ("epoll.max_user_watches", "inotify.max_user_instances", "inotify.max_user_watches")
+    defaults = {f"fs.{name}": 128 for name in names}
+    write(tmp_path, defaults)
+    assert tables.raise_limits(2, tmp_path) == dict.fromkeys(defaults, 2**31 - 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import resource
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,10 @@ import pytest
 from cluster.model.container import ContainerOptions, Mount, MountKind
 from cluster.runtime.cgroups import Cgroups
 from tests.prerequisites import CGROUPS, requires
+from tests.previous_release import CHECKOUT
 from tests.unit.runtime.harness import Harness
+
+OOM_SCORE = Path("/proc/self/oom_score_adj")
 
 
 @requires(CGROUPS)
@@ -59,3 +63,23 @@ async def test_image_cannot_redirect_these_files_to_the_host(
 async def test_default_open_file_limit_suits_a_database(harness: Harness) -> None:
     expected = min(65_536, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     assert await harness.run("container", "ulimit -n") == f"{expected}\n"
+
+
+@pytest.mark.parametrize("kind", ["container", "directory"])
+async def test_task_gets_only_its_share_of_pseudoterminals(harness: Harness, kind: str) -> None:
+    assert "max=1024" in await harness.run(kind, "grep ' /dev/pts ' /proc/mounts")
+
+
+@pytest.fixture
+def adjusted_oom_score() -> Generator[None]:
+    before = OOM_SCORE.read_text()
+    OOM_SCORE.write_text(str(int(before) + 1))  # lowering it would need CAP_SYS_RESOURCE
+    yield
+    OOM_SCORE.write_text(before)
+
+
+@pytest.mark.usefixtures("adjusted_oom_score")
+@pytest.mark.parametrize("kind", ["container", "directory"])
+async def test_oom_killer_prefers_tasks_to_the_daemon(harness: Harness, kind: str) -> None:
+    assert "\nOOMScoreAdjust=-500\n" in (CHECKOUT / "deploy/package/hivewire.service").read_text()
+    assert await harness.run(kind, f"cat {OOM_SCORE}") == "0\n", "tasks do not inherit the score"
