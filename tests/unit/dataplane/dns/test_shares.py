@@ -12,9 +12,11 @@ import dns.message
 import dns.rcode
 import pytest
 
+from dataplane.dns.dhcp.server import DhcpServer
 from dataplane.dns.forwarder import EXCHANGES_MAX, TIMEOUT_S
 from dataplane.dns.listener import TCP_CLIENTS_MAX, TCP_IDLE_S
 from dataplane.dns.server import DnsServer
+from tests.unit.dataplane.dns.test_dhcp import LEASE
 from tests.unit.dataplane.dns.test_server import LOOPBACK, MANY, fixed, serve, with_rcode
 from tests.unit.virtual_time import virtual
 
@@ -133,3 +135,30 @@ async def test_tcp_connection_is_released_when_its_client_does_not_read() -> Non
         client.send(b"\0")  # a closed socket responds with a reset
         await asyncio.sleep(0.1)
         assert client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+
+
+@virtual
+async def test_datagrams_take_turns_with_other_sandboxes() -> None:
+    async with running() as node:
+        greedy, honest = node.connect(GREEDY), node.connect(HONEST)
+        for _ in range(150):
+            greedy.send(b"junk")
+        honest.send(LOCAL)
+        while not node.server.stats().answered:
+            await asyncio.sleep(0)
+        assert node.server.stats().malformed < 150
+
+
+@virtual
+async def test_dhcp_flood_takes_turns_with_dns() -> None:
+    async with running() as node:
+        dhcp, tap = DhcpServer(), socket.socket(type=socket.SOCK_DGRAM)
+        tap.bind(LOOPBACK)
+        with contextlib.closing(dhcp), socket.socket(type=socket.SOCK_DGRAM) as greedy:
+            dhcp.serve(GREEDY, LEASE, tap)
+            for _ in range(150):
+                greedy.sendto(b"junk", tap.getsockname())
+            node.connect(HONEST).send(LOCAL)
+            while not node.server.stats().answered:
+                await asyncio.sleep(0)
+            assert 0 < dhcp.malformed < 150
