@@ -28,7 +28,7 @@ from random import Random
 
 from dataplane.dns.codec import HEADER_BYTES, Rcode, rcode_of_untrusted
 from dataplane.dns.upstreams import Upstream, UpstreamOrder, Upstreams, socket_address
-from dataplane.ingress.shares import Shares
+from dataplane.sidecar.shares import Shares
 
 TIMEOUT_S = 2.0
 """Total time until a query fails with SERVFAIL. It is below the C library's 5 s retry timeout."""

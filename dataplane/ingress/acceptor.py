@@ -36,10 +36,10 @@ from dataplane.ingress.responses import (
 )
 from dataplane.ingress.routes import ProtocolMode, ProxyPort
 from dataplane.ingress.scheduler import Scheduler
-from dataplane.ingress.shares import holder_of
 from dataplane.ingress.table import RouteTable
 from dataplane.ingress.tls import TlsContexts, TlsStream
 from dataplane.sidecar.privileges import reset_connection
+from dataplane.sidecar.shares import holder_of
 
 HANDSHAKES_MAX = 4096
 """Maximum number of TLS handshakes in progress at once.

@@ -24,9 +24,9 @@ from dataplane.ingress.http2 import TrailerGuard
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.proxy_protocol import AddressPair
 from dataplane.ingress.routes import ProtocolMode, ProxyBackend
-from dataplane.ingress.shares import Shares
 from dataplane.ingress.table import RouteTable, Target
 from dataplane.ingress.tls import TlsStream
+from dataplane.sidecar.shares import Shares
 
 IN, OUT, EDGE_TRIGGERED = select.EPOLLIN, select.EPOLLOUT, select.EPOLLET
 """Short names for the epoll event flags."""

@@ -21,7 +21,6 @@ from time import monotonic
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import ProxyBackend, ProxyPort, ProxyRoute, TproxyConfig
 from dataplane.ingress.scheduler import ROUND_S
-from dataplane.ingress.shares import Shares, holder_of
 from dataplane.ingress.sockets import (
     ANCILLARY_BYTES,
     bind_to_client_address,
@@ -30,6 +29,7 @@ from dataplane.ingress.sockets import (
     send_from,
 )
 from dataplane.ingress.table import Target
+from dataplane.sidecar.shares import Shares, holder_of
 
 IDLE_S_MAX = 120.0
 """Idle timeout of a UDP flow. It matches Linux's nf_conntrack_udp_timeout_stream."""

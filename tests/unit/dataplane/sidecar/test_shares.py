@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
-from dataplane.ingress.shares import Shares, holder_of
+from dataplane.sidecar.shares import Shares, holder_of
 
 
 def test_victim_is_oldest_item_of_largest_holder() -> None:

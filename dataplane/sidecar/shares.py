@@ -3,7 +3,7 @@
 When the resource runs out, the oldest item of the address with the most items is evicted. A client
 that floods the proxy therefore loses its own connections, and other clients keep theirs.
 `gossip.connections` applies the same policy to far fewer connections; here every operation takes
-constant time.
+constant time. The DNS sidecar uses sandboxes as holders instead of addresses.
 """
 
 from __future__ import annotations
