@@ -248,7 +248,14 @@ class Sandbox:
     ingress_ports: frozenset[tuple[Protocol, int]] = frozenset()
     """The task's ports that other nodes may connect to in order to deliver published-port traffic.
 
-    All other ports on the task's host-facing address (`gateway_address`) are blocked for them.
+    All other ports on the task's host-facing address (`gateway_address`) are blocked for them,
+    except for `backend_ports`.
+    """
+    backend_ports: frozenset[tuple[Protocol, int]] = frozenset()
+    """The task's ports for HTTPS hostnames.
+
+    They are open to `NodePlan.tls_nodes`. Of this node's processes, they admit only the HTTPS proxy
+    and HAProxy.
     """
     allows_link_local: bool = False
     """Whether the task may connect to 169.254.0.0/16, where clouds serve instance metadata."""
@@ -316,8 +323,10 @@ class NodePlan:
     """The ports on which other nodes may connect to this node's HTTPS proxy.
 
     These ports are open on this node's address in the ingress network. All others are blocked
-    there.
+    there. Of this node's processes, they admit only the HTTPS proxy and HAProxy.
     """
+    tls_nodes: frozenset[int] = frozenset()
+    """The indexes of the nodes that terminate TLS. Empty if the cluster has no HTTPS hostname."""
     avoided: frozenset[Address] = frozenset()
     """IP addresses of replicas that get no new connections because their node may be down.
 

@@ -234,6 +234,9 @@ class IngressRules:
     """Source addresses of this node's tasks that may connect to 169.254.0.0/16 (cloud metadata)."""
     host_forwarding: HostForwarding = _NO_FORWARDING
     host_forwarding6: HostForwarding = _NO_FORWARDING
+    proxy_targets: frozenset[tuple[Address, Protocol, int]] = frozenset()
+    """Addresses and ports on this node that admit the proxies of this node and of `tls_nodes`."""
+    tls_nodes: frozenset[int] = frozenset()
 
     def destinations(self, port: PublishedPort) -> list[tuple[Address, int]]:
         """Return the (address, port) pairs of both families to which a port is translated."""
@@ -308,6 +311,8 @@ def desired_state(
     services = _ServicesByNetworks(networks, known)
     peers = frozenset(peer for peer in plan.peers if peer.index != underlay.index)
     routed = {s.gateway_address: s for s in plan.sandboxes if s.gateway_address is not None}
+    proxy = {(ingress_address(base.index, base.pool), *port) for port in plan.proxy_ports}
+    backends = {(a, *port) for a, sandbox in routed.items() for port in sandbox.backend_ports}
     return NodeState(
         base=base,
         peers=_inside_tunnels(peers) if base.is_encrypted else peers,
@@ -335,10 +340,12 @@ def desired_state(
             tuple(sorted(plan.ports, key=lambda port: (port.protocol, port.port))),
             frozenset(network.vni for network in plan.networks if not network.is_encrypted),
             frozenset((a, *port) for a, sandbox in routed.items() for port in sandbox.ingress_ports)
-            | {(ingress_address(base.index, base.pool), *port) for port in plan.proxy_ports},
+            | proxy,
             frozenset(a for a, sandbox in routed.items() if sandbox.allows_link_local),
             host_forwarding,
             host_forwarding6,
+            proxy_targets=frozenset(backends | proxy),
+            tls_nodes=plan.tls_nodes,
         ),
         encryption=_encryption(plan, base),
         avoided=_avoided(plan, base),

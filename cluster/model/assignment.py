@@ -216,6 +216,11 @@ class HttpsInfo:
         """
         return self.secret is not None and self.backend_protocol != ACME_PROTOCOL
 
+    @property
+    def needs_tls_node(self) -> bool:
+        """Whether only the nodes that terminate TLS may admit clients and connect to the tasks."""
+        return self.needs_site_key or bool(self.sources)
+
 
 @dataclass(frozen=True, slots=True)
 class ClusterInfo:

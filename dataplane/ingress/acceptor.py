@@ -216,7 +216,7 @@ class Acceptor:
             route, port = target.route, ports.get(client.table.port)
             if port is not None and client.table.plain:
                 route = port.routes[0]
-            if not client.is_admitted_by(route.access):
+            if not client.is_admitted_by(route.access, self._connector.transparency):
                 self._deny(client)
         self._connections.release()
 
@@ -267,7 +267,7 @@ class Acceptor:
             return
         client.target, route = target, target.route
         client.server_name = hello.route
-        if not client.is_admitted_by(route.access):
+        if not client.is_admitted_by(route.access, self._connector.transparency):
             self._refuse(client, Failure.DENIED, ACCESS_DENIED)
             return
         if not route.credential:

@@ -23,7 +23,7 @@ from dataplane.ingress.http1 import RequestRewriter
 from dataplane.ingress.http2 import TrailerGuard
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.proxy_protocol import AddressPair
-from dataplane.ingress.routes import ProtocolMode, ProxyBackend
+from dataplane.ingress.routes import ProtocolMode, ProxyBackend, TproxyConfig
 from dataplane.ingress.table import RouteTable, Target
 from dataplane.ingress.tls import TlsStream
 from dataplane.sidecar.shares import Shares
@@ -150,13 +150,16 @@ class Connection:
         )
         return AddressPair(client, client_port, server, server_port)
 
-    def is_admitted_by(self, access: Access) -> bool:
+    def is_admitted_by(self, access: Access, tproxy: TproxyConfig | None = None) -> bool:
         """Return whether a client meets a route's restrictions. False if that cannot be checked."""
         if not access.is_restricted:
             return True
         try:
             ends = self.ends
+            source, local = self.sock.getpeername()[0], self.sock.getsockname()[0]
         except OSError:
+            return False
+        if tproxy is not None and tproxy.is_forgeable(source, local):
             return False
         return access.admits(ends.client, ends.server)
 

@@ -157,6 +157,7 @@ def encode_request(request: ProxyRequest) -> bytes:
             "listeners": request.listeners,
             "transparency": tproxy and [list(map(str, tproxy.nodes)), str(tproxy.pool)],
             "tunnel_address": str(tproxy.tunnel_address or "") if tproxy else "",
+            "tls_nodes": list(map(str, tproxy.tls_nodes)) if tproxy else [],
             "keeps_hostnames": request.keeps_hostnames,
             "processes": [request.limits.minimum, request.limits.maximum],
         }
@@ -179,7 +180,7 @@ def decode_request(document: bytes) -> ProxyRequest:
                 for chain, key, client_ca in read["credentials"]
             ),
             tuple(read["listeners"]),
-            _transparency(read["transparency"], read["tunnel_address"]),
+            _transparency(read["transparency"], read["tunnel_address"], read["tls_nodes"]),
             read["keeps_hostnames"],
             limits=ProcessLimits(*read["processes"]),
         )
@@ -211,12 +212,13 @@ def _plain(route: ProxyRoute) -> dict[str, object]:
     }
 
 
-def _transparency(plain: Any, tunnel: str) -> TproxyConfig | None:  # noqa: ANN401  (parsed JSON)
+def _transparency(plain: Any, tunnel: str, tls_nodes: list[str]) -> TproxyConfig | None:  # noqa: ANN401  (parsed JSON)
     if plain is None:
         return None
     nodes, pool = plain
     own = IPv4Address(tunnel) if tunnel else None
-    return TproxyConfig(frozenset(map(IPv4Address, nodes)), IPv4Network(pool), own)
+    trusted = frozenset(map(IPv4Address, tls_nodes))
+    return TproxyConfig(frozenset(map(IPv4Address, nodes)), IPv4Network(pool), own, trusted)
 
 
 def _port(plain: Any) -> ProxyPort:  # noqa: ANN401  (JSON from `_plain_port`)

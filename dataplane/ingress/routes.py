@@ -159,6 +159,8 @@ class TproxyConfig:
     """
     tunnel_address: IPv4Address | None = None
     """This node's address on the ingress network, or None if other nodes cannot reach it there."""
+    tls_nodes: frozenset[IPv4Address] = frozenset()
+    """The addresses on the ingress network of the nodes that terminate TLS."""
 
     def preserves_source(self, client: str) -> bool:
         """Return whether the proxy should connect to replicas from this client's IP address."""
@@ -174,6 +176,18 @@ class TproxyConfig:
         range of the default pool. Only nodes can connect to `tunnel_address`, however.
         """
         return ":" not in client and is_ingress_address(IPv4Address(client), self.pool)
+
+    def is_forgeable(self, source: str, local: str) -> bool:
+        """Return whether a node that does not terminate TLS may have chosen a client's address.
+
+        Such a node can put any address into a PROXY header, or use it as the source in the tunnel.
+        The kernel only keeps it from using one of `tls_nodes`.
+
+        Args:
+            source: The connection's source address.
+            local: The address on this node that it connected to.
+        """
+        return local == str(self.tunnel_address) and IPv4Address(source) not in self.tls_nodes
 
     def may_forward(self, source: Address, local: Address, backend: IPv4Address) -> bool:
         """Return whether this proxy may pass a client's TLS connection on to another node's proxy.

@@ -11,6 +11,7 @@ from pathlib import Path
 from dataplane.kernel.rules import ingress_rules, policy_rules
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import Nft, NftError
+from dataplane.sidecar.privileges import HAPROXY, TLS_PROXY, user_id_of
 
 _ALL = KernelFeatures()
 _SYSCTLS = Path("/proc/sys/net/netfilter")
@@ -25,6 +26,7 @@ def detect_features(nft: Nft, usable: KernelFeatures = _ALL) -> KernelFeatures:
     timeouts_s = _timeouts()  # the probe above has loaded the conntrack module
     has_timeouts = has_timeouts and _is_supported(nft, ingress_rules.timeouts_probe(timeouts_s))
     return KernelFeatures(
+        proxy_user_ids=(user_id_of(TLS_PROXY), user_id_of(HAPROXY)),
         has_egress_hook=usable.has_egress_hook
         and _is_supported(nft, ingress_rules.EGRESS_HOOK_PROBE),
         has_timeouts=has_timeouts,

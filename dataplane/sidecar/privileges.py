@@ -160,6 +160,11 @@ def restrict_system_calls(profile: Profile) -> None:
     load_filter(_rules(profile), errno.ENOSYS)
 
 
+def user_id_of(profile: Profile) -> int:
+    """Return the user ID that a sidecar of this process gets. Without a mapping, it keeps ours."""
+    return profile.user_id if _has_user(profile.user_id) else os.geteuid()
+
+
 def descriptor_path(descriptor: int) -> str:
     """Return a file path through which this process can reopen one of its file descriptors.
 
@@ -185,7 +190,7 @@ def _can_confine(held: int) -> bool:
 
 
 def _change_user(user_id: int, *, changes_root: bool) -> None:
-    has_user = _is_mapped(user_id, "uid_map") and _is_mapped(user_id, "gid_map")
+    has_user = _has_user(user_id)
     policy = _PROC / "setgroups"
     if not policy.exists() or policy.read_text().strip() == "allow":
         os.setgroups([])
@@ -197,6 +202,10 @@ def _change_user(user_id: int, *, changes_root: bool) -> None:
         _prctl(_PR_SET_KEEPCAPS, 1)
         os.setresgid(user_id, user_id, user_id)
         os.setresuid(user_id, user_id, user_id)
+
+
+def _has_user(user_id: int) -> bool:
+    return _is_mapped(user_id, "uid_map") and _is_mapped(user_id, "gid_map")
 
 
 def _is_mapped(number: int, map_name: str) -> bool:

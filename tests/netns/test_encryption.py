@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
 from collections.abc import AsyncGenerator, Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from ipaddress import IPv4Address
 from pathlib import Path
 
 import pytest
 
-from dataplane.addressing import endpoint_mac, wireguard_address
+from dataplane.addressing import (
+    GATEWAY_POOL,
+    INGRESS_VNI,
+    endpoint_mac,
+    ingress_address,
+    ingress_mac,
+    wireguard_address,
+)
 from dataplane.driver import Tunnel
 from dataplane.kernel import netns
 from dataplane.kernel.encryption import read_tunnels
@@ -21,10 +30,11 @@ from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
 from dataplane.kernel.rules.nftables import LibraryNft
-from dataplane.plan import VXLAN_PORT
+from dataplane.plan import VXLAN_PORT, Protocol
 from tests.netns.conftest import NEEDS_TUNNELS
 from tests.netns.lab import Lab, connection, count, load, ping, tcp_request, udp_count
 from tests.netns.lab import lab as make_lab
+from tests.netns.test_forwarding import QUIET_S, listening
 from tests.netns.test_hostile import PORT, datagram, encapsulate, send
 from tests.netns.world import (
     CLIENT,
@@ -284,3 +294,34 @@ async def test_wireguard_is_removed_with_last_encrypted_network(three: Lab) -> N
     for node in three.nodes.values():
         assert not node.tunnel_key
         assert not wireguard_path(node.directory / "netns").exists()
+
+
+async def test_node_without_tls_keys_cannot_pass_for_a_node_that_has_them(three: Lab) -> None:
+    """Node 2 terminates TLS. Node 3 does not, and chooses the addresses in its frames."""
+    plan = (await enable_encryption(three, WITH_INGRESS)).plan(1)
+    ports = frozenset({(Protocol.UDP, PORT)})
+    sandboxes = (replace(plan.sandboxes[0], backend_ports=ports),)
+    await three.nodes[1].apply(
+        replace(plan, sandboxes=sandboxes, proxy_ports=ports, tls_nodes=frozenset({2}))
+    )
+    backend, proxy = WEB[0].gateway_address, ingress_address(1, GATEWAY_POOL)
+
+    def send_frame(node: int, mac_of: int, address_of: int, target: IPv4Address) -> None:
+        source = ingress_address(address_of, GATEWAY_POOL)
+        packet = datagram(source, target, bytes((node, mac_of, address_of)))
+        frame = encapsulate(INGRESS_VNI, ingress_mac(1), packet, ingress_mac(mac_of))
+        place = wireguard_path(three.nodes[node].directory / "netns")
+        send(place, frame, wireguard_address(1), VXLAN_PORT)
+
+    with (
+        listening(three.sandbox(WEB[0]), socket.SOCK_DGRAM, PORT) as at_backend,
+        listening(three.nodes[1].namespace, socket.SOCK_DGRAM, PORT) as at_proxy,
+    ):
+        for target in (backend, proxy):
+            for mac_of, address_of in ((2, 2), (2, 3), (3, 2), (3, 3)):
+                send_frame(3, mac_of, address_of, target)
+        assert tuple(at_proxy.recv(9)) == (3, 3, 3)
+        for target, receiver in ((backend, at_backend), (proxy, at_proxy)):
+            send_frame(2, 2, 2, target)
+            assert tuple(receiver.recv(9)) == (2, 2, 2)
+        assert not select.select([at_backend, at_proxy], [], [], QUIET_S)[0]

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
 import select
 import socket
 import struct
@@ -31,15 +32,16 @@ from dataplane.kernel.host import firewalls
 from dataplane.kernel.netlink.rtnetlink import family_of, mac_bytes
 from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import VXLAN_PORT, IngressBackend, NodePlan, Protocol, PublishedPort
+from dataplane.sidecar.privileges import HAPROXY, TLS_PROXY, user_id_of
 from tests.netns.lab import Lab, lab
-from tests.netns.test_hostile import PORT, datagram, send, send_raw
+from tests.netns.test_hostile import PORT, datagram, send_raw
 from tests.netns.world import CLIENT, PUBLISHED, VNI, Replica, World, lan6, underlay
 from tests.prerequisites import program, requires
 
 WEB, REMOTE_WEB = Replica("web", 1, 11), Replica("remote-web", 2, 12)
 TASK, REMOTE_TASK = Replica("task", 1, 21), Replica("remote-task", 2, 22)
 LABELED_TASK = Replica("labeled", 1, 23)
-TARGET, UNPUBLISHED, HOST_TARGET = PORT, 5001, 5002
+TARGET, UNPUBLISHED, HOST_TARGET, BACKEND = PORT, 5001, 5002, 5003
 PUBLISHED_REMOTE, PUBLISHED_HOST = 8081, 8082
 NODE, GATEWAY = underlay(1), IPv4Address("100.64.1.1")
 INGRESS, PROXY_PORT = IPv4Address("100.64.1.254"), 443
@@ -56,10 +58,13 @@ class Source(Flag):
     """Origins of connections. No task here shares a network with the `web` tasks."""
 
     NODE = auto()
-    """Node 1 itself: the HTTPS proxy, port-forward and the DNS forwarder."""
+    """Root on node 1: the daemon, or a task with host networking."""
+    LOCAL_USER = auto()
+    PROXY = auto()
+    HAPROXY = auto()
     LAN_HOST = auto()
     OTHER_NODE = auto()
-    """Node 2, which sends everything but LAN traffic through the ingress tunnel."""
+    """Node 2, which sends everything but LAN traffic through the ingress tunnel, unfiltered."""
     TASK = auto()
     LABELED_TASK = auto()
     REMOTE_TASK = auto()
@@ -67,8 +72,12 @@ class Source(Flag):
 
 NOBODY = Source(0)
 EVERYONE = ~NOBODY
-NODES = Source.NODE | Source.OTHER_NODE
-LABELED = Source.NODE | Source.LABELED_TASK
+USERS = {Source.LOCAL_USER: 1000, Source.PROXY: TLS_PROXY.user_id, Source.HAPROXY: HAPROXY.user_id}
+HOST = Source.NODE | Source.LOCAL_USER | Source.PROXY | Source.HAPROXY
+PROXIES = Source.PROXY | Source.HAPROXY if user_id_of(TLS_PROXY) else HOST
+"""In a user namespace with one ID, all processes have the same user."""
+NODES = HOST | Source.OTHER_NODE
+LABELED = HOST | Source.LABELED_TASK
 LOCAL = LABELED | Source.TASK
 
 
@@ -108,14 +117,22 @@ DESTINATIONS = {
         8089, NOBODY, Access(("127.0.0.1/32", "192.0.2.0/24", "::1/128", "2001:db8:1::/64"))
     ),
     "target port": Destination(WEB.gateway_address, TARGET, NODES, WEB),
-    "remote target port": Destination(REMOTE_WEB.gateway_address, TARGET, NODES, REMOTE_WEB),
-    "host-mode target port": Destination(WEB.gateway_address, HOST_TARGET, Source.NODE, WEB),
-    "unpublished port": Destination(WEB.gateway_address, UNPUBLISHED, Source.NODE, WEB),
+    "remote target port": Destination(
+        REMOTE_WEB.gateway_address, TARGET, PROXIES | Source.OTHER_NODE, REMOTE_WEB
+    ),
+    "backend port": Destination(WEB.gateway_address, BACKEND, PROXIES | Source.OTHER_NODE, WEB),
+    "remote backend port": Destination(
+        REMOTE_WEB.gateway_address, BACKEND, PROXIES | Source.OTHER_NODE, REMOTE_WEB
+    ),
+    "host-mode target port": Destination(WEB.gateway_address, HOST_TARGET, HOST, WEB),
+    "unpublished port": Destination(WEB.gateway_address, UNPUBLISHED, HOST, WEB),
     "remote unpublished port": Destination(
         REMOTE_WEB.gateway_address, UNPUBLISHED, Source.OTHER_NODE, REMOTE_WEB
     ),
     "node's gateway address": Destination(GATEWAY, PORT, LOCAL, "node1"),
-    "HTTPS proxy": Destination(INGRESS, PROXY_PORT, LOCAL | Source.OTHER_NODE, "node1"),
+    "HTTPS proxy": Destination(
+        INGRESS, PROXY_PORT, LOCAL & ~HOST | PROXIES | Source.OTHER_NODE, "node1"
+    ),
     "node's ingress address": Destination(INGRESS, PORT, LOCAL, "node1"),
     "node's other network": Destination(PRIVATE_HOST, PORT, LOCAL, "private"),
     "LAN": Destination(underlay(CLIENT), PORT, EVERYONE, "client"),
@@ -132,6 +149,7 @@ def plan(node: int, *, is_open: bool = True) -> NodePlan:
     targets = tuple((protocol, PUBLISHED, TARGET) for protocol in PROTOCOLS if is_open)
     blue = World(2, (WEB, REMOTE_WEB), ports=targets).plan(node)
     red = World(2, (TASK, LABELED_TASK, REMOTE_TASK), ports=()).plan(node)
+    backends = frozenset((protocol, BACKEND) for protocol in PROTOCOLS)
     others = (
         replace(
             sandbox,
@@ -154,7 +172,8 @@ def plan(node: int, *, is_open: bool = True) -> NodePlan:
     return replace(
         blue,
         networks=(*blue.networks, replace(red.networks[0], id="red", name="red", vni=VNI + 1)),
-        sandboxes=(*blue.sandboxes, *others),
+        sandboxes=(*(replace(it, backend_ports=backends) for it in blue.sandboxes), *others),
+        tls_nodes=frozenset({1, 2}),
         ports=tuple(ports),
         proxy_ports=frozenset((protocol, PROXY_PORT) for protocol in PROTOCOLS),
     )
@@ -208,6 +227,26 @@ async def join(site: Lab) -> None:
         await node.apply(plan(number))
     await site.nodes[2].kill()  # its driver must not react to the hostile route
     ip(site.nodes[2].namespace, "route add default via 100.64.1.254 dev vx-ing onlink")
+    unfilter(site.nodes[2].namespace)
+
+
+def unfilter(place: Path, family: str = "ip") -> None:
+    """Let a node's own processes send anything, as its root user can."""
+    netns.run_in_namespace(place, lambda: LibraryNft().run(f"flush chain {family} hivewire output"))
+
+
+def open_socket(place: Path, source: Source, family: int, kind: int) -> socket.socket:
+    """Return a socket that belongs to the source's user."""
+
+    def create() -> socket.socket:
+        set_user = ctypes.CDLL(None).setfsuid  # affects only this thread
+        before = set_user(USERS.get(source, 0))
+        try:
+            return socket.socket(family, kind)
+        finally:
+            set_user(before)
+
+    return netns.run_in_namespace(place, create)
 
 
 def namespace(site: Lab, owner: Replica | str) -> Path:
@@ -215,7 +254,7 @@ def namespace(site: Lab, owner: Replica | str) -> Path:
 
 
 SOURCES: dict[Source, Replica | str] = {
-    Source.NODE: "node1",
+    **dict.fromkeys(HOST, "node1"),
     Source.LAN_HOST: "client",
     Source.OTHER_NODE: "node2",
     Source.TASK: TASK,
@@ -257,13 +296,16 @@ def check(site: Lab, table: Mapping[str, Destination], sources: Source = EVERYON
                 tcp, udp = (f"{source.name} -> {name} ({protocol})" for protocol in PROTOCOLS)
                 if source in row.allowed:
                     expected |= {tcp, udp}
-                client = netns.open_socket_in(place, family, socket.SOCK_STREAM)
+                client = open_socket(place, source, family, socket.SOCK_STREAM)
                 stack.enter_context(client).setblocking(False)
                 with contextlib.suppress(BlockingIOError):
                     client.connect((str(row.address), row.port))
                 connecting[client] = tcp
-                with contextlib.suppress(PermissionError):  # the sender's own node dropped it
-                    send(place, udp.encode(), row.address, row.port)
+                with (
+                    open_socket(place, source, family, socket.SOCK_DGRAM) as sender,
+                    contextlib.suppress(PermissionError),  # the sender's own node dropped it
+                ):
+                    sender.sendto(udp.encode(), (str(row.address), row.port))
         while True:
             timeout_s = QUIET_S if expected <= reached else TIMEOUT_S
             readable, connected, _ = select.select(receivers, connecting, [], timeout_s)
@@ -299,7 +341,12 @@ async def test_only_listed_sources_reach_each_destination(site: Lab) -> None:
 
     await site.nodes[1].apply(plan(1, is_open=False))
     revoked = ("target port", "link-local")
-    check(site, {name: replace(DESTINATIONS[name], allowed=Source.NODE) for name in revoked})
+    check(site, {name: replace(DESTINATIONS[name], allowed=HOST) for name in revoked})
+
+    # Node 2 is drained, or has no keys because of a constraint.
+    await site.nodes[1].apply(replace(plan(1), tls_nodes=frozenset({1})))
+    backend = replace(DESTINATIONS["backend port"], allowed=PROXIES)
+    check(site, {"backend port": backend, "HTTPS proxy": DESTINATIONS["HTTPS proxy"]})
 
     await site.nodes[1].apply(plan(1))
     check(site, DESTINATIONS)

@@ -22,6 +22,7 @@ from tests.netns.lab import Lab
 from tests.netns.test_dual_stack import add_lan6, overlay6, pooled6, shell
 from tests.netns.test_forwarding import (
     EVERYONE,
+    HOST,
     LABELED,
     LOCAL,
     NOBODY,
@@ -97,6 +98,7 @@ async def join(site: Lab) -> None:
         await node.apply(plan(number))
     await site.nodes[2].kill()  # its driver must not react to the hostile route
     ip(site.nodes[2].namespace, "route add ::/0 via fe80::1 dev vx-ing")
+    ipv4.unfilter(site.nodes[2].namespace, "ip6")
 
 
 def check_transit(site: Lab, *, is_routed: bool) -> None:
@@ -110,7 +112,10 @@ async def test_only_listed_sources_reach_each_ipv6_destination(site6: Lab) -> No
 
     await site6.nodes[1].apply(plan(1, is_open=False))
     revoked = ("target port", f"metadata at {METADATA[0]}")
-    check(site6, {name: replace(DESTINATIONS[name], allowed=Source.NODE) for name in revoked})
+    check(site6, {name: replace(DESTINATIONS[name], allowed=HOST) for name in revoked})
+
+    await site6.nodes[1].apply(replace(plan(1), tls_nodes=frozenset({1})))
+    check(site6, {"backend port": replace(DESTINATIONS["backend port"], allowed=ipv4.PROXIES)})
 
 
 def forge(place: Path, source: IPv6Address, to: IPv6Address, port: int, data: bytes) -> None:

@@ -52,9 +52,9 @@ def datagram(source: IPv4Address, target: IPv4Address, payload: bytes, port: int
     return header(~((total & 0xFFFF) + (total >> 16)) & 0xFFFF) + udp
 
 
-def encapsulate(vni: int, mac: str, packet: bytes) -> bytes:
+def encapsulate(vni: int, mac: str, packet: bytes, source: str = "02:00:00:00:00:99") -> bytes:
     """Wrap an IP packet in Ethernet and VXLAN headers (RFC 7348)."""
-    frame = mac_bytes(mac) + mac_bytes("02:00:00:00:00:99") + b"\x08\x00" + packet
+    frame = mac_bytes(mac) + mac_bytes(source) + b"\x08\x00" + packet
     return struct.pack("!II", 0x08000000, vni << 8) + frame
 
 

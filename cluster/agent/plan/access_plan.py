@@ -90,18 +90,20 @@ def restricted_networks(assignment: Assignment, tasks: Iterable[TaskId]) -> froz
 
 
 def with_retained_policies(assignment: Assignment, previous: Assignment | None) -> Assignment:
-    """Return `assignment`, plus the policies of removed services whose tasks are still in it.
+    """Return `assignment`, plus the policies and backend ports of removed services' tasks.
 
     Those tasks would otherwise accept every caller while they stop.
     """
-    removed = policies(previous).keys() - assignment.services.keys()
+    services = () if previous is None else previous.services.values()
+    guarded = {it.id for it in services if it.policy is not None or it.https_port}
+    removed = guarded - assignment.services.keys()
     if previous is None or not removed:
         return assignment
     stopping = (
         previous.services[it] for it in removed & {t.service for t in assignment.tasks.values()}
     )
     retained = {
-        it.id: ServiceInfo(it.id, it.name, it.endpoint_mode, ServiceEndpoint(), policy=it.policy)
+        it.id: replace(it, endpoint=ServiceEndpoint(), allows_local_restart=False)
         for it in stopping
     }
     return replace(assignment, services=assignment.services | retained)

@@ -73,7 +73,9 @@ def plan_https_routes(
         return HttpsRoutes()
     nodes = frozenset(IPv4Address(a) for a in info.node_addresses if ":" not in a)
     pool = IPv4Network(info.gateway_pool)
-    shown = TproxyConfig(nodes, pool, None if own.is_rootless else ingress_address(own.index, pool))
+    tunnel = None if own.is_rootless else ingress_address(own.index, pool)
+    trusted = frozenset(ingress_address(index, pool) for index in tls_nodes(info))
+    shown = TproxyConfig(nodes, pool, tunnel, trusted)
     balancers = networks(info.https_balancers)
     forward = None if own.terminates_tls else _forwarding_route(info, own, balancers, statuses)
     detour, sites = None, tuple[Site, ...]()
@@ -120,8 +122,13 @@ def proxy_ports(info: ClusterInfo) -> frozenset[tuple[Protocol, int]]:
     are open on every node, because a node that is being drained can still receive connections from
     nodes that have not learned of the drain yet.
     """
-    has_sites = any(https.needs_site_key for https in info.https)
+    has_sites = any(https.needs_tls_node for https in info.https)
     return frozenset({(Protocol.TCP, PORT)} if has_sites else ())
+
+
+def tls_nodes(info: ClusterInfo) -> frozenset[int]:
+    """Return the indexes of the nodes that terminate TLS, or none if there is no hostname."""
+    return frozenset(it.index for it in info.nodes if info.https and it.terminates_tls)
 
 
 def _forwarding_route(
@@ -213,7 +220,7 @@ def plan_proxy_ports(
         taken: The TCP ports that services publish. The redirect port is omitted if it is one.
         balancers: The networks of trusted load balancers (see `ProxyPort`).
         key_authorizations: The responses to ACME HTTP-01 challenges.
-        forward: Replaces the routes that need a private key, if this node does not terminate TLS.
+        forward: Replaces the routes that need a node that terminates TLS, if this one does not.
         detour: Replaces the routes that need HAProxy, if this node cannot serve them.
     """
     if not https and not key_authorizations:
@@ -242,7 +249,7 @@ def _route(
 ) -> ProxyRoute:
     if https.routing is not None:
         return detour or ProxyRoute("", (), ProtocolMode.ROUTED, credential_of(https))
-    if forward is not None and https.needs_site_key:
+    if forward is not None and https.needs_tls_node:
         return forward
     mode, credential = ProtocolMode(https.backend_protocol), credential_of(https)
     return ProxyRoute(

@@ -30,7 +30,13 @@ from cluster.agent.endpoints.local_records import endpoint_records
 from cluster.agent.endpoints.start_delays import starting_tasks
 from cluster.agent.plan import access_plan
 from cluster.agent.plan.guest_plan import plan_guest
-from cluster.agent.plan.https_routes import HttpsRoutes, plain_ports, plan_https_routes, proxy_ports
+from cluster.agent.plan.https_routes import (
+    HttpsRoutes,
+    plain_ports,
+    plan_https_routes,
+    proxy_ports,
+    tls_nodes,
+)
 from cluster.agent.plan.network_plan import plan_network
 from cluster.agent.plan.port_access import announced, assigned, with_restrictions
 from cluster.agent.plan.readiness import Reachable, reachable_services
@@ -233,6 +239,7 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
         ports=tuple(p for p in ports if (p.protocol, p.port) not in yielded),
         encryption=_wireguard_config(node),
         proxy_ports=proxy_ports(view.info),
+        tls_nodes=tls_nodes(view.info),
         avoided=_avoided_addresses(scopes.values() if avoided else ()),
     )
     plain = plain_ports(
@@ -331,6 +338,7 @@ def _endpoints(
 def _sandboxes(node: _Node, cache: PlanCache) -> Iterator[Sandbox]:
     assignment = node.view.assignment
     checks = access_plan.network_checks(assignment)
+    served_by_all = {it.service for it in node.view.info.https if not it.needs_tls_node}
     for task_id in sorted(node.view.sandboxes):
         task = assignment.tasks.get(task_id)
         if task is None or not all(map(partial(_is_allocated, assignment), task.attachments)):
@@ -339,6 +347,9 @@ def _sandboxes(node: _Node, cache: PlanCache) -> Iterator[Sandbox]:
         service = assignment.services.get(task.service)
         # Open in every phase: other nodes learn of a start or a drain at different times.
         ports = () if service is None else ingress_ports(service)
+        backends = [port for port in ports if port.published == PUBLISHED_BY_HOSTNAME]
+        if task.service not in served_by_all:
+            ports = tuple(port for port in ports if port not in backends)
         yield Sandbox(
             id=task.id,
             interfaces=tuple(
@@ -348,6 +359,7 @@ def _sandboxes(node: _Node, cache: PlanCache) -> Iterator[Sandbox]:
             gateway_address=gateway_address(task, assignment.networks, node.subnet),
             resolvers=tuple(map(ip_address, task.spec.options.dns.servers)),
             ingress_ports=frozenset((port.protocol, port.target) for port in ports),
+            backend_ports=frozenset((port.protocol, port.target) for port in backends),
             numbers=_interface_numbers(task),
             allows_link_local=service is not None and service.settings.allows_link_local,
             policy=_policy(node, task, cache),

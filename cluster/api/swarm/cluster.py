@@ -36,7 +36,7 @@ from cluster.api.http.request import (
 from cluster.api.http.routes import RouteTable
 from cluster.api.swarm.hostnames import check_acme
 from cluster.api.swarm.tls_info import desired_tls_info
-from cluster.api.swarm.tls_keys import check_tls_node_remains
+from cluster.api.swarm.tls_keys import admission_warnings, check_tls_node_remains
 from cluster.ca.rotation import next_root
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.cluster import JoinTokens
@@ -198,7 +198,11 @@ async def update(backend: StoreAndMembership, request: web.Request) -> web.Respo
         meta=replace(cluster.meta, updated_at=backend.now()),
     )
     await backend.propose([PutCluster(changed, expect=version)])
-    warnings = warnings_field(body, SWARM_SPEC, ignored_cluster_warnings(spec))
+    found = ignored_cluster_warnings(spec)
+    if spec.tls_constraints != cluster.spec.tls_constraints:
+        after = backend.snapshot()
+        found += admission_warnings((it.spec for it in after.services.values()), after)
+    warnings = warnings_field(body, SWARM_SPEC, found)
     return json_response(warnings) if warnings else web.Response()
 
 

@@ -43,6 +43,7 @@ from cluster.api.swarm.service_warnings import (
     traefik_warnings,
     trust_warnings,
 )
+from cluster.api.swarm.tls_keys import admission_warnings
 from cluster.api.swarm.volume_bindings import (
     second_writer_warnings,
     shared_volume_warnings,
@@ -238,6 +239,7 @@ def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[
         *certificate_warnings(spec, snapshot),
         *routing_warnings(spec, snapshot),
         *local_image_warnings(spec, _current_spec(spec, snapshot)),
+        *admission_warnings([spec], snapshot),
         *port_warnings(spec, _current_spec(spec, snapshot), snapshot),
     ]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 from aiohttp import web
@@ -9,10 +10,12 @@ from aiohttp import web
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.request import fresh_snapshot, json_response
 from cluster.api.http.routes import RouteTable
+from cluster.api.swarm.service_warnings import abbreviated
 from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.model.errors import FailedPreconditionError
-from cluster.model.https import Https
-from cluster.model.node import Availability, NodeState
+from cluster.model.https import LABEL, Https
+from cluster.model.node import Availability, NodeState, node_name
+from cluster.model.service import ServiceSpec
 from cluster.state.changes import PutCertificate
 from cluster.state.snapshot import Snapshot
 
@@ -64,6 +67,29 @@ def node_removal_warnings(snapshot: Snapshot) -> list[str]:
     if any(site.is_automatic for site in sites):
         advice.append("run `hivewire swarm rotate-tls-keys` to replace the ACME keys")
     return [f"if the node is untrusted and has ever held TLS keys, {text}" for text in advice]
+
+
+def admission_warnings(specs: Iterable[ServiceSpec], snapshot: Snapshot) -> list[str]:
+    """Warn about nodes that cannot serve restricted hostnames, and about published backends."""
+    nodes = (it for it in snapshot.nodes.values() if not terminates_tls(it, snapshot))
+    forwarding = abbreviated([node_name(it) for it in nodes])
+    warnings: list[str] = []
+    for spec, https in ((it, it.https) for it in specs if it.https is not None):
+        if https.sources and forwarding:
+            warnings.append(
+                f"service {spec.name} has {LABEL}.from, and denies all clients that connect "
+                f"through a node that does not terminate TLS ({forwarding}): direct them to the "
+                "other nodes"
+            )
+        is_published = any(
+            (port.protocol, port.target_port) == ("tcp", https.port) for port in spec.ports
+        )
+        if is_published and (https.sources or https.client_ca):
+            warnings.append(
+                f"service {spec.name} also publishes its port {https.port}, where "
+                f"{LABEL}.client-ca and {LABEL}.from do not apply"
+            )
+    return warnings
 
 
 def _secret_warnings(sites: list[Https]) -> list[str]:

@@ -2,19 +2,26 @@
 
 WireGuard authenticates the sending node, but not its membership in an overlay network. Without
 these rules, a member of one encrypted network could inject frames into another.
+
+The node's own rules identify the sender of a frame on the ingress network by its source MAC
+address, which must therefore belong to the node whose key has authenticated the packet.
 """
 
 from __future__ import annotations
 
+from dataplane.addressing import INGRESS_VNI, ingress_mac, wireguard_address
 from dataplane.kernel.names import TABLE
 from dataplane.kernel.rules import nft
 from dataplane.state import EncryptionState
 
 TABLE_NAME = f"ip {TABLE}"
-_MEMBER = "ip saddr . @th,96,24"
+_VNI = "@th,96,24"
+_MEMBER = f"ip saddr . {_VNI}"
 """Expression for a packet's source address and VNI. The VNI follows the 8-byte UDP header and 4
 bytes of VXLAN flags (RFC 7348).
 """
+_SENDER = "ip saddr . @th,176,48"
+"""Expression for a packet's source address and the source MAC address of the frame inside it."""
 
 
 def digest(encryption: EncryptionState) -> str:
@@ -32,9 +39,18 @@ def full(encryption: EncryptionState) -> str:
 
 def _body(encryption: EncryptionState) -> list[str]:
     members = sorted(f"{address} . {vni}" for address, vni in encryption.members)
-    rule = f"udp dport {encryption.vxlan_port} {_MEMBER} @members accept"
+    senders = sorted(
+        f"{wireguard_address(peer.index)} . 0x{ingress_mac(peer.index).replace(':', '')}"
+        for peer in encryption.peers
+    )
+    is_member = f"udp dport {encryption.vxlan_port} {_MEMBER} @members"
+    rules = [
+        f"{is_member} {_VNI} != {INGRESS_VNI} accept",
+        f"{is_member} {_SENDER} @senders accept",
+    ]
     hook = "type filter hook input priority 0; policy drop"
     return [
         *nft.set_block("members", f"typeof {_MEMBER}", members),
-        *nft.chain_block("input", [rule], hook),
+        *nft.set_block("senders", f"typeof {_SENDER}", senders),
+        *nft.chain_block("input", rules, hook),
     ]

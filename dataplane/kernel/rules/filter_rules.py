@@ -5,11 +5,16 @@ A new connection is forwarded only in these cases:
     from            to
     outside, task   a task on any node, after DNAT (a published port)
     ingress tunnel  a port in `Sandbox.ingress_ports` of a local task
+    a TLS node      a port in `Sandbox.backend_ports` of a local task, through the ingress tunnel
     task            outside; link-local and metadata addresses only with `Sandbox.allows_link_local`
     outside         outside, if the host would forward it without hivewire (see `forwarding`)
 
 "Outside" is every interface that hivewire did not create. Packets of a task's established
 connections are accepted before any set lookup, so they also outlast a change of the policy.
+
+A backend port and the proxy's port in the tunnel trust what their callers say about a client. Of
+the node's own processes, only the HTTPS proxy and HAProxy may therefore connect to them. The same
+holds for the whole tunnel, because a node learns late of the ports of other nodes.
 
 The chains are part of the table that `ingress_rules` renders. A drop here is final, whatever other
 firewalls accept. `tests/netns/test_forwarding.py` checks every source against every destination.
@@ -20,8 +25,9 @@ Source: nft(8); RFC 3927 (link-local addresses); RFC 3704 (source address valida
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 
-from dataplane.addressing import Prefix, ingress_address
+from dataplane.addressing import Address, Prefix, ingress_address
 from dataplane.kernel.names import GATEWAY_DEVICE, INGRESS_DEVICE, INSIDE_GROUP, MARK, MARK_MASK
 from dataplane.kernel.rules import nft
 from dataplane.kernel.rules.family import Family
@@ -54,8 +60,12 @@ and Scaleway, followed by the IPv4 entries behind the NAT64 prefix (RFC 6052).
 
 def sets(family: Family) -> dict[str, tuple[str, str]]:
     """Return the nftables sets that the packet filter uses: name -> (keyword, type declaration)."""
+    targets = ("set", f"type {family.address_type} . inet_proto . inet_service")
     return {
-        "ingress_targets": ("set", f"type {family.address_type} . inet_proto . inet_service"),
+        "ingress_targets": targets,
+        "proxy_targets": targets,
+        "tls_marks": ("set", "type mark"),
+        "tls_addresses": ("set", f"type {family.address_type}"),
         "link_local_clients": ("set", f"type {family.address_type}"),
         "restricted_targets": ("set", f"type {family.address_type} . inet_service"),
     }
@@ -64,15 +74,26 @@ def sets(family: Family) -> dict[str, tuple[str, str]]:
 def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
     """Return the contents of the packet filter's nftables sets in nft syntax, by set name.
 
-    The sets list the task ports that other nodes may forward connections to, the tasks that may
-    reach link-local addresses, and the local backends of restricted TCP ports.
+    The sets list the task ports that other nodes may forward connections to, the nodes that
+    terminate TLS, the tasks that may reach link-local addresses, and the local backends of
+    restricted TCP ports.
     """
-    proxy = ingress_address(rules.base.index, rules.base.pool)
-    return {
-        "ingress_targets": frozenset(
+    pool = rules.base.pool
+    proxy = ingress_address(rules.base.index, pool)
+
+    def targets(found: Iterable[tuple[Address, Protocol, int]]) -> frozenset[str]:
+        return frozenset(
             f"{family.pooled(address)} . {protocol} . {port}"
-            for address, protocol, port in rules.ingress_targets
+            for address, protocol, port in found
             if not (family.is_ipv6 and address == proxy)  # proxies call each other over IPv4
+        )
+
+    return {
+        "ingress_targets": targets(rules.ingress_targets),
+        "proxy_targets": targets(rules.proxy_targets),
+        "tls_marks": frozenset(f"{MARK + index:#x}" for index in rules.tls_nodes),
+        "tls_addresses": frozenset(
+            str(family.pooled(ingress_address(index, pool))) for index in rules.tls_nodes
         ),
         "link_local_clients": frozenset(str(family.pooled(a)) for a in rules.link_local_clients),
         "restricted_targets": frozenset(
@@ -109,7 +130,7 @@ def drop_forged_sources(base: Base, family: Family) -> list[str]:
     ]
 
 
-def blocks(rules: IngressRules, family: Family) -> list[str]:
+def blocks(rules: IngressRules, family: Family, proxy_user_ids: Iterable[int]) -> list[str]:
     """Return the lines of nftables text that define the chains of the node's packet filter.
 
     The chains refer to the sets in `sets` and to the load balancer's sets, so the caller must put
@@ -120,6 +141,7 @@ def blocks(rules: IngressRules, family: Family) -> list[str]:
     return [
         *nft.set_block("bridges", pairs, ()),
         *nft.chain_block("refuse", _refuse(family)),
+        *nft.chain_block("proxies_only", _proxies_only(family, proxy_user_ids)),
         *nft.chain_block("transit", transit(rules, family)),
         *nft.chain_block("from_tunnel", _from_tunnel(base, family)),
         *nft.chain_block("input_new", _input_new(base, family)),
@@ -159,7 +181,23 @@ def _output(family: Family) -> list[str]:
         # Hairpin traffic on the node must not cause ICMP redirects to be sent to a sandbox.
         f"{TO_INSIDE} {family.redirect} drop",
         _REFUSE_UNASSIGNED,
+        f"ct state new oifname {TUNNEL} goto proxies_only",
+        f"ct state new {_target(family)} @proxy_targets goto proxies_only",
     ]
+
+
+def _proxies_only(family: Family, user_ids: Iterable[int]) -> list[str]:
+    return [
+        "ct status dnat accept",  # a published port
+        f"{family.icmp} type echo-request accept",  # path MTU probes
+        # Not `!= ... goto refuse`, which would not match a socket that the kernel owns.
+        *(f"meta skuid {user_id} accept" for user_id in user_ids),
+        "goto refuse",
+    ]
+
+
+def _target(family: Family) -> str:
+    return f"{family.ip} daddr . meta l4proto . th dport"
 
 
 def _forward(base: Base, family: Family) -> list[str]:
@@ -185,7 +223,8 @@ def _from_tunnel(base: Base, family: Family) -> list[str]:
     # if the source is forged to be a local task.
     return [
         f"{family.ip} saddr {own_subnet(base, family)} drop",
-        f"ct mark {IS_MARKED} {family.ip} daddr . meta l4proto . th dport @ingress_targets accept",
+        f"ct mark @tls_marks {_target(family)} @proxy_targets accept",
+        f"ct mark {IS_MARKED} {_target(family)} @ingress_targets accept",
         "drop",
     ]
 
@@ -215,6 +254,8 @@ def _input_new(base: Base, family: Family) -> list[str]:
     unserved = "meta l4proto . th dport @rejected fib daddr type local"
     return [
         f"iifname {TUNNEL} {family.icmp} type echo-request accept",  # path MTU probes
+        # The HTTPS proxy recognizes the nodes that terminate TLS by their addresses.
+        f"iifname {TUNNEL} {family.ip} saddr @tls_addresses ct mark != @tls_marks drop",
         f"iifname {TUNNEL} goto from_tunnel",  # see `NodePlan.proxy_ports`
         f'{FROM_OUTSIDE} iifname != "lo" {family.ip} saddr {subnet} drop',
         f'{FROM_OUTSIDE} iifname != "lo" {family.ip} daddr {subnet} drop',

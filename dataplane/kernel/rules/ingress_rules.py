@@ -137,6 +137,8 @@ class KernelFeatures:
     hivewire installs an nftables timeout policy to shorten the timeout of unanswered SYNs. That
     policy must list these values too, because nft would use its own defaults for any omitted state.
     """
+    proxy_user_ids: tuple[int, ...] = ()
+    """The users that the HTTPS proxy and HAProxy run as in this user namespace."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,7 +236,6 @@ def _tables(
     first: Sequence[str],
     rotation: int,
 ) -> str:
-    has_hook = kernel.has_egress_hook
     tables = "".join(
         nft.replace_table(
             family.table,
@@ -244,12 +245,12 @@ def _tables(
                 *_set_blocks(_sets(family), _elements(rules, family)),
                 *access_rules.blocks(),
                 *nft.balancer_blocks(_balancer(family), targets[family], rotation),
-                *_hooks(rules, family, has_egress_hook=has_hook),
+                *_hooks(rules, family, kernel),
             ],
         )
         for family in targets
     )
-    if not has_hook:
+    if not kernel.has_egress_hook:
         return tables
     hook = f"type filter hook egress device {TUNNEL} priority 0"
     kinds = {_hops(family): ("map", f"type mark : {family.address_type}") for family in targets}
@@ -293,7 +294,7 @@ def remove() -> str:
     return "".join(map(nft.delete_table, (IPV4.table, EGRESS_TABLE_NAME, SHARES_TABLE)))
 
 
-def _hooks(rules: IngressRules, family: Family, *, has_egress_hook: bool) -> list[str]:
+def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[str]:
     # The HTTPS proxy and the VXLAN devices use only IPv4.
     from_proxy, to_proxy = ((), ()) if family.is_ipv6 else ((_FROM_A_CLIENT,), (_TO_PROXY,))
     untracked = [f"udp dport {rules.base.port} notrack"]
@@ -319,7 +320,7 @@ def _hooks(rules: IngressRules, family: Family, *, has_egress_hook: bool) -> lis
             "type nat hook prerouting priority -100",
         ),
         *nft.chain_block("output_nat", _balance(family), "type nat hook output priority -100"),
-        *filter_rules.blocks(rules, family),
+        *filter_rules.blocks(rules, family, kernel.proxy_user_ids),
         *nft.chain_block(
             "postrouting_nat",
             [*_COUNTING, *_sources(rules.base, family)],
@@ -329,7 +330,7 @@ def _hooks(rules: IngressRules, family: Family, *, has_egress_hook: bool) -> lis
     if family.is_ipv6:
         hook = "type filter hook input priority -150"
         blocks.extend(nft.chain_block("input_return", [_RETURN_TO_OWN_CLIENT], hook))
-    if not has_egress_hook:
+    if not kernel.has_egress_hook:
         # Clear the mark before encapsulation, or the outer VXLAN packet would be routed in a loop.
         rule = f"oifname {TUNNEL} meta mark {IS_MARKED} meta mark set 0"
         hook = "type filter hook postrouting priority -150"

@@ -166,8 +166,6 @@ def test_update_restricts_ports_and_hostnames_without_replacing_tasks(layout: La
     api, neighbor = Api(layout.socket(layout.nodes[0])), lab.supervisor_of(layout)
     tasks = [task.id for task in api.running("web")]
     expect(neighbor, from_the_link(layout, [NAME], 443), everyone)
-    # The worker forwards TLS connections to the manager from now on.
-    hivewire(layout, "swarm", "update", "--tls-constraint=node.role==manager")
     hivewire(
         layout, "service", "update", "--detach", "web",
         f"--label-add=hivewire.port.8086.address={SECOND[1]},{SECOND6[1]}",
@@ -184,6 +182,16 @@ def test_update_restricts_ports_and_hostnames_without_replacing_tasks(layout: La
         }[port],
     )
     assert [task.id for task in api.running("web")] == tasks
+
+    # A node without keys cannot vouch for a client's address.
+    manager = (layout.nodes[0].address, SECOND[0], FIRST6[0], SECOND6[0])
+    hivewire(layout, "swarm", "update", "--tls-constraint=node.role==manager")
+    expect(
+        neighbor,
+        from_the_link(layout, [NAME], 443),
+        lambda source, destination, _: source in (FRIEND, FRIEND6) and destination in manager,
+    )
+    hivewire(layout, "swarm", "update", "--tls-constraint=")
 
 
 def test_ipv6_clients_are_refused_after_the_setting_is_turned_off(layout: Layout) -> None:

@@ -11,11 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
+from cluster.agent.plan.access_plan import with_retained_policies
 from cluster.agent.plan.planner import PlanCache, PlanInputs, plan
 from cluster.allocation.records import INGRESS_SCOPE, Phase
-from cluster.model.assignment import ClusterInfo
+from cluster.model.assignment import ClusterInfo, HttpsInfo
 from cluster.model.container import ContainerOptions, NodeNetwork
-from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
+from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId, TaskId
 from cluster.model.labels import ServiceSettings
 from cluster.model.service import EndpointMode, PublishMode
 from cluster.model.task import short_id
@@ -477,7 +478,31 @@ def test_only_ingress_and_https_targets_are_open_to_nodes_in_every_phase(
     web = replace(service(EndpointMode.VIP, published(), host_mode), https_port=8000)
     phases = {} if phase is None else {ONE.id: phase}
     seen = replace(view(), assignment=assignment(ONE, services=(web,)), phases=phases)
-    assert planned(seen).sandboxes[0].ingress_ports == {(Protocol.TCP, 80), (Protocol.TCP, 8000)}
+    (sandbox,) = planned(seen).sandboxes
+    assert sandbox.ingress_ports == {(Protocol.TCP, 80)}
+    assert sandbox.backend_ports == {(Protocol.TCP, 8000)}
+
+
+def test_backend_port_is_open_to_all_nodes_only_for_unrestricted_passthrough() -> None:
+    web = replace(service(EndpointMode.VIP), https_port=8000)
+    seen = replace(view(), assignment=assignment(ONE, services=(web,)))
+    first, *others = seen.info.nodes
+    nodes = (first, *(replace(it, terminates_tls=False) for it in others))
+    passthrough = HttpsInfo(web.id, ("a.test",), "bytes", None)
+    for https in (
+        passthrough,
+        replace(passthrough, sources=("192.0.2.0/24",)),
+        replace(passthrough, secret=FileId("pair")),
+    ):
+        plan = planned(replace(seen, info=replace(seen.info, nodes=nodes, https=(https,))))
+        assert bool(plan.sandboxes[0].ingress_ports) == (https is passthrough)
+        assert plan.tls_nodes == {first.index}
+
+
+def test_backend_port_stays_guarded_while_the_task_of_a_removed_service_stops() -> None:
+    before = assignment(ONE, services=(replace(service(EndpointMode.VIP), https_port=8000),))
+    after = with_retained_policies(replace(before, services={}), before)
+    assert planned(replace(view(), assignment=after)).sandboxes[0].backend_ports
 
 
 @pytest.mark.parametrize("is_allowed", [False, True])

@@ -11,17 +11,27 @@ from random import Random
 import pytest
 
 from cluster.agent.plan.https_routes import plan_proxy_ports
+from cluster.api.swarm.tls_keys import admission_warnings
 from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.client.json_object import JsonObject
 from cluster.control.orchestrator import decide
 from cluster.dispatch.assignments import cluster_info
 from cluster.model.https import Https
-from cluster.model.service import Service, UpdateState, UpdateStatus
+from cluster.model.ids import NodeId
+from cluster.model.node import Availability, Role
+from cluster.model.service import (
+    PortSpec,
+    Service,
+    ServiceSpec,
+    TaskSpec,
+    UpdateState,
+    UpdateStatus,
+)
 from cluster.model.task import TaskState, TaskStatus
 from cluster.state.apply import apply
 from cluster.state.changes import Change, PutService, ReportStatus
 from dataplane.ingress.table import RouteTable
-from tests.fakes.backend import MemoryBackend
+from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import Caller, container
 from tests.unit.api.swarm.test_hostnames import secret, version, web
 
@@ -156,3 +166,18 @@ async def test_simultaneous_rotation_cannot_leave_a_new_hostname_uncovered(
             api.client.post("/services/create", json=web()),
         )
     assert sum(response.ok for response in responses) == accepted
+
+
+def test_deployment_warns_where_restrictions_deny_or_miss_clients(backend: MemoryBackend) -> None:
+    snapshot = backend.snapshot()
+    node = make_node(NodeId("w1"), "w1", Role.WORKER)
+    drained = {node.id: replace(node, spec=replace(node.spec, availability=Availability.DRAIN))}
+    https = Https(("a.test",), 80, "site", sources=("192.0.2.0/24",))
+    spec = ServiceSpec("web", TaskSpec("image"), https=https)
+    assert admission_warnings([spec], snapshot) == []
+    (warning,) = admission_warnings([spec], replace(snapshot, nodes=drained))
+    assert "denies all clients that connect through a node that does not terminate TLS" in warning
+    (warning,) = admission_warnings(
+        [replace(spec, ports=(PortSpec(protocol="tcp", target_port=80),))], snapshot
+    )
+    assert "also publishes its port 80" in warning

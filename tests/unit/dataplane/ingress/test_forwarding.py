@@ -41,10 +41,12 @@ def test_forwarded_connection_is_not_forwarded_again(tmp_path: Path, next_hop: s
             proxy.stop()
 
 
-def test_proxy_header_is_accepted_only_from_a_node_in_the_tunnel(tmp_path: Path) -> None:
+def test_only_a_tls_node_in_the_tunnel_vouches_for_a_client(tmp_path: Path) -> None:
     """Clients behind carrier-grade NAT or Tailscale can have an address like that of a node."""
-    cluster = TproxyConfig(frozenset(), IPv4Network("127.64.0.0/12"), IPv4Address(TUNNEL))
-    office = Access(sources=("203.0.113.7/32",))
+    tls_nodes = frozenset({IPv4Address("127.64.2.254")})
+    pool = IPv4Network("127.64.0.0/12")
+    cluster = TproxyConfig(frozenset(), pool, IPv4Address(TUNNEL), tls_nodes)
+    office, balancer = Access(sources=("203.0.113.7/32", f"{CLIENT}/32")), "127.0.0.8"
     routes = (ProxyRoute("a.test", (), ProtocolMode.BYTES, access=office),)
     with (
         closing(ProxyClient.start(tmp_path)) as proxy,
@@ -55,15 +57,20 @@ def test_proxy_header_is_accepted_only_from_a_node_in_the_tunnel(tmp_path: Path)
         def is_admitted(source: str, destination: str) -> bool:
             before = sum(route.connections for route in proxy.stats())
             with socket.create_connection((destination, port), 5, (source, 0)) as client:
-                client.sendall(b"PROXY TCP4 203.0.113.7 192.0.2.1 1 443\r\n")
+                if source != CLIENT:
+                    client.sendall(b"PROXY TCP4 203.0.113.7 192.0.2.1 1 443\r\n")
                 with pytest.raises((ConnectionError, ssl.SSLError)):  # there is no replica
                     ssl.create_default_context().wrap_socket(client, server_hostname="a.test")
             return sum(route.connections for route in proxy.stats()) > before
 
         try:
-            proxy.apply((ProxyPort(port, routes),), (), {port: listener}, cluster)
+            ports = (ProxyPort(port, routes, (IPv4Network(balancer),)),)
+            proxy.apply(ports, (), {port: listener}, cluster)
             assert is_admitted("127.64.2.254", TUNNEL)
             assert not is_admitted("127.64.2.7", TUNNEL)
             assert not is_admitted("127.70.0.254", NODE)
+            assert not is_admitted("127.64.3.254", TUNNEL)
+            for source in (CLIENT, balancer):  # any node can use these addresses in the tunnel
+                assert (is_admitted(source, NODE), is_admitted(source, TUNNEL)) == (True, False)
         finally:
             proxy.stop()

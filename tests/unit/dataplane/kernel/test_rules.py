@@ -29,6 +29,7 @@ from dataplane.kernel.rules import (
 )
 from dataplane.kernel.rules.family import IPV4, IPV6
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
+from dataplane.plan import EncryptedPeer
 from dataplane.policy import BridgePort, Callers, Policy, SourceCheck, SourceFilter
 from dataplane.state import EncryptionState, desired_state
 from tests.fakes.kernel import MINIMAL_FEATURES
@@ -72,7 +73,8 @@ def test_sandbox_delta_matches_golden_file() -> None:
 
 
 def test_node_tables_match_golden_file() -> None:
-    check_golden("node.nft", ingress_rules.full(rules(WORLD), 0))
+    kernel = KernelFeatures(proxy_user_ids=(65523, 65524))
+    check_golden("node.nft", ingress_rules.full(rules(WORLD, kernel), 0))
 
 
 def test_node_tables_omit_optional_features_on_minimal_kernel() -> None:
@@ -231,7 +233,8 @@ ONE, TWO = IPv4Address("10.0.1.1"), IPv4Address("10.0.1.2")
 
 
 def test_encryption_table_matches_golden_file() -> None:
-    state = EncryptionState(ONE, 51900, 1400, 4789, frozenset(), frozenset({(TWO, 4097)}))
+    peers = frozenset({EncryptedPeer(258, TWO, bytes(32))})
+    state = EncryptionState(ONE, 51900, 1400, 4789, peers, frozenset({(TWO, 4097)}))
     check_golden("encryption.nft", encryption_rules.full(state))
 
 
