@@ -58,7 +58,8 @@ _LOOKUP = f"map_beg({Descriptor.MAP.path})"
 _SERVICE, _STRIPPED, _REDIRECT, _HSTS = (f"var(txn.rule),field({n},|)" for n in (1, 2, 3, 4))
 """The fields of a value in the routing map."""
 _REMOVED_HEADERS = (
-    "^(forwarded|x[^a-z0-9](forwarded.*|real[^a-z0-9]ip)"
+    "^(forwarded|x[^a-z0-9](forwarded.*|real[^a-z0-9]ip"
+    "|(original|rewrite)[^a-z0-9](ur[il]|host|for|proto|prefix|method|forwarded.*))|proxy"
     "|content[^a-z0-9-]length|transfer[^a-z0-9-]encoding)$"
 )
 """The same fields that `dataplane.ingress.http1` removes. HAProxy has lowercased the names."""

@@ -1,7 +1,7 @@
 """Adds forwarding headers to HTTP/1.1 requests and validates their framing (pure).
 
 The proxy sets `X-Forwarded-For`, `-Proto`, `-Host`, `-Port` and `Forwarded`, and removes any that
-the client sent, including in trailers. Bodies and all other fields pass through unchanged. A
+the client sent, including in trailers. Apart from `_REMOVED`, fields and bodies pass unchanged. A
 request is rejected if its host differs from the connection's server name (RFC 9110, 7.4).
 
 Invariants: every request is rewritten before it reaches the replica. The output does not depend on
@@ -48,12 +48,14 @@ _CHUNK = re.compile(rb"([0-9a-fA-F]{1,15})(?:;%b(?:=(?:%b|%b))?)*\r\n" % (_TOKEN
 """A valid chunk size line. After an unclosed quote, a replica might read on past the line's end."""
 _UPGRADE = re.compile(rb"\nupgrade:[^\r]*\r", re.IGNORECASE)
 _REMOVED = re.compile(
-    rb"\n(?:(?:forwarded|x[^a-z0-9:](?:forwarded[^:]*|real[^a-z0-9:]ip)"
+    rb"\n(?:(?:forwarded|x[^a-z0-9:](?:forwarded[^:]*|real[^a-z0-9:]ip"
+    rb"|(?:original|rewrite)[^a-z0-9:](?:ur[il]|host|for|proto|prefix|method|forwarded[^:]*))|proxy"
     rb"|content[^a-z0-9:-]length|transfer[^a-z0-9:-]encoding):|upgrade:[^\r]*h2c)[^\r]*\r",
     re.IGNORECASE,
 )
 """Fields that a client may not set. CGI-style servers map any punctuation in a name to `_`, so
-`X.Forwarded.For` counts too. After an upgrade to h2c, requests would pass unedited."""
+`X.Forwarded.For` counts too. After an upgrade to h2c, requests would pass unedited. CGI turns
+`Proxy` into HTTP_PROXY (httpoxy), and some frameworks prefer `X-Original-URL` to the target."""
 _READ = re.compile(
     rb"\n(host|connection|content-length|transfer-encoding|upgrade):([^\r]*+)\r",
     re.IGNORECASE,

@@ -54,7 +54,11 @@ def test_forwarding_headers_from_client_are_removed() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", [b"X.Forwarded.For", b"x~real+ip", b"Transfer_Encoding", b"Content.Length"]
+    "name",
+    [
+        *(b"X.Forwarded.For", b"x~real+ip", b"Transfer_Encoding", b"Content.Length"),
+        *(b"pRoxy", b"X-Original-URL", b"X_Original_URI", b"X.Rewrite.URL", b"X-Original-Host"),
+    ],
 )
 def test_reserved_field_is_removed_with_any_punctuation(name: bytes) -> None:
     assert rewriter().feed_untrusted(GET[:-2] + name + b": 1\r\n\r\n") == edited(GET)
