@@ -186,6 +186,9 @@ class Acceptor:
         except OSError:
             client.target.failures[Failure.HANDSHAKE] += 1
             raise
+        finally:
+            if (context := client.tls.tainted_context) is not None:
+                self._contexts.discard(context)
         self._admit(client)
 
     def close_unverified(self) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import select
 import socket
+import ssl
 from collections.abc import Sequence
 from time import monotonic
 
@@ -45,6 +46,7 @@ def run(listening: socket.socket, arguments: Sequence[str]) -> None:
     proxy = Proxy(is_worker=bool(link))
     role = Member(proxy, socket.socket(fileno=int(link[0]))) if link else Pool(proxy)
     process = ProxyProcess(listening, proxy, role, version)
+    ssl.cert_time_to_seconds("Jan 1 00:00:00 2000 GMT")  # imports modules on first use
     drop_privileges(TLS_PROXY)
     gc.collect()
     gc.freeze()

@@ -11,7 +11,7 @@ import errno
 import resource
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from time import monotonic
+from time import monotonic, time
 
 from dataplane.access import Access
 from dataplane.ingress.acceptor import Acceptor
@@ -241,15 +241,19 @@ class Proxy:
             self._accept(port)
 
     def close_idle(self) -> None:
-        """Close inactive connections and UDP flows. Call it every few seconds."""
-        now, connections = monotonic(), self._connections
+        """Expire connections, UDP flows and session ticket keys. Call it every few seconds."""
+        now, unix_now, connections = monotonic(), time(), self._connections
+        self._contexts.rotate(now)
         self._datagrams.close_idle(now)
         if self._routed:  # for clients that were still connecting during `apply`
             self._move_connections()
         for client in list(connections.clients):
             if client.state is not State.OPEN or client.peer is None:
                 continue
-            if deadline(client, client.peer) <= now:
+            if client.tls is not None and client.tls.expires_at <= unix_now:
+                client.target.failures[Failure.DENIED] += 1
+                connections.close(client)
+            elif deadline(client, client.peer) <= now:
                 client.target.failures[Failure.TOO_SLOW] += 1
                 connections.close(client)
         connections.release()

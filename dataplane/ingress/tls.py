@@ -14,6 +14,7 @@ import os
 import socket
 import ssl
 from collections.abc import Sequence
+from math import inf
 from typing import BinaryIO
 
 from dataplane.ingress.routes import Credential, ProtocolMode
@@ -28,6 +29,8 @@ _SEND_BYTES_MAX = 8 * RECORD_BYTES
 _UNSENT_BYTES_MAX = 2 * _SEND_BYTES_MAX
 """Limit of buffered ciphertext. Only a client that provokes alerts without reading them exceeds it.
 """
+TICKET_KEY_S = 3600.0
+"""Interval at which session ticket keys and cached sessions are discarded."""
 CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"
 """Cipher suites for TLS 1.2. Those of TLS 1.3 are all secure and need no restriction."""
 PROTOCOLS = {
@@ -44,7 +47,16 @@ class TlsStream:
     Methods raise OSError if the connection fails. The caller closes the socket.
     """
 
-    __slots__ = ("_incoming", "_outgoing", "_sock", "_taken_bytes", "_tls", "_unsent", "is_ended")
+    __slots__ = (
+        "_incoming",
+        "_outgoing",
+        "_sock",
+        "_taken_bytes",
+        "_tls",
+        "_unsent",
+        "expires_at",
+        "is_ended",
+    )
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext) -> None:
         self._sock = sock
@@ -56,6 +68,8 @@ class TlsStream:
         """Plaintext that `send` has encrypted but not yet reported as sent."""
         self.is_ended = False
         """Whether the client has sent close_notify."""
+        self.expires_at = inf
+        """The end of the client certificate's validity, in Unix seconds."""
 
     @property
     def has_input(self) -> bool:
@@ -70,6 +84,13 @@ class TlsStream:
         """Whether the handshake has selected HTTP/2 (ALPN)."""
         return self._tls.selected_alpn_protocol() == "h2"
 
+    @property
+    def tainted_context(self) -> ssl.SSLContext | None:
+        """The context, if its session cache would now let this client skip its certificate."""
+        context = self._tls.context
+        is_cached = self._tls.version() == "TLSv1.2"  # None during the handshake
+        return context if is_cached and context.verify_mode == ssl.CERT_REQUIRED else None
+
     def do_handshake(self) -> None:
         """Continue the TLS handshake with the data that has arrived.
 
@@ -81,6 +102,11 @@ class TlsStream:
             self._tls.do_handshake()
         finally:
             self._send_control_records()
+        try:
+            if certificate := self._tls.getpeercert():
+                self.expires_at = ssl.cert_time_to_seconds(str(certificate["notAfter"]))
+        except ValueError as error:
+            raise ConnectionAbortedError("failed to read the client's certificate") from error
 
     def recv_into(self, buffer: memoryview) -> int:
         """Decrypt incoming data into `buffer`, which must have space for four TLS records.
@@ -177,12 +203,23 @@ class TlsContexts:
 
     Invariant: a TLS session resumes only in the context that created it, because OpenSSL gives each
     context its own random ticket keys. A resumed session skips the verification of the client's
-    certificate, so a context must never be reused for another client CA.
+    certificate, so a context with a client CA issues no tickets. Python cannot turn off the session
+    cache of TLS 1.2, so such a context is discarded as soon as it has cached a session.
     """
 
     def __init__(self) -> None:
         self._credentials: dict[str, Credential] = {}
         self._made: dict[tuple[str, ProtocolMode], ssl.SSLContext | None] = {}
+        self._rotate_at = 0.0
+
+    def rotate(self, now: float) -> None:
+        """Replace all contexts, and so their ticket keys, if that is due. `now` is monotonic."""
+        if self._rotate_at <= now:
+            self._made, self._rotate_at = {}, now + TICKET_KEY_S
+
+    def discard(self, context: ssl.SSLContext) -> None:
+        """Stop using a context for new connections."""
+        self._made = {key: it for key, it in self._made.items() if it is not context}
 
     def set_credentials(self, credentials: Sequence[Credential]) -> None:
         """Replace the set of credentials. Established connections keep their contexts."""
@@ -230,6 +267,8 @@ def server_context(credential: Credential, mode: ProtocolMode) -> ssl.SSLContext
     if credential.client_ca:
         context.load_verify_locations(cadata=credential.client_ca.decode("ascii", "ignore"))
         context.verify_mode = ssl.CERT_REQUIRED
+        context.options |= ssl.OP_NO_TICKET
+        context.num_tickets = 0
     return context
 
 
