@@ -19,6 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, TypeVar
 
+import msgspec
+
 from dataplane.haproxy import runtime_api
 from dataplane.haproxy.client import LOG, SOCKET, Channel, CollectorClient
 from dataplane.haproxy.config import render, structure_digest
@@ -29,7 +31,14 @@ from dataplane.haproxy.generations import (
     start_generation,
 )
 from dataplane.haproxy.program import INSTALL_COMMAND, Program, find_haproxy
-from dataplane.haproxy.sites import Site, Upstream, during_change, served_services, upstreams_of
+from dataplane.haproxy.sites import (
+    Admitted,
+    Site,
+    Upstream,
+    during_change,
+    served_services,
+    upstreams_of,
+)
 from dataplane.haproxy.traffic import AccessPage, ServiceTraffic
 from dataplane.sidecar.controller import SidecarController
 from dataplane.sidecar.spawn import code_version, connect
@@ -97,8 +106,12 @@ class HaproxyController(SidecarController):
         self._run_directory, self._directory = directory, directory / DIRECTORY
         self._in_namespace = in_namespace
         self._sites: tuple[Site, ...] = ()
-        self._admitted: dict[str, Site] = {}
-        """The sites of the last change that reached both HAProxy and the proxy, by hostname."""
+        self._admitted: dict[str, Admitted] = {}
+        """By hostname. A file keeps it, because restrictions can change while no daemon runs."""
+        self._admitted_path = self._directory / "admitted.json"
+        with contextlib.suppress(OSError, msgspec.DecodeError):
+            saved = self._admitted_path.read_bytes()
+            self._admitted = msgspec.json.decode(saved, type=dict[str, Admitted])
         self._channel: Channel | None = None
         self._current: Generation | None = None
         self._program: Program | None = None
@@ -132,7 +145,7 @@ class HaproxyController(SidecarController):
                 hostnames are updated, unless the block could expose a service that HAProxy still
                 serves.
         """
-        pairs = [(self._admitted.get(site.hostname, site), site) for site in sites]
+        pairs = [(self._admitted.get(it.hostname) or Admitted.of(it), it) for it in sites]
         hostnames = {site.hostname for site in sites}
         interim = [site for site in self._sites if site.hostname not in hostnames]
         interim += (during_change(old, new) for old, new in pairs)
@@ -140,13 +153,19 @@ class HaproxyController(SidecarController):
             await self.apply(interim)
         except OSError:
             changed = ((old, new) for old, new in pairs if old.admission != new.admission)
-            if any(served_services(old) - served_services(new) for old, new in changed):
+            if any(old.services - served_services(new) for old, new in changed):
                 raise
             yield
             await self.apply(sites)
             return
+        uncertain = {
+            new.hostname: Admitted.of(during_change(old, new), is_enforced=False)
+            for old, new in pairs
+            if old.admission != new.admission
+        }
+        self._set_admitted(self._admitted | uncertain)
         yield
-        self._admitted = {site.hostname: site for site in sites}
+        self._set_admitted({site.hostname: Admitted.of(site) for site in sites})
         if interim != list(sites):
             await self.apply(sites)
 
@@ -180,6 +199,13 @@ class HaproxyController(SidecarController):
         channel, self._channel = self._channel, None
         if channel is not None:
             channel.close()
+
+    def _set_admitted(self, admitted: dict[str, Admitted]) -> None:
+        if admitted != self._admitted:
+            self._admitted, temporary = admitted, self._admitted_path.with_suffix(".new")
+            with contextlib.suppress(OSError):  # a full disk must not delay a restriction
+                temporary.write_bytes(msgspec.json.encode(admitted))
+                temporary.replace(self._admitted_path)
 
     def _ask(self, read: Callable[[CollectorClient], _T]) -> _T | None:
         try:

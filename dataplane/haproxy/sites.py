@@ -148,7 +148,21 @@ def served_services(site: Site) -> set[str]:
     return {rule.upstream.service for rule in site.rules if rule.upstream.backends}
 
 
-def during_change(old: Site, new: Site) -> Site:
+@dataclass(frozen=True, slots=True)
+class Admitted:
+    """The services of a hostname that are safe to serve with the HTTPS proxy's restrictions."""
+
+    admission: str | None
+    """The `Site.admission` that the proxy enforces, or None if that is uncertain."""
+    services: frozenset[str]
+
+    @classmethod
+    def of(cls, site: Site, *, is_enforced: bool = True) -> Admitted:
+        """Return the state in which HAProxy serves `site`."""
+        return cls(site.admission if is_enforced else None, frozenset(served_services(site)))
+
+
+def during_change(old: Admitted, new: Site) -> Site:
     """Return the site to serve while the HTTPS proxy may enforce the admission of either.
 
     If the admission changes, a service that was not served before gets status 503, because it may
@@ -156,7 +170,7 @@ def during_change(old: Site, new: Site) -> Site:
     """
     if old.admission == new.admission:
         return new
-    added = served_services(new) - served_services(old)
+    added = served_services(new) - old.services
     rules = (
         replace(rule, upstream=Upstream("withheld")) if rule.upstream.service in added else rule
         for rule in new.rules

@@ -196,14 +196,18 @@ class Acceptor:
 
         If a hostname requires client certificates, a connection stays open only if it was verified
         against the current client CA bundle, or against an earlier bundle that the current one
-        fully contains.
+        fully contains. A node that has stopped terminating TLS can compare only the bundles' IDs.
         """
         for client in list(self._connections.clients):
             target = client.table.find(client.server_name)
             if target is None or client.target is client.table.unrouted:
                 continue
-            required = self._contexts.client_ca(target.route.credential)
-            if required and not (client.client_ca and client.client_ca in required):
+            route = target.route
+            if required := self._contexts.client_ca(route.credential):
+                is_verified = bool(client.client_ca) and client.client_ca in required
+            else:
+                is_verified = route.client_ca_id in ("", client.target.route.client_ca_id)
+            if not is_verified:
                 self._connections.close(client)
         self._connections.release()
 

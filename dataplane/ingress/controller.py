@@ -2,7 +2,7 @@
 
 No proxy runs while there are no ports to serve. During an upgrade, the old proxy hands its
 listening sockets to the new one and exits after its last connection closes, so no connection is
-dropped.
+dropped. Until then, it gets the same changes as the new one.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class ProxyController(SidecarController):
         self._in_namespace = in_namespace
         self._workers = Launcher(directory, limits, in_namespace)
         self._is_served = False
-        """Whether the proxy runs the installed code and has accepted the latest configuration."""
+        """Whether the proxy has accepted the latest configuration."""
         self._configure_worker: Configure | None = None
         """Sends that configuration, or None if it lacks the credentials that a new worker needs."""
         self.processes = 0
@@ -150,10 +150,8 @@ class ProxyController(SidecarController):
         if found is None:
             self._held = self._serve() if is_needed else frozenset()
         elif keeps_hostnames:
-            with found:
-                self._held, is_current = found.ports(), found.is_current()
-            if is_current:  # otherwise its successor would have no credentials
-                self._held = self._serve()
+            found.close()
+            self._held = self._serve()
         else:
             found.stop()
             self._held = frozenset()
@@ -180,7 +178,8 @@ class ProxyController(SidecarController):
             process.apply(served, keys, sockets, transparency, keeps_hostnames=keeps_hostnames)
 
         with ExitStack() as opened:
-            listeners = self._retire_old(opened)
+            # Without credentials, a successor could not serve the hostnames.
+            listeners = {} if keeps_hostnames else self._retire_old(opened)
             self._workers.configure(configure)  # before they get connections for a new port
             found = ProxyClient.find(self._directory)
             proxy = opened.enter_context(found or self._start())
@@ -224,8 +223,7 @@ class ProxyController(SidecarController):
             ),
             sorted(listeners),
         )
-        self._socket_path.unlink(missing_ok=True)
-        self._workers.abandon()
+        self._workers.keep_retired(self._socket_path)
         return {port: opened.enter_context(it) for port, it in listeners.items()}
 
 

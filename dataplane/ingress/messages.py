@@ -209,6 +209,7 @@ def _plain(route: ProxyRoute) -> dict[str, object]:
         "proxy_protocol": route.proxy_protocol,
         "balancing": asdict(route.balancing),
         "access": [route.access.addresses, route.access.sources],
+        "client_ca_id": route.client_ca_id,
     }
 
 
@@ -242,4 +243,5 @@ def _route(plain: Any) -> ProxyRoute:  # noqa: ANN401  (JSON from `_plain`)
         plain["proxy_protocol"],
         balancing=Balancing(**plain["balancing"]),
         access=Access(*map(tuple, plain["access"])),
+        client_ca_id=plain["client_ca_id"],
     )

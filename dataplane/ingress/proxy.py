@@ -11,7 +11,7 @@ import errno
 import resource
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from time import monotonic, time
+from time import monotonic, time  # noqa: TID251  (certificates expire in Unix time)
 
 from dataplane.access import Access
 from dataplane.ingress.acceptor import Acceptor
@@ -21,7 +21,7 @@ from dataplane.ingress.datagrams import UdpRelay
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.relay import Relay
 from dataplane.ingress.responses import REQUEST_TIMEOUT
-from dataplane.ingress.routes import UDP, Credential, ProtocolMode, ProxyPort, TproxyConfig
+from dataplane.ingress.routes import UDP, V6, Credential, ProtocolMode, ProxyPort, TproxyConfig
 from dataplane.ingress.scheduler import Scheduler
 from dataplane.ingress.table import RouteTable, Target
 from dataplane.ingress.tls import TlsContexts
@@ -80,8 +80,8 @@ class Proxy:
         """Keyed by port, like `_listeners`. A worker has tables but no listeners."""
         self._ports: dict[int, int] = {}
         """The port of each listener, by descriptor."""
-        self._route_credentials: set[tuple[str, str]] = set()
-        """Name and credential digest of each route."""
+        self._route_credentials: set[tuple[str, str, str]] = set()
+        """Name, credential digest and client CA ID of each route."""
         self._restrictions: set[tuple[int, str, Access]] = set()
         """Port, name and access of each restricted route."""
         self._routed: set[str] = set()
@@ -173,11 +173,13 @@ class Proxy:
             (port, it.name, it.access) for port, it in routes if it.access.is_restricted
         }
         if restrictions - self._restrictions:
+            self._replace_closed_tables()
             self._acceptor.close_denied(desired)
         self._restrictions = restrictions
-        route_credentials = {(it.name, it.credential) for _, it in routes}
+        route_credentials = {(it.name, it.credential, it.client_ca_id) for _, it in routes}
         if not keeps_hostnames and route_credentials != self._route_credentials:
             self._route_credentials = route_credentials
+            self._replace_closed_tables()
             self._acceptor.close_unverified()
         routed = {it.name for _, it in routes if it.mode is ProtocolMode.ROUTED}
         if not keeps_hostnames and routed != self._routed:
@@ -270,9 +272,11 @@ class Proxy:
     def stop_listening(self, kept_max: int = 0) -> None:
         """Close the listening sockets, except for those of the lowest `kept_max` ports.
 
-        Accepted clients keep their routes and credentials.
+        Like a worker, the proxy keeps its routes, and `apply` still changes them.
         """
+        tables = dict(self._tables)
         self._close(sorted(self.ports)[kept_max:])
+        self._tables, self._is_worker = tables, True
 
     def close(self) -> None:
         """Close all connections and listening sockets."""
@@ -332,6 +336,13 @@ class Proxy:
             self._relay.answer(connection, REQUEST_TIMEOUT)
         else:
             self._connections.close(connection)
+
+    def _replace_closed_tables(self) -> None:
+        """Give the TLS clients of a closed port the current routes, if need be those of IPv4."""
+        for client in self._connections.clients:
+            if client.server_name:
+                port, tables = client.table.port, self._tables
+                client.table = tables.get(port) or tables.get(port & ~V6, client.table)
 
     def _move_connections(self) -> None:
         """Make HTTP/1.1 connections follow their hostname to or from HAProxy, at the next request.

@@ -115,6 +115,8 @@ class ProxyRoute:
     balancing: Balancing = ROUND_ROBIN
     access: Access = OPEN
     """The clients that may use the route, and the node's addresses at which they may."""
+    client_ca_id: str = ""
+    """Identifies the hostname's client CA, also if this node does not get its credential."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -229,8 +229,11 @@ def plan_proxy_ports(
     routes: dict[str, ProxyRoute] = {}
     for each in https:
         route = _route(each, replicas.get(each.service, Replicas()), forward, detour)
+        route = replace(
+            route, access=Access(sources=each.sources), client_ca_id=each.client_ca or ""
+        )
         for name in each.names:
-            routes.setdefault(name, replace(route, name=name, access=Access(sources=each.sources)))
+            routes.setdefault(name, replace(route, name=name))
     ports = [ProxyPort(PORT, tuple(routes[name] for name in sorted(routes)), balancers)]
     if REDIRECT_PORT not in taken:
         ports.append(

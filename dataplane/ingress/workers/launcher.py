@@ -12,10 +12,11 @@ import contextlib
 import logging
 import socket
 from collections.abc import Callable
+from itertools import count
 from pathlib import Path
 
 from dataplane.ingress.client import ProxyClient
-from dataplane.ingress.routes import ProcessLimits
+from dataplane.ingress.routes import PROCESSES_MAX, ProcessLimits
 from dataplane.sidecar.spawn import code_version, kill
 
 logger = logging.getLogger(__name__)
@@ -58,7 +59,7 @@ class Launcher:
         """Start the workers that the main process asks for, and return the number of processes.
 
         Args:
-            main: Connection to the main process, which must run the installed code.
+            main: Connection to the main process.
             configure: Gives a new worker the current configuration. If None, none is started.
 
         Raises:
@@ -81,15 +82,20 @@ class Launcher:
             logger.info("started an HTTPS proxy worker: processes=%d", status.processes)
         return status.processes
 
-    def abandon(self) -> None:
-        """Forget the workers of a retired proxy. Each exits after its last connection."""
-        for path in self._sockets():
-            _remove_files(path)
+    def keep_retired(self, main: Path) -> None:
+        """Free the socket paths of a retired proxy and its workers for their successors.
+
+        Under their new paths, they get every change until their last connection closes.
+        """
+        paths = (self._directory / _SOCKET.format(n) for n in count(2 * PROCESSES_MAX))
+        for path in (*self._sockets(), main):
+            path.rename(next(it for it in paths if not it.exists()))
 
     def stop(self) -> None:
         """Stop all workers, which closes their connections."""
         self.configure(ProxyClient.stop)
-        self.abandon()
+        for path in self._sockets():
+            _remove_files(path)
 
     def _sockets(self) -> list[Path]:
         return sorted(self._directory.glob(_SOCKET.format("*")))

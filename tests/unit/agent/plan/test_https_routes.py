@@ -46,8 +46,8 @@ def test_every_hostname_routes_to_the_serving_replicas() -> None:
     assert secure == ProxyPort(
         443,
         (
-            ProxyRoute("*.b.org", backends, ProtocolMode.HTTP, "pair ca"),
-            ProxyRoute("b.org", backends, ProtocolMode.HTTP, "pair ca"),
+            ProxyRoute("*.b.org", backends, ProtocolMode.HTTP, "pair ca", client_ca_id="ca"),
+            ProxyRoute("b.org", backends, ProtocolMode.HTTP, "pair ca", client_ca_id="ca"),
         ),
     )
     assert clear == ProxyPort(80, (ProxyRoute("", (), ProtocolMode.REDIRECT),))
@@ -104,7 +104,9 @@ def test_node_without_keys_forwards_sites_and_serves_challenges_and_passthrough(
     ports = plan_https_routes(info, KEYLESS, (), ()).ports
     routes = {route.name: route for route in ports[0].routes}
     tunnel = ProxyBackend(IPv4Address("100.64.3.254"), 443)
-    assert routes["b.org"] == ProxyRoute("b.org", (tunnel,), ProtocolMode.FORWARD)
+    assert routes["b.org"] == ProxyRoute(
+        "b.org", (tunnel,), ProtocolMode.FORWARD, client_ca_id="ca"
+    )
     assert routes["c.org"].mode is ProtocolMode.BYTES
     assert secrets_named(ports) == secrets_of(info.https_served_by(KEYLESS.id)) == {"proof"}
 
@@ -146,7 +148,9 @@ ROUTER = replace(node(3), has_haproxy=True)
 def test_node_with_haproxy_routes_paths_and_keeps_those_without_replicas() -> None:
     info = ClusterInfo(ClusterId("c"), (ROUTER,), https=(ROUTED,))
     planned = plan_https_routes(info, ROUTER, (named(A, 1),), ())
-    assert planned.ports[0].routes[1] == ProxyRoute("b.org", (), ProtocolMode.ROUTED, "pair ca")
+    assert planned.ports[0].routes[1] == ProxyRoute(
+        "b.org", (), ProtocolMode.ROUTED, "pair ca", client_ca_id="ca"
+    )
     assert [site.hostname for site in planned.sites] == ["*.b.org", "b.org"]
     rules = planned.sites[0].rules
     assert {it.prefix: len(it.upstream.backends) for it in rules} == {"/": 1, "/api": 0}
@@ -159,5 +163,7 @@ def test_node_that_cannot_route_forwards_only_to_nodes_that_can() -> None:
         info = ClusterInfo(ClusterId("c"), (keyless, node(2), *others), https=(ROUTED,))
         for own in info.nodes[:2]:
             planned = plan_https_routes(info, own, (named(A, 1),), ())
-            assert planned.ports[0].routes[1] == ProxyRoute("b.org", backends, ProtocolMode.FORWARD)
+            assert planned.ports[0].routes[1] == ProxyRoute(
+                "b.org", backends, ProtocolMode.FORWARD, client_ca_id="ca"
+            )
             assert not planned.sites

@@ -18,6 +18,7 @@ import pytest
 from dataplane.access import Access
 from dataplane.affinity import bucket_of, bucket_table
 from dataplane.haproxy import config, controller
+from dataplane.haproxy.controller import HaproxyController
 from dataplane.haproxy.program import find_haproxy
 from dataplane.haproxy.sites import Affinity, Hsts, PathRule, RateLimit, Site, Upstream
 from dataplane.ingress.proxy_protocol import AddressPair, write_proxy_header
@@ -65,6 +66,7 @@ AMBIGUOUS_PATHS = r"""
 FORGED = [
     *("Forwarded", "X-Forwarded-For", "X-Forwarded-Prefix", "X_Forwarded_Host", "X.Forwarded.For"),
     *("X-Real-IP", "X_Real_IP", "Content_Length", "Transfer_Encoding"),
+    *("Proxy", "X-Original-URL", "X_Original_URI", "X-Rewrite-URL", "X-Original-Forwarded-For"),
 ]
 
 
@@ -366,9 +368,15 @@ async def test_service_is_not_served_before_the_proxy_has_its_restrictions(
     admin = PathRule("/admin", Upstream("admin", replicas[2:]))
     public, private = Site("app.test", (web,)), Site("app.test", (web, admin), admission="staff")
     await node.apply(public)
+    node.haproxy.close()
+    node.haproxy = HaproxyController(node.directory)  # the change happens while the daemon is down
     async with node.haproxy.applying([private]):
         assert [(await node.http2(it)).status for it in ("/", "/admin")] == [200, 503]
     assert (await node.http2("/admin")).status == 200
+    node.haproxy.close()
+    node.haproxy = HaproxyController(node.directory)
+    async with node.haproxy.applying([private]):
+        assert (await node.http2("/admin")).status == 200
 
     def fail(*_: object) -> None:
         raise OSError("out of memory")

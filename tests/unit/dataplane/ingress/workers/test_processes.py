@@ -164,6 +164,24 @@ async def test_upgrade_keeps_the_connections_of_all_processes(
     await wait_until(lambda: all(map(has_exited, old)))
 
 
+async def test_revocations_reach_the_processes_that_an_upgrade_has_replaced(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    friends, strangers = await node.connect_to_both(FRIEND), await node.connect_to_both()
+
+    def code_version(_: str) -> str:
+        return "new"
+
+    monkeypatch.setattr(client, "code_version", code_version)
+    await node.apply()
+    node.controller = ProxyController(node.directory, limits=TWO)
+    node.route = replace(node.route, access=FRIENDS)
+    await node.apply()
+    assert (await are_open(friends), await are_open(strangers)) == ([True, True], [False, False])
+    await node.apply(MUTUAL)
+    assert await are_open(friends) == [False, False]
+
+
 async def test_no_worker_is_started_without_credentials(node: Node) -> None:
     node.controller = ProxyController(node.directory, limits=ProcessLimits(3, 3))
     await node.controller.apply((), {}, None, keeps_hostnames=True)
@@ -212,7 +230,7 @@ async def test_resumption_does_not_bypass_a_new_client_ca(
     await node.apply(before)
     alice = ResumingClient(node, version)
     session, _ = await alice.connect()
-    assert any([(await alice.connect(session))[1] for _ in range(2)])
+    assert any([(await alice.connect(session))[1] for _ in range(2)]) == (before is APP)
 
     await node.apply(replace(APP, client_ca=authority("successor").pem))
     for _ in range(2):  # once in each process
