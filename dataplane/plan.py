@@ -274,6 +274,8 @@ class Sandbox:
     is_ipv6_disabled: bool = False
     has_user_namespace: bool = False
     """Whether a user namespace of its own owns the sandbox. This cannot change later."""
+    is_writable: bool = False
+    """Whether the task can change the sandbox's devices and rules. This cannot change later."""
 
     @property
     def has_ipv6(self) -> bool:

@@ -34,6 +34,9 @@ from dataplane.kernel.rules import access_rules, nft
 from dataplane.plan import Network, NodePlan, Protocol
 
 _DEVICES = Path("/proc/thread-self/net/dev")
+_DEVICES_BYTES_MAX = 1 << 19
+_COUNT_MAX = 1 << 53
+"""Limit on a counter. A task can forge values whose sum would not fit 64 bits."""
 _PROTOCOLS = {socket.IPPROTO_TCP: Protocol.TCP, socket.IPPROTO_SCTP: Protocol.SCTP}
 
 
@@ -100,7 +103,7 @@ def _read_filtered(directory: Path, node: Path | None, plan: NodePlan) -> Filter
         counts: dict[str, int] = {}
         for key, path in paths.items():
             with contextlib.suppress(OSError):
-                counts[key] = run_in_namespace(path, filters.dropped_packets)
+                counts[key] = min(run_in_namespace(path, filters.dropped_packets), _COUNT_MAX)
         return counts
 
     read_denied = partial(_read_set, access_rules.DENIED, _port_of, has_ipv6=_has_ipv6(plan))
@@ -174,7 +177,7 @@ def _read_set(name: str, target_of: Callable[[bytes], str], *, has_ipv6: bool) -
     with Channel(NETLINK_NETFILTER) as channel:
         for element in (it for family in families for it in _elements(channel, name, family)):
             if target := target_of(element.key):
-                counts[target] += element.packets
+                counts[target] = min(counts[target] + element.packets, _COUNT_MAX)
     return dict(counts)
 
 
@@ -194,7 +197,9 @@ def _elements(channel: Channel, name: str, family: int = socket.AF_INET) -> list
 def _read_devices() -> dict[str, Transfer]:
     found: dict[str, Transfer] = {}
     # Split the bytes: `str.splitlines` also splits at characters that a task may put in a name.
-    for line in _DEVICES.read_bytes().splitlines()[2:]:
+    with _DEVICES.open("rb") as file:
+        lines = file.readlines(_DEVICES_BYTES_MAX)
+    for line in lines[2:]:
         name, _, rest = line.decode(errors="replace").rpartition(":")
         columns = rest.split()
         found[name.strip(" ")] = Transfer(int(columns[0]), int(columns[8]))

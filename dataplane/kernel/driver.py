@@ -18,7 +18,7 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container, Mapping
 from collections.abc import Set as AbstractSet
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -50,7 +50,7 @@ from dataplane.driver import (
     TunnelStats,
 )
 from dataplane.guests import GuestStatus, GuestTarget
-from dataplane.kernel import encryption, ipv6, names, pmtu, resets
+from dataplane.kernel import encryption, ipv6, names, pmtu, resets, sandboxes
 from dataplane.kernel.deferred_flows import DeferredFlows
 from dataplane.kernel.executor import Executor, OperationFailures, subject
 from dataplane.kernel.features import detect_features
@@ -60,11 +60,12 @@ from dataplane.kernel.host.uplink import device_mtu
 from dataplane.kernel.listeners import open_ports, own_listeners, task_listeners
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.observe import observe
+from dataplane.kernel.repairs import SandboxRepairs
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import NftError, find_nft
 from dataplane.kernel.watch import Drift, DriftWatcher
 from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, VXLAN_BYTES, NodePlan
-from dataplane.state import IngressRules, NodeState, Port, desired_state
+from dataplane.state import IngressRules, NodeState, Port, SandboxState, Uplink, desired_state
 
 logger = logging.getLogger(__name__)
 
@@ -73,6 +74,10 @@ SETTLE_S = 0.2
 """Delay between detecting an external change and repairing it. Such changes usually come in bursts.
 """
 REPAIRS_PER_MINUTE_MAX = 20
+"""Limit for the node and its networks. Each sandbox has its own (`dataplane.kernel.repairs`)."""
+_PENDING_POLL_S = 1.0
+_PAUSE_FACTOR = 10
+"""Ratio of the pause after reading notifications to the CPU time that it took."""
 _ALL = KernelFeatures()
 _Deferred = FlushRemovedBackends | FlushUnbalanced
 
@@ -113,6 +118,10 @@ class KernelDriver:
         self._executor: Executor | None = None
         self._state: NodeState | None = None
         """The node's current state, or None if it must be read from the kernel."""
+        self._sandboxes: Mapping[str, SandboxState] = {}
+        """The sandboxes as last configured. Unlike `_state`, this survives an external change."""
+        self._repairs = SandboxRepairs()
+        self._reading_s = 0.0
         self._stats = DriverStats()
         self._deferred = DeferredFlows()
         self._enforced: IngressRules | None = None
@@ -121,7 +130,7 @@ class KernelDriver:
         """Sandboxes in which the previous daemon may not have completed its deferred cleanup."""
         self._is_due = asyncio.Event()
         self._plan: NodePlan | None = None
-        """The latest plan, or None if it was not applied completely."""
+        """The latest plan, or None if anything but sandboxes failed to be applied."""
         self._watch: DriftWatcher | None = None
         """The watcher for external changes, or None while they are not being monitored."""
         self._tunnel_key: bytes | None = None
@@ -206,8 +215,10 @@ class KernelDriver:
         clock = asyncio.get_running_loop().time
         repairs = deque[float](maxlen=REPAIRS_PER_MINUTE_MAX)
         while True:
-            await watch.wait()
-            await asyncio.sleep(SETTLE_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_PENDING_POLL_S if self._repairs.pending else None):
+                    await watch.wait()
+            await asyncio.sleep(SETTLE_S + _PAUSE_FACTOR * self._reading_s)
             if len(repairs) == REPAIRS_PER_MINUTE_MAX:
                 # Another program keeps undoing the repairs. Limit their rate to save CPU time.
                 await asyncio.sleep(repairs[0] + 60 - clock())
@@ -215,16 +226,22 @@ class KernelDriver:
                 repairs.append(clock())
 
     async def _repair(self, watch: DriftWatcher) -> bool:
-        """Reapply the last plan if an external change was detected, and return whether one was."""
+        """Reapply the last plan if needed. Return whether anything but sandboxes had changed."""
         async with self._lock:
-            drift, plan = self._on_node(lambda: self._read_drift(watch)), self._plan
-            if not drift or plan is None or plan.underlay is None:
+            drift = await asyncio.to_thread(self._on_node, lambda: self._read_drift(watch))
+            plan, is_due = self._plan, self._repairs.is_due(time.monotonic())
+            if not (drift or is_due) or plan is None or plan.underlay is None:
                 return False
             try:
-                await self._apply_in_thread(plan, drift)
+                errors = (await self._apply_in_thread(plan, drift)).broken
             except DriverError as error:
-                logger.warning("failed to repair network configuration, retrying: error=%s", error)
-        return True
+                errors = {"": str(error)}
+            if errors:
+                logger.warning(
+                    "failed to repair network configuration, retrying: error=%s",
+                    "; ".join(f"{key} {it}".strip() for key, it in errors.items()),
+                )
+        return bool(drift)
 
     @property
     def has_reachable_ports(self) -> bool:
@@ -355,40 +372,38 @@ class KernelDriver:
     def _apply(self, plan: NodePlan, drift: Drift | None = None) -> ApplyResult:
         with self._running:
             started = time.perf_counter()
-            executor = self._prepare()
-            watch = self._watch
+            executor, watch = self._prepare(), self._watch
+            writable = self._confine(plan)
             if drift or (watch is not None and (drift := self._read_drift(watch))):
                 executor.invalidate_tables(drift.tables)
                 self._state = None
             desired, unsupported = self._desired(plan)
-            found, self._state = self._state, None
-            corrected, is_observed = list[str](), found is None
-            unreadable: dict[str, str] = {}
-            reachable = desired
-            if found is None:
-                found, corrected, unreadable = self._observe(executor, desired)
-                # Leave unreadable sandboxes untouched, because tasks may still be running in them.
-                kept = {s: v for s, v in desired.sandboxes.items() if s not in unreadable}
-                reachable = replace(desired, sandboxes=kept)
+            failed_before = set(self._repairs.errors)
+            due = self._repairs.take(desired.sandboxes, writable, time.monotonic())
+            is_observed = self._state is None or bool(due)
+            found, corrected = self._find(executor, desired, due)
+            held = dict(self._repairs.errors)
             if not self._stats.applications:
                 self._unchecked = list(found.sandboxes)
-            todo = operations(found, reachable)
+            todo = tuple(
+                o for o in operations(found, desired) if getattr(o, "sandbox", None) not in held
+            )
             self._deferred.add((o for o in todo if isinstance(o, _Deferred)), desired)
             todo = tuple(o for o in todo if not isinstance(o, _Deferred))
-            failures = self._execute(todo, found, desired, corrected)
-            failures.sandboxes.update(unreadable)
+            kept = _kept_interfaces(found, desired, held, writable, is_observed=is_observed)
+            try:
+                sandboxes.disconnect(self._directory, kept)
+                failures = self._execute(todo, found, desired, corrected)
+            except OSError as error:
+                raise DriverError(f"failed to disconnect a sandbox: {error}") from error
+            failures.sandboxes.update(held)
             # Guests are verified after every observation, whether or not they have changed.
             todo = tuple(o for o in todo if not (is_observed and isinstance(o, ConnectGuest)))
             if is_observed and plan == self._plan:
-                _log_repairs(todo, corrected)
+                _log_repairs(tuple(o for o in todo if not failures.concerns(o)), corrected)
             if any(isinstance(operation, SetEncryption | RemoveEncryption) for operation in todo):
                 self._tunnel_key = self._read_tunnel_key()
-            self._plan = None if failures else plan
-            if not failures:
-                self._state = desired
-            if watch is not None:
-                watch.follow()
-                watch.skip(is_nft_in_process=executor.nft.is_in_process)
+            self._remember(plan, desired, failures, writable | failed_before)
             before = self._stats
             self._stats = replace(
                 before,
@@ -403,6 +418,61 @@ class KernelDriver:
                 suffix = f"; and {more} more" if more > 0 else ""
                 raise DriverError("; ".join(failures.node[:_ERRORS_SHOWN_MAX]) + suffix)
             return _apply_result(failures, desired, unsupported)
+
+    def _remember(
+        self, plan: NodePlan, desired: NodeState, failures: OperationFailures, suspects: set[str]
+    ) -> None:
+        """Cache the result of an `apply`, and discard the notifications that it has caused.
+
+        If a sandbox outside `suspects` has failed, the cause may be elsewhere on the node, so the
+        next `apply` reads everything.
+        """
+        self._repairs.fail(failures.sandboxes)
+        self._sandboxes = desired.sandboxes
+        self._plan = plan if len(failures) == len(failures.sandboxes) else None
+        if self._plan is not None and failures.sandboxes.keys() <= suspects:
+            self._state = desired
+        nft = self._prepare().nft
+        if (watch := self._watch) is not None:
+            watch.follow()
+            watch.skip(nft.written, is_nft_in_process=nft.is_in_process)
+        nft.written.clear()
+
+    def _confine(self, plan: NodePlan) -> set[str]:
+        """Return the writable sandboxes, including unplanned ones, and confine nftables there."""
+        pinned = set(filter(None, map(names.sandbox_of, self._directory.iterdir())))
+        writable = pinned - {it.id for it in plan.sandboxes}
+        writable |= {it.id for it in plan.sandboxes if it.is_writable}
+        self._prepare().nft.writable = list(map(self.sandbox_path, writable))
+        return writable
+
+    def _find(
+        self, executor: Executor, desired: NodeState, due: Mapping[str, bool]
+    ) -> tuple[NodeState, list[str]]:
+        """Return the current state, and the names of the objects that reading it has corrected.
+
+        If the state is cached, only the sandboxes in `due` are read. Those that have failed are
+        assumed to be as desired, so that they are left alone: tasks may still be running in them.
+        """
+        known, self._state = self._state, None
+        last, self._sandboxes = self._sandboxes, {}
+        repairs = self._repairs
+        repairs.fail(executor.invalidate_tables(self.sandbox_path(it) for it in due if due[it]))
+        unread = last.keys() & repairs.pending if known is None else last.keys() - due
+        skipped = {name: it for name, it in last.items() if name in unread}
+        skipped |= {name: desired.sandboxes[name] for name in repairs.errors}
+        if known is not None and not due:
+            return replace(known, sandboxes=skipped), []
+        if self._watch is not None:
+            self._watch.follow()  # release the namespaces that another program has unpinned
+        try:
+            found, corrected, errors = observe(self._directory, desired, executor.kernel, skipped)
+        except OSError as error:
+            raise DriverError(
+                f"failed to read the node's network configuration: {error}"
+            ) from error
+        repairs.fail(errors)
+        return replace(known or found, sandboxes=found.sandboxes), corrected
 
     def _desired(self, plan: NodePlan) -> tuple[NodeState, dict[str, str]]:
         """Return the desired state, and an error for each sandbox that cannot get IPv6 here."""
@@ -499,19 +569,12 @@ class KernelDriver:
             self._executor = Executor(self._directory, nft, kernel, self._underlay_config)
         return self._executor
 
-    def _observe(
-        self, executor: Executor, desired: NodeState
-    ) -> tuple[NodeState, list[str], dict[str, str]]:
-        try:
-            return observe(self._directory, desired, executor.kernel)
-        except OSError as error:
-            raise DriverError(
-                f"failed to read the node's network configuration: {error}"
-            ) from error
-
     def _read_drift(self, watch: DriftWatcher) -> Drift:
         """Return the pending external changes, including underlay MTU and forwarding changes."""
+        started_s = time.thread_time()
         drift = watch.read_drift()
+        self._reading_s = time.thread_time() - started_s
+        self._repairs.add(drift.sandboxes)
         base = None if self._state is None else self._state.base
         if drift.has_foreign_links and base is not None:
             drift.is_routing |= _vxlan_mtu(base.address) != base.mtu
@@ -544,6 +607,30 @@ class _HostThread:
 
     def open_udp_socket(self, port: int) -> socket.socket:
         return self._thread.submit(encryption.open_udp_socket, port).result()
+
+
+def _kept_interfaces(
+    found: NodeState,
+    desired: NodeState,
+    held: Container[str],
+    writable: Container[str],
+    *,
+    is_observed: bool,
+) -> dict[str, Mapping[int, Port | Uplink]]:
+    """Return the argument of `sandboxes.disconnect` for the sandboxes that may not cooperate.
+
+    A task can hide an interface by renaming it. A sandbox that is left alone (`held`) loses the
+    interfaces that it no longer has in the plan, or all if it has a policy, which may be outdated.
+    """
+    kept: dict[str, Mapping[int, Port | Uplink]] = {}
+    for name, sandbox in desired.sandboxes.items():
+        if name in held:
+            kept[name] = sandbox.interfaces if sandbox.policy is None else {}
+        elif name in writable:
+            current = found.sandboxes.get(name, SandboxState()).interfaces
+            if is_observed or current != sandbox.interfaces:
+                kept[name] = dict(current.items() & sandbox.interfaces.items())
+    return kept
 
 
 def _log_repairs(todo: tuple[Operation, ...], corrected: list[str]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import re
 from collections.abc import Iterable
@@ -18,8 +17,10 @@ from dataplane.kernel.names import FILTER_TABLE, GENERATION, GUEST_TABLE_PATTERN
 from dataplane.kernel.netlink import conntrack, dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netlink.rtnetlink import AF_INET, family_of
-from dataplane.kernel.netns import run_in_namespace
+from dataplane.kernel.netns import is_namespace, run_in_namespace
+from dataplane.kernel.observe import UNREADABLE
 from dataplane.kernel.rules import nft
+from dataplane.kernel.rules.confined_nft import ConfinedNft
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import Nft, NftError
 from dataplane.kernel.rules.rule_writer import RuleWriter
@@ -158,9 +159,9 @@ class Executor:
     ) -> None:
         self._directory = directory
         self._underlay_config = underlay_config
-        self.nft = nft
-        self._rules = RuleWriter(directory, nft, kernel)
-        self.guests = GuestRouters(directory, nft)
+        self.nft = ConfinedNft(nft)
+        self._rules = RuleWriter(directory, self.nft, kernel)
+        self.guests = GuestRouters(directory, self.nft)
         self.kernel = kernel
         self.flushed_flows = 0
         """Number of conntrack flush requests of any kind that were sent to the kernel."""
@@ -185,16 +186,23 @@ class Executor:
                     failures.add(operation, error)
         return failures
 
-    def invalidate_tables(self, namespaces: Iterable[Path | None]) -> None:
+    def invalidate_tables(self, namespaces: Iterable[Path | None]) -> dict[str, str]:
         """Mark nftables tables as externally modified, so that the next `apply` rewrites them.
 
         Args:
             namespaces: Paths of the namespaces that contain the tables. None is the node's own.
+
+        Returns:
+            An error message for each sandbox whose tables could not be marked, by its ID.
         """
+        errors: dict[str, str] = {}
         for path in namespaces:
-            # Nothing needs to be done if the namespace or its table no longer exists.
-            with contextlib.suppress(OSError, NftError):
+            try:
                 run_in_namespace(path, lambda: clear_generations(self.nft))
+            except (OSError, NftError) as error:
+                if path and is_namespace(path) and (sandbox := names.sandbox_of(path)):
+                    errors[sandbox] = f"{UNREADABLE}: {error}"
+        return errors
 
     def _set_concurrently(
         self, operations: list[diff.Operation], failures: OperationFailures

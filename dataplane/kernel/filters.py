@@ -7,13 +7,12 @@ is connected again as soon as an attempt succeeds.
 from __future__ import annotations
 
 import contextlib
-import errno
 import socket
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from dataplane.diff import SetPolicy, SetSourceFilter
-from dataplane.kernel import names, resets
+from dataplane.kernel import names, resets, sandboxes
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
@@ -29,9 +28,18 @@ NO_BRIDGE_FILTER = "the kernel lacks nftables for bridges (CONFIG_NF_TABLES_BRID
 
 
 def set_policies(directory: Path, nft: Nft, todo: Sequence[SetPolicy]) -> dict[str, Exception]:
-    """Update several sandboxes' policies concurrently. Return the errors by sandbox ID."""
+    """Update several sandboxes' policies concurrently. Return the errors by sandbox ID.
+
+    Raises:
+        OSError: If a sandbox whose policy was not installed cannot be disconnected.
+    """
     by_path = {names.sandbox_path(directory, it.sandbox): it for it in todo}
     errors = run_in_each(by_path, lambda path: _set_policy(nft, by_path[path]), _THREADS_MAX)
+    sandboxes.disconnect(directory, {by_path[it].sandbox: {} for it in errors if by_path[it].after})
+    revoked = {
+        path: it.revoked for path, it in by_path.items() if it.revoked and path not in errors
+    }
+    errors |= run_in_each(revoked, lambda path: resets.reset_inbound(revoked[path]), _THREADS_MAX)
     return {by_path[path].sandbox: error for path, error in errors.items()}
 
 
@@ -40,17 +48,7 @@ def _set_policy(nft: Nft, operation: SetPolicy) -> None:
     if after is None:
         nft.run(delete_table(policy_rules.POLICY_TABLE))
         return
-    try:
-        _write(
-            nft, policy_table(before) if before and before.is_known else None, policy_table(after)
-        )
-    except (NftError, OSError):
-        interfaces = (names.interface_name(number) for number in range(len(after.callers) + 1))
-        with Channel() as channel:
-            channel.request(*map(rt.remove_link, interfaces), ignore=(errno.ENODEV,))
-        raise
-    if operation.revoked:
-        resets.reset_inbound(operation.revoked)
+    _write(nft, policy_table(before) if before and before.is_known else None, policy_table(after))
 
 
 def set_source_filter(

@@ -37,6 +37,7 @@ _KINDS = (("tcp", IPPROTO_TCP, _TCP_LISTEN), ("udp", IPPROTO_UDP, _TCP_CLOSE))
 """The (protocol name, protocol number, socket state) triples to query. The kernel reports
 unconnected UDP sockets as closed.
 """
+_SCTP_CHARS_MAX = 1 << 20
 _SCTP_ENDPOINTS = Path("/proc/thread-self/net/sctp/eps")
 """Lists SCTP sockets if the module is loaded. sock_diag would load it, even where it is unused."""
 
@@ -122,7 +123,7 @@ def own_listeners(count_max: int | None = None) -> dict[Listener, int]:
                 dump = channel.dump(request, must_exist=True, count_max=count_max)
             found |= read_listeners(dump, protocol)
     with contextlib.suppress(FileNotFoundError), _SCTP_ENDPOINTS.open() as lines:
-        found |= read_sctp_listeners("".join(islice(lines, count_max)))
+        found |= read_sctp_listeners("".join(islice(lines.readlines(_SCTP_CHARS_MAX), count_max)))
     return found
 
 

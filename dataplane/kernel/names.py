@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Collection
+from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 
@@ -103,6 +103,7 @@ RETURN_MAC = "02:fe:00:00:ff:fe"
 A rule on the ingress VXLAN device then sends each reply to the node that forwarded the connection.
 """
 
+_INTERFACES_MAX = 256
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 
 
@@ -121,6 +122,11 @@ def sandbox_path(directory: Path, sandbox: str) -> Path:
     return directory / f"t-{_checked(sandbox)}"
 
 
+def sandbox_of(path: Path | None) -> str | None:
+    """Return the ID of the sandbox that is pinned at `path`, or None for any other namespace."""
+    return path.name[2:] if path is not None and path.name.startswith("t-") else None
+
+
 def port_name(sandbox: str, number: int) -> str:
     """Return the name of the veth device that is the peer of a task's interface `number`.
 
@@ -136,13 +142,12 @@ def interface_name(number: int) -> str:
     return f"eth{number}"
 
 
-def port_names(sandbox: str, devices: Collection[str]) -> set[str]:
-    """Return the names that the peers of a sandbox's `devices` can have.
+def port_names(sandbox: str, numbers: Iterable[int] = range(_INTERFACES_MAX)) -> set[str]:
+    """Return the names of the peers of some of a sandbox's interfaces, by default of any.
 
-    Interface numbers may have gaps, and a task with NET_ADMIN may have renamed its devices.
+    A task with NET_ADMIN can rename or move its own devices, but not their peers.
     """
-    named = (int(match[1]) for it in devices if (match := re.fullmatch("eth([0-9]+)", it)))
-    return {port_name(sandbox, number) for number in (*range(len(devices)), *named)}
+    return {port_name(sandbox, number) for number in numbers}
 
 
 def vip_chain(vip: str) -> str:

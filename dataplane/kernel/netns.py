@@ -5,7 +5,8 @@ it, and is identified by the path of that mount. Code runs inside a namespace on
 thread that calls `setns(2)`, which is much cheaper than forking. A socket stays in the namespace in
 which it was opened, and can then be used from any thread.
 
-Invariant: no thread that outlives a call into this module has changed its namespace.
+Invariants: no thread that outlives a call into this module has changed its namespace. A thread that
+enters a sandbox reads a bounded amount of netlink data there.
 
 Source: namespaces(7), setns(2), network_namespaces(7), user_namespaces(7).
 """
@@ -21,6 +22,9 @@ import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TypeVar
+
+from dataplane.kernel.names import sandbox_of
+from dataplane.kernel.netlink.channel import limit_dumps
 
 T = TypeVar("T")
 
@@ -148,6 +152,14 @@ def is_namespace(path: Path) -> bool:
         return False
 
 
+def is_current_namespace(path: Path) -> bool:
+    """Return whether the calling thread is in the network namespace pinned at `path`."""
+    try:
+        return path.samefile(_OWN)
+    except FileNotFoundError:
+        return False
+
+
 def run_in_namespace(path: Path | None, function: Callable[[], T]) -> T:
     """Run `function` in the network namespace pinned at `path`, and return its result.
 
@@ -255,6 +267,8 @@ def _enter(path: Path) -> None:
         _check(_libc().setns(descriptor, CLONE_NEWNET), "setns", path)
     finally:
         os.close(descriptor)
+    if sandbox_of(path) is not None:
+        limit_dumps()
 
 
 def _mount_bind(source: str, target: Path) -> None:

@@ -9,6 +9,7 @@ immediately, because their addresses may be needed elsewhere.
 from __future__ import annotations
 
 import errno
+import re
 import socket
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -51,6 +52,7 @@ from dataplane.state import (
     Uplink,
 )
 
+UNREADABLE = "failed to inspect the sandbox's network namespace"
 _UNSPECIFIED = IPv4Address(0)
 _BROKEN = Port("", _UNSPECIFIED, 0, "", 0)
 _NFPROTO_NETDEV = 5
@@ -103,7 +105,7 @@ class _Views:
 
 
 def observe(
-    directory: Path, desired: NodeState, kernel: KernelFeatures
+    directory: Path, desired: NodeState, kernel: KernelFeatures, skipped: Mapping[str, SandboxState]
 ) -> tuple[NodeState, list[str], dict[str, str]]:
     """Read the node's state from the kernel, deleting orphaned veths and correcting sysctls.
 
@@ -112,10 +114,11 @@ def observe(
         desired: The desired state. An nftables table is reported as unknown unless its digest
             matches this state.
         kernel: The optional kernel features that are available.
+        skipped: The sandboxes that must not be read, with the state to assume for each.
 
     Returns:
         The observed state, the names of the devices and sysctls that were corrected, and an error
-        message for each unreadable sandbox. Unreadable sandboxes are omitted from the state.
+        message for each unreadable sandbox. Those are assumed to be in their desired state.
 
     Raises:
         OSError: If the namespace of the node or of a network cannot be read.
@@ -125,7 +128,7 @@ def observe(
     families = (IPV4,) if desired.base is None else node_families(desired.base)
     networks, _ = _read_views(directory, "n-", NETWORK_SYSCTLS, families)
     sandboxes, unreadable = _read_views(
-        directory, "t-", SANDBOX_SYSCTLS, families, may_fail=desired.sandboxes.keys()
+        directory, "t-", SANDBOX_SYSCTLS, families, may_fail=desired.sandboxes, skipped=skipped
     )
     views = _Views(_read_view(None, _node_sysctls(desired), families), networks, sandboxes)
     node = views.node
@@ -160,8 +163,9 @@ def observe(
         has_egress = not kernel.has_egress_hook or any(f == _NFPROTO_NETDEV for f, _ in node.chains)
         if node.has_generation(digest, families) and has_egress:
             state = replace(state, rules=rules)
-    # The veths of an unreadable sandbox are indistinguishable from orphaned ones.
-    strays = [] if unreadable else _remove_strays(directory, views)
+    assumed = {**skipped, **{name: desired.sandboxes[name] for name in unreadable}}
+    state = replace(state, sandboxes={**state.sandboxes, **assumed})
+    strays = _remove_strays(directory, views, state.sandboxes)
     all_views = (node, wireguard, *networks.values(), *sandboxes.values())
     corrected = [name for view in all_views if view is not None for name in view.corrected]
     return state, [*strays, *corrected], unreadable
@@ -226,9 +230,11 @@ def _read_views(
     prefix: str,
     sysctls: Sysctls,
     families: Iterable[Family],
+    *,
     may_fail: Collection[str] | None = None,
+    skipped: Collection[str] = (),
 ) -> tuple[dict[str, _View | None], dict[str, str]]:
-    """Read every pinned namespace whose file name starts with `prefix`.
+    """Read every pinned namespace whose file name starts with `prefix`, except the `skipped` IDs.
 
     If `may_fail` is None, errors are raised. Otherwise, an unreadable namespace is reported as an
     error if it is in `may_fail`, and as None if not, so that it gets removed.
@@ -240,13 +246,15 @@ def _read_views(
     unreadable: dict[str, str] = {}
     for path in sorted(directory.glob(f"{prefix}*")):
         name = path.name.removeprefix(prefix)
+        if name in skipped:
+            continue
         try:
             views[name] = _read_view(path, sysctls, families) if is_namespace(path) else None
         except OSError as error:
             if may_fail is None:
                 raise
             if name in may_fail:
-                unreadable[name] = f"failed to inspect the sandbox's network namespace: {error}"
+                unreadable[name] = f"{UNREADABLE}: {error}"
             else:
                 views[name] = None
     return views, unreadable
@@ -366,14 +374,17 @@ def _sandbox(
     if view is None:
         return SandboxState()
     interfaces: dict[int, Port | Uplink] = {}
+    outside = [views.node, *filter(None, views.networks.values())]
     for device, link in view.links.items():
-        number = device.removeprefix("eth")
-        if device != number and number.isdecimal():
-            far = names.port_name(name, int(number))
-            expected = None if desired is None else desired.interfaces.get(int(number))
+        if (match := re.fullmatch("eth(0|[1-9][0-9]*)", device)) is None:
+            continue
+        number = int(match[1])
+        far = names.port_name(name, number)
+        if any(far in other.links for other in outside):  # otherwise, the task has created it
+            expected = None if desired is None else desired.interfaces.get(number)
             found = _interface(view, link, far, views)
             found = _with_ipv6(found, expected, view, link, far=far, node=views.node)
-            interfaces[int(number)] = _with_routes(found, expected, view, link)
+            interfaces[number] = _with_routes(found, expected, view, link)
     return SandboxState(interfaces, _services(view, desired, rendered))
 
 
@@ -483,13 +494,8 @@ def _node_sysctls(desired: NodeState) -> Sysctls:
     return (*base_sysctls(desired.base), *uplinks)
 
 
-def _remove_strays(directory: Path, views: _Views) -> list[str]:
-    known = {
-        port
-        for name, view in views.sandboxes.items()
-        if view is not None
-        for port in names.port_names(name, view.links)
-    }
+def _remove_strays(directory: Path, views: _Views, found: Mapping[str, SandboxState]) -> list[str]:
+    known = {port for name, it in found.items() for port in names.port_names(name, it.interfaces)}
     removed = _remove_ports(None, views.node, known)
     for name, view in views.networks.items():
         if view is not None:

@@ -11,6 +11,8 @@ import contextlib
 import errno
 import os
 import socket
+from collections.abc import Mapping
+from functools import partial
 from ipaddress import ip_network
 from pathlib import Path
 
@@ -193,18 +195,10 @@ def remove_sandboxes(directory: Path, operation: RemoveSandboxes) -> None:
     Raises:
         OSError: The first error from unpinning a namespace, after all have been tried.
     """
-    far: set[str] = set()
     for sandbox in operation.sandboxes:
-        path = sandbox_path(directory, sandbox)
-        if is_namespace(path):
-            # If the namespace cannot be entered, the names of its veth pairs are unknown.
-            with contextlib.suppress(OSError):
-                links = run_in_namespace(path, socket.if_nameindex)
-                far |= port_names(sandbox, [name for _, name in links])
-                if any(name == GUEST_DEVICE for _, name in links):
-                    _remove_interface(path, GUEST_DEVICE)
-    for other in (None, *directory.glob("n-*")):
-        run_in_namespace(other, lambda: _remove_links(far))
+        with contextlib.suppress(OSError):  # the namespace cannot be entered
+            _remove_interface(sandbox_path(directory, sandbox), GUEST_DEVICE)
+    disconnect(directory, {sandbox: {} for sandbox in operation.sandboxes})
     failed: OSError | None = None
     for sandbox in operation.sandboxes:
         try:
@@ -213,6 +207,28 @@ def remove_sandboxes(directory: Path, operation: RemoveSandboxes) -> None:
             failed = failed or error
     if failed is not None:
         raise failed
+
+
+def disconnect(directory: Path, kept: Mapping[str, Mapping[int, Port | Uplink]]) -> None:
+    """Delete veth pairs from their outer ends, which tasks cannot touch. Call this on the node.
+
+    Args:
+        directory: Directory in which network namespaces are pinned.
+        kept: The sandboxes to disconnect, each with the interfaces to keep, by number.
+    """
+    if not kept:
+        return
+    far = {name for sandbox in kept for name in port_names(sandbox)}
+    places = {
+        port_name(sandbox, number): network_path(directory, it.network)
+        if isinstance(it, Port)
+        else None
+        for sandbox, interfaces in kept.items()
+        for number, it in interfaces.items()
+    }
+    for other in (None, *filter(is_namespace, directory.glob("n-*"))):
+        own = {name for name, place in places.items() if place == other}
+        run_in_namespace(other, partial(_remove_links, far - own))
 
 
 def _remove_links(names: set[str]) -> None:

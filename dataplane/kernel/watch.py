@@ -1,12 +1,12 @@
 """Detects changes that other programs make to hivewire's network configuration (drift).
 
-Two netlink sockets in the node's namespace receive routing and nftables notifications. They also
-cover each network and sandbox namespace once it has a namespace ID (`follow`). An nftables
-notification identifies its sender, so a socket filter drops those that this process caused. Routing
-notifications do not always identify the sender (links do since Linux 6.2, FDB entries never), so
-all that arrive while a plan is being applied are attributed to the driver (`skip`).
+Two netlink sockets in each namespace receive routing and nftables notifications, so a flood in one
+sandbox cannot displace those of another. An nftables notification identifies its sender, so a
+socket filter drops those that this process caused. Routing notifications do not always identify the
+sender (links do since Linux 6.2, FDB entries never), so all that arrive while a plan is being
+applied are attributed to the driver (`skip`).
 
-Source: netlink(7), NETLINK_LISTEN_ALL_NSID; linux/net_namespace.h.
+Source: netlink(7).
 """
 
 from __future__ import annotations
@@ -15,29 +15,33 @@ import asyncio
 import contextlib
 import errno
 import os
+import select
 import socket
-import struct
-from collections.abc import Iterator
+from collections.abc import Container
 from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path
 
+from dataplane.kernel.names import sandbox_of
 from dataplane.kernel.netlink import events
-from dataplane.kernel.netlink import rtnetlink as rt
-from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, NETLINK_ROUTE, Channel
-from dataplane.kernel.netlink.codec import Received, unpack_messages
-from dataplane.kernel.netns import is_namespace, open_namespace
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, NETLINK_ROUTE
+from dataplane.kernel.netlink.codec import MalformedNetlinkError, unpack_messages
+from dataplane.kernel.netns import is_namespace, run_in_namespace
 from dataplane.kernel.socket_filter import ACCEPT, DROP, JUMP_IF_EQUAL, LOAD_WORD, attach_filter
 
 _SOL_NETLINK = 270
-_ADD_MEMBERSHIP, _LISTEN_ALL_NSID = 1, 8
+_ADD_MEMBERSHIP = 1
 _ROUTING_GROUPS = (1, 3, 5, 7, 8, 24, 9, 11, 19, 25)
 """The netlink multicast groups RTNLGRP_LINK and _NEIGH, and then _IFADDR, _ROUTE, _RULE and
 _NETCONF for IPv4 and for IPv6.
 """
 _FIREWALL_GROUPS = (7,)
 """The netlink multicast group NFNLGRP_NFTABLES."""
+_GROUPS = {NETLINK_ROUTE: _ROUTING_GROUPS, NETLINK_NETFILTER: _FIREWALL_GROUPS}
 _RECEIVE_BYTES = 1 << 16
-_NUMBER = struct.Struct("=i")
+_BUFFER_BYTES = 1 << 17
+EVENTS_MAX = 1024
+"""Limit on the notifications read from one socket at a time. More than that count as drift."""
 _OWN_PORT = 1 << 30
 """Offset added to the PID to form the watcher's netlink port ID. The plain PID is left to
 libnftables, so that it identifies this process's own changes.
@@ -51,6 +55,8 @@ class Drift:
     """A summary of the changes that other programs made to the node's network configuration."""
 
     is_routing: bool = False
+    sandboxes: dict[str, bool] = field(default_factory=dict[str, bool])
+    """The changed sandboxes, with True if a table was modified. The other fields exclude them."""
     tables: set[Path | None] = field(default_factory=set[Path | None])
     """Paths of the namespaces whose nftables table was modified. None is the node's own namespace.
     """
@@ -78,81 +84,98 @@ class DriftWatcher:
             OSError: If the netlink sockets cannot be opened.
         """
         self._directory = directory
-        self._namespaces: dict[int, Path] = {}
-        """Paths of the watched namespaces, by their namespace ID (nsid) in the node's namespace."""
-        self._routing = _open(NETLINK_ROUTE, _ROUTING_GROUPS)
-        self._firewall = _open(NETLINK_NETFILTER, _FIREWALL_GROUPS)
-        _ignore_sender(self._firewall, os.getpid())
+        self._poller = select.epoll()
+        self._sockets: dict[int, tuple[Path | None, socket.socket]] = {}
+        """Each socket with its namespace, by file descriptor."""
+        self._inodes: dict[Path, int] = {}
+        self._subscribe(None)
 
     def close(self) -> None:
         """Close the netlink sockets and stop watching."""
-        self._routing.close()
-        self._firewall.close()
+        self._poller.close()
+        for _, listener in list(self._sockets.values()):
+            listener.close()
 
     async def wait(self) -> None:
         """Wait until a notification is available for `read_drift`."""
         loop = asyncio.get_running_loop()
         is_readable = asyncio.Event()
-        for listener in (self._routing, self._firewall):
-            loop.add_reader(listener, is_readable.set)
+        loop.add_reader(self._poller, is_readable.set)
         try:
             await is_readable.wait()
         finally:
-            for listener in (self._routing, self._firewall):
-                loop.remove_reader(listener)
+            loop.remove_reader(self._poller)
 
     def follow(self) -> None:
-        """Start watching newly created network namespaces, and stop watching deleted ones."""
-        known = set(self._namespaces.values())
-        found = {path for path in self._directory.iterdir() if is_namespace(path)}
-        self._namespaces = {n: path for n, path in self._namespaces.items() if path in found}
-        for path in found - known:
+        """Watch new namespaces, and close the sockets that would keep deleted ones alive."""
+        found = {it: it.stat().st_ino for it in self._directory.iterdir() if is_namespace(it)}
+        self._inodes = dict(self._inodes.items() & found.items())
+        for descriptor, (path, listener) in list(self._sockets.items()):
+            if path is not None and path not in self._inodes:
+                self._poller.unregister(listener)
+                del self._sockets[descriptor]
+                listener.close()
+        for path in () if self._poller.closed else found.keys() - self._inodes.keys():
             # A namespace that cannot be entered contains no hivewire objects.
             with contextlib.suppress(OSError):
-                self._namespaces[_nsid_of(path)] = path
+                self._subscribe(path)
+                self._inodes[path] = found[path]
 
-    def skip(self, *, is_nft_in_process: bool) -> None:
+    def skip(self, written: Container[Path | None], *, is_nft_in_process: bool) -> None:
         """Discard pending netlink notifications, so that the driver's own changes are not reported.
 
         Args:
-            is_nft_in_process: Whether the driver runs nftables commands in this process. If so, a
-                socket filter already drops the notifications that they cause. Any pending nftables
+            written: The namespaces in which the driver has run nftables commands in a helper.
+            is_nft_in_process: Whether it runs the other commands in this process. If so, a socket
+                filter already drops the notifications that they cause. Any pending nftables
                 notifications then come from other programs, and are kept.
         """
-        for listener in (self._routing,) if is_nft_in_process else (self._routing, self._firewall):
-            for _ in _receive(listener):
-                pass
+        for path, listener in self._readable():
+            if listener.proto == NETLINK_ROUTE or path in written or not is_nft_in_process:
+                _receive(listener)
 
     def read_drift(self) -> Drift:
         """Consume the pending notifications, and return a summary of the external changes."""
         drift = Drift()
-        for number, received in _receive(self._routing):
-            if received is None:
+        for path, listener in self._readable():
+            is_firewall = listener.proto == NETLINK_NETFILTER
+            if not _has_change(listener, drift, _device_name if path is None else None):
+                continue
+            if (sandbox := sandbox_of(path)) is not None:
+                drift.sandboxes[sandbox] = is_firewall or drift.sandboxes.get(sandbox, False)
+            elif is_firewall:
+                drift.tables.add(path)
+            else:
                 drift.is_routing = True
-            elif number is None or number in self._namespaces:
-                names = _device_name if number is None else None
-                drift.is_routing |= events.is_routing_change(received, names)
-                if names is not None:
-                    drift.has_foreign_links |= events.is_foreign_link(received, names)
-        for number, received in _receive(self._firewall):
-            if received is None:
-                drift.tables |= {None, *self._namespaces.values()}
-            elif events.is_firewall_change(received) and (
-                number is None or number in self._namespaces
-            ):
-                drift.tables.add(None if number is None else self._namespaces[number])
         return drift
 
+    def _readable(self) -> list[tuple[Path | None, socket.socket]]:
+        ready = [] if self._poller.closed else self._poller.poll(0, len(self._sockets))
+        return [self._sockets[descriptor] for descriptor, _ in ready]
 
-def _nsid_of(path: Path) -> int:
-    """Return the namespace ID (nsid) for `path`, assigning one first if necessary."""
-    descriptor = open_namespace(path)
+    def _subscribe(self, path: Path | None) -> None:
+        def subscribe() -> None:
+            for family, groups in _GROUPS.items():
+                listener = _open(family, groups)
+                self._sockets[listener.fileno()] = path, listener
+                self._poller.register(listener, select.EPOLLIN)
+
+        run_in_namespace(path, subscribe)
+
+
+def _has_change(listener: socket.socket, drift: Drift, names: events.DeviceNames | None) -> bool:
+    """Return whether a socket reports a change, or may have. Also set `drift.has_foreign_links`."""
+    if (datagrams := _receive(listener)) is None:
+        return True
+    messages = (received for data in datagrams for received in unpack_messages(data))
     try:
-        with Channel() as channel:
-            channel.request(rt.assign_nsid(descriptor), ignore=(errno.EEXIST,))
-            return rt.read_nsid(channel.query(rt.get_nsid(descriptor)))
-    finally:
-        os.close(descriptor)
+        for received in islice(messages, EVENTS_MAX):
+            if events.is_firewall_change(received) or events.is_routing_change(received, names):
+                return True
+            drift.has_foreign_links |= names is not None and events.is_foreign_link(received, names)
+        return next(messages, None) is not None
+    except MalformedNetlinkError:
+        return True
 
 
 def _open(family: int, groups: tuple[int, ...]) -> socket.socket:
@@ -160,7 +183,9 @@ def _open(family: int, groups: tuple[int, ...]) -> socket.socket:
     sock = socket.socket(socket.AF_NETLINK, kind, family)
     try:
         sock.bind((_OWN_PORT + os.getpid(), 0))
-        sock.setsockopt(_SOL_NETLINK, _LISTEN_ALL_NSID, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
+        if family == NETLINK_NETFILTER:
+            _ignore_sender(sock, os.getpid())
         for group in groups:
             sock.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
     except OSError:
@@ -178,27 +203,20 @@ def _ignore_sender(listener: socket.socket, port: int) -> None:
     attach_filter(listener, [(LOAD_WORD, 0, 0, _SENDER_OFFSET), is_sender, DROP, ACCEPT])
 
 
-def _receive(listener: socket.socket) -> Iterator[tuple[int | None, Received | None]]:
-    """Yield a (namespace ID, message) pair for each pending notification.
-
-    The ID is None for the node's own namespace. A message of None means that notifications were
-    lost.
-    """
-    while True:
+def _receive(listener: socket.socket) -> list[bytes] | None:
+    """Consume the pending datagrams, and return those of the kernel, or None if some were lost."""
+    found, is_lost = list[bytes](), False
+    for _ in range(EVENTS_MAX):
         try:
-            data, ancillary, _, _ = listener.recvmsg(_RECEIVE_BYTES, socket.CMSG_SPACE(4))
+            data, (sender, _) = listener.recvfrom(_RECEIVE_BYTES)
         except OSError as error:
-            if error.errno != errno.ENOBUFS:
-                return  # no more messages, or the socket was closed
-            yield None, None
-            continue
-        numbers = [
-            _NUMBER.unpack(value)[0]
-            for level, kind, value in ancillary
-            if (level, kind) == (_SOL_NETLINK, _LISTEN_ALL_NSID)
-        ]
-        for received in unpack_messages(data):
-            yield (numbers[0] if numbers else None), received
+            if error.errno != errno.ENOBUFS:  # no more messages, or the socket was closed
+                return None if is_lost else found
+            is_lost = True
+        else:
+            if sender == 0:  # a task with NET_ADMIN can send anything
+                found.append(data)
+    return None
 
 
 def _device_name(index: int) -> str:

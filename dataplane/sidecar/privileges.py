@@ -31,6 +31,7 @@ from dataplane.libseccomp import LIBRARY, Condition, Operator, Rule, load_filter
 
 _CAP_SETGID, _CAP_SETUID, _CAP_SETPCAP = 1 << 6, 1 << 7, 1 << 8
 _CAP_NET_RAW, _CAP_SYS_CHROOT, _CAP_SYS_ADMIN = 1 << 13, 1 << 18, 1 << 21
+_CAP_NET_ADMIN = 1 << 12
 _SETUP_CAPABILITIES = _CAP_SETGID | _CAP_SETUID | _CAP_SETPCAP | _CAP_SYS_CHROOT
 _CAPABILITY_HEADER = struct.pack("Ii", 0x20080522, 0)
 """_LINUX_CAPABILITY_VERSION_3, for the calling thread."""
@@ -38,6 +39,7 @@ _PR_SET_DUMPABLE, _PR_SET_KEEPCAPS, _PR_CAPBSET_DROP = 4, 8, 24
 _PR_SET_NO_NEW_PRIVS, _PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE = 38, 47, 2
 _CLONE_THREAD = 0x10000
 _SOCK_TYPE_MASK = 0xF
+_NETLINK_NETFILTER, _SO_SNDBUFFORCE = 12, 32
 _PROC = Path("/proc/self")
 _LAZY_IMPORTS = ("array", "unicodedata")
 """Modules that `socket` (since Python 3.14) and `traceback` import on first use."""
@@ -81,6 +83,8 @@ class Profile:
     can_pair: bool = False
     """Whether it may create pairs of Unix stream sockets, which cannot be connected elsewhere."""
     has_threads: bool = False
+    can_use_netfilter: bool = False
+    """Whether it may create netlink sockets for netfilter, but not those for devices and routes."""
 
 
 DNS = Profile(65521, can_connect=True, extra_calls=("listen",))
@@ -108,6 +112,8 @@ It then changes its root to an empty directory, before it accepts a connection. 
 way back, because that would take a subdirectory or fchdir(2).
 """
 COLLECTOR = Profile(65525)
+NFTABLES = Profile(65526, _CAP_NET_ADMIN, can_use_netfilter=True)
+"""The privileges of the helper in `dataplane.kernel.rules.confined_nft`."""
 
 
 def drop_privileges(profile: Profile) -> None:
@@ -240,6 +246,10 @@ def _rules(profile: Profile) -> Iterator[Rule]:
     if profile.can_pair:
         is_stream = (1, Operator.MASKED_EQ, _SOCK_TYPE_MASK, socket.SOCK_STREAM)
         yield Rule(("socketpair",), (_equals(0, socket.AF_UNIX), is_stream))
+    if profile.can_use_netfilter:
+        yield Rule(("socket",), (_equals(0, socket.AF_NETLINK), _equals(2, _NETLINK_NETFILTER)))
+        for option in (socket.SO_SNDBUF, socket.SO_RCVBUF, _SO_SNDBUFFORCE):
+            yield Rule(("setsockopt",), (_equals(1, socket.SOL_SOCKET), _equals(2, option)))
     if profile.has_threads:
         yield Rule(("clone",), ((0, Operator.MASKED_EQ, _CLONE_THREAD, _CLONE_THREAD),))
         yield Rule(("prctl",), (_equals(0, _PR_SET_NO_NEW_PRIVS),))  # HAProxy warns otherwise

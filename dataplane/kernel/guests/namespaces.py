@@ -17,7 +17,7 @@ from pathlib import Path
 from dataplane.guests import GuestTarget, GuestUnavailableError
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
-from dataplane.kernel.netlink.channel import Channel
+from dataplane.kernel.netlink.channel import Channel, limit_dumps
 from dataplane.kernel.netns import is_namespace, run_in_namespace
 
 _OWN = Path("/proc/thread-self/ns/net")
@@ -80,8 +80,9 @@ def opened(path: Path, identity: str | None = None) -> Generator[Path]:
 
 
 def _describe() -> GuestTarget:
-    names = dict(socket.if_nameindex())
+    limit_dumps()
     with Channel() as channel:
+        names = {it.index: it.name for it in dumps.read_links(channel.dump(rt.list_links()))}
         routes = dumps.read_routes(channel.dump(rt.list_routes()))
     defaults = (r for r in routes if r.table == rt.RT_TABLE_MAIN and not r.destination.prefixlen)
     return GuestTarget(

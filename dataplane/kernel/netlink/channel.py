@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import socket
+import threading
 from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Self
@@ -39,6 +40,24 @@ _BATCH_MESSAGES = 256
 _TIMEOUT_S = 10.0
 _DUMP_RETRIES = 5
 _NLM_F_DUMP_INTR = 0x10
+DUMP_COST_MAX = 1 << 16
+"""The budget of `limit_dumps`: about 65,000 conntrack entries, 30,000 routes or 1,400 devices."""
+_SUBSYSTEM_CONNTRACK = 1
+_budget = threading.local()
+
+
+def limit_dumps() -> None:
+    """Limit the total size of the calling thread's dumps, in a namespace that is not trusted."""
+    _budget.left = DUMP_COST_MAX
+
+
+def _charge(received: Received) -> None:
+    if hasattr(_budget, "left"):
+        # Honest tasks have many conntrack entries, of which only a few attributes are parsed.
+        unit_bytes = 256 if received.type >> 8 == _SUBSYSTEM_CONNTRACK else 32
+        _budget.left -= 1 + len(received.body) // unit_bytes
+        if _budget.left < 0:
+            raise OSError("the namespace has too many devices, routes, rules or connections")
 
 
 class NetlinkError(OSError):
@@ -53,7 +72,7 @@ class Channel:
             socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, family
         )
         self._sequence = 0
-        self._socket.bind((0, 0))
+        self._socket.connect((0, 0))  # otherwise, a task with NET_ADMIN could forge responses
         self._socket.settimeout(_TIMEOUT_S)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
         self._socket.setsockopt(_SOL_NETLINK, _NETLINK_CAP_ACK, 1)
@@ -116,6 +135,7 @@ class Channel:
 
         Raises:
             NetlinkError: If the kernel rejects the request.
+            OSError: If the thread has exceeded the budget of `limit_dumps`.
         """
         for _ in range(_DUMP_RETRIES):
             found, is_interrupted = self._dump(message, count_max, must_exist=must_exist)
@@ -164,6 +184,7 @@ class Channel:
                     if code == errno.ENOENT and not must_exist:
                         return [], False
                     raise NetlinkError(code, os.strerror(code))
+                _charge(received)
                 found.append(received)
                 if len(found) == count_max:
                     return found, False

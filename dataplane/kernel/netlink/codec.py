@@ -27,7 +27,7 @@ _ATTRIBUTE = struct.Struct("=HH")
 _INT = struct.Struct("=i")
 
 
-class MalformedNetlinkError(Exception):
+class MalformedNetlinkError(OSError):
     """The data is not a valid netlink message."""
 
 

@@ -10,7 +10,6 @@ Source: rtnetlink(7), linux/rtnetlink.h, linux/if_link.h, linux/neighbour.h, lin
 from __future__ import annotations
 
 import struct
-import sys
 from ipaddress import IPv4Address, IPv4Network, IPv6Network
 
 from dataplane.addressing import Address, Prefix
@@ -19,13 +18,11 @@ from dataplane.kernel.netlink.codec import (
     NLM_F_EXCL,
     NLM_F_REPLACE,
     Message,
-    Received,
     attribute,
     attribute_text,
     attribute_u8,
     attribute_u32,
     nested,
-    unpack_attributes,
 )
 
 _AF_UNSPEC, AF_INET, AF_BRIDGE, AF_INET6 = 0, 2, 7, 10
@@ -39,7 +36,6 @@ RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 20, 21, 22
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTM_NEWNEIGH, RTM_DELNEIGH, RTM_GETNEIGH = 28, 29, 30
 RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
-_RTM_NEWNSID, _RTM_GETNSID = 88, 90
 
 IFF_UP, IFF_LOWER_UP = 1, 0x10000
 IFLA_ADDRESS, IFLA_IFNAME, IFLA_MTU, IFLA_LINK = 1, 3, 4, 5
@@ -70,8 +66,6 @@ NUD_PERMANENT, NUD_NOARP = 0x80, 0x40
 FRA_PRIORITY, FRA_FWMARK, FRA_TABLE, FRA_FWMASK = 6, 10, 15, 16
 _FR_ACT_TO_TBL = 1
 
-_NETNSA_NSID, _NETNSA_FD = 1, 3
-_RTGENMSG = bytes(4)
 
 _IFINFO = struct.Struct("=BxHiII")
 _IFADDR = struct.Struct("=BBBBI")
@@ -499,27 +493,6 @@ def list_rules(family: int = AF_INET) -> Message:
 def list_neighbors(family: int) -> Message:
     """Build a dump request for the neighbor entries of a family, or FDB entries (AF_BRIDGE)."""
     return Message(RTM_GETNEIGH, 0, _NDMSG.pack(family, 0, 0, 0, 0, 0))
-
-
-def assign_nsid(descriptor: int) -> Message:
-    """Build a request that assigns an ID (nsid) to the namespace with this file descriptor.
-
-    The ID is valid in the namespace of the request. It fails with EEXIST if one is already
-    assigned.
-    """
-    number = attribute(_NETNSA_NSID, struct.pack("=i", -1))  # let the kernel choose
-    return Message(_RTM_NEWNSID, 0, _RTGENMSG + number + attribute_u32(_NETNSA_FD, descriptor))
-
-
-def get_nsid(descriptor: int) -> Message:
-    """Build a request for the ID (nsid) of the namespace with this file descriptor."""
-    return Message(_RTM_GETNSID, 0, _RTGENMSG + attribute_u32(_NETNSA_FD, descriptor))
-
-
-def read_nsid(answer: Received) -> int:
-    """Return the namespace ID in the response to `get_nsid`, or -1 if none is assigned."""
-    attributes = unpack_attributes(answer.body[len(_RTGENMSG) :])
-    return int.from_bytes(attributes[_NETNSA_NSID], sys.byteorder, signed=True)
 
 
 def _ifinfo(index: int = 0, *, up: bool = False) -> bytes:

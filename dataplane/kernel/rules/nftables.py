@@ -7,6 +7,8 @@ The library waits for the kernel with select(2), and aborts the process if its s
 is 1024 or higher. Each call therefore runs in a new thread with a private descriptor table that
 contains only the standard streams, so the socket always gets a low number.
 
+Neither runner is safe in a namespace whose ruleset a task can write: see `confined_nft`.
+
 Source: libnftables(3), select(2), close_range(2).
 """
 
@@ -82,10 +84,15 @@ class LibraryNft:
         Raises:
             NftError: If the transaction is rejected.
         """
-        run_in_thread(lambda: self._run(commands, is_check=is_check))
 
-    def _run(self, commands: str, *, is_check: bool) -> None:
-        _take_own_descriptors()
+        def run() -> None:
+            _take_own_descriptors()
+            self.run_in_this_thread(commands, is_check=is_check)
+
+        run_in_thread(run)
+
+    def run_in_this_thread(self, commands: str, *, is_check: bool) -> None:
+        """Like `run`, for a process that has few open descriptors."""
         library = self._library
         # A context's socket is tied to the namespace it was created in, so contexts are not reused.
         context = library.nft_ctx_new(0)
@@ -95,7 +102,7 @@ class LibraryNft:
             library.nft_ctx_set_dry_run(context, is_check)
             if library.nft_run_cmd_from_buffer(context, commands.encode()) != 0:
                 error: bytes = library.nft_ctx_get_error_buffer(context) or b""
-                raise NftError(_shortened(error.decode(errors="replace")))
+                raise NftError(shortened(error.decode(errors="replace")))
         finally:
             library.nft_ctx_free(context)
 
@@ -124,7 +131,7 @@ class CommandNft:
         except (OSError, subprocess.TimeoutExpired) as error:
             raise NftError(f"failed to run nft: {error}") from error
         if finished.returncode != 0:
-            raise NftError(_shortened(finished.stderr))
+            raise NftError(shortened(finished.stderr))
 
 
 def _take_own_descriptors() -> None:
@@ -157,7 +164,7 @@ def find_nft() -> Nft | None:
         return CommandNft() if shutil.which("nft") else None
 
 
-def _shortened(message: str) -> str:
+def shortened(message: str) -> str:
     """Return one printable line. nft's suggestions quote names that a task may have chosen."""
     line = " ".join(message.split())[:_MESSAGE_LENGTH_MAX]
     return "".join(it if it.isprintable() else "?" for it in line)

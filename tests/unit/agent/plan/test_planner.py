@@ -517,3 +517,14 @@ def test_sandbox_has_user_namespace_for_net_admin_alone(added: tuple[str, ...]) 
     one = task(options=ContainerOptions(capabilities_added=added))
     seen = replace(view(), assignment=assignment(one))
     assert planned(seen).sandboxes[0].has_user_namespace == (added == ("CAP_NET_ADMIN",))
+
+
+def test_sandbox_is_writable_with_net_admin() -> None:
+    def is_writable(*added: str) -> bool:
+        one = task(options=ContainerOptions(capabilities_added=added))
+        return planned(replace(view(), assignment=assignment(one))).sandboxes[0].is_writable
+
+    assert is_writable("CAP_NET_ADMIN")
+    assert is_writable("CAP_NET_ADMIN", "CAP_SYS_TIME")
+    assert is_writable("ALL")
+    assert not is_writable("CAP_NET_RAW")

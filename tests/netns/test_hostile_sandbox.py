@@ -1,0 +1,384 @@
+"""Whatever a task with NET_ADMIN does to its sandbox, the driver survives and serves the others."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import socket
+import struct
+from collections.abc import AsyncGenerator, Generator
+from dataclasses import replace
+from ipaddress import IPv4Address, IPv4Network
+from pathlib import Path
+
+import pytest
+
+from dataplane.kernel import netns
+from dataplane.kernel.counters import KernelMeter
+from dataplane.kernel.names import FILTER_TABLE, TABLE, is_port_name
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.channel import DUMP_COST_MAX, NETLINK_NETFILTER, Channel
+from dataplane.kernel.netlink.codec import (
+    NLM_F_CREATE,
+    NLM_F_REQUEST,
+    Message,
+    attribute,
+    attribute_text,
+    nested,
+    pack_message,
+    unpack_messages,
+)
+from dataplane.kernel.repairs import BURST
+from dataplane.kernel.rules import confined_nft
+from dataplane.kernel.rules.nftables import LibraryNft
+from dataplane.kernel.watch import EVENTS_MAX, DriftWatcher
+from dataplane.plan import NodePlan, VirtualService
+from dataplane.policy import Callers, Policy
+from tests.netns.lab import Lab, lab, tcp_request
+from tests.netns.test_dual_stack import shell
+from tests.netns.wire import encode_plan
+from tests.netns.world import NETWORK, TCP_PORT, VIP, Replica, World
+from tests.prerequisites import LIBNFTABLES, requires
+
+pytestmark = requires(LIBNFTABLES)
+
+HOSTILE, GOOD, LATE = Replica("hostile", 1, 11), Replica("good", 1, 12), Replica("late", 1, 13)
+BEFORE = World(1, (HOSTILE, GOOD), (GOOD,))
+AFTER = World(1, (HOSTILE, GOOD, LATE), (LATE,))
+OPEN = Policy((Callers(frozenset({GOOD.address})),))
+_NEW_TABLE, _NEW_CHAIN, _NEW_RULE, _NEW_SET, _NEW_ELEMENT = 0, 3, 6, 9, 12
+_INET, _IP = 1, 2
+_NFTABLES_GROUP = 1 << 6
+UNKNOWN_TYPEOF = bytes([3, 8, 0, 4]) + struct.pack("=I", 250) + bytes([1, 0])
+"""A set's user data, whose `typeof` has the expression type 250. It crashes libnftables 1.0.6."""
+
+
+def plan_of(world: World, policy: Policy | None = None) -> NodePlan:
+    plan = world.plan(1)
+    sandboxes = (
+        replace(it, is_writable=True, has_user_namespace=True, policy=policy)
+        if it.id == HOSTILE.name
+        else it
+        for it in plan.sandboxes
+    )
+    return replace(plan, sandboxes=tuple(sandboxes))
+
+
+@pytest.fixture
+async def one(tmp_path: Path) -> AsyncGenerator[Lab]:
+    async with lab(tmp_path, nodes=1) as made:
+        yield made
+
+
+@pytest.fixture
+def place(tmp_path: Path) -> Generator[Path]:
+    """Yield a namespace that is pinned like a sandbox."""
+    path = tmp_path / "t-hostile"
+    netns.create_namespace(path, has_user_namespace=True)
+    yield path
+    netns.delete_namespace(path)
+
+
+def be32(kind: int, value: int) -> bytes:
+    return attribute(kind, struct.pack("!I", value))
+
+
+def netfilter_socket(place: Path) -> socket.socket:
+    return netns.open_socket_in(place, socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
+
+
+def create(sender: socket.socket, family: int, table: str, *objects: tuple[int, bytes]) -> None:
+    """Send one transaction with (message type, attributes) pairs, bypassing libnftables."""
+    header, subsystem = struct.pack("!BxH", family, 0), struct.pack("!BxH", 0, 10)
+    in_table = header + attribute_text(1, table)
+    middle = (Message(10 << 8 | kind, NLM_F_CREATE, in_table + body) for kind, body in objects)
+    batch = (Message(16, 0, subsystem), *middle, Message(17, 0, subsystem))
+    sender.send(b"".join(pack_message(it, 1, NLM_F_REQUEST) for it in batch))
+
+
+def new_set(name: str, user_data: bytes, key_type: int = 7, length: int = 4) -> tuple[int, bytes]:
+    key = be32(4, key_type) + be32(5, length)
+    return _NEW_SET, attribute_text(2, name) + key + be32(10, 1) + attribute(13, user_data)
+
+
+def add_crashing_set(place: Path, table: str = TABLE) -> None:
+    with netfilter_socket(place) as sender:
+        create(sender, _IP, table, (_NEW_TABLE, b""), new_set("crash", UNKNOWN_TYPEOF))
+
+
+def add_routes(place: Path, count: int) -> None:
+    def add() -> None:
+        first = int(IPv4Address("10.0.0.0"))
+        with Channel() as channel:
+            routes = (rt.set_route(IPv4Network(first + n), index=1) for n in range(count))
+            channel.request(rt.set_link(1), *routes)
+
+    netns.run_in_namespace(place, add)
+
+
+def ports(made: Lab) -> tuple[int, int]:
+    """Return the numbers of veth pairs on the network's bridge and on the node."""
+    node = made.nodes[1]
+    on_bridge, on_node = (
+        sum(is_port_name(name) for _, name in netns.run_in_namespace(it, socket.if_nameindex))
+        for it in (node.directory / "netns" / f"n-{NETWORK}", node.namespace)
+    )
+    return on_bridge, on_node
+
+
+async def check_others_are_updated(made: Lab, policy: Policy | None = None) -> dict[str, str]:
+    """Start a task and move the VIP to it. Return the errors by sandbox."""
+    reply = await made.nodes[1].request(encode_plan(plan_of(AFTER, policy)))
+    assert reply.broken.keys() <= {HOSTILE.name}
+    await made.serve(LATE)
+    assert (await tcp_request(made.sandbox(GOOD), VIP, TCP_PORT))[0] == LATE.name
+    made.stop(LATE.name)
+    return reply.broken
+
+
+async def test_writable_sandbox_gets_its_rules_from_the_helper(one: Lab) -> None:
+    """Unlike the crash, this does not depend on the version of libnftables."""
+    node, ports_used = one.nodes[1], frozenset({("tcp", 1), ("udp", 2), ("sctp", 3)})
+    policy = replace(OPEN, published=ports_used)
+    await node.apply(plan_of(replace(BEFORE, is_dual_stack=True), policy))
+    after = plan_of(replace(AFTER, is_dual_stack=True), policy)
+    with (
+        netfilter_socket(one.sandbox(HOSTILE)) as ours,
+        netfilter_socket(one.sandbox(GOOD)) as good,
+    ):
+        for listener in (ours, good):
+            listener.bind((0, _NFTABLES_GROUP))
+        await node.apply(after)
+        helper, driver = (next(unpack_messages(it.recv(1 << 16))).port for it in (ours, good))
+    assert helper != driver
+    await one.serve(LATE)
+    assert (await tcp_request(one.sandbox(HOSTILE), VIP, TCP_PORT))[0] == LATE.name
+    assert await node.apply(after) == 0
+
+
+@pytest.mark.slow
+async def test_large_table_of_a_writable_sandbox_is_written_and_repaired(one: Lab) -> None:
+    """In its user namespace, the helper cannot enlarge its socket buffer."""
+    plan = plan_of(BEFORE)
+    services = tuple(VirtualService(VIP + n, (GOOD.address, LATE.address)) for n in range(1000))
+    plan = replace(plan, networks=(replace(plan.networks[0], services=services),))
+    await one.nodes[1].apply(plan)
+    shell(one.sandbox(HOSTILE), f"nft flush chain ip {TABLE} output_nat")
+    await one.nodes[1].apply(plan)
+    assert "@vips" in shell(one.sandbox(HOSTILE), f"nft list chain ip {TABLE} output_nat")
+
+
+@pytest.mark.parametrize("table", [TABLE, pytest.param("other", marks=pytest.mark.slow)])
+async def test_driver_survives_a_set_that_crashes_libnftables(one: Lab, table: str) -> None:
+    node = one.nodes[1]
+    await node.apply(plan_of(BEFORE))
+    add_crashing_set(one.sandbox(HOSTILE), table)
+    broken = await check_others_are_updated(one)
+    assert all("nftables exited with -11" in it for it in broken.values())  # if it has the bug
+    if table == TABLE:
+        await node.kill()
+        await node.start()
+        await node.request(encode_plan(plan_of(BEFORE)))
+        assert ports(one) == (2, 2)
+        await node.apply(plan_of(replace(BEFORE, replicas=(GOOD,))))
+        assert ports(one) == (1, 1)
+
+
+async def test_sandbox_that_blocks_its_new_policy_is_disconnected(one: Lab) -> None:
+    """The task hides its devices, and makes its socket the only one that may change the table."""
+    await one.nodes[1].apply(plan_of(BEFORE, OPEN))
+    place = one.sandbox(HOSTILE)
+    with netfilter_socket(place) as owner:
+        create(owner, _INET, FILTER_TABLE, (2, b""), (_NEW_TABLE, be32(2, 2)))  # NFT_TABLE_F_OWNER
+        shell(place, "ip link set eth0 down; ip link set eth0 name hidden up")
+        assert HOSTILE.name in await check_others_are_updated(one, Policy((Callers(),)))
+        assert ports(one) == (2, 2)
+    await one.nodes[1].apply(plan_of(AFTER, OPEN))
+    assert ports(one) == (3, 3)
+
+
+async def test_renamed_interface_is_disconnected_from_its_network(one: Lab) -> None:
+    plan = plan_of(BEFORE)
+    await one.nodes[1].apply(plan)
+    shell(
+        one.sandbox(HOSTILE),
+        r"""ip link set eth0 down; ip link set eth0 name "$(printf 'e\377\033')" up
+        for name in eth0 eth00 eth٣ eth99; do ip link add $name type bridge; done""",
+    )
+    hostile = replace(plan.sandboxes[0], interfaces=(), numbers=(1,))
+    await one.nodes[1].apply(replace(plan, sandboxes=(hostile, *plan.sandboxes[1:])))
+    assert ports(one) == (1, 2)
+
+
+def test_dumps_of_a_sandbox_share_one_budget(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def dump_repeatedly() -> None:
+        with Channel() as channel:
+            for _ in range(100):
+                channel.dump(rt.list_links())
+
+    monkeypatch.setattr("dataplane.kernel.netlink.channel.DUMP_COST_MAX", 1000)
+    with pytest.raises(OSError, match="too many"):
+        netns.run_in_namespace(place, dump_repeatedly)
+
+
+@pytest.mark.slow
+async def test_sandbox_with_too_many_routes_fails_alone(one: Lab) -> None:
+    await one.nodes[1].apply(plan_of(BEFORE, OPEN))
+    await one.nodes[1].kill()
+    add_routes(one.sandbox(HOSTILE), DUMP_COST_MAX // 2)
+    await one.nodes[1].start()
+    assert "too many" in (await check_others_are_updated(one, OPEN))[HOSTILE.name]
+    assert ports(one) == (2, 2)  # its policy cannot be verified
+
+
+async def test_repairs_are_limited_for_each_sandbox(one: Lab) -> None:
+    node, plan = one.nodes[1], BEFORE.plan(1)
+    await node.apply(plan)
+
+    async def is_repaired(replica: Replica) -> bool:
+        netns.run_in_namespace(one.sandbox(replica), lambda: LibraryNft().run("flush ruleset"))
+        return await node.apply(plan) > 0
+
+    assert [await is_repaired(HOSTILE) for _ in range(BURST + 1)] == [*[True] * BURST, False]
+    assert await is_repaired(GOOD)
+    await check_others_are_updated(one)
+
+
+def test_flood_of_notifications_implicates_only_its_sandbox(place: Path, tmp_path: Path) -> None:
+    def watch() -> None:
+        with contextlib.closing(DriftWatcher(tmp_path)) as watcher:
+            watcher.follow()
+            with netfilter_socket(place) as sender:
+                sender.bind((os.getpid() + 1, 0))  # as another process
+                with contextlib.suppress(ConnectionRefusedError):
+                    sender.sendto(b"forged", (0, _NFTABLES_GROUP))
+                assert not watcher.read_drift().sandboxes
+                for number in range(EVENTS_MAX):
+                    create(sender, _IP, f"own{number}", (_NEW_TABLE, b""))
+            drift = watcher.read_drift()
+            assert (bool(drift), drift.sandboxes) == (False, {"hostile": True})
+
+    netns.create_namespace(node := tmp_path / "node")
+    try:
+        netns.run_in_namespace(node, watch)
+    finally:
+        netns.delete_namespace(node)
+
+
+def test_task_cannot_forge_netlink_responses(place: Path) -> None:
+    def forge() -> None:
+        with (
+            Channel(NETLINK_NETFILTER),  # its port is the PID
+            netfilter_socket(place) as sender,
+            pytest.raises(ConnectionRefusedError),
+        ):
+            sender.sendto(b"forged", (os.getpid(), 0))
+
+    netns.run_in_namespace(place, forge)
+
+
+def run_compromised(place: Path, monkeypatch: pytest.MonkeyPatch, code: str) -> None:
+    """Run `code` in a helper, at the point where libnftables would read the ruleset."""
+    patch = (
+        f"it.LibraryNft.run_in_this_thread = lambda *_, **__: exec({code!r}, globals()); it.main()"
+    )
+    program = "import socket; " + confined_nft._PROGRAM.replace("it.main()", patch)  # pyright: ignore[reportPrivateUsage]
+    monkeypatch.setattr(confined_nft, "_PROGRAM", program)
+    nft = confined_nft.ConfinedNft(LibraryNft())
+    nft.writable = [place]
+    netns.run_in_namespace(place, lambda: nft.run(""))
+
+
+ESCAPES = """
+netfilter = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 12)
+for attempt in (
+    lambda: open("/etc/passwd"),
+    lambda: socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE),
+    lambda: socket.socket(socket.AF_UNIX),
+    lambda: socket.socket(),
+    lambda: netfilter.setsockopt(socket.SOL_SOCKET, 32, 1),  # SO_SNDBUFFORCE: the host's NET_ADMIN
+    lambda: it.os.kill(1, 0),
+    it.os.fork,
+    lambda: bytearray(it.MEMORY_BYTES_MAX),
+    lambda: [it.os.write(1, bytes(4096)) for _ in range(2)],
+):
+    try:
+        attempt()
+    except (OSError, MemoryError):
+        continue
+    it.os._exit(9)
+"""
+
+
+def test_helper_is_confined(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run_compromised(place, monkeypatch, ESCAPES)
+
+
+@pytest.mark.parametrize(
+    ("code", "error"),
+    [
+        ("it.ctypes.string_at(0)", "exited with -11"),
+        ("it.subprocess.time.sleep(60)", "timed out"),
+        pytest.param("while True: pass", "exited with -9", marks=pytest.mark.slow),
+    ],
+)
+def test_helper_that_crashes_or_hangs_is_an_error(
+    place: Path, monkeypatch: pytest.MonkeyPatch, code: str, error: str
+) -> None:
+    monkeypatch.setattr(confined_nft, "TIMEOUT_S", 0.2 if error == "timed out" else 60)
+    with pytest.raises(OSError, match=error):
+        run_compromised(place, monkeypatch, code)
+
+
+def random_user_data(rng: random.Random, depth: int = 2) -> bytes:
+    """Return type-length-value attributes like libnftnl's, with arbitrary contents."""
+    values = [
+        random_user_data(rng, depth - 1)
+        if depth and rng.random() < 0.5
+        else struct.pack("=I", rng.choice((rng.randrange(40), 250, rng.getrandbits(32))))
+        for _ in range(rng.randrange(4))
+    ]
+    return b"".join(bytes([rng.randrange(8), len(it)]) + it for it in values)
+
+
+def random_objects(rng: random.Random) -> list[tuple[int, bytes]]:
+    """Return a set with an element, or a chain with a rule. Some have hivewire's own names."""
+    name = rng.choice(("balanced", "refused", "vips", "vip_198_19_0_200", "input", "x\x1b\xff"))
+    data, length = random_user_data(rng), rng.choice((1, 4, 16, 64))
+    packets = attribute(2, rng.randbytes(8))
+    counter = attribute_text(1, "counter") + nested(2, packets)
+    if rng.random() < 0.5:
+        element = nested(1, nested(1, attribute(1, rng.randbytes(length))), nested(7, counter))
+        user_data = rng.choice((data, data, UNKNOWN_TYPEOF))
+        return [
+            new_set(name, user_data, rng.getrandbits(rng.choice((6, 32))), length),
+            (_NEW_ELEMENT, attribute_text(2, name) + nested(3, element)),
+        ]
+    value = nested(2, attribute(1, rng.randbytes(min(length, 16))))
+    immediate = attribute_text(1, "immediate") + nested(2, be32(1, 1), value)
+    expressions = nested(4, nested(1, counter), nested(1, immediate))
+    return [
+        (_NEW_CHAIN, attribute_text(3, name) + attribute(12, data)),
+        (_NEW_RULE, attribute_text(2, name) + expressions + attribute(7, data)),
+    ]
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 20))]
+)
+async def test_driver_and_meter_survive_random_rulesets(one: Lab, seed: int) -> None:
+    node, rng = one.nodes[1], random.Random(seed)
+    await node.apply(plan_of(BEFORE, OPEN))
+    with netfilter_socket(one.sandbox(HOSTILE)) as sender:
+        for family, table in ((_IP, TABLE), (_INET, FILTER_TABLE), (_IP, "other")):
+            create(sender, family, table, (_NEW_TABLE, b""), (2, b""), (_NEW_TABLE, b""))
+            for _ in range(4):
+                create(sender, family, table, *random_objects(rng))
+    meter = KernelMeter(node.directory, node.namespace, plan_of(BEFORE, OPEN))
+    assert GOOD.name in (await meter.counters()).sandboxes
+    assert all(count < 1 << 63 for count in (await meter.filtered()).denied.values())
+    assert frozenset({str(GOOD.address)}) in next(
+        iter((await meter.backends([f"{NETWORK}/{VIP}"])).values())
+    )
+    await check_others_are_updated(one, OPEN)
