@@ -23,6 +23,13 @@ ADDRESS, FROM = "hivewire.port.8080.address", "hivewire.port.8080.from"
 OFFICE = {FROM: "203.0.113.0/28"}
 
 
+@pytest.fixture
+async def api(outside: Caller) -> Caller:
+    """Return a client for an encrypted cluster, in which a restriction causes no warning."""
+    await outside.post("/swarm/init", {"EncryptNetworks": True})
+    return outside
+
+
 def publishing(labels: dict[str, str], port: int = 8080) -> dict[str, object]:
     ports = [{"TargetPort": 80, "PublishedPort": port}]
     return service_spec(Labels=labels, EndpointSpec={"Ports": ports})

@@ -31,6 +31,13 @@ WITH_CA = {"client-ca": "ca"}
 OFFICE = {"from": "192.0.2.0/24"}
 
 
+@pytest.fixture
+async def api(outside: Caller) -> Caller:
+    """Return a client for an encrypted cluster, in which a restriction causes no warning."""
+    await outside.post("/swarm/init", {"EncryptNetworks": True})
+    return outside
+
+
 @pytest.fixture(autouse=True)
 async def secrets(api: Caller) -> None:
     for each in (secret("*.test"), {**secret("*.test"), "Name": "new"}, CA):
