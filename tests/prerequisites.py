@@ -148,6 +148,13 @@ LOCAL_CLUSTER = Prerequisite(
     (NFTABLES, program("ip")),
 )
 
+_GETPID_32 = 'int main() { __asm__("mov $20, %eax; int $0x80"); }'
+X86_CALLS = Prerequisite(
+    "32-bit x86 system calls",
+    "use an x86-64 kernel with IA32 emulation",
+    succeeds(f"echo {shlex.quote(_GETPID_32)} | cc -xc - && ./a.out"),
+    (program("cc"),),
+)
 HAPROXY = Prerequisite("HAProxy", INSTALL, find_haproxy)
 DOCKER = program("docker")
 IMAGES = Prerequisite(

@@ -66,6 +66,7 @@ _ANY_PORT = "PORT"
 ALLOW_LABEL = "hivewire.allow"
 ANTI_SPOOFING_LABEL = "hivewire.anti-spoofing"
 LINK_LOCAL_LABEL = "hivewire.allow-link-local"
+SOCKETCALL_LABEL = "hivewire.allow-socketcall"
 STACK_LABEL = "com.docker.stack.namespace"
 """Docker's label for the name of the stack that an object belongs to."""
 _PREFIX = "hivewire."
@@ -171,6 +172,16 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             BOOLEAN,
             "Allows the tasks to connect to 169.254.0.0/16. The range is blocked by default "
             "because cloud metadata services expose the host's credentials there.",
+        ),
+    ] = False
+    allows_socketcall: Annotated[
+        bool,
+        Label(
+            SOCKETCALL_LABEL,
+            BOOLEAN,
+            "Allows `socketcall(2)`, which most 32-bit x86 programs need for networking. The tasks "
+            "can then open `AF_VSOCK` and `AF_ALG` sockets. A change applies only to new tasks, so "
+            "use `service update --force`.",
         ),
     ] = False
     node_bound: Annotated[

@@ -74,7 +74,7 @@ class HostTaskDriver:
         """
         root = prepare.image_root(run_spec.image) or HOST_ROOT
         changes_root = root == HOST_ROOT and self._is_host_writable
-        launch = oci.to_shim_config(_configuration(run_spec, directory, sandbox))
+        launch = oci.to_shim_config(_configuration(run_spec, directory, sandbox), run_spec)
         launch.directory = str(directory)
         launch.sandbox = str(sandbox) if sandbox else ""
         launch.root = root

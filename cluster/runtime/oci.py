@@ -115,14 +115,16 @@ def configuration(
                 *([network] if sandbox else ()),
             ],
             "sysctl": {**(_sysctls() if sandbox else {}), **dict(options.sysctls)},
-            "seccomp": oci_profile(granted_capabilities(options)),
+            "seccomp": oci_profile(
+                granted_capabilities(options), allows_socketcall=run_spec.allows_socketcall
+            ),
             "maskedPaths": _MASKED,
             "readonlyPaths": _READ_ONLY,
         },
     }
 
 
-def to_shim_config(config: Json) -> ShimConfig:
+def to_shim_config(config: Json, run_spec: RunSpec) -> ShimConfig:
     """Convert an OCI configuration into launch parameters for a process that runs without crun.
 
     Only process settings, such as the command, user and capabilities, are converted. The caller
@@ -138,7 +140,7 @@ def to_shim_config(config: Json) -> ShimConfig:
         user=f"{user['uid']}:{user['gid']}",
         groups=tuple(map(str, user["additionalGids"])),
         capabilities=mask_of(capabilities),
-        filter=compile_filter(capabilities),
+        filter=compile_filter(capabilities, allows_socketcall=run_spec.allows_socketcall),
         may_gain_privileges=not process["noNewPrivileges"],
         oom_score_adjustment=process["oomScoreAdj"],
         rlimits=rlimits(config),
@@ -161,7 +163,7 @@ def to_exec_config(
             the command runs as another user.
         image: Configuration of the task's image, which can also set HOME.
     """
-    launch = to_shim_config(config)
+    launch = to_shim_config(config, run_spec)
     if spec.user:
         launch.user, launch.groups = spec.user, run_spec.options.groups
         if "HOME" not in dict((*image.environment, *run_spec.environment)):

@@ -8,7 +8,9 @@ Calls that require a capability are denied to tasks that lack it. A task could o
 capability in a new user namespace, and reach the code in which most kernel vulnerabilities were
 found.
 
-Invariant: calls that are not listed are denied, including those that future kernels add.
+Invariant: calls that are not listed fail with ENOSYS, including those that future kernels add. The
+default cannot be EPERM, because libseccomp accepts no rule that repeats the default action, and
+only an explicit rule denies socketcall(2).
 
 Source: the default profile of the Docker Engine (moby/profiles, seccomp/default.json);
 seccomp_rule_add(3).
@@ -35,7 +37,7 @@ ALLOWED = {
         name_to_handle_at newfstatat open openat openat2 readahead readlink readlinkat rename
         renameat renameat2 rmdir splice stat stat64 statfs statfs64 statx symlink symlinkat sync
         sync_file_range sync_file_range2 syncfs tee truncate truncate64 umask unlink unlinkat utime
-        utimensat utimensat_time64 utimes vmsplice chroot arm_fadvise64_64 arm_sync_file_range
+        utimensat utimensat_time64 utimes vmsplice arm_fadvise64_64 arm_sync_file_range
         listmount statmount""",
     "extended attributes": """
         fgetxattr flistxattr fremovexattr fsetxattr getxattr getxattrat lgetxattr listxattr
@@ -50,8 +52,7 @@ ALLOWED = {
         write writev""",
     "sockets": """
         accept accept4 bind connect getpeername getsockname getsockopt listen recv recvfrom recvmmsg
-        recvmmsg_time64 recvmsg send sendmmsg sendmsg sendto setsockopt shutdown socketcall
-        socketpair""",
+        recvmmsg_time64 recvmsg send sendmmsg sendmsg sendto setsockopt shutdown""",
     "memory": """
         brk cachestat madvise map_shadow_stack membarrier memfd_create memfd_secret mincore mlock
         mlock2 mlockall mmap mmap2 mprotect mremap mseal msync munlock munlockall munmap pkey_alloc
@@ -101,6 +102,7 @@ BY_CAPABILITY = {
         mount_setattr move_mount open_tree perf_event_open quotactl quotactl_fd setdomainname
         sethostname setns syslog umount umount2 unshare""",
     "CAP_SYS_BOOT": "reboot",
+    "CAP_SYS_CHROOT": "chroot",
     "CAP_SYS_MODULE": "delete_module finit_module init_module",
     "CAP_SYS_NICE": "get_mempolicy mbind set_mempolicy set_mempolicy_home_node",
     "CAP_SYS_PACCT": "acct",
@@ -110,6 +112,10 @@ BY_CAPABILITY = {
     "CAP_SYS_TTY_CONFIG": "vhangup",
 }
 """Additional system calls that each capability allows."""
+_DENIED = """
+    add_key io_uring_enter io_uring_register io_uring_setup kexec_file_load kexec_load keyctl
+    migrate_pages move_pages pivot_root request_key socketcall swapoff swapon userfaultfd"""
+"""System calls that fail with EPERM, as in Docker, like those for which a capability is missing."""
 
 _SECOND_ARCHITECTURES = {"x86_64": 0x40000003, "aarch64": 0x40000028}
 """The 32-bit architecture that each CPU also runs: SCMP_ARCH_X86 and SCMP_ARCH_ARM."""
@@ -138,7 +144,7 @@ def missing() -> list[str]:
 
 
 @lru_cache(maxsize=16)
-def compile_filter(capabilities: Sequence[str]) -> bytes:
+def compile_filter(capabilities: Sequence[str], *, allows_socketcall: bool = False) -> bytes:
     """Compile the seccomp filter for a task that has the given capabilities.
 
     Returns:
@@ -151,15 +157,17 @@ def compile_filter(capabilities: Sequence[str]) -> bytes:
         raise TaskRuntimeError("; ".join(problems))
     second = _SECOND_ARCHITECTURES.get(platform.machine(), 0)
     try:
-        return export_filter(_rules(capabilities), errno.EPERM, second)
+        return export_filter(_rules(capabilities, allows_socketcall), errno.ENOSYS, second)
     except OSError as error:
         raise TaskRuntimeError(str(error)) from error
 
 
-def oci_profile(capabilities: Collection[str]) -> dict[str, object]:
+def oci_profile(
+    capabilities: Collection[str], *, allows_socketcall: bool = False
+) -> dict[str, object]:
     """Return the OCI `linux.seccomp` section for a task with the given `CAP_*` capabilities."""
     syscalls: list[dict[str, object]] = []
-    for rule in _rules(capabilities):
+    for rule in _rules(capabilities, allows_socketcall):
         entry: dict[str, object] = {"names": list(rule.names), "action": "SCMP_ACT_ALLOW"}
         if rule.errno:
             entry |= {"action": "SCMP_ACT_ERRNO", "errnoRet": rule.errno}
@@ -171,27 +179,37 @@ def oci_profile(capabilities: Collection[str]) -> dict[str, object]:
         syscalls.append(entry)
     return {
         "defaultAction": "SCMP_ACT_ERRNO",
-        "defaultErrnoRet": errno.EPERM,
+        "defaultErrnoRet": errno.ENOSYS,
         # If this is empty, crun uses its native architecture.
         "architectures": list(_OCI_ARCHITECTURES.get(platform.machine(), ())),
         "syscalls": syscalls,
     }
 
 
-def _rules(capabilities: Collection[str]) -> Iterator[Rule]:
+def _rules(capabilities: Collection[str], allows_socketcall: bool) -> Iterator[Rule]:
     allowed = {name for names in ALLOWED.values() for name in names.split()}
     for capability in capabilities:
         allowed.update(BY_CAPABILITY.get(capability, "").split())
+    if allows_socketcall:
+        allowed.add("socketcall")
+    # A filter cannot inspect the flags of clone3, which are in memory. With ENOSYS, the C library
+    # falls back to clone.
+    denied = set(" ".join((_DENIED, *BY_CAPABILITY.values())).split()) - {"clone", "clone3"}
+    # This rule comes first. For 32-bit x86, libseccomp otherwise extends each rule for a socket
+    # call to socketcall(2), without its conditions, because the arguments are in memory.
+    yield Rule(tuple(sorted(denied - allowed)), errno=errno.EPERM)
     yield Rule(tuple(sorted(allowed)))
     for personality in _PERSONALITIES:
         yield Rule(("personality",), ((0, Operator.EQ, personality, 0),))
-    yield Rule(("socket",), ((0, Operator.LT, _AF_ALG, 0),))
-    # No "greater than" rule: the filter compares 64 bits, but the kernel uses only the low 32.
-    for family in (_AF_ALG + 1, *range(_AF_VSOCK + 1, _AF_MAX)):
-        yield Rule(("socket",), ((0, Operator.EQ, family, 0),))
+    sockets = ("socket", "socketpair")
+    yield Rule(sockets, ((0, Operator.LT, _AF_ALG, 0),))
+    for family in range(_AF_ALG, _AF_MAX):
+        error = errno.EPERM if family in (_AF_ALG, _AF_VSOCK) else 0
+        yield Rule(sockets, ((0, Operator.EQ, family, 0),), error)
+    # The filter compares 64 bits, but the kernel uses only the low 32.
+    yield Rule(sockets, ((0, Operator.GT, _AF_MAX - 1, 0),), errno.EPERM)
     if "clone" not in allowed:
         flags = 1 if platform.machine() == "s390x" else 0
         yield Rule(("clone",), ((flags, Operator.MASKED_EQ, _NAMESPACES, 0),))
-        # A filter cannot inspect the flags of clone3, which are in memory. With ENOSYS, the C
-        # library falls back to clone.
-        yield Rule(("clone3",), errno=errno.ENOSYS)
+        for flag in filter(None, (_NAMESPACES & 1 << bit for bit in range(32))):
+            yield Rule(("clone",), ((flags, Operator.MASKED_EQ, flag, flag),), errno.EPERM)

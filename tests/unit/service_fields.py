@@ -544,6 +544,7 @@ ROWS = [
         under("settings", allows_link_local=True, node_bound=False, at_most_one=True)
         | under("settings", replacement_delay_s=1, drain_timeout_s=2, stop_delay_s=3),
     ),
+    labeled({"hivewire.allow-socketcall": "true"}, under("settings", allows_socketcall=True)),
     labeled(
         _HTTPS | {"hivewire.balance": "local"},
         under("https", names=("a.test",), port=80, is_automatic=True)

@@ -73,6 +73,7 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         stop_grace_s=spec.stop_grace_s,
         mounts=spec.mounts,
         options=spec.options,
+        allows_socketcall=task.service_settings.allows_socketcall,
         log_driver=spec.log_driver,
         registry_auth=spec.registry_auth,
         is_image_local=spec.is_image_local,

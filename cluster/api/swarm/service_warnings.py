@@ -23,7 +23,12 @@ from cluster.model.container import (
     is_engine_socket,
 )
 from cluster.model.https import REDIRECT_PORT
-from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, STOP_DELAY_LABEL
+from cluster.model.labels import (
+    ALLOW_LABEL,
+    ANTI_SPOOFING_LABEL,
+    SOCKETCALL_LABEL,
+    STOP_DELAY_LABEL,
+)
 from cluster.model.node import Feature, Node, NodeState, node_name
 from cluster.model.service import EndpointMode, PublishMode, Resources, ServiceSpec, TaskSpec
 from cluster.runtime.capabilities import (
@@ -189,6 +194,15 @@ def access_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
 
 def _is_exempt(spec: ServiceSpec) -> bool:
     return spec.settings.anti_spoofing is False
+
+
+def socketcall_warnings(spec: ServiceSpec) -> list[str]:
+    """Return a warning if the tasks can bypass the seccomp rules for socket families."""
+    warning = (
+        f"{SOCKETCALL_LABEL} lets the tasks open sockets to the hypervisor (AF_VSOCK) and to the "
+        "kernel's crypto API (AF_ALG): use it only for trusted 32-bit programs"
+    )
+    return [warning] if spec.settings.allows_socketcall else []
 
 
 def traefik_warnings(spec: ServiceSpec) -> list[str]:

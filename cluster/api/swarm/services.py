@@ -40,6 +40,7 @@ from cluster.api.swarm.service_warnings import (
     access_warnings,
     capability_warnings,
     socket_warnings,
+    socketcall_warnings,
     traefik_warnings,
     trust_warnings,
 )
@@ -231,6 +232,7 @@ def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[
         *socket_warnings(spec.task),
         *trust_warnings(spec.task),
         *update_order_warnings(spec),
+        *socketcall_warnings(spec),
         *traefik_warnings(spec),
         *access_warnings(spec, snapshot),
         *shared_volume_warnings(spec),

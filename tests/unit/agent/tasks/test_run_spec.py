@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from cluster.agent.tasks.run_spec import NodeFacts, build_run_spec
 from cluster.model.container import ContainerOptions, DnsOptions, NodeNetwork
+from cluster.model.labels import read_settings
 from cluster.model.task import short_id
 from tests.unit.agent.objects import task
 
@@ -39,3 +40,9 @@ def test_task_on_the_host_network_uses_its_hostname_and_resolvers() -> None:
     assert made.hostname == "node-1"
     assert made.init_hosts == (("127.0.1.1", "node-1"),)
     assert made.dns_servers == NODE.resolvers
+
+
+def test_only_the_service_label_allows_socketcall() -> None:
+    settings = read_settings({"hivewire.allow-socketcall": "true"})
+    assert build_run_spec(replace(task(), service_settings=settings), NODE).allows_socketcall
+    assert not build_run_spec(task(), NODE).allows_socketcall
