@@ -12,8 +12,8 @@ import os
 import struct
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager
-from dataclasses import dataclass
 from enum import IntEnum
+from typing import NamedTuple
 
 from dataplane.memfd import memfd_create
 
@@ -39,8 +39,7 @@ Condition = tuple[int, Operator, int, int]
 """Argument index, operator, and two values: (mask, value) for MASKED_EQ, otherwise (value, 0)."""
 
 
-@dataclass(frozen=True, slots=True)
-class Rule:
+class Rule(NamedTuple):  # `dataclasses` would slow the start of every helper process
     """The action for some system calls. Names that the library or CPU lacks are skipped."""
 
     names: tuple[str, ...]

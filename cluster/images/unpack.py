@@ -27,6 +27,7 @@ import tarfile
 from typing import IO
 
 from cluster.images.layer_archive import LayerArchive
+from cluster.linux.allowed_calls import file_filter
 from cluster.linux.confinement import CAP_SETFCAP, FILE_CAPABILITIES, Root, confine, image_root
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
@@ -68,7 +69,7 @@ def main(verb: str, layer: str, lower: str, diff_id: str, lock: str) -> None:
     archive = LayerArchive(os.fdopen(sys.stdin.fileno(), "rb", closefd=False), diff_id)
     os.umask(0)
     os.chdir(layer)
-    confine(_root(lower), FILE_CAPABILITIES | CAP_SETFCAP, keep=(int(lock),))
+    confine(_root(lower), FILE_CAPABILITIES | CAP_SETFCAP, keep=(int(lock),), seccomp=file_filter())
     if verb == "verify":
         archive.verify()
     else:

@@ -85,6 +85,7 @@ def confine(
     capabilities: int,
     keep: Collection[int] = (),
     memory_limit: int = resource.RLIMIT_AS,
+    seccomp: bytes = b"",
 ) -> None:
     """Permanently lock this process into an untrusted root directory and drop its privileges.
 
@@ -96,6 +97,7 @@ def confine(
         capabilities: Capabilities to retain; bit n is capability n.
         keep: Descriptors to retain besides the standard streams.
         memory_limit: The resource limit that is set to `MEMORY_BYTES_MAX`.
+        seccomp: A filter from `allowed_calls`, or empty for none.
 
     Raises:
         OSError: If a step fails. The process must then exit.
@@ -110,6 +112,8 @@ def confine(
     syscalls.set_no_new_privileges()
     root()
     syscalls.set_capabilities(capabilities)
+    if seccomp:
+        syscalls.load_seccomp_filter(seccomp)
 
 
 def disable_code_loading() -> None:

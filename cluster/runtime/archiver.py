@@ -23,6 +23,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
+from cluster.linux.allowed_calls import file_filter
 from cluster.linux.confinement import FILE_CAPABILITIES, confine, helper_command, task_root
 from cluster.linux.tar_stream import Destination, pack, top_of, unpack_untrusted
 
@@ -54,7 +55,7 @@ def main(pid: str, verb: Verb, path: str) -> None:
     try:
         user = _user_of(pid)
         os.umask(0o022)
-        confine(task_root(int(pid)), FILE_CAPABILITIES)
+        confine(task_root(int(pid)), FILE_CAPABILITIES, seccomp=file_filter())
         sys.stdout.write(json.dumps(_describe(path)) + "\n")
         sys.stdout.flush()
         if verb == "pack":

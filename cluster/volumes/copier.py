@@ -17,6 +17,7 @@ import stat
 from functools import partial
 
 from cluster.linux import image_xattrs, syscalls
+from cluster.linux.allowed_calls import file_filter
 from cluster.linux.confinement import CAP_SETFCAP, FILE_CAPABILITIES, Root, confine, image_root
 from cluster.linux.file_tree import Entry, measure_tree, walk
 from cluster.linux.free_space import check_space
@@ -36,7 +37,7 @@ def main(target: str, destination: str, *layers: str) -> None:
     shares_disk = not os.path.ismount(destination)
     syscalls.unshare(syscalls.CLONE_NEWNS)  # only the owner of a namespace may copy its mounts
     volume = syscalls.copy_mount(destination)
-    confine(_root(layers), FILE_CAPABILITIES | CAP_SETFCAP, keep=(volume,))
+    confine(_root(layers), FILE_CAPABILITIES | CAP_SETFCAP, keep=(volume,), seccomp=file_filter())
     os.fchdir(volume)
     source = f"/{target}/."
     if not os.path.isdir(source):

@@ -19,6 +19,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from urllib.parse import urlencode
 
 import msgspec
 from aiohttp import web
@@ -33,6 +34,7 @@ from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, stream_written
 from cluster.control.slots import is_live, should_run
 from cluster.control.volume_moves import LEASE_S, check_move, volume_group
+from cluster.linux.file_tree import TreeUsage
 from cluster.model.container import is_container_image
 from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError, UnavailableError
 from cluster.model.ids import new_id
@@ -149,8 +151,8 @@ class _Mover:
                 async with self._target.request("POST", staging):
                     await self._pull_images()
                     await self._stop_users()
-                    for name, size_bytes in sizes.items():
-                        await self._copy(name, size_bytes)
+                    for name in sizes:
+                        await self._copy(name)
                     for name in sizes:
                         await self._verify(name)
                     await self._install()
@@ -199,11 +201,14 @@ class _Mover:
                     f"the tasks that use volume {self._name} also mount {name}, which cannot "
                     "be moved because it is a host path or has a templated name"
                 )
-            size_bytes = await self._source.get(f"{EXPORT_PATH}/{name}/size", int)
-            sizes[name] = min(max(1, size_bytes), VOLUME_BYTES_MAX)
+            sizes[name] = (await self._measure(name)).allocated_bytes
         if others := ", ".join(names[1:]):
             await self._report(MoveProgress(f"Also moving {others}, which the same tasks use"))
         return sizes
+
+    async def _measure(self, name: str) -> TreeUsage:
+        usage = await self._source.get(f"{EXPORT_PATH}/{name}/size", TreeUsage)
+        return TreeUsage(*(min(max(1, it), VOLUME_BYTES_MAX) for it in usage))
 
     def _check_target(self, taken: set[str]) -> None:
         self._check_nodes()
@@ -248,7 +253,10 @@ class _Mover:
                 f"the tasks that use volume {self._name} did not stop within {timeout_s:g} s"
             )
 
-    async def _copy(self, name: str, size_bytes: int) -> None:
+    async def _copy(self, name: str) -> None:
+        """Copy a volume whose tasks have stopped. The target accepts no more than its size now."""
+        usage = await self._measure(name)
+        size_bytes, query = usage.allocated_bytes, urlencode(usage._asdict())
         status, clock = f"Copying {name}", asyncio.get_running_loop().time
 
         async def counted(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -264,7 +272,7 @@ class _Mover:
 
         async with (
             self._source.request("GET", f"{EXPORT_PATH}/{name}/data") as data,
-            self._target.request("PUT", f"{self._staging}/{name}/data", counted(data)),
+            self._target.request("PUT", f"{self._staging}/{name}/data?{query}", counted(data)),
         ):
             await self._report(MoveProgress(status, size_bytes, size_bytes))
 

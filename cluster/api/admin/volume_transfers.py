@@ -35,6 +35,7 @@ from cluster.api.http.streaming import (
 )
 from cluster.images.image import ImageError
 from cluster.linux.confinement import helper_command
+from cluster.linux.file_tree import TreeUsage
 from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.volumes.catalog import Volume
 
@@ -87,7 +88,10 @@ async def describe(backend: LocalNode, request: web.Request) -> web.Response:
 @routes.get(EXPORT_PATH + "/{name}/size")
 @_reporting_disk_errors
 async def measure(backend: LocalNode, request: web.Request) -> web.Response:
-    """Respond with a volume's size in bytes, or with an error if it cannot be moved."""
+    """Respond with a volume's size, or with an error if it cannot be moved.
+
+    The size is the array of a `TreeUsage`.
+    """
     directory = backend.volumes.mount_point(await _find(backend, request))
     return await _query(request, "measure", directory)
 
@@ -167,7 +171,8 @@ async def open_staging(backend: LocalNode, request: web.Request) -> web.StreamRe
 async def receive(backend: LocalNode, request: web.Request) -> web.Response:
     """Unpack the volume archive in the request body into the move's temporary directory.
 
-    The files are flushed to disk before the response is sent.
+    The query parameters `size_bytes`, `allocated_bytes` and `inodes` are the volume's measured
+    size, which the archive must not exceed. The files are flushed to disk before the response.
     """
 
     async def write(process: Process) -> None:
@@ -181,7 +186,8 @@ async def receive(backend: LocalNode, request: web.Request) -> web.Response:
 
     directory = await _staged(backend, request)
     await asyncio.to_thread(directory.mkdir, parents=True)
-    async with _helper(request, "unpack", directory) as process:
+    usage = (parse_bounded_int(request.query.get(it, ""), UINT64_MAX) for it in TreeUsage._fields)
+    async with _helper(request, "unpack", directory, *(str(it or 0) for it in usage)) as process:
         await while_connected(request, write(process))
     return json_response(None)
 
@@ -248,13 +254,15 @@ async def _query(request: web.Request, verb: str, directory: Path) -> web.Respon
 
 
 @asynccontextmanager
-async def _helper(request: web.Request, verb: str, directory: Path) -> AsyncGenerator[Process]:
+async def _helper(
+    request: web.Request, verb: str, directory: Path, *arguments: str
+) -> AsyncGenerator[Process]:
     if _HELPERS.of(request).locked():
         raise ConflictError(
             f"{HELPERS_MAX} volumes are already being moved to or from this node, which is "
             "the limit; try again when one has finished"
         )
-    command = helper_command("cluster.volumes.archive", verb, str(directory))
+    command = helper_command("cluster.volumes.archive", verb, str(directory), *arguments)
     async with _HELPERS.of(request):
         process = await asyncio.create_subprocess_exec(
             *command, stdin=PIPE, stdout=PIPE, stderr=PIPE, env={}

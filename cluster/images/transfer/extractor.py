@@ -17,6 +17,7 @@ import sys
 import tarfile
 
 from cluster.images.transfer import tar_file
+from cluster.linux.allowed_calls import file_filter
 from cluster.linux.confinement import confine, image_root
 from cluster.linux.free_space import check_space
 
@@ -33,7 +34,7 @@ def main(directory: str, size_bytes_max: str) -> None:
         size_bytes_max: Limit on the total size of the files in the archive.
     """
     os.umask(0o022)
-    confine(image_root(directory), 0)
+    confine(image_root(directory), 0, seccomp=file_filter())
     try:
         print(_prepare(int(size_bytes_max)))  # noqa: T201
     except tar_file.ArchiveError as error:

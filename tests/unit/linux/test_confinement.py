@@ -115,3 +115,22 @@ def test_layers_are_unpacked_and_copied_in_a_user_namespace(tmp_path: Path) -> N
     layers = (f"{tmp_path}/upper/diff", f"{tmp_path}/lower/diff")
     run("cluster.volumes.copier", "/data", str(volume), *layers)
     assert [(it.name, it.stat().st_mode & 0o777) for it in volume.iterdir()] == [("kept", 0o755)]
+
+
+FILTERED = """
+import errno, socket
+from cluster.linux.allowed_calls import file_filter
+from cluster.linux.confinement import *
+confine(image_root(os.getcwd()), FILE_CAPABILITIES, seccomp=file_filter())
+open("file", "w").close()
+for attempt in (socket.socket, os.fork, lambda: os.kill(1, 0), lambda: syscalls.unshare(1 << 28)):
+    try:
+        sys.exit(f"allowed: {attempt()}")
+    except OSError as error:
+        assert error.errno == errno.ENOSYS
+"""
+
+
+def test_file_helper_has_no_sockets_processes_or_namespaces(tmp_path: Path) -> None:
+    with paused_after(FILTERED):
+        assert (tmp_path / "file").exists()

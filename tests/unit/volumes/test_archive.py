@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import stat
 import struct
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from random import Random
 
@@ -23,10 +25,17 @@ CAPABILITY = struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0)
 
 
 def helper(
-    verb: str, directory: Path, stdin: bytes = b"", prefix: tuple[str, ...] = ()
+    verb: str,
+    directory: Path,
+    stdin: bytes = b"",
+    prefix: tuple[str, ...] = (),
+    usage: Sequence[int] = (2**30, 2**20, 100),
 ) -> subprocess.CompletedProcess[bytes]:
     directory.mkdir(exist_ok=True)
-    command = (*prefix, *helper_command("cluster.volumes.archive", verb, str(directory)))
+    command = (
+        *prefix,
+        *helper_command("cluster.volumes.archive", verb, str(directory), *map(str, usage)),
+    )
     return subprocess.run(command, input=stdin, capture_output=True, check=False)
 
 
@@ -77,9 +86,9 @@ def test_copy_preserves_data_and_metadata(source: Path, prefix: tuple[str, ...])
         os.setxattr(source / "hard", "security.capability", CAPABILITY)
     (source / "hard").chmod(0o6750)
     target = source.with_name("target")
-    assert (
-        helper("unpack", target, helper("pack", source, b"", prefix).stdout, prefix).stderr == b""
-    )
+    usage = json.loads(helper("measure", source, b"", prefix).stdout)
+    stream = helper("pack", source, b"", prefix).stdout
+    assert helper("unpack", target, stream, prefix, usage).stderr == b""
     assert describe(target) == describe(source)
     assert (target / "sparse").stat().st_blocks < 1000
 
@@ -106,8 +115,11 @@ def record(name: str, kind: int, symlink: str = "", hard_link: str = "") -> byte
         record("a", stat.S_IFREG, hard_link="/canary/file"),
         record("a", stat.S_IFBLK),
         record("never-left", stat.S_IFDIR),
+        record("a", stat.S_IFREG)[:-12] + struct.pack(">QIc12x", 2**40, 1, b"x"),
+        record("a", stat.S_IFREG).replace(b"{}, 0", b"{}, -1"),
+        record("a", stat.S_IFREG).replace(b"{}, 0", b"{}, NaN"),
     ],
-    ids=["parent", "symlink", "hard-link", "device", "truncated"],
+    ids=["parent", "symlink", "hard-link", "device", "truncated", "past-end", "negative", "nan"],
 )
 def test_hostile_stream_is_rejected(tmp_path: Path, entries: bytes) -> None:
     end = Record(".", stat.S_IFDIR, 0, 0, 0, 0, {}, is_leaving=True).encode()
@@ -129,7 +141,7 @@ import sys
 from cluster.linux import syscalls
 from cluster.volumes import archive
 syscalls.sync_file_system = lambda _: sys.exit("failed to sync")
-archive.main("unpack", sys.argv[1])
+archive.main("unpack", sys.argv[1], "99999999", "999999", "99")
 """
 
 
@@ -143,3 +155,18 @@ def test_copy_fails_unless_it_reaches_the_disk(source: Path, tmp_path: Path) -> 
         check=False,
     )
     assert (result.returncode, result.stderr) == (1, b"failed to sync\n")
+
+
+@requires(OTHER_USERS)
+def test_volume_with_an_unlisted_attribute_is_refused_when_measured(source: Path) -> None:
+    os.setxattr(source / "directory", "trusted.overlay.opaque", b"y")
+    assert b"'trusted.overlay.opaque' (on 'directory')" in helper("measure", source).stderr
+
+
+def test_unpacker_has_a_seccomp_filter_and_only_file_capabilities(tmp_path: Path) -> None:
+    command = helper_command("cluster.volumes.archive", "unpack", str(tmp_path), "0", "99999", "9")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
+        assert process.stdin
+        process.stdin.write(b" " * 2**20)  # more than a pipe holds, so the helper is reading
+        status = Path(f"/proc/{process.pid}/status").read_text().splitlines()
+    assert {"CapPrm:\t000000008000001b", "Seccomp:\t2"} <= {*status}

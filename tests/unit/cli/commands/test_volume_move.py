@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import socket
+import stat
+import struct
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import nullcontext, suppress
 from pathlib import Path
@@ -22,11 +25,20 @@ from cluster.cli.terminal.console import progress_bars
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.control.volume_moves import stop_users
+from cluster.linux.confinement import helper_command
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
 from cluster.model.volume import VolumeBinding
-from cluster.state.changes import AdvanceMove, Change, MoveStep, PutNode, PutVolumeBinding
+from cluster.state.changes import (
+    AdvanceMove,
+    BeginMove,
+    Change,
+    MoveStep,
+    PutNode,
+    PutVolumeBinding,
+)
+from cluster.volumes.archive import Record
 from cluster.volumes.catalog import Volume, data_directory
 from cluster.volumes.store import VolumeStore
 from tests.fakes.backend import MemoryBackend, make_node
@@ -182,3 +194,63 @@ async def test_source_node_cannot_give_the_copy_driver_options(
     monkeypatch.setattr(NodeApi, "get", claim_bind_mount)
     await shell.run("volume", "move", "data", "w1")
     assert (await target.find("data")).options == {}
+
+
+def record(name: str, kind: int, size_bytes: int = 0, attribute: str = "") -> bytes:
+    attributes = {attribute: "2f"} if attribute else {}
+    return Record(name, kind | 0o700, 0, 0, 0, 0, attributes, size_bytes).encode()
+
+
+def file(size_bytes: int = 0, *extents: tuple[int, int], attribute: str = "") -> bytes:
+    data = (struct.pack(">QI", *it) + b"x" * it[1] for it in (*extents, (0, 0)))
+    return record("file", stat.S_IFREG, size_bytes, attribute) + b"".join(data)
+
+
+HOSTILE = {
+    "data": (file(2**18, (0, 2**18)), "larger than"),
+    "one byte per block": (file(2**20, *((it * 4096, 1) for it in range(99))), "larger than"),
+    "sparse file": (file(2**40), "larger than"),
+    "entries": (b"".join(record(str(it), stat.S_IFIFO) for it in range(2)), "larger than"),
+    "overlay attribute": (file(attribute="trusted.overlay.redirect"), "trusted.overlay.redirect"),
+    "security attribute": (file(attribute="security.any"), "security.any"),
+}
+
+
+@requires(NAMESPACES)
+@pytest.mark.parametrize("name", HOSTILE)
+async def test_hostile_source_fails_the_move_and_leaves_nothing(
+    shell: Shell, target: VolumeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    entries, message = HOSTILE[name]
+    end = Record(".", stat.S_IFDIR | 0o700, 0, 0, 0, 0, {}, is_leaving=True).encode()
+    (tmp_path / "stream").write_bytes(record(".", stat.S_IFDIR) + entries + end)
+    with (data_directory(tmp_path / "n1", "data") / "file").open("wb") as honest:
+        honest.write(b"x" * 8192)
+        honest.truncate(2**20)
+
+    def command(module: str, verb: str, *arguments: str) -> tuple[str, ...]:
+        forged = ("cat", str(tmp_path / "stream"))
+        return forged if verb == "pack" else helper_command(module, verb, *arguments)
+
+    monkeypatch.setattr("cluster.api.admin.volume_transfers.helper_command", command)
+    assert message in await shell.run("volume", "move", "data", "w1", code=1)
+    assert not await target.volumes()
+    async with asyncio.timeout(30):
+        while any("_data" in names for _, names, _ in os.walk(tmp_path / "w1")):
+            await asyncio.sleep(0.01)
+
+
+@requires(NAMESPACES)
+async def test_volume_may_grow_until_its_tasks_have_stopped(
+    shell: Shell, target: VolumeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    propose = shell.backend.propose
+
+    async def write_first(changes: list[Change]) -> int:
+        if isinstance(changes[0], BeginMove):
+            (data_directory(tmp_path / "n1", "data") / "late").write_bytes(b"x" * 100_000)
+        return await propose(changes)
+
+    monkeypatch.setattr(shell.backend, "propose", write_first)
+    await shell.run("volume", "move", "data", "w1")
+    assert await target.size_bytes("data") == 100_000
