@@ -1,14 +1,30 @@
-"""Watches skopeo while it writes to the store: progress, stalls and free disk space."""
+"""Downloads an image with skopeo, and watches it: progress, stalls and free disk space.
+
+Invariant: skopeo sees no stored blob, and its output is untrusted. Each blob is verified as it is
+copied to the store, and the manifest must belong to the requested digest.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine
+import os
+from collections.abc import Callable, Collection, Coroutine
 from pathlib import Path
 
 from cluster.aio.task_group import TaskGroup, causes
 from cluster.images.image import ImageError, OnProgress, Progress
+from cluster.images.layer_archive import LAYER_BYTES_MAX
+from cluster.images.manifest import (
+    LAYERS_MAX,
+    MANIFEST_BYTES_MAX,
+    read_listed_untrusted,
+    read_manifest_untrusted,
+)
+from cluster.images.reference import Reference
+from cluster.images.registry import Registry
+from cluster.images.staging import Staging, open_output
+from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
 
 STALLED_S = 120.0
@@ -17,6 +33,87 @@ PROGRESS_S = 0.5
 """Minimum interval between download progress events."""
 WATCH_S = 0.05
 """Interval between free-space checks during a pull. skopeo can write gigabytes per second."""
+_BLOBS = "blobs/sha256"
+
+
+class Download:
+    """One attempt to add the blobs of an image to the store."""
+
+    def __init__(self, directory: Path, blobs: Path, stored: Collection[str]) -> None:
+        """Prepare a download, blocking.
+
+        Args:
+            directory: Scratch directory in a private one. The caller deletes it afterward.
+            blobs: The store's directory of SHA-256 blobs.
+            stored: Digests of stored blobs that need not be downloaded. skopeo learns them.
+        """
+        self._staging = Staging(directory, blobs)
+        self._blobs, self._stored, self._out = blobs, stored, directory / "out"
+        received = self._out / _BLOBS
+        received.mkdir(parents=True)
+        # skopeo skips a layer for which any file exists.
+        placeholders = [received / it.partition(":")[2] for it in stored]
+        for path in (*placeholders, received, received.parent):
+            path.touch()
+            path.chmod(0o777)
+
+    async def run(
+        self, registry: Registry, pinned: Reference, auth: str, on_progress: OnProgress
+    ) -> str:
+        """Download and store the blobs of `pinned`, and return the digest of its manifest.
+
+        Raises:
+            ImageError: If the download fails or stalls, or its result is invalid.
+            OSError: If the disk is nearly full, or a blob is missing.
+        """
+        await self._copy(registry, pinned, auth, on_progress)
+        with open_output(self._out, "index.json") as file:
+            digest, *_ = *read_listed_untrusted(file.read(MANIFEST_BYTES_MAX + 1)), ""
+        if digest != pinned.digest:
+            index = await registry.inspect(pinned, auth)  # other nodes need it too
+            if digest not in read_listed_untrusted(index):
+                raise ImageError(f"failed to pull {pinned.familiar()}: received another image")
+            await asyncio.to_thread(self._publish, self._staging.put(index))
+        manifest = read_manifest_untrusted((await self._keep(digest)).read_bytes())
+        await self._keep(manifest.config)
+        for layer in set(manifest.layers).difference(self._stored):
+            await self._keep(layer, LAYER_BYTES_MAX)
+        await asyncio.to_thread(remove_tree, self._out)
+        return digest
+
+    async def _copy(
+        self, registry: Registry, pinned: Reference, auth: str, on_progress: OnProgress
+    ) -> None:
+        started: list[str] = []
+
+        def begin(digest: str) -> None:
+            if digest not in started and len(started) < LAYERS_MAX:
+                started.append(digest)
+                on_progress(Progress("Pulling fs layer", digest))
+
+        on_progress(Progress("Pulling"))
+        copy = registry.copy(pinned, self._out, auth, begin)
+        try:
+            await supervise(
+                self._out, copy, lambda: _received_bytes(self._out, started), on_progress
+            )
+        except ImageError:
+            for layer in set(started).difference(self._stored):  # for the next attempt
+                with contextlib.suppress(ImageError, OSError):
+                    await self._keep(layer, LAYER_BYTES_MAX)
+            raise
+
+    async def _keep(self, digest: str, size_bytes_max: int = MANIFEST_BYTES_MAX) -> Path:
+        """Verify a blob of skopeo's output, store it, and return its path."""
+        name = f"{_BLOBS}/{self._staging.path(digest).name}"
+        await self._staging.adopt(digest, self._out, name, size_bytes_max)
+        return await asyncio.to_thread(self._publish, digest)
+
+    def _publish(self, digest: str) -> Path:
+        path = self._staging.path(digest)
+        with path.open("rb") as file:
+            os.fsync(file)  # a stored layer is never downloaded again
+        return path.replace(self._blobs / path.name)
 
 
 async def supervise(
@@ -69,11 +166,14 @@ async def _watch(
             )
 
 
-def received_bytes(layout: Path, blobs: Path, downloading: list[str]) -> int:
+def _received_bytes(layout: Path, downloading: list[str]) -> int:
     """Return the number of bytes downloaded so far, including partial blobs."""
-    paths = [*layout.glob("*-put-blob*"), *(blobs / it.replace(":", "/") for it in downloading)]
+    paths = [
+        *layout.glob("*-put-blob*"),
+        *(layout / "blobs" / it.replace(":", "/") for it in downloading),
+    ]
     size = 0
     for path in paths:
         with contextlib.suppress(FileNotFoundError):
-            size += path.stat().st_size
+            size += path.lstat().st_size
     return size

@@ -283,6 +283,15 @@ def read_platform_manifests_untrusted(content: bytes, architecture: str) -> list
     return list(filter(is_digest, matching))[:VARIANTS_MAX]
 
 
+def read_listed_untrusted(content: bytes) -> list[str]:
+    """Return the digests that an index lists, or an empty list for a manifest.
+
+    Raises:
+        ImageError: If the document is malformed or too large.
+    """
+    return [it.digest for it in _decode(content, _Index, "manifest").manifests or ()]
+
+
 def read_blob_sizes_untrusted(content: bytes) -> dict[str, int]:
     """Return the sizes in bytes that a manifest states for its configuration and layers, by digest.
 

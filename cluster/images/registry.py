@@ -9,12 +9,10 @@ from __future__ import annotations
 import asyncio
 import base64
 import binascii
-import contextlib
 import hashlib
+import os
 import re
-import shutil
-import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -30,8 +28,8 @@ from cluster.images.manifest import (
     read_manifest_or_index_untrusted,
 )
 from cluster.images.reference import Reference, registry_domain
+from cluster.images.sandbox import Access
 from cluster.images.skopeo import OnLine, Runner, SkopeoCall
-from cluster.linux.atomic_file import write_private
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import Platform
 
@@ -39,12 +37,10 @@ ANSWER_TIMEOUT_S = 60.0
 """Timeout of lookups and logins. A pull has no timeout as long as data keeps arriving."""
 PUSH_TIMEOUT_S = 6 * 3600.0
 """Timeout of a push. skopeo does not report whether data is still flowing."""
-INDEX_TIMEOUT_S = 10.0
 RETRIES = 2
 """Number of times that skopeo retries a pull or push after a transient failure, with backoff."""
 AUTH_CHARS_MAX = 64 * 1024
 _COPYING = re.compile(r"Copying blob (sha256:[0-9a-f]{64})")
-_MEMORY = "/dev/shm"  # noqa: S108
 
 
 class Credentials(msgspec.Struct):
@@ -88,7 +84,10 @@ class Registry:
         Raises:
             ImageError: If the image is not found, access is denied or the registry is unreachable.
         """
-        return await self._inspect(reference, auth, "--raw")
+        content = await self._inspect(reference, auth, "--raw")
+        if reference.digest not in ("", f"sha256:{hashlib.sha256(content).hexdigest()}"):
+            raise ImageError(f"the manifest of {reference.familiar()} does not match its digest")
+        return content
 
     async def describe(self, reference: Reference, auth: str = "") -> ManifestOrIndex:
         """Fetch the digest, media type and supported platforms of `reference` from its registry.
@@ -112,37 +111,16 @@ class Registry:
         """
         return f"sha256:{hashlib.sha256(await self.inspect(reference, auth)).hexdigest()}"
 
-    async def save_index(self, reference: Reference, auth: str, path: Path) -> None:
-        """Store the index that `reference` names by digest, which `copy` discards, in `path`.
-
-        Other nodes need it to verify the image. Registry errors are ignored, because this node does
-        not.
-        """
-        with contextlib.suppress(ImageError, TimeoutError):
-            async with asyncio.timeout(INDEX_TIMEOUT_S):
-                content = await self.inspect(reference, auth)
-            if read_manifest_or_index_untrusted(content).digest == reference.digest:
-                await asyncio.to_thread(write_private, path, content)
-
     async def copy(
-        self,
-        reference: Reference,
-        layout: Path,
-        blobs: Path,
-        *,
-        auth: str,
-        on_layer: Callable[[str], object],
-        lock: int,
+        self, reference: Reference, layout: Path, auth: str, on_layer: Callable[[str], object]
     ) -> None:
-        """Download the image for this host's architecture into an OCI layout.
+        """Download the image for this host's architecture into an OCI layout, which is untrusted.
 
         Args:
             reference: The image.
-            layout: Directory of the OCI layout to create.
-            blobs: Shared blob directory. Blobs that it already contains are not downloaded.
+            layout: An existing directory. Layers for which it has a file are not downloaded.
             auth: X-Registry-Auth header value.
             on_layer: Called with the digest of each layer when its download starts.
-            lock: Descriptor that skopeo keeps open while it runs.
 
         Raises:
             ImageError: If the image is not found, access is denied or the download fails.
@@ -151,12 +129,12 @@ class Registry:
             "--preserve-digests",  # conversion to OCI would drop Docker's health checks
             "--remove-signatures",
             f"--retry-times={RETRIES}",
-            f"--dest-shared-blob-dir={blobs}",
         ]
         options += ["--src-tls-verify=false"] if reference.is_local else []
-        arguments = [*options, f"docker://{reference.pinned}", f"oci:{layout}:image"]
-        call = SkopeoCall("copy", arguments, _authfile(reference.domain, auth))
-        await self._perform(call, reference, _layer_reader(on_layer), lock)
+        arguments = [*options, f"docker://{reference.pinned}", "oci:/out:image"]
+        access = Access(output=str(layout), has_network=True)
+        call = SkopeoCall("copy", arguments, _authfile(reference.domain, auth), access=access)
+        await self._perform(call, reference, _layer_reader(on_layer))
 
     async def push(
         self, directory: Path, reference: Reference, auth: str, on_layer: Callable[[str], object]
@@ -174,11 +152,13 @@ class Registry:
         """
         options = ["--preserve-digests", f"--retry-times={RETRIES}"]
         options += ["--dest-tls-verify=false"] if reference.is_local else []
-        arguments = [*options, f"dir:{directory}", f"docker://{reference}"]
-        call = SkopeoCall("copy", arguments, _authfile(reference.domain, auth))
+        arguments = [*options, "dir:/in", f"docker://{reference}"]
+        names = await asyncio.to_thread(os.listdir, directory)
+        access = Access({it: str(directory / it) for it in names}, has_network=True)
+        call = SkopeoCall("copy", arguments, _authfile(reference.domain, auth), access=access)
         try:
             async with asyncio.timeout(PUSH_TIMEOUT_S):
-                outcome = await self._run(call, _layer_reader(on_layer), None)
+                outcome = await self._run(call, _layer_reader(on_layer))
         except TimeoutError:
             raise ImageError(f"failed to push {reference.familiar()}: timed out") from None
         if outcome.code != 0:
@@ -191,55 +171,31 @@ class Registry:
             LoginRequiredError: If the registry rejects the credentials.
             ImageError: If the registry is unreachable.
         """
-        # skopeo saves accepted credentials to a file, which must not be on disk.
-        directory = tempfile.mkdtemp(dir=_MEMORY)
-        options = [
-            f"--authfile={directory}/auth.json",
-            f"--username={credentials.username}",
-            "--password-stdin",
-        ]
+        # skopeo saves accepted credentials to a file, which is in the sandbox's memory.
+        options = [f"--username={credentials.username}", "--password-stdin"]
         options += ["--tls-verify=false"] if Reference(domain, "").is_local else []
         call = SkopeoCall("login", [*options, domain], input=credentials.password.encode())
         try:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                outcome = await self._run(call, _ignore, None)
+                outcome = await self._run(call, _ignore)
         except TimeoutError:
             raise ImageError(f"failed to log in to registry {domain}: timed out") from None
-        finally:
-            shutil.rmtree(directory)
         if outcome.code != 0:
             raise explain_login(outcome.error, domain)
 
-    async def decompress(self, layout: Path, blobs: Path, target: Path) -> None:
-        """Copy a stored image to a directory with uncompressed layers (skopeo's `dir:` format).
+    async def decompress(self, layout: Mapping[str, str], target: Path) -> None:
+        """Decompress the layers of a stored image.
 
         Args:
-            layout: OCI layout that lists the image.
-            blobs: Shared blob directory.
-            target: Output directory.
+            layout: The paths of the files of an OCI layout with one image, by name.
+            target: Directory for the untrusted output: one file per layer, named after its digest.
 
         Raises:
             ImageError: If a layer cannot be decompressed.
         """
-        options = ["--dest-decompress", f"--src-shared-blob-dir={blobs}"]
-        call = SkopeoCall("copy", [*options, f"oci:{layout}", f"dir:{target}"])
-        await self._perform(call, Reference("", ""), _ignore, None)
-
-    async def add_to_layout(self, directory: Path, layout: Path) -> None:
-        """Add an image, without a name, to an OCI layout. Blobs that the layout has are skipped.
-
-        Args:
-            directory: The image, with an OCI manifest, in skopeo's `dir:` format.
-            layout: The layout, which need not exist.
-
-        Raises:
-            ImageError: If skopeo fails.
-        """
-        options = ["--quiet", "--preserve-digests", "--dest-oci-accept-uncompressed-layers"]
-        call = SkopeoCall("copy", [*options, f"dir:{directory}", f"oci:{layout}"])
-        outcome = await self._run(call, _ignore, None)
-        if outcome.code != 0:
-            raise ImageError(f"failed to save image: {outcome.error}")
+        arguments = ["--dest-decompress", "oci:/in", "dir:/out"]
+        call = SkopeoCall("copy", arguments, access=Access(layout, str(target)))
+        await self._perform(call, Reference("", ""), _ignore)
 
     async def _inspect(self, reference: Reference, auth: str, *options: str) -> bytes:
         options += ("--tls-verify=false",) if reference.is_local else ()
@@ -253,14 +209,12 @@ class Registry:
     async def _query(self, call: SkopeoCall, reference: Reference) -> bytes:
         try:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                return await self._perform(call, reference, _ignore, None)
+                return await self._perform(call, reference, _ignore)
         except TimeoutError:
             raise ImageError(f"request to registry {reference.domain} timed out") from None
 
-    async def _perform(
-        self, call: SkopeoCall, reference: Reference, on_line: OnLine, lock: int | None
-    ) -> bytes:
-        outcome = await self._run(call, on_line, lock)
+    async def _perform(self, call: SkopeoCall, reference: Reference, on_line: OnLine) -> bytes:
+        outcome = await self._run(call, on_line)
         if outcome.code != 0:
             raise explain(outcome.error, reference)
         return outcome.output

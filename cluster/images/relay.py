@@ -45,18 +45,16 @@ class Relay:
         """Use the relay server that listens on the socket `path`."""
         self._path = path
 
-    async def __call__(self, call: SkopeoCall, on_line: OnLine, lock: int | None) -> SkopeoResult:
+    async def __call__(self, call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
         """Run skopeo through the relay server and return its result.
 
         Args:
             call: The skopeo command.
             on_line: Called with each line of standard output.
-            lock: Unused.
 
         Raises:
             ImageError: If the relay is unreachable or cannot run skopeo.
         """
-        del lock  # not needed: if this daemon dies, the relay sees the disconnect and kills skopeo
         try:
             reader, writer = await asyncio.open_unix_connection(self._path)
         except OSError as error:

@@ -1,18 +1,23 @@
-"""Runs skopeo as a child process, and defines the `Runner` interface that `relay` also implements.
+"""Runs skopeo in a sandbox, and defines the `Runner` interface that `relay` also implements.
 
-Credentials are passed to skopeo in memory, never in its arguments or on disk.
+Credentials are passed to skopeo in memory, never in its arguments or on disk. Its output is as
+untrusted as a registry.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import shutil
+import signal
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Protocol
 
 import msgspec
 
+from cluster.images import sandbox
 from cluster.images.image import ImageError
 from dataplane.memfd import memfd_create
 
@@ -28,6 +33,20 @@ OUTPUT_BYTES_MAX = 8 * 1024 * 1024
 """Limit on skopeo's standard output, which is above the size of the largest manifest."""
 ERROR_CHARS_MAX = 4096
 MISSING = "skopeo is required to transfer images: install the package `skopeo`"
+_CONFIGURATION = (
+    *(
+        f"{directory}/containers/{name}"
+        for directory in ("/etc", "/usr/share", "~/.config")
+        for name in ("registries.conf", "registries.conf.d", "certs.d")
+    ),
+    "/etc/docker/certs.d", "/etc/ssl/certs", "/etc/ssl/cert.pem", "/etc/ssl/ca-bundle.pem",
+    "/etc/pki/tls/certs", "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+    "/etc/resolv.conf", "/etc/hosts", "/etc/nsswitch.conf", "/etc/host.conf", "/etc/gai.conf",
+)  # fmt: skip
+"""The host's files that skopeo needs to reach registries."""
+_PATH_VARIABLES = (REGISTRIES_CONF, "SSL_CERT_FILE", "SSL_CERT_DIR")
+_VARIABLES = (*_PATH_VARIABLES, "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "GODEBUG")
+"""The daemon's environment variables that skopeo gets, in any letter case."""
 
 
 class SkopeoCall(msgspec.Struct):
@@ -41,6 +60,7 @@ class SkopeoCall(msgspec.Struct):
     Credentials that the daemon's Unix user has saved with `docker login` are never used.
     """
     input: bytes = b""
+    access: sandbox.Access = sandbox.Access(has_network=True)
 
 
 class SkopeoResult(msgspec.Struct):
@@ -58,13 +78,12 @@ OnLine = Callable[[str], object]
 class Runner(Protocol):
     """A callable that runs skopeo, either locally or through a relay."""
 
-    async def __call__(self, call: SkopeoCall, on_line: OnLine, lock: int | None) -> SkopeoResult:
+    async def __call__(self, call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
         """Run skopeo and return its result. Cancellation kills the process.
 
         Args:
             call: The skopeo command.
             on_line: Called with each line of standard output as it arrives.
-            lock: Descriptor that a local skopeo process keeps open while it runs, or None.
 
         Raises:
             ImageError: If skopeo cannot be started.
@@ -72,39 +91,56 @@ class Runner(Protocol):
         ...
 
 
-async def run(call: SkopeoCall, on_line: OnLine, lock: int | None = None) -> SkopeoResult:
-    """Run skopeo as a child process and return its result. Cancellation kills the process.
+async def run(call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
+    """Run skopeo in a sandbox and return its result. Cancellation kills the sandbox.
 
     Args:
         call: The skopeo command.
         on_line: Called with each line of standard output as it arrives.
-        lock: Descriptor that skopeo keeps open while it runs.
 
     Raises:
-        ImageError: If skopeo is not installed.
+        ImageError: If skopeo is not installed, or its output is too long.
     """
+    environment, copies = _host_settings() if call.access.has_network else ({}, [])
+    environment["REGISTRY_AUTH_FILE"] = sandbox.AUTH_FILE
     # skopeo before 1.10 ignores this variable.
-    named = os.environ.get(REGISTRIES_CONF)
+    named = environment.get(REGISTRIES_CONF)
     conf = [f"--registries-conf={named}"] if named else []
     # Debian's package has no policy.json. Like Docker, do not check signatures.
-    command = [PROGRAM, "--insecure-policy", *conf, call.verb, *call.arguments]
+    arguments = [find_program(), "--insecure-policy", *conf, call.verb, *call.arguments]
     with _file_in_memory(call.authfile) as file:
-        environment = {**os.environ, "REGISTRY_AUTH_FILE": f"/proc/self/fd/{file}"}
-        kept = (file,) if lock is None else (file, lock)
-        try:
-            process = await asyncio.create_subprocess_exec(
-                *command, env=environment, pass_fds=kept, limit=OUTPUT_BYTES_MAX,
-                stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.PIPE,
-            )  # fmt: skip
-        except FileNotFoundError:
-            raise ImageError(MISSING) from None
-        try:
-            return await _communicate(process, call, on_line)
-        finally:
-            if process.returncode is None:
-                process.kill()
-                await process.wait()
+        command = await asyncio.to_thread(sandbox.command, call.access, arguments, copies, file)
+        process = await asyncio.create_subprocess_exec(
+            *command, env=environment, pass_fds=(file,), limit=OUTPUT_BYTES_MAX,
+            stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE, start_new_session=True,
+        )  # fmt: skip
+    try:
+        return await _communicate(process, call, on_line)
+    finally:
+        if process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            await process.communicate()  # the pipes close with the sandbox's last process
+
+
+def find_program() -> str:
+    """Return the path of skopeo, or raise ImageError if it is not installed."""
+    if (program := shutil.which(PROGRAM)) is None:
+        raise ImageError(MISSING)
+    return program
+
+
+def _host_settings() -> tuple[dict[str, str], list[str]]:
+    """Return the environment variables and the paths with which skopeo reaches registries."""
+    environment = {name: it for name, it in os.environ.items() if name.upper() in _VARIABLES}
+    environment["HOME"] = os.path.expanduser("~")  # noqa: PTH111
+    paths = list(map(os.path.expanduser, _CONFIGURATION))
+    for name in filter(environment.get, _PATH_VARIABLES):
+        named = list(map(os.path.abspath, filter(None, environment[name].split(":"))))
+        environment[name] = ":".join(named)
+        paths += named
+    return environment, [it for it in dict.fromkeys(paths) if Path(it).is_absolute()]
 
 
 async def _communicate(
@@ -114,15 +150,17 @@ async def _communicate(
         raise RuntimeError("skopeo was started without pipes")
     process.stdin.write(call.input)
     process.stdin.close()
-    lines: list[bytes] = []
-    size = 0
+    output, error = bytearray(), b""
+    with suppress(ValueError):  # a line is longer than the limit
+        while len(output) < OUTPUT_BYTES_MAX and (line := await process.stdout.readline()):
+            output += line
+            on_line(line.decode(errors="replace").rstrip("\n"))
+    if not process.stdout.at_eof():
+        raise ImageError(f"invalid output of skopeo: expected at most {OUTPUT_BYTES_MAX} bytes")
     # Standard error is short enough to fit in the pipe, so it can be read last.
-    while size < OUTPUT_BYTES_MAX and (line := await process.stdout.readline()):
-        lines.append(line)
-        size += len(line)
-        on_line(line.decode(errors="replace").rstrip("\n"))
-    error = (await process.stderr.read()).decode(errors="replace").strip()
-    return SkopeoResult(await process.wait(), b"".join(lines), error[-ERROR_CHARS_MAX:])
+    while chunk := await process.stderr.read(OUTPUT_BYTES_MAX):
+        error = (error + chunk)[-ERROR_CHARS_MAX:]
+    return SkopeoResult(await process.wait(), bytes(output), error.decode(errors="replace").strip())
 
 
 @contextmanager

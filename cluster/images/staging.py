@@ -17,7 +17,8 @@ import hashlib
 import os
 import re
 import secrets
-from collections.abc import AsyncGenerator, AsyncIterable, Generator
+import stat
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Generator
 from pathlib import Path
 from typing import IO
 
@@ -25,6 +26,7 @@ from cluster.images.image import ImageError
 from cluster.images.layer_archive import LAYER_BYTES_MAX
 from cluster.images.locks import locked, try_locked
 from cluster.images.manifest import is_digest
+from cluster.linux import syscalls
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
 
@@ -147,6 +149,17 @@ class Staging:
                     pending = bytearray()
             await asyncio.to_thread(writer.write, pending)
 
+    async def adopt(self, digest: str, directory: Path, name: str, size_bytes_max: int) -> None:
+        """Stage a copy of the blob `name` from a sandbox's output, unless it is staged already.
+
+        Raises:
+            ImageError: If it is not a regular file, is too large or does not match `digest`.
+            OSError: If it is missing or a symbolic link.
+        """
+        if not self.path(digest).exists():
+            with open_output(directory, name) as file:
+                await self.receive(digest, _chunks(file), size_bytes_max)
+
     def publish(self, digest: str) -> None:
         """Link a staged blob into the store, unless it is there. Hold the store's lock.
 
@@ -220,3 +233,23 @@ class StagingArea:
                     with try_locked(directory / _LOCK) as is_unused:
                         if is_unused and (is_idle or busy.exists()):
                             remove_tree(directory, ignore_errors=True)
+
+
+def open_output(directory: Path, name: str) -> IO[bytes]:
+    """Open a file in the output directory of a sandbox, which no link can lead out of.
+
+    Raises:
+        ImageError: If it is not a regular file.
+        OSError: If it is missing or a symbolic link.
+    """
+    flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW
+    descriptor = syscalls.open_in_root(str(directory), name, flags)
+    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        os.close(descriptor)
+        raise ImageError(f"invalid output of skopeo: {name} is not a regular file")
+    return os.fdopen(descriptor, "rb")
+
+
+async def _chunks(file: IO[bytes]) -> AsyncIterator[bytes]:
+    while chunk := await asyncio.to_thread(file.read, _WRITE_BYTES):
+        yield chunk

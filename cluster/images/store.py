@@ -23,14 +23,14 @@ import contextlib
 import hashlib
 import logging
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
 from cluster.images.catalog import Catalog, Entry
-from cluster.images.download import received_bytes, supervise
+from cluster.images.download import Download, supervise
 from cluster.images.image import Image, ImageError, OnProgress, Progress
 from cluster.images.inventory import Layer, StoredImage, find, is_id_prefix, is_image_id
 from cluster.images.layers import Layers, LayerSource
@@ -49,7 +49,7 @@ from cluster.images.manifest import (
 )
 from cluster.images.reference import UNNAMED, Reference, parse_reference
 from cluster.images.registry import Registry
-from cluster.images.staging import StagingArea
+from cluster.images.staging import StagingArea, open_output
 from cluster.linux import syscalls
 from cluster.linux.file_tree import measure_tree, remove_tree
 from cluster.model.errors import InvalidArgumentError, NotFoundError
@@ -323,11 +323,11 @@ class ImageStore:
         loaded = self.local(requested)
         digest = requested.digest or await self.registry.digest(requested, auth)
         pinned = replace(requested, tag="", digest=digest)
-        async with locked(self.directory / "pulls" / f"{_key(pinned)}.lock") as lock:
+        async with locked(self.directory / "pulls" / f"{_key(pinned)}.lock"):
             entry = self.catalog.find(pinned)
             if entry is None or self.image(entry) is None:
                 async with self._pulls:
-                    entry = await self._pull_pinned(pinned, auth, on_progress, lock)
+                    entry = await self._pull_pinned(pinned, auth, on_progress)
         if requested.tag and (not requested.digest or self.catalog.find(requested.tagged) is None):
             entry = msgspec.structs.replace(entry, name=str(requested.tagged), is_local=False)
             is_superseded = self.local(requested) not in (None, loaded)  # loaded during the pull
@@ -338,21 +338,16 @@ class ImageStore:
             raise ImageError(f"image {requested.familiar()} was removed during the pull")
         return found
 
-    async def _pull_pinned(
-        self, pinned: Reference, auth: str, on_progress: OnProgress, lock: int
-    ) -> Entry:
+    async def _pull_pinned(self, pinned: Reference, auth: str, on_progress: OnProgress) -> Entry:
         layout = self.directory / "pulls" / _key(pinned)
         for attempt in range(1, ATTEMPTS + 1):
             remove_tree(layout, ignore_errors=True)
             try:
-                await self._fetch(pinned, layout, auth, on_progress, lock)
-                if not (path := self.blob(pinned.digest)).exists():
-                    await self.registry.save_index(pinned, auth, path)
+                download = await asyncio.to_thread(self._download, layout, pinned.domain)
+                manifest = await download.run(self.registry, pinned, auth, on_progress)
                 async with locked(self.directory / LOCK, is_shared=True):
-                    index = msgspec.json.decode((layout / "index.json").read_bytes())
-                    manifest = index["manifests"][0]["digest"]
                     config = await self.unpack(manifest, layout, on_progress)
-                    # skopeo does not sync manifests, and they must be on disk before the reference.
+                    # The blobs must be on disk before the reference.
                     await asyncio.to_thread(syscalls.sync_file_system, str(self.directory))
                     entry = Entry(str(pinned), pinned.digest, manifest, config)
                     await self.save_name(entry)
@@ -364,22 +359,21 @@ class ImageStore:
                 await asyncio.to_thread(remove_tree, layout, ignore_errors=True)
         raise AssertionError("unreachable: the last attempt returns or raises")
 
-    async def _fetch(
-        self, pinned: Reference, layout: Path, auth: str, on_progress: OnProgress, lock: int
-    ) -> None:
-        """Download an image's blobs, failing if the download stalls."""
-        downloading: list[str] = []
+    def _download(self, layout: Path, domain: str) -> Download:
+        """Prepare a download that reuses stored blobs, unless only other registries' images do.
 
-        def begin(digest: str) -> None:
-            downloading.append(digest)
-            on_progress(Progress("Pulling fs layer", digest))
-
-        blobs = self.directory / "blobs"
-        on_progress(Progress("Pulling"))
-        copy = self.registry.copy(pinned, layout, blobs, auth=auth, on_layer=begin, lock=lock)
-        await supervise(
-            self.directory, copy, lambda: received_bytes(layout, blobs, downloading), on_progress
-        )
+        Knowing a digest is enough to use a stored blob, so those must not be revealed.
+        """
+        blobs = self.directory / "blobs" / "sha256"
+        own, foreign = set[str](), set[str]()
+        for entry, _ in self.catalog.entries():
+            is_own = entry.reference.domain == domain and not entry.is_local
+            with contextlib.suppress(ImageError, FileNotFoundError):
+                (own if is_own else foreign).update(
+                    self.blobs_of(entry, with_layers=True), [entry.digest]
+                )
+        stored = {f"sha256:{it.name}" for it in blobs.iterdir()}
+        return Download(layout, blobs, stored - (foreign - own))
 
     async def unpack(self, digest: str, layout: Path, on_progress: OnProgress) -> str:
         """Verify and unpack the layers of a manifest, and return its configuration's digest.
@@ -400,7 +394,7 @@ class ImageStore:
         is_verified = list(map(self.layers.is_verified, names, manifest.layers))
         archives = list(map(self.blob, manifest.layers))
         if manifest.has_zstd and not all(is_verified):
-            archives = await self._decompress(digest, layout)
+            archives = await self._decompress(digest, diff_ids, layout)
         for number, source in enumerate(map(LayerSource, manifest.layers, archives, diff_ids)):
             if not is_verified[number]:
                 on_progress(Progress("Extracting", source.blob))
@@ -408,16 +402,23 @@ class ImageStore:
             on_progress(Progress("Pull complete", source.blob))
         return manifest.config
 
-    async def _decompress(self, digest: str, layout: Path) -> list[Path]:
+    async def _decompress(self, digest: str, diff_ids: Sequence[str], layout: Path) -> list[Path]:
         """Decompress the layers of a manifest below `layout`, and return them, lowest first."""
-        plain = layout / "plain"
+        plain, index, manifest = layout / "plain", layout / "index.json", self.manifest(digest)
         await asyncio.to_thread(remove_tree, plain)
         plain.mkdir(parents=True)
-        (layout / "index.json").write_bytes(layout_index(digest, self.blob(digest).stat().st_size))
-        copy = self.registry.decompress(layout, self.directory / "blobs", plain)
+        index.write_bytes(layout_index(digest, self.blob(digest).stat().st_size))
+        blobs = map(self.blob, (digest, manifest.config, *manifest.layers))
+        inputs = {str(it.relative_to(self.directory)): str(it) for it in blobs}
+        copy = self.registry.decompress({index.name: str(index), **inputs}, plain)
         await supervise(self.directory, copy, lambda: measure_tree(plain).size_bytes, _ignore)
-        layers = read_manifest_untrusted((plain / "manifest.json").read_bytes()).layers
-        return [plain / layer.removeprefix("sha256:") for layer in layers]
+        layers = [plain / it.removeprefix("sha256:") for it in diff_ids]
+        for layer in layers:  # the sandbox has ended, and the unpacker verifies their content
+            try:
+                open_output(plain, layer.name).close()
+            except FileNotFoundError:
+                raise ImageError(f"invalid diff ID sha256:{layer.name}: no layer has it") from None
+        return layers
 
     def blobs_of(self, entry: Entry, *, with_layers: bool) -> set[str]:
         """Return the digests of an image's manifest and configuration, and optionally its layers.

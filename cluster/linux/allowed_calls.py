@@ -8,8 +8,9 @@ Source: the default profile of the Docker Engine (moby/profiles, seccomp/default
 from __future__ import annotations
 
 import errno
+import os
 
-from dataplane.libseccomp import Rule, export_filter
+from dataplane.libseccomp import Operator, Rule, export_filter
 
 ALLOWED = {
     "files": """
@@ -76,6 +77,10 @@ ALLOWED = {
     "system information": "getrandom sysinfo uname",
 }
 """System calls that tasks may make with any arguments, grouped by topic."""
+NAMESPACE_FLAGS = 0x7E020000
+"""All CLONE_NEW* flags of clone(2)."""
+CLONE_FLAGS_ARGUMENT = 1 if os.uname().machine == "s390x" else 0
+_AF_INET, _AF_INET6, _AF_NETLINK, _NETLINK_ROUTE = 2, 10, 16, 0
 _FILE_TOPICS = ("files", "extended attributes", "reading, writing, waiting", "memory", "clocks")
 _INTERPRETER = """
     exit exit_group futex getegid geteuid getgid getpid getrandom gettid getuid restart_syscall
@@ -95,3 +100,21 @@ def file_filter() -> bytes:
     allowed = Rule(tuple(it for it in names if it != "ioctl"))
     # After ENOTTY, Python falls back to fcntl(2).
     return export_filter([allowed, Rule(("ioctl",), errno=errno.ENOTTY)], errno.ENOSYS)
+
+
+def program_filter() -> bytes:
+    """Compile the seccomp filter for a program in a sandbox with its own PID namespace.
+
+    It has no Unix sockets, because the abstract ones of the host are in its network namespace.
+
+    Raises:
+        OSError: If libseccomp is missing.
+    """
+    rules = [
+        Rule(tuple(" ".join(ALLOWED.values()).split())),
+        Rule(("clone",), ((CLONE_FLAGS_ARGUMENT, Operator.MASKED_EQ, NAMESPACE_FLAGS, 0),)),
+        *(Rule(("socket",), ((0, Operator.EQ, it, 0),)) for it in (_AF_INET, _AF_INET6)),
+        # getaddrinfo(3) lists the host's addresses.
+        Rule(("socket",), ((0, Operator.EQ, _AF_NETLINK, 0), (2, Operator.EQ, _NETLINK_ROUTE, 0))),
+    ]
+    return export_filter(rules, errno.ENOSYS)

@@ -24,7 +24,7 @@ import platform
 from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache
 
-from cluster.linux.allowed_calls import ALLOWED
+from cluster.linux.allowed_calls import ALLOWED, CLONE_FLAGS_ARGUMENT, NAMESPACE_FLAGS
 from cluster.runtime.base import TaskRuntimeError
 from dataplane.libseccomp import LIBRARY, Operator, Rule, export_filter
 
@@ -59,8 +59,6 @@ _OCI_ARCHITECTURES = {
     "x86_64": ("SCMP_ARCH_X86_64", "SCMP_ARCH_X86"),
     "aarch64": ("SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"),
 }
-_NAMESPACES = 0x7E020000
-"""All CLONE_NEW* flags of clone(2)."""
 _PERSONALITIES = (0x0, 0x8, 0x20000, 0x20008, 0xFFFFFFFF)
 """Allowed personality(2) values: PER_LINUX and PER_LINUX32, with or without UNAME26, and query."""
 _AF_ALG, _AF_VSOCK = 38, 40
@@ -145,7 +143,8 @@ def _rules(capabilities: Collection[str], allows_socketcall: bool) -> Iterator[R
     # The filter compares 64 bits, but the kernel uses only the low 32.
     yield Rule(sockets, ((0, Operator.GT, _AF_MAX - 1, 0),), errno.EPERM)
     if "clone" not in allowed:
-        flags = 1 if platform.machine() == "s390x" else 0
-        yield Rule(("clone",), ((flags, Operator.MASKED_EQ, _NAMESPACES, 0),))
-        for flag in filter(None, (_NAMESPACES & 1 << bit for bit in range(32))):
-            yield Rule(("clone",), ((flags, Operator.MASKED_EQ, flag, flag),), errno.EPERM)
+        yield Rule(("clone",), ((CLONE_FLAGS_ARGUMENT, Operator.MASKED_EQ, NAMESPACE_FLAGS, 0),))
+        for flag in filter(None, (NAMESPACE_FLAGS & 1 << bit for bit in range(32))):
+            yield Rule(
+                ("clone",), ((CLONE_FLAGS_ARGUMENT, Operator.MASKED_EQ, flag, flag),), errno.EPERM
+            )

@@ -14,16 +14,13 @@ import asyncio
 import contextlib
 import os
 import re
-import shutil
 import signal
-import stat
 from asyncio.subprocess import DEVNULL, PIPE
-from collections.abc import AsyncIterable, AsyncIterator, Sequence
-from typing import IO
+from collections.abc import AsyncIterable, Sequence
 
 import msgspec
 
-from cluster.images import skopeo
+from cluster.images import sandbox, skopeo
 from cluster.images.image import ImageError
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
@@ -31,8 +28,8 @@ from cluster.images.manifest import (
     read_manifest_untrusted,
 )
 from cluster.images.reference import Reference
-from cluster.images.staging import Staging
-from cluster.images.transfer import extractor, sandbox, tar_file
+from cluster.images.staging import Staging, open_output
+from cluster.images.transfer import extractor, tar_file
 from cluster.images.transfer.layout import (
     CHUNK_BYTES,
     IMAGES_MAX,
@@ -43,7 +40,6 @@ from cluster.images.transfer.layout import (
     read_names_untrusted,
 )
 from cluster.images.transfer.load import StagedImage, own_architecture
-from cluster.linux import syscalls
 from cluster.linux.confinement import ERROR_CHARS_MAX, helper_command
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
@@ -80,9 +76,7 @@ async def stage_archive(
         ImageError: If the archive is invalid or exceeds a limit, or skopeo is not installed.
         OSError: If the disk is nearly full.
     """
-    program = shutil.which(skopeo.PROGRAM)
-    if program is None:
-        raise ImageError(skopeo.MISSING)
+    program = skopeo.find_program()
     with staging.writer() as writer:
         async for chunk in chunks:
             await asyncio.to_thread(writer.write, chunk)
@@ -116,7 +110,6 @@ class _Reader:
     async def read(self, received: str) -> None:
         """Stage all images of the staged archive with the digest `received`, and delete it."""
         self._in.mkdir()
-        self._in.chmod(0o755)  # for the sandbox's user; the staging directory is private
         archive = self._staging.path(received).rename(self._in / extractor.ARCHIVE)
         archive.chmod(0o644)
         with archive.open("rb") as file:
@@ -161,7 +154,7 @@ class _Reader:
     async def _copy(self, *source: str) -> str:
         """Stage the blobs of one image, and return its ID."""
         await self._skopeo("copy", "--quiet", *source, "dir:/out/image")
-        with self._open_output("manifest.json") as file:
+        with open_output(self._out, "image/manifest.json") as file:
             manifest = read_manifest_untrusted(file.read(MANIFEST_BYTES_MAX + 1))
         await self._stage(manifest.config, MANIFEST_BYTES_MAX)
         config = self._staging.path(manifest.config)
@@ -178,28 +171,15 @@ class _Reader:
         return manifest.config
 
     async def _stage(self, digest: str, size_bytes_max: int) -> None:
-        path = self._staging.path(digest)
-        if not path.exists():
-            with self._open_output(path.name) as file:
-                await self._staging.receive(digest, _chunks(file), size_bytes_max)
-
-    def _open_output(self, name: str) -> IO[bytes]:
-        flags = os.O_RDONLY | os.O_NONBLOCK
-        descriptor = syscalls.open_in_root(str(self._out), f"image/{name}", flags)
-        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-            os.close(descriptor)
-            raise ImageError(f"invalid image archive: {name} is not a regular file")
-        return os.fdopen(descriptor, "rb")
+        name = f"image/{self._staging.path(digest).name}"
+        await self._staging.adopt(digest, self._out, name, size_bytes_max)
 
     async def _skopeo(self, *arguments: str) -> bytes:
         await asyncio.to_thread(remove_tree, self._out)
         self._out.mkdir()
-        self._out.chmod(0o777)
-        command = helper_command(
-            sandbox.__name__, str(self._staging.directory), str(self._size_bytes_max),
-            self._program, "--insecure-policy", "--tmpdir=/out", *arguments,
-        )  # fmt: skip
-        return await self._run((*sandbox.NAMESPACES, *command))
+        access = sandbox.Access({".": str(self._in)}, str(self._out), False, self._size_bytes_max)
+        command = (self._program, "--insecure-policy", "--tmpdir=/out", *arguments)
+        return await self._run(await asyncio.to_thread(sandbox.command, access, command))
 
     async def _run(self, command: Sequence[str]) -> bytes:
         """Run a helper and return its output. Kill it if the disk runs low."""
@@ -219,11 +199,6 @@ class _Reader:
         if code != 0:
             raise ImageError(_explain(error.decode(errors="replace")))
         return output
-
-
-async def _chunks(file: IO[bytes]) -> AsyncIterator[bytes]:
-    while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
-        yield chunk
 
 
 async def _drain(stream: asyncio.StreamReader | None) -> bytes:

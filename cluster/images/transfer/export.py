@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import tarfile
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -17,6 +18,7 @@ import msgspec
 from cluster.images.catalog import Entry
 from cluster.images.image import ImageError, OnProgress, Progress
 from cluster.images.inventory import StoredImage, find
+from cluster.images.manifest import IMAGE_TYPE
 from cluster.images.reference import Reference, parse_reference
 from cluster.images.staging import Staging
 from cluster.images.store import ImageStore
@@ -75,20 +77,18 @@ async def archive_files(
 ) -> dict[str, bytes | Path]:
     """Return the files of an archive that is both a Docker archive and an OCI layout.
 
-    skopeo writes the layout. The names are added here, because skopeo writes a Docker archive for
-    only one image, and rejects valid names such as `my__app` in a layout.
-
     Raises:
-        ImageError: If the store no longer has the layer archives of an image, or skopeo fails.
+        ImageError: If the store no longer has the layer archives of an image.
     """
-    layout = staging.directory / "layout"
+    files: dict[str, bytes | Path] = {"oci-layout": b'{"imageLayoutVersion":"1.0.0"}'}
     docker_index: list[object] = []
     oci_index: list[object] = []
     for selected in images:
-        layers = await asyncio.to_thread(_prepare, store, staging, selected.image, layout)
-        await store.registry.add_to_layout(staging.directory, layout)
-        (listed,) = msgspec.json.decode((layout / OCI_INDEX).read_bytes())["manifests"]
-        (layout / OCI_INDEX).unlink()
+        layers, manifest = await asyncio.to_thread(_prepare, store, staging, selected.image)
+        digest = f"sha256:{hashlib.sha256(manifest).hexdigest()}"
+        files |= {blob_name(it): staging.path(it) for it in (selected.image.id, *layers)}
+        files[blob_name(digest)] = manifest
+        listed = {"mediaType": IMAGE_TYPE, "digest": digest, "size": len(manifest)}
         named = [{FULL_NAME: str(tag), REF_NAME: tag.tag} for tag in selected.tags]
         oci_index += [{**listed, "annotations": it} for it in named] or [listed]
         docker_index.append(
@@ -98,27 +98,19 @@ async def archive_files(
                 "Layers": list(map(blob_name, layers)),
             }
         )
-    paths = sorted(filter(Path.is_file, layout.rglob("*")))
     return {
-        **{str(path.relative_to(layout)): path for path in paths},
+        **dict(sorted(files.items())),
         OCI_INDEX: msgspec.json.encode({"schemaVersion": 2, "manifests": oci_index}),
         DOCKER_INDEX: msgspec.json.encode(docker_index),
     }
 
 
 def _prepare(
-    store: ImageStore, staging: Staging, image: StoredImage, layout: Path
-) -> Sequence[str]:
-    """Make `staging` a `dir:` source for one image, and return the digests of its layers."""
+    store: ImageStore, staging: Staging, image: StoredImage
+) -> tuple[Sequence[str], bytes]:
+    """Stage the blobs of one image, and return the digests of its layers and an OCI manifest."""
     layers = store.manifest(_stage(store, staging, image.names).manifest).layers
-    # skopeo would convert a Docker manifest along with the configuration, which changes the ID.
-    (staging.directory / "manifest.json").write_bytes(oci_manifest(staging, image.id, layers))
-    for layer in layers:  # links, so that saving works on a nearly full disk
-        path = layout / blob_name(layer)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with contextlib.suppress(FileExistsError):
-            path.hardlink_to(staging.path(layer))
-    return layers
+    return layers, oci_manifest(staging, image.id, layers)
 
 
 async def tar_stream(files: Mapping[str, bytes | Path]) -> AsyncIterator[bytes]:

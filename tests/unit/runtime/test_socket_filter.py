@@ -9,6 +9,7 @@ import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -92,7 +93,7 @@ async def test_socketcall_is_denied_unless_the_service_allows_it(
 ) -> None:
     (harness.root / "probe").hardlink_to(probe)
     script = "/probe 2>/dev/null; echo status $?"
-    fields = {"allows_socketcall": True} if is_allowed else {}
+    fields: dict[str, Any] = {"allows_socketcall": is_allowed}
     task = await harness.start(kind, **fields)
     for output in (await harness.run(kind, script, **fields), await harness.execute(task, script)):
         assert output.endswith(f"status {128 + signal.SIGSYS}\n")

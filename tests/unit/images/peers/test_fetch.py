@@ -102,8 +102,8 @@ class Receiver:
             yield copies
             running.cancel()
 
-    async def _skopeo(self, call: SkopeoCall, on_line: OnLine, lock: int | None) -> SkopeoResult:
-        del call, on_line, lock
+    async def _skopeo(self, call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
+        del call, on_line
         self.registry_calls += 1
         if not self._error:
             await asyncio.Event().wait()

@@ -22,11 +22,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cluster.images import sandbox
 from cluster.images.image import ImageError
 from cluster.images.manifest import IMAGE_TYPE, MANIFEST_BYTES_MAX
 from cluster.images.store import ImageStore
 from cluster.images.transfer import archive as reader
-from cluster.images.transfer import extractor, sandbox, tar_file
+from cluster.images.transfer import extractor, tar_file
 from cluster.images.transfer.layout import blob_name, read_names_untrusted
 from cluster.linux.confinement import helper_command
 from deploy.demo.registry.packing import Blob, Entry, archive, symlink
@@ -100,19 +101,18 @@ def test_sandbox_has_no_files_network_processes_or_privileges(canary: Path, tmp_
     attempts += ["ip link set lo up", f"kill -0 {os.getpid()}", "truncate -s 1001 /out/big"]
     script = "".join(f"{busybox} {it} && echo 'allowed: {it}'\n" for it in attempts)
     script += f"{busybox} touch /out/x && {busybox} ip route show table all && ulimit -d"
-    command = helper_command(sandbox.__name__, str(tmp_path), "1000", busybox, "sh", "-c", script)
-    done = subprocess.run([*sandbox.NAMESPACES, *command], capture_output=True, check=False, env={})
+    access = sandbox.Access({".": f"{tmp_path}/in"}, f"{tmp_path}/out", file_bytes_max=1000)
+    command = sandbox.command(access, [busybox, "sh", "-c", script])
+    done = subprocess.run(command, capture_output=True, check=False, env={})
     assert done.stdout == b"1048576\n", done.stderr
     assert (tmp_path / "out/x").stat().st_uid == sandbox.USER_ID != pwd.getpwnam("nobody").pw_uid
 
 
-def test_sandbox_ends_with_the_daemon(tmp_path: Path) -> None:
-    for name in ("in", "out"):
-        (tmp_path / name).mkdir()
+def test_sandbox_ends_with_the_daemon() -> None:
     busybox = shutil.which("busybox") or ""
     script = f"echo started; {busybox} sleep 60"
-    command = helper_command(sandbox.__name__, str(tmp_path), "1000", busybox, "sh", "-c", script)
-    with subprocess.Popen([*sandbox.NAMESPACES, *command], stdout=subprocess.PIPE) as process:
+    command = sandbox.command(sandbox.Access(), [busybox, "sh", "-c", script])
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         assert process.stdout
         assert process.stdout.readline() == b"started\n"
         process.stdout.close()
