@@ -124,6 +124,8 @@ def test_preflight_only_warns_about_a_kernel_without_hashes(
     real = find_nft()
 
     class WithoutHashes:
+        is_in_process = True
+
         def run(self, commands: str, *, is_check: bool = False) -> None:
             if "jhash" in commands:
                 raise NftError("No such file or directory")
