@@ -103,6 +103,11 @@ class Uplink:
     address6: IPv6Address | None = None
     """The IPv6 address, if the task is on a dual-stack network that has external access."""
 
+    @property
+    def addresses(self) -> tuple[Address, ...]:
+        """The interface's addresses in both families."""
+        return (self.address,) if self.address6 is None else (self.address, self.address6)
+
 
 @dataclass(frozen=True, slots=True)
 class SandboxState:

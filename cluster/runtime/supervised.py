@@ -202,7 +202,15 @@ class SupervisedRuntime:
         def is_exempt(task_id: str) -> bool:
             return restart.is_durable(self._directory / task_id) and not self.pid(task_id)
 
-        await eviction.watch_disk(self._directory, self._evict, self._reclaim_layers, is_exempt)
+        await eviction.watch_disk(
+            self._directory, self._evict_with_layer, self._reclaim_layers, is_exempt
+        )
+
+    async def evict(self, task_id: str, reason: str) -> None:
+        """Kill a task if it is running, and report `reason` as its error."""
+        if self.pid(task_id):
+            self._evictions[task_id] = reason
+            await self.stop(task_id, signal="SIGKILL", grace_s=KILL_TIMEOUT_S)
 
     async def close(self) -> None:
         """Stop the worker threads and the helper process that forks tasks. Tasks keep running."""
@@ -382,14 +390,14 @@ class SupervisedRuntime:
         """Prepare an exited task for another `start`. See `Runtime.reset`.
 
         Raises:
-            TaskRuntimeError: If the task is running, was evicted to free disk space, or had its
+            TaskRuntimeError: If the task is running, was evicted, or had its
                 restarts disabled by `retire`. Also if its image or a mount is unavailable.
         """
         task_id, directory = run_spec.task_id, self._task_directory(run_spec.task_id)
         if not restart.is_permitted(directory) or self.pid(task_id) or task_id in self._evictions:
             raise TaskRuntimeError(
-                f"task {task_id} cannot be restarted: it is still running, was evicted to free "
-                "disk space, or has restarts disabled"
+                f"task {task_id} cannot be restarted: it is still running, was evicted, "
+                "or has restarts disabled"
             )
         self._check_device_access(run_spec)
         try:
@@ -528,10 +536,8 @@ class SupervisedRuntime:
         except OSError as error:
             raise TaskRuntimeError(f"failed to start the task: {error}") from error
 
-    async def _evict(self, task_id: str, reason: str) -> None:
-        if self.pid(task_id):
-            self._evictions[task_id] = reason
-            await self.stop(task_id, signal="SIGKILL", grace_s=KILL_TIMEOUT_S)
+    async def _evict_with_layer(self, task_id: str, reason: str) -> None:
+        await self.evict(task_id, reason)
         if not restart.is_durable(directory := self._task_directory(task_id)):
             await asyncio.to_thread(eviction.remove_layer, directory)
 

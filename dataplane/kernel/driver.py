@@ -18,7 +18,7 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from collections.abc import Set as AbstractSet
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -56,6 +56,7 @@ from dataplane.kernel.executor import Executor, OperationFailures, subject
 from dataplane.kernel.features import detect_features
 from dataplane.kernel.guests.namespaces import inspect_target
 from dataplane.kernel.host import conntrack_shares, forwarding, forwarding6, tables
+from dataplane.kernel.host.sandbox_shares import SandboxShares
 from dataplane.kernel.host.uplink import device_mtu
 from dataplane.kernel.listeners import open_ports, own_listeners, task_listeners
 from dataplane.kernel.netns import run_in_namespace
@@ -121,6 +122,7 @@ class KernelDriver:
         self._sandboxes: Mapping[str, SandboxState] = {}
         """The sandboxes as last configured. Unlike `_state`, this survives an external change."""
         self._repairs = SandboxRepairs()
+        self._shares = SandboxShares(NodeState(), (), self.sandbox_path)
         self._reading_s = 0.0
         self._stats = DriverStats()
         self._deferred = DeferredFlows()
@@ -161,6 +163,21 @@ class KernelDriver:
             group.create_task(self._flush_deferred())
             group.create_task(self._watch_for_drift())
             group.create_task(self._share_conntrack())
+
+    async def watch_tables(self, evict: Callable[[str, str], Awaitable[None]]) -> None:
+        """Keep sandboxes from filling the host's neighbor and conntrack tables, until cancelled.
+
+        `evict` is called with the ID of a task that must end, and the error to report for it.
+        """
+        while True:
+            started = time.perf_counter()
+            victims = await asyncio.to_thread(self._shares.check)
+            pause_s = (time.perf_counter() - started) * conntrack_shares.PAUSE_PER_SCAN
+            for task, reason in victims.items():
+                logger.warning("evicting task: task=%s reason=%r", task, reason)
+                with contextlib.suppress(OSError):  # the next check finds it again
+                    await evict(task, reason)
+            await asyncio.sleep(max(conntrack_shares.CHECK_INTERVAL_S, pause_s))
 
     async def _share_conntrack(self) -> None:
         shares, took_s = conntrack_shares.ConntrackShares(), 0.0
@@ -378,6 +395,7 @@ class KernelDriver:
                 executor.invalidate_tables(drift.tables)
                 self._state = None
             desired, unsupported = self._desired(plan)
+            self._shares = SandboxShares(desired, writable, self.sandbox_path)
             failed_before = set(self._repairs.errors)
             due = self._repairs.take(desired.sandboxes, writable, time.monotonic())
             is_observed = self._state is None or bool(due)

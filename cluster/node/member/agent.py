@@ -285,6 +285,7 @@ class Agent:
             group.create_task(self._copies.run())
             group.create_task(self.runtime.watch_disk())
             group.create_task(self.driver.run())
+            group.create_task(self.driver.watch_tables(self.runtime.evict))
             group.create_task(self._invalidate())
             group.create_task(self._register_again())
             group.create_task(self._haproxy_watcher.run(self.announce))

@@ -104,17 +104,18 @@ def conntrack_usage() -> tuple[int, int]:
     return int(_path(_CONNTRACK_COUNT).read_text()), int(_path(CONNTRACK_LIMIT).read_text())
 
 
-def neighbor_usage() -> tuple[int, int]:
-    """Return the IPv4 neighbor (ARP) table's (entry count, limit).
+def neighbor_usage(family: int = socket.AF_INET, *, has_permanent: bool = False) -> tuple[int, int]:
+    """Return the (entry count, limit) of a family's neighbor table.
 
-    The count is an upper bound on the entries to which the limit applies. Netlink is used because
-    the sysctls exist only in the initial network namespace.
+    The count is an upper bound on the entries to which the limit applies. With `has_permanent`, it
+    is that of all entries. Netlink is used because the sysctls exist only in the initial network
+    namespace.
 
     Raises:
         OSError: If the kernel does not report the table.
     """
     with Channel() as channel:
-        dump = channel.dump(Message(_RTM_GETNEIGHTBL, 0, _NDTMSG.pack(socket.AF_INET)))
+        dump = channel.dump(Message(_RTM_GETNEIGHTBL, 0, _NDTMSG.pack(family)))
     for received in dump:
         table = unpack_attributes(received.body[_NDTMSG.size :])
         if _NDTA_CONFIG not in table:  # the parameters of one device
@@ -123,10 +124,10 @@ def neighbor_usage() -> tuple[int, int]:
         (forced_gc_runs,) = _FORCED_GC_RUNS.unpack_from(table[_NDTA_STATS])
         # The count includes permanent entries, which are exempt from the limit. The others force a
         # garbage collection as soon as they exceed the soft limit.
-        if not forced_gc_runs:
+        if not forced_gc_runs and not has_permanent:
             entries = min(entries, number(table[_NDTA_THRESH2]))
         return entries, number(table[_NDTA_THRESH3])
-    raise OSError("the kernel reports no IPv4 neighbor table")
+    raise OSError("the kernel reports no such neighbor table")
 
 
 def _path(name: str, sysctls: Path = _SYSCTLS) -> Path:

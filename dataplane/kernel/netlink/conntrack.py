@@ -53,7 +53,7 @@ _OPEN_TCP_STATES = (b"\x03", b"\x04", b"\x05")
 """The conntrack TCP states ESTABLISHED, FIN_WAIT and CLOSE_WAIT."""
 _CLOSED_TCP_STATES = (b"\x07", b"\x08")
 """The conntrack TCP states TIME_WAIT and CLOSE."""
-_CTA_STATUS, _IPS_ASSURED = 3, 4
+_CTA_STATUS, _CTA_STATUS_MASK, _IPS_ASSURED = 3, 26, 4
 _NLM_F_DUMP_FILTERED = 0x20
 _SOURCE_OFFSET = 16
 """Offset of the original source address, which the kernel writes first in every entry."""
@@ -150,9 +150,23 @@ def list_assured() -> Message:
     return Message(_LIST, 0, _HEADER.pack(0, 0) + status)
 
 
+def flush_unassured() -> Message:
+    """Build a request that deletes the entries that are not assured.
+
+    Kernels before 5.15 ignore the filter and delete every entry, so check `is_filtered` first.
+    """
+    mask = attribute(_CTA_STATUS_MASK, _IPS_ASSURED.to_bytes(4, "big"))
+    return Message(_DELETE, 0, _HEADER.pack(0, 0) + attribute(_CTA_STATUS, bytes(4)) + mask)
+
+
+def is_filtered(entry: Received) -> bool:
+    """Return whether the kernel has applied the filter of the dump that returned an entry."""
+    return bool(entry.flags & _NLM_F_DUMP_FILTERED)
+
+
 def is_assured(entry: Received) -> bool:
     """Return whether an entry from `list_assured` has seen traffic in both directions."""
-    if entry.flags & _NLM_F_DUMP_FILTERED:
+    if is_filtered(entry):
         return True
     status = unpack_attributes(entry.body[_HEADER.size :])[_CTA_STATUS]
     return bool(int.from_bytes(status, "big") & _IPS_ASSURED)

@@ -91,3 +91,12 @@ async def test_durable_task_keeps_its_files_under_disk_pressure(
     with pytest.raises(TaskRuntimeError):
         await runtime.prepare(durable)
     assert canary.exists()
+
+
+async def test_evicted_task_reports_the_reason(process_runtime: SupervisedRuntime) -> None:
+    task = run_spec(*FOREVER)
+    await process_runtime.prepare(task)
+    await process_runtime.start(task, None)
+    await process_runtime.evict(task.task_id, "evicted: too greedy")
+    await process_runtime.evict("unknown", "evicted: has no process")
+    assert await process_runtime.wait(task.task_id) == Exit(137, "evicted: too greedy")
