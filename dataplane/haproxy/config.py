@@ -228,8 +228,13 @@ _FRONTEND = rf"""frontend clients
   http-request add-header x-forwarded-host %[req.fhdr(host)]
   http-request add-header forwarded 'for=%[var(sess.for)];proto=https;host="%[req.fhdr(host)]"'
 
-  # With this source address, `usesrc` has no effect.
+  # Both source addresses select the node's own (ip(7)). Only the first makes the socket
+  # transparent, which the firewall requires, but which unprivileged tests cannot do.
+.if defined({ROOT_VARIABLE})
+  http-request set-src ipv4(255.255.255.255) unless {{ var(sess.preserves) -m int 1 }}
+.else
   http-request set-src ipv4(0.0.0.0) unless {{ var(sess.preserves) -m int 1 }}
+.endif
 
   # HAProxy does not tell why it failed to connect, but only timeouts take this long.
   http-request set-var(txn.started_ms) date(0,ms)

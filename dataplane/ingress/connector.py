@@ -14,7 +14,7 @@ from dataplane.ingress.proxy_protocol import write_proxy_header
 from dataplane.ingress.relay import Relay
 from dataplane.ingress.responses import unavailable
 from dataplane.ingress.routes import ProtocolMode, ProxyBackend, TproxyConfig
-from dataplane.ingress.sockets import bind_to_client_address
+from dataplane.ingress.sockets import bind_to_client_address, open_to_replica
 from dataplane.sidecar.privileges import reset_connection
 
 CONNECT_S_MAX = 1.0
@@ -121,7 +121,7 @@ class Connector:
             self._give_up(client)
             return
         client.state = State.WAITING
-        sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        sock = open_to_replica(socket.SOCK_STREAM)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         # Replies to the client's address return to this node only from within the gateway pool.

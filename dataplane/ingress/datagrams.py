@@ -25,6 +25,7 @@ from dataplane.ingress.sockets import (
     ANCILLARY_BYTES,
     bind_to_client_address,
     destination_of,
+    open_to_replica,
     request_packet_info,
     send_from,
 )
@@ -200,7 +201,7 @@ class UdpRelay:
             self._end(victim)
         backend = candidates[0]
         try:
-            sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+            sock = open_to_replica(socket.SOCK_DGRAM)
         except OSError:  # out of descriptors
             target.failures[Failure.TOO_MANY] += 1
             return None

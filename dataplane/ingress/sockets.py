@@ -93,6 +93,17 @@ def send_from(address: bytes) -> Ancillary:
     return socket.IPPROTO_IP, _IP_PKTINFO, _NO_INTERFACE + address + bytes(4)
 
 
+def open_to_replica(kind: socket.SocketKind) -> socket.socket:
+    """Return a non-blocking socket that the node's firewall recognizes as the proxy's.
+
+    A task can take the proxy's user ID, but needs CAP_NET_RAW to make a socket transparent.
+    """
+    sock = socket.socket(socket.AF_INET, kind | socket.SOCK_NONBLOCK)
+    with contextlib.suppress(PermissionError):  # unprivileged tests and benchmarks
+        sock.setsockopt(socket.SOL_IP, _IP_TRANSPARENT, 1)
+    return sock
+
+
 def bind_to_client_address(sock: socket.socket, client: str, transparency: TproxyConfig) -> None:
     """Make a socket use the client's IP address as its source, if that is permitted.
 
@@ -100,12 +111,11 @@ def bind_to_client_address(sock: socket.socket, client: str, transparency: Tprox
     replica.
 
     Args:
-        sock: An unconnected socket for reaching a replica.
+        sock: An unconnected socket from `open_to_replica`.
         client: The client's IP address.
         transparency: Selects the clients whose address is preserved.
     """
     if transparency.preserves_source(client):
         with contextlib.suppress(OSError):
-            sock.setsockopt(socket.SOL_IP, _IP_TRANSPARENT, 1)
             sock.setsockopt(socket.SOL_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
             sock.bind((client, 0))

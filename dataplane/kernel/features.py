@@ -33,6 +33,7 @@ def detect_features(nft: Nft, usable: KernelFeatures = _ALL) -> KernelFeatures:
         has_bridge_filter=usable.has_bridge_filter
         and _is_supported(nft, policy_rules.BRIDGE_PROBE),
         has_hash=usable.has_hash and _is_supported(nft, ingress_rules.HASH_PROBE),
+        has_socket_match=usable.has_socket_match and _is_supported(nft, ingress_rules.SOCKET_PROBE),
         timeouts_s=timeouts_s if has_timeouts else (),
     )
 

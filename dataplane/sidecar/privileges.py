@@ -94,9 +94,9 @@ TLS_PROXY = Profile(
 )
 """The privileges that the HTTPS proxy process keeps.
 
-It keeps CAP_NET_RAW in order to connect from a client's IP address (IP_TRANSPARENT). The seccomp
-filter still blocks raw sockets. It may call open(2), because OpenSSL loads certificates only by
-path (see `descriptor_path`).
+It keeps CAP_NET_RAW in order to connect from a client's IP address, and to identify itself to the
+firewall (IP_TRANSPARENT). The seccomp filter still blocks raw sockets. It may call open(2), because
+OpenSSL loads certificates only by path (see `descriptor_path`).
 """
 HAPROXY = Profile(
     65524,

@@ -3,6 +3,10 @@
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 
 MINIMAL_FEATURES = KernelFeatures(
-    has_egress_hook=False, has_timeouts=False, has_bridge_filter=False, has_hash=False
+    has_egress_hook=False,
+    has_timeouts=False,
+    has_bridge_filter=False,
+    has_hash=False,
+    has_socket_match=False,
 )
 """The feature set of a kernel that meets only the minimum requirements."""

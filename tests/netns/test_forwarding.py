@@ -60,6 +60,9 @@ class Source(Flag):
     NODE = auto()
     """Root on node 1: the daemon, or a task with host networking."""
     LOCAL_USER = auto()
+    """Another user's program, even with CAP_NET_RAW."""
+    IMPOSTOR = auto()
+    """A task with host networking that has taken the proxy's user ID."""
     PROXY = auto()
     HAPROXY = auto()
     LAN_HOST = auto()
@@ -73,8 +76,10 @@ class Source(Flag):
 NOBODY = Source(0)
 EVERYONE = ~NOBODY
 USERS = {Source.LOCAL_USER: 1000, Source.PROXY: TLS_PROXY.user_id, Source.HAPROXY: HAPROXY.user_id}
-HOST = Source.NODE | Source.LOCAL_USER | Source.PROXY | Source.HAPROXY
-PROXIES = Source.PROXY | Source.HAPROXY if user_id_of(TLS_PROXY) else HOST
+USERS[Source.IMPOSTOR] = TLS_PROXY.user_id
+TRANSPARENT = Source.LOCAL_USER | Source.PROXY | Source.HAPROXY
+HOST = Source.NODE | Source.IMPOSTOR | TRANSPARENT
+PROXIES = Source.PROXY | Source.HAPROXY if user_id_of(TLS_PROXY) else TRANSPARENT
 """In a user namespace with one ID, all processes have the same user."""
 NODES = HOST | Source.OTHER_NODE
 LABELED = HOST | Source.LABELED_TASK
@@ -246,7 +251,9 @@ def open_socket(place: Path, source: Source, family: int, kind: int) -> socket.s
         finally:
             set_user(before)
 
-    return netns.run_in_namespace(place, create)
+    sock = netns.run_in_namespace(place, create)
+    sock.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, source in TRANSPARENT)
+    return sock
 
 
 def namespace(site: Lab, owner: Replica | str) -> Path:

@@ -117,24 +117,24 @@ def test_preflight_passes_on_this_host() -> None:
     assert preflight.missing() == []
 
 
-def test_preflight_only_warns_about_a_kernel_without_hashes(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize(("word", "module"), [("jhash", "nft_hash"), ("socket ", "nft_socket")])
+def test_preflight_only_warns_about_a_kernel_without_an_optional_module(
+    monkeypatch: pytest.MonkeyPatch, word: str, module: str
 ) -> None:
-    """Only one balancing method needs nft_hash, so its absence must not stop a node."""
     real = find_nft()
 
-    class WithoutHashes:
+    class WithoutModule:
         is_in_process = True
 
         def run(self, commands: str, *, is_check: bool = False) -> None:
-            if "jhash" in commands:
+            if word in commands:
                 raise NftError("No such file or directory")
             assert real is not None
             real.run(commands, is_check=is_check)
 
-    monkeypatch.setattr(preflight, "find_nft", WithoutHashes)
+    monkeypatch.setattr(preflight, "find_nft", WithoutModule)
     assert preflight.missing() == []
-    assert any("nft_hash" in warning for warning in preflight.degraded())
+    assert any(module in warning for warning in preflight.degraded())
 
 
 FORWARD = "chain {name} {{ type filter hook forward priority 0; policy {policy}; }}"

@@ -130,7 +130,7 @@ def drop_forged_sources(base: Base, family: Family) -> list[str]:
     ]
 
 
-def blocks(rules: IngressRules, family: Family, proxy_user_ids: Iterable[int]) -> list[str]:
+def blocks(rules: IngressRules, family: Family, proxy_matches: Iterable[str]) -> list[str]:
     """Return the lines of nftables text that define the chains of the node's packet filter.
 
     The chains refer to the sets in `sets` and to the load balancer's sets, so the caller must put
@@ -141,7 +141,7 @@ def blocks(rules: IngressRules, family: Family, proxy_user_ids: Iterable[int]) -
     return [
         *nft.set_block("bridges", pairs, ()),
         *nft.chain_block("refuse", _refuse(family)),
-        *nft.chain_block("proxies_only", _proxies_only(family, proxy_user_ids)),
+        *nft.chain_block("proxies_only", _proxies_only(family, proxy_matches)),
         *nft.chain_block("transit", transit(rules, family)),
         *nft.chain_block("from_tunnel", _from_tunnel(base, family)),
         *nft.chain_block("input_new", _input_new(base, family)),
@@ -186,12 +186,12 @@ def _output(family: Family) -> list[str]:
     ]
 
 
-def _proxies_only(family: Family, user_ids: Iterable[int]) -> list[str]:
+def _proxies_only(family: Family, matches: Iterable[str]) -> list[str]:
     return [
         "ct status dnat accept",  # a published port
         f"{family.icmp} type echo-request accept",  # path MTU probes
         # Not `!= ... goto refuse`, which would not match a socket that the kernel owns.
-        *(f"meta skuid {user_id} accept" for user_id in user_ids),
+        *(f"{match} accept" for match in matches),
         "goto refuse",
     ]
 

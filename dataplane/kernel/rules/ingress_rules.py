@@ -96,6 +96,7 @@ def _timeout_block(others: Sequence[tuple[str, int]], family: Family) -> list[st
 
 
 HASH_PROBE = "table ip hivewire_probe {\n chain c {\n  meta mark set jhash ip saddr mod 2\n }\n}\n"
+SOCKET_PROBE = "table ip hivewire_probe {\n chain c {\n  socket transparent 1\n }\n}\n"
 EGRESS_HOOK_PROBE = (
     "table netdev hivewire_probe {\n chain egress {\n"
     '  type filter hook egress device "lo" priority 0\n'
@@ -131,6 +132,8 @@ class KernelFeatures:
     """Whether nftables can filter bridged frames (CONFIG_NF_TABLES_BRIDGE)."""
     has_hash: bool = True
     """Whether nftables has `jhash` (CONFIG_NFT_HASH). If not, sticky ports use round robin."""
+    has_socket_match: bool = True
+    """Whether nftables has `socket` (CONFIG_NFT_SOCKET). If not, user IDs identify the proxies."""
     timeouts_s: tuple[tuple[str, int], ...] = ()
     """The host's conntrack TCP timeouts from sysctl, as sorted (TCP state, seconds) pairs.
 
@@ -139,6 +142,13 @@ class KernelFeatures:
     """
     proxy_user_ids: tuple[int, ...] = ()
     """The users that the HTTPS proxy and HAProxy run as in this user namespace."""
+
+    @property
+    def proxy_matches(self) -> list[str]:
+        """The nftables matches for the sockets of the HTTPS proxy and of HAProxy."""
+        # A task on the host network can take any user ID, but IP_TRANSPARENT needs CAP_NET_RAW.
+        proof = " socket transparent 1" if self.has_socket_match else ""
+        return [f"meta skuid {user_id}{proof}" for user_id in self.proxy_user_ids]
 
 
 @dataclass(frozen=True, slots=True)
@@ -320,7 +330,7 @@ def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[
             "type nat hook prerouting priority -100",
         ),
         *nft.chain_block("output_nat", _balance(family), "type nat hook output priority -100"),
-        *filter_rules.blocks(rules, family, kernel.proxy_user_ids),
+        *filter_rules.blocks(rules, family, kernel.proxy_matches),
         *nft.chain_block(
             "postrouting_nat",
             [*_COUNTING, *_sources(rules.base, family)],

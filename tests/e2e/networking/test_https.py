@@ -8,6 +8,7 @@ import socket
 import ssl
 import sys
 from collections.abc import Generator
+from functools import partial
 
 import pytest
 
@@ -15,15 +16,53 @@ from cluster.local import control, whoami
 from cluster.local.control import ControlRequest, send_request_with_socket
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout, LocalNode
 from cluster.model.errors import ClusterError
+from dataplane.addressing import GATEWAY_POOL
 from dataplane.ingress.client import ProxyClient
+from dataplane.sidecar.privileges import TLS_PROXY
 from dataplane.sidecar.spawn import connect, kill
 from deploy.demo.api import Api
 from tests.e2e import lab
-from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.prerequisites import HAPROXY, LOCAL_CLUSTER, requires
 from tests.unit.dataplane.ingress.authority import authority
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 NAME = "app.example.com"
+IMPOSTOR = """
+import contextlib, ipaddress, os, socket, sys
+from itertools import product
+
+def attempt(name, action, *arguments):
+    with contextlib.suppress(OSError):
+        action(*arguments)
+        print("succeeded:", name, arguments)
+
+with contextlib.suppress(OSError):  # a user namespace may have only one ID
+    os.setuid(int(sys.argv[1]))
+pool = ipaddress.ip_network(sys.argv[2])
+for node, host in product((1, 2), range(2, 255)):
+    with socket.socket() as sock:
+        sock.settimeout(0.2)
+        attempt("transparent", sock.setsockopt, socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+        attempt("connect", sock.connect, (str(pool[node * 256 + host]), 443 if host == 254 else 80))
+for address in ("0.0.0.0", "127.0.0.1"):
+    with socket.socket() as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        attempt("bind", sock.bind, (address, 443))
+abstract = sum(" @" in line for line in open("/proc/net/unix"))
+print("abstract sockets:", abstract, "processes:", sum(map(str.isdigit, os.listdir("/proc"))))
+"""
+"""Takes the given user ID, and prints everything that only the proxy should be able to do."""
+CLIENT = r"""
+import socket, ssl, sys
+
+name, *addresses = sys.argv[1:]
+for address in addresses:
+    plain = socket.create_connection((address, 443), 10)
+    with ssl._create_unverified_context().wrap_socket(plain, server_hostname=name) as sock:
+        sock.sendall(f"GET / HTTP/1.1\r\nHost: {name}\r\n\r\n".encode())
+        print(sock.recv(4096).split()[1].decode())
+"""
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +71,9 @@ def layout() -> Generator[Layout]:
         yield made
 
 
-def exchange(layout: Layout, node: LocalNode, context: ssl.SSLContext, name: str) -> bytes:
+def exchange(
+    layout: Layout, node: LocalNode, context: ssl.SSLContext, name: str, fields: str = ""
+) -> bytes:
     request = ControlRequest(
         command="connect", node=node.name, port=443, source=UNDERLAY_CLIENTS[0]
     )
@@ -40,7 +81,7 @@ def exchange(layout: Layout, node: LocalNode, context: ssl.SSLContext, name: str
     assert connection is not None
     connection.settimeout(5)
     with context.wrap_socket(connection, server_hostname=name) as secure:
-        secure.sendall(f"GET / HTTP/1.1\r\nHost: {name}\r\n\r\n".encode())
+        secure.sendall(f"GET / HTTP/1.1\r\nHost: {name}\r\n{fields}\r\n".encode())
         data = b""
         while chunk := secure.recv(65536):
             data += chunk
@@ -64,6 +105,17 @@ def redirected(layout: Layout, node: LocalNode) -> bytes:
         connection.sendall(f"GET /x HTTP/1.1\r\nHost: {NAME}\r\n\r\n".encode())
         connection.shutdown(socket.SHUT_WR)
         return connection.recv(4096)
+
+
+def run_on_host_network(api: Api, script: str, *arguments: object) -> str:
+    """Return a Python script's output in a task that runs as root with the default capabilities."""
+    command = [sys.executable, "-ISc", script, *map(str, arguments)]
+    body = {"Image": "host", "Cmd": command, "User": "0", "HostConfig": {"NetworkMode": "host"}}
+    created = json.loads(api.call("POST", "/containers/create", {**body, "Tty": True}))
+    path = f"/containers/{created['Id']}"
+    api.call("POST", f"{path}/start")
+    api.call("POST", f"{path}/wait")
+    return api.call("GET", f"{path}/logs?stdout=1&stderr=1").decode().strip()
 
 
 def test_https_hostname_is_served_on_every_node(layout: Layout) -> None:
@@ -97,6 +149,8 @@ def test_https_hostname_is_served_on_every_node(layout: Layout) -> None:
     lab.wait_until("requests are counted", lambda: counted in api.call("GET", "/metrics"))
     with pytest.raises(ClusterError, match="is in use"):
         api.call("DELETE", "/secrets/site")
+    output = run_on_host_network(api, IMPOSTOR, TLS_PROXY.user_id, GATEWAY_POOL)
+    assert output == "abstract sockets: 0 processes: 2"  # itself and its init
 
     # A node without the key forwards to one that has it, and the client's address is preserved.
     worker = layout.nodes[1]
@@ -114,6 +168,27 @@ def test_https_hostname_is_served_on_every_node(layout: Layout) -> None:
     assert len(names(worker)) == 2
     constrain()
     lab.wait_until("the worker has the key again", worker_has_key)
+
+
+@requires(HAPROXY)
+def test_haproxy_passes_the_firewall_with_the_address_of_its_node(layout: Layout) -> None:
+    """It uses that address for clients whose own it cannot use, such as nodes and IPv6 clients."""
+    name, api = "routed.example.com", Api(layout.socket(layout.nodes[0]))
+    pair = authority().issue(name)
+    body = {"Name": "routed", "Data": base64.b64encode(pair.chain + pair.key).decode()}
+    api.call("POST", "/secrets/create", body)
+    labels = {"hivewire.https": name, "hivewire.https.port": "80", "hivewire.https.tls": "routed"}
+    labels["hivewire.https.compress"] = "true"
+    command = [sys.executable, "-I", "-S", whoami.__file__, "80"]
+    task = {"ContainerSpec": {"Image": "host", "Command": command}}
+    api.call("POST", "/services/create", {"Name": "routed", "Labels": labels, "TaskTemplate": task})
+    context = ssl.create_default_context(cadata=authority().pem.decode())
+
+    for node in layout.nodes:
+        ask = partial(exchange, layout, node, context, name, "Connection: close\r\n")
+        lab.wait_until(f"{node.name} serves the hostname", lambda ask=ask: b" 200 " in ask()[:20])  # type: ignore[misc]
+    addresses = (node.address for node in layout.nodes)
+    assert run_on_host_network(api, CLIENT, name, *addresses).split() == ["200", "200"]
 
 
 def test_wrong_backend_port_is_reported(layout: Layout) -> None:
