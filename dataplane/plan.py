@@ -329,6 +329,11 @@ class NodePlan:
     """
     tls_nodes: frozenset[int] = frozenset()
     """The indexes of the nodes that terminate TLS. Empty if the cluster has no HTTPS hostname."""
+    excluded_nodes: frozenset[int] = frozenset()
+    """The indexes of the nodes whose open connections to `Sandbox.backend_ports` are reset.
+
+    Other nodes that leave `tls_nodes` keep theirs, so that their clients can finish.
+    """
     avoided: frozenset[Address] = frozenset()
     """IP addresses of replicas that get no new connections because their node may be down.
 

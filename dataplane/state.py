@@ -242,6 +242,7 @@ class IngressRules:
     proxy_targets: frozenset[tuple[Address, Protocol, int]] = frozenset()
     """Addresses and ports on this node that admit the proxies of this node and of `tls_nodes`."""
     tls_nodes: frozenset[int] = frozenset()
+    excluded_nodes: frozenset[int] = frozenset()
 
     def destinations(self, port: PublishedPort) -> list[tuple[Address, int]]:
         """Return the (address, port) pairs of both families to which a port is translated."""
@@ -351,6 +352,7 @@ def desired_state(
             host_forwarding6,
             proxy_targets=frozenset(backends | proxy),
             tls_nodes=plan.tls_nodes,
+            excluded_nodes=plan.excluded_nodes,
         ),
         encryption=_encryption(plan, base),
         avoided=_avoided(plan, base),

@@ -26,7 +26,7 @@ from typing import TypeVar
 
 from cluster.allocation.issue import Issuer
 from cluster.control.certificates import guest_key
-from cluster.control.certificates.tls_nodes import terminates_tls
+from cluster.control.certificates.tls_nodes import is_tls_excluded, terminates_tls
 from cluster.control.floating import floating_info
 from cluster.dispatch import directory, https_info
 from cluster.dispatch.messages import AssignmentDiff, FullAssignment, ManagerAddress, Removed
@@ -412,6 +412,7 @@ def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:
         is_drained=node.spec.availability is Availability.DRAIN,
         is_rootless=Feature.CLEAR_NETWORKS not in node.description.features,
         has_haproxy=node.description.has_haproxy,
+        is_tls_excluded=is_tls_excluded(node, snapshot),
     )
 
 

@@ -150,6 +150,8 @@ class NodeInfo:
     """Whether the node's host is shutting down (`NodeDescription.is_shutting_down`)."""
     is_drained: bool = False
     has_haproxy: bool = False
+    is_tls_excluded: bool = False
+    """Whether the node fails the TLS constraints, and so loses its open backend connections."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,9 +27,11 @@ import pytest
 
 from dataplane.access import OPEN, Access
 from dataplane.addressing import INGRESS_VNI, Address, ingress_mac
+from dataplane.diff import Flow
 from dataplane.kernel import netns
 from dataplane.kernel.host import firewalls
 from dataplane.kernel.netlink.rtnetlink import family_of, mac_bytes
+from dataplane.kernel.resets import reset_flows
 from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import VXLAN_PORT, IngressBackend, NodePlan, Protocol, PublishedPort
 from dataplane.sidecar.privileges import HAPROXY, TLS_PROXY, user_id_of
@@ -357,6 +359,41 @@ async def test_only_listed_sources_reach_each_destination(site: Lab) -> None:
 
     await site.nodes[1].apply(plan(1))
     check(site, DESTINATIONS)
+
+
+async def test_backend_connections_outlast_a_drain_but_not_an_exclusion(site: Lab) -> None:
+    await join(site)
+    with contextlib.ExitStack() as stack:
+
+        def connect(port: int) -> tuple[socket.socket, socket.socket]:
+            with listening(site.sandbox(WEB), socket.SOCK_STREAM, port) as listener:
+                place = site.nodes[2].namespace
+                client = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_STREAM)
+                stack.enter_context(client).settimeout(TIMEOUT_S)
+                client.connect((str(WEB.gateway_address), port))
+                return client, stack.enter_context(listener.accept()[0])
+
+        def deliver(client: socket.socket, server: socket.socket) -> bool:
+            client.send(b"x")
+            (readable,), _, _ = select.select([client, server], [], [], TIMEOUT_S)
+            return readable is server and server.recv(1) == b"x"
+
+        backend, published = connect(BACKEND), connect(TARGET)
+        drained = replace(plan(1), tls_nodes=frozenset({1}))
+        await site.nodes[1].apply(drained)
+        assert deliver(*backend)
+
+        await site.nodes[1].apply(replace(drained, excluded_nodes=frozenset({2})))
+        assert (deliver(*backend), deliver(*published)) == (False, True)
+
+        # Without its conntrack entry, the connection must not continue as one that the task opened.
+        flush = partial(reset_flows, [Flow(WEB.gateway_address)])
+        netns.run_in_namespace(site.nodes[1].namespace, flush)
+        _, server = backend
+        server.settimeout(TIMEOUT_S)
+        server.send(b"x")
+        with pytest.raises(ConnectionResetError):
+            server.recv(1)
 
 
 async def test_client_in_unassigned_part_of_gateway_pool_reaches_published_ports(site: Lab) -> None:

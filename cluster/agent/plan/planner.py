@@ -240,6 +240,7 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
         encryption=_wireguard_config(node),
         proxy_ports=proxy_ports(view.info),
         tls_nodes=tls_nodes(view.info),
+        excluded_nodes=frozenset(it.index for it in view.info.nodes if it.is_tls_excluded),
         avoided=_avoided_addresses(scopes.values() if avoided else ()),
     )
     plain = plain_ports(

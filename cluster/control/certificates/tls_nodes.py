@@ -17,8 +17,13 @@ def terminates_tls(node: Node, snapshot: Snapshot) -> bool:
     The node must meet the placement constraints in `ClusterSpec.tls_constraints`. Drained nodes are
     excluded.
     """
+    return node.spec.availability is not Availability.DRAIN and not is_tls_excluded(node, snapshot)
+
+
+def is_tls_excluded(node: Node, snapshot: Snapshot) -> bool:
+    """Return whether a node fails `ClusterSpec.tls_constraints`, whether or not it is drained."""
     constraints = snapshot.cluster.spec.tls_constraints if snapshot.cluster else ()
-    return node.spec.availability is not Availability.DRAIN and meets(node, constraints)
+    return not meets(node, constraints)
 
 
 def nodes_without_haproxy(snapshot: Snapshot) -> list[Node]:

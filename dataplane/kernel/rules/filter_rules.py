@@ -10,7 +10,8 @@ A new connection is forwarded only in these cases:
     outside         outside, if the host would forward it without hivewire (see `forwarding`)
 
 "Outside" is every interface that hivewire did not create. Packets of a task's established
-connections are accepted before any set lookup, so they also outlast a change of the policy.
+connections are accepted before any set lookup, so they also outlast a change of the policy. The
+exception is a connection from one of `NodePlan.excluded_nodes` to a backend port.
 
 A backend port and the proxy's port in the tunnel trust what their callers say about a client. Of
 the node's own processes, only the HTTPS proxy and HAProxy may therefore connect to them. The same
@@ -65,6 +66,7 @@ def sets(family: Family) -> dict[str, tuple[str, str]]:
         "ingress_targets": targets,
         "proxy_targets": targets,
         "tls_marks": ("set", "type mark"),
+        "excluded_marks": ("set", "type mark"),
         "tls_addresses": ("set", f"type {family.address_type}"),
         "link_local_clients": ("set", f"type {family.address_type}"),
         "restricted_targets": ("set", f"type {family.address_type} . inet_service"),
@@ -75,8 +77,8 @@ def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
     """Return the contents of the packet filter's nftables sets in nft syntax, by set name.
 
     The sets list the task ports that other nodes may forward connections to, the nodes that
-    terminate TLS, the tasks that may reach link-local addresses, and the local backends of
-    restricted TCP ports.
+    terminate TLS or must not, the tasks that may reach link-local addresses, and the local backends
+    of restricted TCP ports and of HTTPS hostnames.
     """
     pool = rules.base.pool
     proxy = ingress_address(rules.base.index, pool)
@@ -92,6 +94,7 @@ def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
         "ingress_targets": targets(rules.ingress_targets),
         "proxy_targets": targets(rules.proxy_targets),
         "tls_marks": frozenset(f"{MARK + index:#x}" for index in rules.tls_nodes),
+        "excluded_marks": frozenset(f"{MARK + index:#x}" for index in rules.excluded_nodes),
         "tls_addresses": frozenset(
             str(family.pooled(ingress_address(index, pool))) for index in rules.tls_nodes
         ),
@@ -102,7 +105,8 @@ def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
             if port.access.is_restricted and port.protocol is Protocol.TCP
             for backend in port.backends
             if backend.node_index == rules.base.index
-        ),
+        )
+        | {f"{family.pooled(address)} . {port}" for address, _, port in rules.proxy_targets},
     }
 
 
@@ -201,10 +205,12 @@ def _target(family: Family) -> str:
 
 
 def _forward(base: Base, family: Family) -> list[str]:
+    to_backend = f"{_target(family)} @proxy_targets {_target(family)} != @ingress_targets"
     return [
         f"oifname {TUNNEL} tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu",
         _REFUSE_UNASSIGNED,
         f"{TO_OUTSIDE} {FROM_OUTSIDE} goto transit",
+        f"iifname {TUNNEL} ct mark @excluded_marks {to_backend} goto refuse",
         "ct state established,related accept",
         "ct state invalid,untracked drop",
         f"iifname {TUNNEL} goto from_tunnel",

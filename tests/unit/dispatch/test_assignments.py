@@ -449,3 +449,4 @@ def test_drained_and_excluded_nodes_do_not_terminate_tls() -> None:
     cluster = Cluster(ClusterId("c"), spec, b"", b"", JoinTokens("", ""))
     info = cluster_info(Snapshot(cluster=cluster, nodes={it.id: it for it in nodes}))
     assert [it.terminates_tls for it in info.nodes] == [True, False, False]
+    assert [it.is_tls_excluded for it in info.nodes] == [False, False, True]

@@ -487,7 +487,7 @@ def test_backend_port_is_open_to_all_nodes_only_for_unrestricted_passthrough() -
     web = replace(service(EndpointMode.VIP), https_port=8000)
     seen = replace(view(), assignment=assignment(ONE, services=(web,)))
     first, *others = seen.info.nodes
-    nodes = (first, *(replace(it, terminates_tls=False) for it in others))
+    nodes = (first, *(replace(it, terminates_tls=False, is_tls_excluded=True) for it in others))
     passthrough = HttpsInfo(web.id, ("a.test",), "bytes", None)
     for https in (
         passthrough,
@@ -497,6 +497,7 @@ def test_backend_port_is_open_to_all_nodes_only_for_unrestricted_passthrough() -
         plan = planned(replace(seen, info=replace(seen.info, nodes=nodes, https=(https,))))
         assert bool(plan.sandboxes[0].ingress_ports) == (https is passthrough)
         assert plan.tls_nodes == {first.index}
+        assert plan.excluded_nodes == {it.index for it in others}
 
 
 def test_backend_port_stays_guarded_while_the_task_of_a_removed_service_stops() -> None:
