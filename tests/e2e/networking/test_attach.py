@@ -197,7 +197,8 @@ def test_policy_and_balancing_apply_to_guests(layout: Layout) -> None:
         return {guest.fetch(vip).get("task", "") for _ in range(4)}
 
     lab.create_web(lab.api_of(layout, MANAGER), replicas=2, port=0, name="guarded")
-    update("allow=listed", "balance=client-ip")
+    node = json.loads(lab.api_of(layout, WORKER).call("GET", "/info"))["Swarm"]["NodeID"]
+    update(f"allow=listed@{node},unlisted", "balance=client-ip")
     listed, unlisted = (new_namespace(layout, WORKER, name) for name in ("listed", "unlisted"))
     attach(layout, WORKER, "shop", "listed", "--netns", str(listed.namespace))
     attach(layout, WORKER, "shop", "unlisted", "--alias=listed", "--netns", str(unlisted.namespace))
@@ -213,7 +214,7 @@ def test_policy_and_balancing_apply_to_guests(layout: Layout) -> None:
         "only the local replica responds",
         lambda: all(name.endswith(local) for name in tasks_seen(listed)),
     )
-    update("allow=unlisted", "balance=round-robin")
+    update(f"allow=unlisted@{node}", "balance=round-robin")
     lab.wait_until(
         "both replicas admit the other guest", lambda: len(responders(unlisted, vip)) == 2
     )
