@@ -24,6 +24,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from ipaddress import IPv6Address
+from itertools import count
 from pathlib import Path
 
 from dataplane.addressing import Address, address_order, is_wireguard_address
@@ -169,9 +170,9 @@ class KernelDriver:
 
         `evict` is called with the ID of a task that must end, and the error to report for it.
         """
-        while True:
+        for number in count():
             started = time.perf_counter()
-            victims = await asyncio.to_thread(self._shares.check)
+            victims = await asyncio.to_thread(self._shares.check, number)
             pause_s = (time.perf_counter() - started) * conntrack_shares.PAUSE_PER_SCAN
             for task, reason in victims.items():
                 logger.warning("evicting task: task=%s reason=%r", task, reason)

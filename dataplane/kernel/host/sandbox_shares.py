@@ -40,6 +40,8 @@ THROTTLED_RETRANSMIT_MS = "10"
 
 Endpoints are resolved within the node, so the first probe for one is answered at once.
 """
+CONNTRACK_EVERY = 5
+"""Only every fifth check counts conntrack entries, because that must enter each sandbox."""
 FULL_TABLES_MAX = 4
 """Limit on all sandboxes' conntrack entries, in multiples of `nf_conntrack_max`.
 
@@ -56,9 +58,13 @@ class SandboxShares:
     writable: Container[str]
     path_of: Callable[[str], Path]
 
-    def check(self) -> dict[str, str]:
-        """Relieve the tables under pressure, and return the error of each task to evict, by ID."""
-        return dict((*self._share_neighbors(), *self._share_conntrack()))
+    def check(self, number: int = 0) -> dict[str, str]:
+        """Relieve the tables under pressure, and return the error of each task to evict, by ID.
+
+        `number` counts the checks so far (see `CONNTRACK_EVERY`).
+        """
+        connections = () if number % CONNTRACK_EVERY else self._share_conntrack()
+        return dict((*self._share_neighbors(), *connections))
 
     def _share_neighbors(self) -> Iterator[tuple[str, str]]:
         for family in (rt.AF_INET, rt.AF_INET6):
