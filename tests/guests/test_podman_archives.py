@@ -51,4 +51,5 @@ async def test_archives_are_exchanged_with_podman(tmp_path: Path) -> None:
         several = podman("save", "--multi-image-archive", *tags)
         oci = podman("save", "--format=oci-archive", tags[2])
     assert await load_archive(image_store, several) == images
-    assert (await load_archive(image_store, oci))[0].names == images[1].names
+    # The conversion gives the image another ID, which may not take the tag in the first store.
+    assert (await load_archive(ImageStore(tmp_path / "other"), oci))[0].names == images[1].names
