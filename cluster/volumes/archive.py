@@ -81,7 +81,7 @@ class Record(NamedTuple):
     def usage(self) -> TreeUsage:
         """The record's part of a volume's measured size, without the data of a file."""
         metadata_bytes = len(self._replace(atime_ns=0).encode())  # reading can change the time
-        if self.is_leaving:
+        if self.is_leaving or (self.hard_link and not stat.S_ISDIR(self.mode)):
             return TreeUsage(0, metadata_bytes, 0)
         has_page = stat.S_ISDIR(self.mode) or bool(self.symlink or self.attributes)
         size_bytes = self.size_bytes if self.has_data else 0
@@ -150,7 +150,8 @@ def unpack_untrusted(stream: IO[bytes], usage: TreeUsage) -> None:
     """
     check_space(".", usage.allocated_bytes, usage.inodes)
     allowance = _Allowance(usage)
-    _read_record(stream, allowance)  # the root exists already
+    if not stat.S_ISDIR(_read_record(stream, allowance).mode):  # the root exists already
+        raise ValueError("invalid volume data: the root is not a directory")
     for name in _attributes("."):  # such as an inherited default ACL
         os.removexattr(".", name)
     depth = 1

@@ -126,6 +126,28 @@ def test_hostile_stream_is_rejected(tmp_path: Path, entries: bytes) -> None:
     assert helper("unpack", tmp_path / "new", record(".", stat.S_IFDIR) + entries + end).returncode
 
 
+@pytest.mark.parametrize("size", [b"NaN", b"-9999"])
+def test_root_record_cannot_lift_the_measured_size(tmp_path: Path, size: bytes) -> None:
+    root = record(".", stat.S_IFREG)[:-12].replace(b"{}, 0", b"{}, " + size)
+    file = record("a", stat.S_IFREG).replace(b"{}, 0", b"{}, 5000")
+    end = Record(".", stat.S_IFDIR, 0, 0, 0, 0, {}, is_leaving=True).encode()
+    assert helper("unpack", tmp_path / "new", root + file + end, usage=(1, 9999, 9)).returncode
+
+
+def test_hard_links_need_no_inodes_on_the_target(source: Path) -> None:
+    before = json.loads(helper("measure", source).stdout)
+    (source / "another").hardlink_to(source / "hard")
+    _, allocated_bytes, inodes = json.loads(helper("measure", source).stdout)
+    assert inodes == before[2]
+    assert allocated_bytes < before[1] + 1000
+
+
+def test_directory_that_poses_as_a_hard_link_counts_as_an_inode(tmp_path: Path) -> None:
+    end = Record(".", stat.S_IFDIR, 0, 0, 0, 0, {}, is_leaving=True).encode()
+    stream = record(".", stat.S_IFDIR) + record("a", stat.S_IFDIR, hard_link="/b") + end * 2
+    assert b"larger" in helper("unpack", tmp_path / "new", stream, usage=(1, 99999, 1)).stderr
+
+
 def test_randomly_damaged_stream_stays_inside_the_volume(source: Path) -> None:
     (source / "sparse").unlink()
     stream, rng = helper("pack", source).stdout, Random(1)
