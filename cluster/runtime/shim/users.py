@@ -28,6 +28,8 @@ setresuid(2) treats as "keep the current ID".
 """
 FILE_BYTES_MAX = 1024 * 1024
 """Size limit of /etc/passwd and /etc/group, enough for about 15,000 accounts."""
+LINES_MAX = 20_000
+"""Limit on the lines of each file, which bounds the time that the daemon spends on a start."""
 GROUPS_MAX = 1024
 """Maximum number of a user's groups, which the daemon passes on for each health check."""
 _LAYER_LINKS_MAX = 8
@@ -176,6 +178,9 @@ def _read_regular_file(root: str, path: str) -> bytes:
         status = os.fstat(descriptor)  # a running task may have replaced the file meanwhile
         if status.st_size > FILE_BYTES_MAX:
             raise StartError(f"invalid {path}: expected at most {FILE_BYTES_MAX} bytes")
-        return os.read(descriptor, status.st_size) if stat.S_ISREG(status.st_mode) else b""
+        content = os.read(descriptor, status.st_size) if stat.S_ISREG(status.st_mode) else b""
+        if content.count(b"\n") > LINES_MAX:
+            raise StartError(f"invalid {path}: expected at most {LINES_MAX} lines")
+        return content
     finally:
         os.close(descriptor)

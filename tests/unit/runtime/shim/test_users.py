@@ -51,8 +51,9 @@ def test_invalid_number_is_not_a_name(number: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["passwd", "group"])
-def test_oversized_file_is_rejected(root: Path, name: str) -> None:
-    (root / "etc" / name).write_bytes(bytes(FILE_BYTES_MAX + 1))
+@pytest.mark.parametrize(("byte", "count"), [(b"\0", FILE_BYTES_MAX + 1), (b"\n", FILE_BYTES_MAX)])
+def test_oversized_file_is_rejected(root: Path, name: str, byte: bytes, count: int) -> None:
+    (root / "etc" / name).write_bytes(byte * count)
     with pytest.raises(StartError, match=f"invalid /etc/{name}"):
         find_user([str(root)], "0")
 
