@@ -19,6 +19,7 @@ from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import read_until_filter_untrusted
 from cluster.api.docker_json.image import created_at, history_view, image_summaries, image_view
+from cluster.api.http.access import stream_list
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.request import json_response, query_flag
 from cluster.api.http.routes import RouteTable
@@ -36,7 +37,7 @@ routes = RouteTable()
 
 
 @routes.get("/images/json")
-async def list_images(backend: StoreAndLocal, request: web.Request) -> web.Response:
+async def list_images(backend: StoreAndLocal, request: web.Request) -> web.StreamResponse:
     """Respond with the images that match the filters, newest first."""
     filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
     dangling = filters.flag("dangling")
@@ -53,7 +54,8 @@ async def list_images(backend: StoreAndLocal, request: web.Request) -> web.Respo
         for image in images
     }
     summaries = await summarize(backend.images, images)
-    return json_response([it for it in summaries if is_listed[str(it["Id"])]])
+    listed = (it for it in summaries if is_listed[str(it["Id"])])
+    return await stream_list(request, "/images/json", listed)
 
 
 @routes.get("/images/{name:.+}/json")

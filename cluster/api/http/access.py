@@ -11,14 +11,18 @@ default. Their responses contain only the fields that `allowlist` declares.
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from collections.abc import AsyncIterator, Iterable
 from dataclasses import replace
 
+import msgspec
 from aiohttp import web
 
-from cluster.api.http.allowlist import VISIBLE
+from cluster.api.http.allowlist import VISIBLE, visible
 from cluster.api.http.forwarding import with_visible_fields
 from cluster.api.http.routes import Route
+from cluster.api.http.streaming import stream
 from cluster.model.cluster import UserRole
 from cluster.model.errors import ForbiddenError
 
@@ -34,6 +38,27 @@ READ_ONLY = frozenset({*VISIBLE, NODE_PATH})
 def is_read_only(request: web.Request) -> bool:
     """Return whether the request carries a role other than admin."""
     return request.headers.get(ROLE_HEADER, UserRole.ADMIN) != UserRole.ADMIN
+
+
+async def stream_list(
+    request: web.Request, path: str, items: Iterable[object]
+) -> web.StreamResponse:
+    """Respond with a JSON array whose items can be large, and let the event loop run between them.
+
+    A read-only user gets the fields that the allowlist declares for the route `path`.
+    """
+
+    async def chunks() -> AsyncIterator[bytes]:
+        yield b"["
+        for number, item in enumerate(items):
+            encoded = msgspec.json.encode(item)
+            if is_read_only(request):
+                encoded = msgspec.json.encode(visible(msgspec.json.decode(encoded), VISIBLE[path]))
+            yield b"," + encoded if number else encoded
+            await asyncio.sleep(0)
+        yield b"]"
+
+    return await stream(request, "application/json", chunks())
 
 
 def authorized(route: Route) -> Route:

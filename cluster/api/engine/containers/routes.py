@@ -26,6 +26,7 @@ from cluster.api.docker_json.container import (
 from cluster.api.docker_json.formats import read_time_ns_untrusted, signal_name
 from cluster.api.engine.containers.events import emit
 from cluster.api.engine.containers.filters import FILTERS, ContainerFilter
+from cluster.api.http.access import stream_list
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import json_response, query_flag, query_integer
 from cluster.api.http.routes import RouteTable
@@ -53,7 +54,7 @@ routes = RouteTable()
 
 
 @routes.get("/containers/json")
-async def list_containers(backend: LocalNode, request: web.Request) -> web.Response:
+async def list_containers(backend: LocalNode, request: web.Request) -> web.StreamResponse:
     """Respond with the containers that match the filters, newest first."""
     filters = read_filters_untrusted(request.query.get("filters", ""), FILTERS)
     selection = ContainerFilter(filters, lambda text: find_container(backend, text)[1])
@@ -66,9 +67,8 @@ async def list_containers(backend: LocalNode, request: web.Request) -> web.Respo
     tasks.sort(key=lambda task: task.meta.created_at, reverse=True)
     found = [it for it in (container_of(local, task) for task in tasks) if selection.matches(it)]
     now = backend.now()
-    return json_response(
-        [container_summary(it, now) for it in found[: limit if limit > 0 else None]]
-    )
+    summaries = (container_summary(it, now) for it in found[: limit if limit > 0 else None])
+    return await stream_list(request, "/containers/json", summaries)
 
 
 @routes.get("/containers/{id}/json")

@@ -38,6 +38,24 @@ async def test_task_is_listed_as_container(api: Caller, web: Task) -> None:
     assert hostname(web) == found["Id"][:12]
 
 
+async def test_loop_runs_between_the_containers_of_a_list(
+    api: Caller, backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An image's labels and ports can make each item several megabytes long."""
+    spec = container(Args=SCRIPT) | {"Mode": {"Replicated": {"Replicas": 2}}}
+    await api.post("/services/create", spec, 201)
+    for task in list(backend.snapshot().tasks.values()):
+        await backend.start(task)
+    turns: list[None] = []
+
+    def summary(*_: object) -> dict[str, object]:
+        asyncio.get_running_loop().call_soon(turns.append, None)
+        return {"Turns": len(turns)}
+
+    monkeypatch.setattr("cluster.api.engine.containers.routes.container_summary", summary)
+    assert await api.get("/containers/json") == [{"Turns": 0}, {"Turns": 1}]
+
+
 async def test_info_counts_containers(api: Caller, web: Task) -> None:
     info = await api.get("/info")
     assert (info["Containers"], info["ContainersRunning"]) == (1, 1), web
