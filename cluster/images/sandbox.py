@@ -22,7 +22,6 @@ import os
 import re
 import resource
 import select
-import shutil
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -47,6 +46,7 @@ It is not `nobody`, because any process with the same IDs can replace the output
 _CAP_SETGID_AND_SETUID = 0b11 << 6
 _ENVIRONMENT = {"HOME": "/out", "TMPDIR": "/out", "GOMAXPROCS": "4"}
 """GOMAXPROCS keeps the memory for parallel compression independent of the number of CPUs."""
+_KEY = re.compile(rb"(?s)-----BEGIN [A-Z ]*PRIVATE KEY-----.*?PRIVATE KEY-----")
 _ROOT = Path("/proc")
 """Mount point of the new root. It always exists, and hides nothing that the sandbox needs."""
 
@@ -163,7 +163,9 @@ def _copy(source: Path) -> None:
         elif source.is_file():
             target = _ROOT / source.relative_to("/")
             target.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(source, target)
+            content = source.read_bytes()
+            # Servers often keep a key next to its certificate, in /etc/ssl/certs for example.
+            target.write_bytes(content if "certs.d" in source.parts else _KEY.sub(b"", content))
 
 
 def _bind(source: Path, target: Path, flags: int) -> None:

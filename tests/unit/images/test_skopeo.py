@@ -64,6 +64,10 @@ def test_skopeo_is_confined_during_a_pull(
     environment = {**os.environ, "CANARY": "1", "NO_PROXY": "", "no_proxy": ""}
     environment["HTTPS_PROXY"] = f"http://127.0.0.1:{listener.getsockname()[1]}"
     environment.pop(skopeo.REGISTRIES_CONF, None)
+    (certificates := tmp_path.with_name(f"{tmp_path.name}-certs")).mkdir()
+    key = "-----BEGIN EC PRIVATE KEY-----\nc2VjcmV0\n-----END EC PRIVATE KEY-----"
+    (certificates / "site.pem").write_text(f"before {key} after")
+    environment["SSL_CERT_DIR"] = str(certificates)
     image = f"registry.test/app@sha256:{'a' * 64}"
     command = [*prefix, sys.executable, "-c", PULL, str(tmp_path / "images"), image]
     with subprocess.Popen(command, stdin=subprocess.PIPE, env=environment, text=True) as daemon:
@@ -82,6 +86,7 @@ def test_skopeo_is_confined_during_a_pull(
                 for hidden in (tmp_path, "/etc/passwd", "/proc", "/run", "/dev"):
                     assert not Path(f"{root}{hidden}").exists()
                 assert (root / "etc/hosts").read_text() == Path("/etc/hosts").read_text()
+                assert Path(f"{root}{certificates}/site.pem").read_text() == "before  after"
                 assert "CANARY" not in process.environ()
                 for secret in (PASSWORD, b64encode(f"me:{PASSWORD}".encode()).decode()):
                     assert secret not in str([(it.cmdline(), it.environ()) for it in children])
