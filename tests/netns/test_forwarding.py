@@ -34,7 +34,7 @@ from dataplane.kernel.netlink.rtnetlink import family_of, mac_bytes
 from dataplane.kernel.resets import reset_flows
 from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import VXLAN_PORT, IngressBackend, NodePlan, Protocol, PublishedPort
-from dataplane.sidecar.privileges import HAPROXY, TLS_PROXY, user_id_of
+from dataplane.sidecar.privileges import HAPROXY, TLS_PROXY, reset_connection, user_id_of
 from tests.netns.lab import Lab, lab
 from tests.netns.test_hostile import PORT, datagram, send_raw
 from tests.netns.world import CLIENT, PUBLISHED, VNI, Replica, World, lan6, underlay
@@ -394,6 +394,31 @@ async def test_backend_connections_outlast_a_drain_but_not_an_exclusion(site: La
         server.send(b"x")
         with pytest.raises(ConnectionResetError):
             server.recv(1)
+
+
+async def test_local_user_cannot_take_over_the_ports_of_a_reset_connection(site: Lab) -> None:
+    await join(site)
+    node = site.nodes[1].namespace
+    opener = partial(open_socket, node, family=socket.AF_INET, kind=socket.SOCK_STREAM)
+    for replica in (WEB, REMOTE_WEB):
+        backend = (str(replica.gateway_address), BACKEND)
+        with (
+            listening(site.sandbox(replica), socket.SOCK_STREAM, BACKEND) as listener,
+            opener(Source.PROXY) as proxy,
+            opener(Source.NODE) as user,
+        ):
+            proxy.settimeout(TIMEOUT_S)
+            proxy.connect(backend)
+            source = proxy.getsockname()
+            reset_connection(accepted := listener.accept()[0])
+            accepted.close()
+            with pytest.raises(ConnectionResetError):
+                proxy.recv(1)
+            proxy.close()
+            user.settimeout(TIMEOUT_S)
+            user.bind(source)
+            with pytest.raises(ConnectionRefusedError):
+                user.connect(backend)
 
 
 async def test_client_in_unassigned_part_of_gateway_pool_reaches_published_ports(site: Lab) -> None:

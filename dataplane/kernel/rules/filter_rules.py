@@ -185,8 +185,12 @@ def _output(family: Family) -> list[str]:
         # Hairpin traffic on the node must not cause ICMP redirects to be sent to a sandbox.
         f"{TO_INSIDE} {family.redirect} drop",
         _REFUSE_UNASSIGNED,
-        f"ct state new oifname {TUNNEL} goto proxies_only",
-        f"ct state new {_target(family)} @proxy_targets goto proxies_only",
+        *(
+            f"{opens} {guarded} goto proxies_only"
+            # Conntrack counts a SYN as established if it reuses the ports of a reset connection.
+            for opens in ("ct state new", "tcp flags & (syn | ack) == syn")
+            for guarded in (f"oifname {TUNNEL}", f"{_target(family)} @proxy_targets")
+        ),
     ]
 
 
