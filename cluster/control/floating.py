@@ -31,7 +31,7 @@ from dataplane.dual_stack import gateway_pool6
 def exclusions(floating: FloatingAddress, snapshot: Snapshot) -> dict[NodeId, str]:
     """Return for each node why it may not hold an address, or "" if it may."""
     sites = (service.spec.https for service in snapshot.services.values())
-    needs_keys = any(site is not None and not site.is_passthrough for site in sites)
+    needs_keys = any(it is not None and (it.sources or not it.is_passthrough) for it in sites)
     serves_ipv6 = snapshot.cluster is not None and snapshot.cluster.spec.serves_ipv6
 
     def reason(node: Node) -> str:

@@ -9,9 +9,11 @@ import pytest
 from cluster.control.floating import check_not_floating, decide, floating_info, with_address
 from cluster.model.cluster import FloatingAddress, parse_address
 from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
-from cluster.model.ids import NetworkId, NodeId
+from cluster.model.https import Https
+from cluster.model.ids import NetworkId, NodeId, ServiceId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Availability, Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.state.apply import apply
 from cluster.state.snapshot import Snapshot
 from dataplane.dual_stack import gateway_pool6
@@ -91,6 +93,21 @@ def test_candidates_meet_constraints_and_are_not_drained() -> None:
     snapshot = cluster_with(floating, node("a"), drained, node("c"))
     assert floating_info(snapshot)[0].candidates == ("a",)
     assert decide(snapshot) == []
+
+
+@pytest.mark.parametrize("sources", [(), ("192.0.2.0/24",)])
+def test_only_tls_nodes_are_candidates_if_passthrough_restricts_clients(
+    sources: tuple[str, ...],
+) -> None:
+    snapshot = cluster_with(FloatingAddress(ADDRESS), node("a"), node("b"))
+    assert snapshot.cluster is not None
+    spec = replace(snapshot.cluster.spec, tls_constraints=("node.id==a",))
+    https = Https(("a.test",), 80, "", sources=sources)
+    web = Service(ServiceId("web"), ServiceSpec("web", TaskSpec("image"), https=https))
+    snapshot = replace(
+        snapshot, cluster=replace(snapshot.cluster, spec=spec), services={web.id: web}
+    )
+    assert floating_info(snapshot)[0].candidates == (("a",) if sources else ("a", "b"))
 
 
 def test_ipv6_address_has_no_candidates_while_ipv6_clients_are_not_served() -> None:
