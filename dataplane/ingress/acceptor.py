@@ -202,6 +202,8 @@ class Acceptor:
             target = client.table.find(client.server_name)
             if target is None or client.target is client.table.unrouted:
                 continue
+            if client.target.route.mode is ProtocolMode.FORWARD:
+                continue  # the node that terminates it decides
             route = target.route
             if required := self._contexts.client_ca(route.credential):
                 is_verified = bool(client.client_ca) and client.client_ca in required

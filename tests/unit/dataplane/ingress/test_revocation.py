@@ -53,14 +53,19 @@ class Front:
             [ProxyPort(port, routes)], [OPEN, MUTUAL], {port: self.listener.dup()}
         )
 
-    def connect(self, name: str, session: ssl.SSLSession | None = None) -> ssl.SSLSocket:
-        """Return a connection that has received data, and so any session ticket."""
-        stepped, raw = self.stepped, socket.create_connection(self.listener.getsockname(), 5)
+    def begin(self, name: str, session: ssl.SSLSession | None = None) -> ssl.SSLSocket:
+        """Return a connection whose handshake has not started."""
+        raw = socket.create_connection(self.listener.getsockname(), 5)
         raw.setblocking(False)
         client = self.context.wrap_socket(
             raw, server_hostname=name, session=session, do_handshake_on_connect=False
         )
-        stepped.until(stepped.stack.enter_context(client).do_handshake)
+        return self.stepped.stack.enter_context(client)
+
+    def connect(self, name: str, session: ssl.SSLSession | None = None) -> ssl.SSLSocket:
+        """Return a connection that has received data, and so any session ticket."""
+        stepped, client = self.stepped, self.begin(name, session)
+        stepped.until(client.do_handshake)
         server = stepped.stack.enter_context(stepped.until(self.replica.accept)[0])
         stepped.transfer(server, client, b"hello")
         return client
@@ -118,6 +123,15 @@ def test_node_that_has_lost_its_keys_closes_connections_when_the_client_ca_chang
             ProxyRoute("open.test", (), ProtocolMode.FORWARD, client_ca_id=open_ca),
         )
         assert front.stepped.proxy.clients == remaining
+
+
+def test_node_that_gets_its_keys_keeps_the_connections_that_it_forwards(front: Front) -> None:
+    front.apply(replace(front.mutual, mode=ProtocolMode.FORWARD, credential=""))
+    with pytest.raises(ssl.SSLWantReadError):
+        front.begin("app.test").do_handshake()
+    front.stepped.stack.enter_context(front.stepped.until(front.replica.accept)[0])
+    front.apply(front.mutual)
+    assert front.stepped.proxy.clients == 1
 
 
 @pytest.mark.parametrize("is_by_address", [False, True])
