@@ -58,6 +58,7 @@ def plan_https_routes(
     plain: tuple[ProxyPort, ...] = (),
     *,
     statuses: Mapping[NodeId, TrafficStatus] | None = None,
+    unsettled: Collection[NodeId] = (),
 ) -> HttpsRoutes:
     """Return the desired configuration of this node's HTTPS proxy.
 
@@ -68,14 +69,21 @@ def plan_https_routes(
         taken: The TCP ports that services publish.
         plain: Additional ports to serve, from `plain_ports`.
         statuses: The traffic status of every node, or None if all are active.
+        unsettled: See `tls_nodes`. They forward their clients, if another node can serve them.
     """
     if not (info.https or info.key_authorizations or plain):
         return HttpsRoutes()
     nodes = frozenset(IPv4Address(a) for a in info.node_addresses if ":" not in a)
     pool = IPv4Network(info.gateway_pool)
     tunnel = None if own.is_rootless else ingress_address(own.index, pool)
-    trusted = frozenset(ingress_address(index, pool) for index in tls_nodes(info))
+    trusted = frozenset(ingress_address(index, pool) for index in tls_nodes(info, unsettled))
     shown = TproxyConfig(nodes, pool, tunnel, trusted)
+    settled = tuple(it for it in info.nodes if it.id not in unsettled)
+    if any(
+        it.terminates_tls and it.state is NodeState.READY and not it.is_rootless for it in settled
+    ):
+        info = replace(info, nodes=settled)
+        own = replace(own, terminates_tls=False) if own.id in unsettled else own
     balancers = networks(info.https_balancers)
     forward = None if own.terminates_tls else _forwarding_route(info, own, balancers, statuses)
     detour, sites = None, tuple[Site, ...]()
@@ -126,9 +134,15 @@ def proxy_ports(info: ClusterInfo) -> frozenset[tuple[Protocol, int]]:
     return frozenset({(Protocol.TCP, PORT)} if has_sites else ())
 
 
-def tls_nodes(info: ClusterInfo) -> frozenset[int]:
-    """Return the indexes of the nodes that terminate TLS, or none if there is no hostname."""
-    return frozenset(it.index for it in info.nodes if info.https and it.terminates_tls)
+def tls_nodes(info: ClusterInfo, unsettled: Collection[NodeId]) -> frozenset[int]:
+    """Return the indexes of the nodes that may be terminating TLS, if there is any hostname.
+
+    Args:
+        info: The cluster info.
+        unsettled: The nodes whose drain has just begun or ended, which some nodes may not know yet.
+    """
+    eligible = (it for it in info.nodes if info.https and not it.is_tls_excluded)
+    return frozenset(it.index for it in eligible if it.terminates_tls or it.id in unsettled)
 
 
 def _forwarding_route(

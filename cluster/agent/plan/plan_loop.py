@@ -73,6 +73,11 @@ COOLDOWN_S_MAX = 0.2
 After each update, the loop pauses for as long as the update took, up to this limit. When many tasks
 start, their changes are thus combined into fewer updates, which reduces the kernel's work.
 """
+SETTLE_S = 10.0
+"""Time that all nodes get to learn of a drain or its end, before HTTPS traffic depends on it.
+
+It also covers TLS handshakes in progress, and the handover of floating addresses.
+"""
 _DOUBLINGS_MAX = 10
 _WAITING = "waiting for the network"
 
@@ -271,6 +276,8 @@ class PlanLoop:
         self._skipped_ports: frozenset[Port] = frozenset()
         self._on_yield = on_yield
         self._local: LocalState | None = None
+        self._unsettled: list[NodeId] = []
+        """The nodes whose drain began or ended within `SETTLE_S`, once for each such change."""
         self._applied: _DesiredState | None = None
         self._named: _DesiredState | None = None
         """An early plan of which only the DNS names were applied."""
@@ -283,8 +290,7 @@ class PlanLoop:
         self._cache = PlanCache()
         self._gate = StartGate(node, driver, self._watcher, on_change)
         self.drains = DrainTracker(lambda: self._publisher.published.records, lambda: self.reading)
-        self._conflicts = 0
-        self._failures = 0
+        self._conflicts = self._failures = 0
         self._error = ""
         """The error from the last attempt to apply a plan, or empty after a success."""
         self._broken: dict[str, _Broken] = {}
@@ -376,6 +382,12 @@ class PlanLoop:
 
     def update(self, local: LocalState) -> None:
         """Set the node's local state, publish its endpoints, and schedule a new plan."""
+        if self._local is not None and self._local.info is not local.info:
+            was_drained = {it.id: it.is_drained for it in self._local.info.nodes}
+            for node in local.info.nodes:
+                if was_drained.get(node.id, node.is_drained) != node.is_drained:
+                    self._unsettled.append(node.id)
+                    asyncio.get_running_loop().call_later(SETTLE_S, self._settle, node.id)
         self._local = local
         self._gate.update(local.assignment, local.info, local.phases)
         self._watcher.trust(local.info)
@@ -454,6 +466,10 @@ class PlanLoop:
         self._publish()
         self._changed.set()
 
+    def _settle(self, node: NodeId) -> None:
+        self._unsettled.remove(node)
+        self._changed.set()
+
     def _on_gossip_change(self) -> None:
         self._changed.set()
         self._on_change()
@@ -485,6 +501,7 @@ class PlanLoop:
             reading=self._watcher.reading,
             taken=without_reservations(self._taken.ports, local.assignment),
             listening=self._listeners.ports,
+            unsettled=frozenset(self._unsettled),
             has_reachable_ports=self._driver.has_reachable_ports,
         )
         planned = planner.plan(view, self._cache)

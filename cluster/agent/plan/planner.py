@@ -137,6 +137,8 @@ class PlanInputs:
     If it cannot, as on a rootless node, the userspace HTTPS proxy forwards those ports instead.
     """
     listening: PortsByTask = field(default_factory=dict[TaskId, TaskPorts])
+    unsettled: Collection[NodeId] = ()
+    """The nodes whose drain has just begun or ended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,7 +241,7 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
         ports=tuple(p for p in ports if (p.protocol, p.port) not in yielded),
         encryption=_wireguard_config(node),
         proxy_ports=proxy_ports(view.info),
-        tls_nodes=tls_nodes(view.info),
+        tls_nodes=tls_nodes(view.info, view.unsettled),
         excluded_nodes=frozenset(it.index for it in view.info.nodes if it.is_tls_excluded),
         avoided=_avoided_addresses(scopes.values() if avoided else ()),
     )
@@ -253,6 +255,7 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
         {port.port for port in ports if port.protocol is Protocol.TCP},
         plain,
         statuses=statuses,
+        unsettled=view.unsettled,
     )
     conflicts = sum(scope.resolved.conflicts for scope in scopes.values())
     draining = frozenset((key, task) for key, scope in scopes.items() for task in scope.draining)

@@ -14,11 +14,12 @@ from random import Random
 import pytest
 
 from cluster.agent.task_manager import TaskManager
-from cluster.model.assignment import Assignment
+from cluster.model.assignment import Assignment, HttpsInfo
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState
 from cluster.model.service import EndpointMode
 from cluster.model.task import Task, TaskState, is_ended
+from dataplane.ingress.routes import ProtocolMode
 from dataplane.plan import Protocol
 from gossip.messages import MemberState
 from tests.unit.agent.bench import Bench
@@ -129,6 +130,30 @@ async def test_endpoints_are_removed_in_a_partition_and_restored_after_it(tmp_pa
             await asyncio.sleep(30)
             nodes[A].ether.set_state(B, MemberState.ALIVE)
             await wait_until(lambda: nodes[A].driver.plan == before)
+
+
+@virtual
+async def test_drain_and_its_end_wait_until_all_nodes_can_know(tmp_path: Path) -> None:
+    """A node connects to backend ports only while all others admit it, whichever learns first."""
+    bench, https = Bench(tmp_path, B, C), HttpsInfo(PUBLISHED.id, ("a.test",), "bytes", None)
+    active = replace(info(), https=(replace(https, sources=("192.0.2.0/24",)),))
+    own, *others = active.nodes
+    drained = replace(own, is_drained=True, terminates_tls=False)
+    excluded = replace(drained, is_tls_excluded=True)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_assignment(Assignment())
+        for node, wait_s, is_admitted, forwards in (
+            (own, 30, True, False),
+            (drained, 9, True, True),
+            (drained, 2, False, True),
+            (own, 9, True, True),
+            (own, 2, True, False),
+            (excluded, 1, False, True),
+        ):
+            task_manager.set_cluster_info(replace(active, nodes=(node, *others)))
+            await asyncio.sleep(wait_s)
+            assert (own.index in bench.driver.plan.tls_nodes) == is_admitted
+            assert (bench.edges.ports[0].routes[0].mode is ProtocolMode.FORWARD) == forwards
 
 
 TASKS = 6
