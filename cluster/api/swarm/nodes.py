@@ -24,8 +24,13 @@ from cluster.api.http.request import (
 )
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.swarm.tls_info import node_tls_info
-from cluster.api.swarm.tls_keys import check_tls_node_remains, node_removal_warnings
+from cluster.api.swarm.tls_keys import (
+    admission_warnings,
+    check_tls_node_remains,
+    node_removal_warnings,
+)
 from cluster.api.swarm.volume_bindings import bound_volume_warnings, check_unforced_removal
+from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId
 from cluster.model.labels import VOLUMES_MISSING_LABEL
@@ -97,6 +102,9 @@ async def update(backend: ClusterStore, request: web.Request) -> web.Response:
         changes.append(PutCluster(cluster, expect=cluster.meta.version))
     await backend.propose(changes)
     warnings = unknown_key_warnings(body, NODE_SPEC)
+    if terminates_tls(node, snapshot) and not terminates_tls(changed, snapshot):
+        specs = (it.spec for it in snapshot.services.values())
+        warnings += admission_warnings(specs, replace(snapshot, nodes=nodes))
     if changed.spec.availability is Availability.DRAIN:
         consequence = "a drain does not move or stop their tasks"
         for warning in bound_volume_warnings(snapshot, node, consequence):

@@ -181,3 +181,12 @@ def test_deployment_warns_where_restrictions_deny_or_miss_clients(backend: Memor
         [replace(spec, ports=(PortSpec(protocol="tcp", target_port=80),))], snapshot
     )
     assert "also publishes its port 80" in warning
+
+
+async def test_drain_warns_that_the_node_denies_restricted_hostnames(api: Caller) -> None:
+    await api.post("/secrets/create", secret("a.test"), 201)
+    await api.post("/services/create", web("a.test", 1, **{"from": "192.0.2.0/24"}), 201)
+    (node,) = await api.get("/nodes")
+    path = f"/nodes/{node['ID']}/update?version={node['Version']['Index']}"
+    response = await api.client.post(path, json={**node["Spec"], "Availability": "drain"})
+    assert "denies all clients that connect through" in await response.text()
