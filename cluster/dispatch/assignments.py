@@ -27,6 +27,7 @@ from typing import TypeVar
 from cluster.allocation.issue import Issuer
 from cluster.control.certificates import guest_key
 from cluster.control.certificates.tls_nodes import is_tls_excluded, terminates_tls
+from cluster.control.constraints import meets
 from cluster.control.floating import floating_info
 from cluster.dispatch import directory, https_info
 from cluster.dispatch.messages import AssignmentDiff, FullAssignment, ManagerAddress, Removed
@@ -324,6 +325,11 @@ def cluster_info(snapshot: Snapshot) -> ClusterInfo:
         if https or key_authorizations or any(node.is_rootless for node in nodes)
         else (),
         floating=floating_info(snapshot),
+        attaching_nodes=tuple(
+            (key, tuple(it.index for it in nodes if meets(snapshot.nodes[it.id], constraints)))
+            for key, network in sorted(snapshot.networks.items())
+            if (constraints := network.spec.attach_constraints)
+        ),
         gateway_pool=cluster.gateway_pool,
         has_dual_stack=any(network.subnet6 for network in snapshot.networks.values()),
         heartbeat_period_s=cluster.spec.heartbeat_period_s,

@@ -264,6 +264,8 @@ class ClusterInfo:
     ingress: Network | None = None
     """The ingress network. None if there is none."""
     floating: tuple[FloatingInfo, ...] = ()
+    attaching_nodes: tuple[tuple[NetworkId, tuple[int, ...]], ...] = ()
+    """Each network with attach constraints, and the indexes of the nodes that meet them."""
     level: int = 0
     """The cluster's protocol level (see `cluster.model.protocol_level`)."""
 

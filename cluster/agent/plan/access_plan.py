@@ -12,10 +12,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from cluster.agent.endpoints.conflicts import ResolvedEndpoints
-from cluster.agent.endpoints.gossip_view import Endpoint
+from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.allocation.build import ingress_ports, published_ports
 from cluster.model.access import AccessPolicy
-from cluster.model.assignment import Assignment, ServiceInfo
+from cluster.model.assignment import Assignment, ClusterInfo, ServiceInfo
 from cluster.model.ids import NetworkId, ServiceId, TaskId
 from cluster.model.service import Endpoint as ServiceEndpoint
 from cluster.model.service import PublishMode
@@ -47,6 +47,21 @@ def _admits(policy: AccessPolicy, endpoint: Endpoint) -> bool:
     return policy.admits(
         it.service_name, endpoint.owner, is_standalone=it.is_standalone, is_guest=it.is_guest
     )
+
+
+def without_revoked(reading: DecodedRecords, info: ClusterInfo) -> DecodedRecords:
+    """Drop the containers and guests of nodes that do not meet a network's attach constraints.
+
+    Their signatures stay valid, so a node could otherwise keep publishing them.
+    """
+    live, stranded = dict(reading.endpoints), dict(reading.stranded_endpoints)
+    for key, indexes in info.attaching_nodes:
+        for found in (it for it in (live, stranded) if key in it):
+            allowed = {it.id for it in info.nodes if it.index in indexes}
+            found[key] = tuple(
+                e for e in found[key] if e.owner in allowed or not e.record.is_standalone
+            )
+    return replace(reading, endpoints=live, stranded_endpoints=stranded)
 
 
 def published_targets(task: Task, service: ServiceInfo) -> frozenset[tuple[str, int]]:

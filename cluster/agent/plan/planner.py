@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network, ip_address
 from typing import NamedTuple, TypeVar, TypeVarTuple, cast
@@ -200,6 +200,7 @@ def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
     own = nodes.get(view.node)
     if own is None or (address := _address(own.data_address)) is None:
         return None
+    view = replace(view, reading=access_plan.without_revoked(view.reading, view.info))
     cache = cache or PlanCache()
     cache.next_round()
     statuses = {peer: traffic_status(peer, view.reading) for peer in nodes}

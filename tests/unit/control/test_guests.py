@@ -16,6 +16,7 @@ from cluster.control.admission import check_ports
 from cluster.control.guests import AttachGuest, decide
 from cluster.control.ipam.allocator import DYNAMIC_PORTS
 from cluster.control.standalone import ConnectContainer, RemoveContainer, StartContainer
+from cluster.dispatch.assignments import cluster_info
 from cluster.model.errors import ClusterError, ForbiddenError
 from cluster.model.https import Https
 from cluster.model.ids import NetworkId, NodeId, TaskId
@@ -257,7 +258,9 @@ def test_node_loses_the_network_when_it_stops_meeting_the_constraint(constrained
     assert state.tasks[box.id].attachments
 
     node = state.nodes[TRUSTED]
+    assert cluster_info(state).attaching_nodes == (("shop", (node.index,)),)
     state = after(state, PutNode(replace(node, spec=replace(node.spec, labels={}))))
+    assert cluster_info(state).attaching_nodes == (("shop", ()),)
     assert not list(guests(state))
     container = state.tasks[box.id]
     assert (container.spec.networks, container.attachments) == ((), ())

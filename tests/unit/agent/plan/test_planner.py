@@ -500,6 +500,22 @@ def test_backend_port_is_open_to_all_nodes_only_for_unrestricted_passthrough() -
         assert plan.excluded_nodes == {it.index for it in others}
 
 
+@pytest.mark.parametrize("is_stranded", [False, True])
+def test_replayed_container_of_a_node_outside_the_attach_constraint_is_ignored(
+    *, is_stranded: bool
+) -> None:
+    def container(owner: NodeId, number: int) -> Endpoint:
+        made = record(number)
+        return Endpoint(owner, replace(made, service=ServiceId(made.task)))
+
+    allowed, revoked, replica = container(B, 2), container(C, 3), endpoint(C, 4)
+    seen = view(allowed, replica, *([] if is_stranded else [revoked]))
+    reading = replace(seen.reading, stranded_endpoints={NET: (revoked,) * is_stranded})
+    constrained = replace(seen.info, attaching_nodes=((NET, (seen.info.nodes[1].index,)),))
+    remotes = overlay(replace(seen, info=constrained, reading=reading)).remotes
+    assert [it.address for it in remotes] == [allowed.record.address, replica.record.address]
+
+
 def test_backend_port_stays_guarded_while_the_task_of_a_removed_service_stops() -> None:
     before = assignment(ONE, services=(replace(service(EndpointMode.VIP), https_port=8000),))
     after = with_retained_policies(replace(before, services={}), before)
