@@ -30,7 +30,12 @@ from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import fresh_snapshot
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import stream
-from cluster.api.swarm.log_collector import POLL_PERIOD_S, READ_TIMEOUT_S, unavailable_nodes
+from cluster.api.swarm.log_collector import (
+    POLL_PERIOD_S,
+    READ_TIMEOUT_S,
+    LogSlots,
+    unavailable_nodes,
+)
 from cluster.api.swarm.logs import read_options_untrusted
 from cluster.model.errors import (
     ClusterError,
@@ -61,7 +66,7 @@ _TIME_S_MAX = 2**32
 _UNPRINTABLE = re.compile(r"[^!-~]")
 _ENTRIES_PER_CHUNK = 200
 
-_SLOTS = PerServer(lambda: asyncio.Semaphore(QUERIES_MAX))
+_SLOTS = PerServer(lambda: LogSlots(QUERIES_MAX))
 routes = RouteTable()
 
 
@@ -157,7 +162,7 @@ class _Merger:
     def __init__(
         self,
         backend: StoreLocalAndRemote,
-        slots: asyncio.Semaphore,
+        slots: LogSlots,
         service: ServiceId,
         options: LogOptions,
     ) -> None:
@@ -201,7 +206,7 @@ class _Merger:
     async def _read(self, node: Node) -> None:
         query = replace(self._query, after=self._cursors.get(node.id, 0))
         try:
-            async with self._slots, asyncio.timeout(READ_TIMEOUT_S):
+            async with self._slots.acquire(node.id, follow=False), asyncio.timeout(READ_TIMEOUT_S):
                 page = validated_page(await self._request(node, query))
                 self._cursors[node.id] = page.cursor
                 self._entries += ((entry, node) for entry in page.entries)

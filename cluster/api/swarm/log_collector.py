@@ -20,10 +20,11 @@ import contextlib
 import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from weakref import WeakValueDictionary
 
+from cluster.aio.request_shares import CLIENT
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.backend.remote_nodes import TaskLogLine
@@ -71,11 +72,15 @@ class LogSlots:
     """Limits the number of connections to nodes that one manager uses for reading logs.
 
     All clients share the limits. Following logs and fetching past lines have separate limits.
+
+    A slow client holds a connection for `READ_TIMEOUT_S`. Read-only users therefore take turns with
+    one connection to each node, and only one request of each user waits for the next turn.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, reads_max: int = READS_MAX) -> None:
         self._streams = Counter[NodeId]()
-        self._reads = asyncio.Semaphore(READS_MAX)
+        self._reads = asyncio.Semaphore(reads_max)
+        self._turns = WeakValueDictionary[tuple[NodeId, str], asyncio.Lock]()
         self._node_reads = WeakValueDictionary[NodeId, asyncio.Semaphore]()
 
     @asynccontextmanager
@@ -98,8 +103,12 @@ class LogSlots:
                 self._streams -= Counter([node])
         else:
             node_reads = self._node_reads.setdefault(node, asyncio.Semaphore(NODE_READS_MAX))
-            async with node_reads, self._reads:
-                yield False
+            async with AsyncExitStack() as stack:
+                for holder in (CLIENT.get(), "readers") if CLIENT.get() else ():
+                    turn = self._turns.setdefault((node, holder), asyncio.Lock())
+                    await stack.enter_async_context(turn)
+                async with node_reads, self._reads:
+                    yield False
 
 
 @dataclass(slots=True)

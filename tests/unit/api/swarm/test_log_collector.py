@@ -16,6 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.aio.request_shares import CLIENT
 from cluster.api.backend.local_node import LocalTasks
 from cluster.api.server import serve
 from cluster.api.swarm import log_collector
@@ -187,6 +188,27 @@ async def test_all_lines_arrive_in_order_within_the_tunnel_limit(cluster: Cluste
     assert client.lines == {task.id: numbered(0, 1, 2) for task in tasks[1:]}
     assert not client.collector.failed
     assert cluster.tunnels_max <= NODE_READS_MAX + 1
+
+
+async def test_greedy_reader_delays_no_administrator_and_other_readers_by_one_turn() -> None:
+    slots, served, turns = LogSlots(), list[str](), asyncio.Semaphore(0)
+
+    async def read(client: str) -> None:
+        CLIENT.set(client)
+        async with slots.acquire(W1, follow=False):
+            served.append(client)
+            if client:
+                await turns.acquire()
+
+    async with asyncio.TaskGroup() as group:
+        for client in (*["greedy"] * 10, "modest", ""):
+            group.create_task(read(client))
+        await asyncio.sleep(0)
+        at_once = list(served)
+        for _ in range(11):
+            turns.release()
+    assert at_once == ["greedy", ""]
+    assert served[2] == "modest"
 
 
 async def test_followers_beyond_the_limit_poll_and_get_each_line_once(cluster: Cluster) -> None:
