@@ -162,7 +162,13 @@ class Handlers:
     def application(self) -> web.Application:
         """Return the aiohttp application that serves the control port."""
         application = web.Application(
-            middlewares=[_errors_as_bodies, self._within_share, self._protect_api],
+            # The inner conversion logs a rejection within its client's share of the log.
+            middlewares=[
+                _errors_as_bodies,
+                self._within_share,
+                _errors_as_bodies,
+                self._protect_api,
+            ],
             client_max_size=REPORT_BYTES_MAX,
         )
         application.add_routes(

@@ -21,9 +21,9 @@ _REASON_CHARS_MAX = 100
 """Maximum length of the reason. Only its first line is kept; aiohttp quotes client data below it.
 """
 LINES, LINES_PER_S = 500, 2.0
-"""Burst size and sustained rate of client-caused log lines, which allows about 30 MB per day."""
+"""Burst size and sustained rate of the lines of `CLIENT_LOGGERS`: about 30 MB per day."""
 CLIENT_LINES, CLIENT_LINES_PER_S = 100, 0.5
-"""The share of one client. Lines without a known client count against their logger's share."""
+"""The share of one client in one logger, so that rejected requests cannot hide a node's join."""
 ARGUMENT_CHARS_MAX = 1000
 CLIENT_LOGGERS = (
     "aiohttp.server",
@@ -46,10 +46,11 @@ class RateLimitedLog(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to emit the record, adding the number of records suppressed before it."""
         client, is_problem, now = CLIENT.get(), record.levelno > logging.INFO, self._clock()
-        if not client and (is_problem or record.name not in CLIENT_LOGGERS):
+        is_routine = not is_problem and record.name in CLIENT_LOGGERS
+        if not client and not is_routine:
             return True
-        has_share = self._shares.take(client or record.name, now=now)
-        if not has_share or not (is_problem or self._budget.take(1, now=now)):
+        has_share = self._shares.take(f"{client} {record.name}", now=now)
+        if not has_share or (is_routine and not self._budget.take(1, now=now)):
             self._suppressed += 1
             return False
         if isinstance(record.args, tuple):

@@ -470,6 +470,23 @@ async def test_requests_count_against_the_share_of_their_worker_or_address(
                 await call(http, manager.address, CA_PATH, context=pinning_context())
 
 
+async def test_rejection_is_logged_on_behalf_of_its_client(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clients = list[str]()
+
+    def log(*_arguments: object) -> None:
+        clients.append(request_shares.CLIENT.get())
+
+    monkeypatch.setattr("cluster.dispatch.handlers.logger.info", log)
+    manager = Manager(world)
+    async with running(manager), http_session() as http:
+        with pytest.raises(ForbiddenError):
+            await call(http, manager.address, SESSION_PATH, context=pinning_context())
+    assert clients
+    assert all(clients)
+
+
 async def test_websocket_ping_closes_the_session(world: World) -> None:
     manager, worker = Manager(world), world.certify(Role.WORKER)
     async with running(manager), http_session() as http:

@@ -64,6 +64,15 @@ def test_client_that_floods_any_logger_loses_only_its_own_lines(
     assert len(own) > 10_000
 
 
+def test_flood_of_rejected_requests_hides_no_audit_line(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    for number in range(10 * http_log.CLIENT_LINES):
+        client = str(number // http_log.CLIENT_LINES)
+        on_behalf_of(client, logging.getLogger("cluster.dispatch.handlers").info, "rejected")
+    on_behalf_of("0", logging.getLogger("cluster.dispatch.admission").info, "node joined")
+    assert caplog.messages[-1].startswith("node joined")
+
+
 def test_info_records_are_rate_limited() -> None:
     now = 0.0
     lines = http_log.RateLimitedLog(lambda: now)
