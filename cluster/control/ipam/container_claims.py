@@ -17,7 +17,7 @@ from itertools import chain
 from zlib import crc32
 
 from cluster.control.ipam.address_usage import UsageIndex
-from cluster.control.ipam.addresses import address_to_int, capacity, reserved_addresses
+from cluster.control.ipam.addresses import address_to_int, allocatable, capacity, reserved_addresses
 from cluster.control.scheduler.filters import TASKS_PER_NODE_MAX
 from cluster.model.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.network import Network
@@ -29,7 +29,6 @@ from cluster.model.volume import mounted_volumes
 from cluster.state.guests import guest_ports, guests
 from cluster.state.ports import TASK_PORTS, cluster_ports, published_ports, used_ports
 from cluster.state.snapshot import Snapshot
-from cluster.state.task_networks import is_connected
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volume_moves import locked_nodes
 from dataplane.access import IPV4, Access
@@ -126,7 +125,8 @@ def check_address(
 def check_share(snapshot: Snapshot, task: Task, added: Iterable[NetworkAttachmentSpec]) -> None:
     """Check that a worker takes at most half of the addresses that others leave free in a network.
 
-    Stopped containers count too, so that starting one is never refused for this reason.
+    Stopped containers count too, so that starting one is never refused for this reason. Static
+    addresses outside of the network's IP range do not count.
 
     Args:
         snapshot: The cluster state.
@@ -141,19 +141,28 @@ def check_share(snapshot: Snapshot, task: Task, added: Iterable[NetworkAttachmen
         return
     tasks = [it for it in snapshot.tasks.values() if it.node == node.id and is_standalone(it)]
     index = UsageIndex()
-    for network in (snapshot.networks[it.target] for it in added):
-        own = [it for it in tasks if is_connected(it, network.id)]
-        if not own or not network.vni:
+    for requested in added:
+        network = snapshot.networks[requested.target]
+        own = [it for other in tasks for it in other.spec.networks if _is_pooled(network, it)]
+        if not own or not network.vni or not _is_pooled(network, requested):
             continue
-        claims = (claim for it in own for claim in it.attachments if claim.network == network.id)
+        claims = (claim for it in tasks for claim in it.attachments if claim.network == network.id)
         others = index.usage(snapshot, network.id).held - {
             address_to_int(it.address) for it in claims
         }
-        if 2 * len(own) >= sum(map(capacity, network.subnets)) - len(others):
+        taken = sum(it in span for span in map(allocatable, network.subnets) for it in others)
+        if 2 * len(own) >= sum(map(capacity, network.subnets)) - taken:
             raise FailedPreconditionError(
                 f"the containers and guests of this worker have half of the available addresses of "
                 f"network {network.spec.name}: remove some, or use a larger subnet"
             )
+
+
+def _is_pooled(network: Network, requested: NetworkAttachmentSpec) -> bool:
+    """Return whether a request takes one of the addresses that `network` assigns dynamically."""
+    if requested.target != network.id or not requested.address:
+        return requested.target == network.id
+    return address_to_int(requested.address) in allocatable(network.subnet_of(requested.address))
 
 
 def check_volumes(snapshot: Snapshot, task: Task) -> None:

@@ -25,6 +25,7 @@ from cluster.model.errors import (
     NotFoundError,
 )
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.network import SubnetSpec
 from cluster.model.node import Role
 from cluster.model.service import NetworkAttachmentSpec, TaskSpec
 from cluster.model.task import TaskState, TaskStatus
@@ -176,3 +177,24 @@ def test_worker_cannot_exhaust_a_subnet(snapshot: Snapshot, *, is_connected_late
     me = snapshot.nodes[ME]
     snapshot = after(snapshot, PutNode(replace(me, spec=replace(me.spec, role=Role.MANAGER))))
     join(ME, 9)
+
+
+def test_static_addresses_outside_the_ip_range_take_no_share(snapshot: Snapshot) -> None:
+    def join(number: int, address: str = "") -> None:
+        nonlocal snapshot
+        request = make(number, f"box{number}")
+        networks = (NetworkAttachmentSpec(shop.id, address=address),)
+        request = replace(request, spec=replace(request.spec, networks=networks))
+        snapshot = after(snapshot, *decide(snapshot, ME, request, 9.0))
+
+    shop = snapshot.networks[NetworkId("shop")]
+    prefix = shop.subnet.removesuffix("0/24")
+    spec = replace(shop.spec, subnets=(SubnetSpec(shop.subnet, ip_range=f"{prefix}128/30"),))
+    snapshot = replace(snapshot, networks={shop.id: replace(shop, spec=spec)})
+    for number in range(10, 15):
+        join(number, f"{prefix}{number}")
+    join(1)
+    join(2, f"{prefix}129")
+    with pytest.raises(FailedPreconditionError, match="half of the available addresses"):
+        join(3)
+    join(15, f"{prefix}15")
