@@ -26,6 +26,8 @@ from tests.netns.world import Replica, World, lan6, underlay
 GREEDY, HONEST = Replica("greedy", 1, 11), Replica("honest", 1, 12)
 PORT = 7000
 TIMEOUT_S = 20
+UDP_STREAM_S = 2.1
+"""Age after which the kernel marks a UDP flow with replies as assured."""
 
 
 @pytest.fixture
@@ -131,6 +133,34 @@ async def test_other_node_is_evicted_but_never_blocked(one: Lab) -> None:
             flood.connect(one.client, str(underlay(2)))
         await flood.wait_for_eviction()
         assert await flood.is_admitted(one.client, one.sandbox(HONEST), str(underlay(2)))
+
+
+async def test_forged_datagrams_cost_their_victim_no_tcp_connection(one: Lab) -> None:
+    """A sender that never sees a reply can make a UDP flow assured, by repeating a datagram."""
+    with (
+        Flood(one, underlay(1)) as flood,
+        netns.open_socket_in(one.nodes[1].namespace, socket.AF_INET, socket.SOCK_DGRAM) as server,
+    ):
+        server.bind(("", PORT))
+        server.settimeout(1)
+        for _ in range(20):
+            flood.connect(one.client)
+        senders = [
+            flood.enter_context(netns.open_socket_in(one.client, socket.AF_INET, socket.SOCK_DGRAM))
+            for _ in range(SMALL_CONNTRACK)
+        ]
+        for pause_s in (UDP_STREAM_S, 0):
+            for sender in senders:
+                sender.sendto(b"?", (str(underlay(1)), PORT))
+            with contextlib.suppress(TimeoutError):  # the sender may already be blocked
+                for _ in senders:
+                    server.sendto(*server.recvfrom(1))
+            await asyncio.sleep(pause_s)
+        async with asyncio.timeout(TIMEOUT_S):
+            while flood.entries().total() >= 1.1 * SMALL_CONNTRACK:
+                await asyncio.sleep(0.02)
+        assert sum(conntrack.read_connection(it).is_open_tcp for it in flood.dump()) == 20
+        assert await flood.is_admitted(one.client, one.sandbox(HONEST))
 
 
 async def test_unanswered_flows_count_against_nobody(one: Lab) -> None:

@@ -1,12 +1,14 @@
 """Evicts the largest holder's entries when the node's conntrack table is nearly full.
 
 A full table drops every new connection, including the daemon's own. The kernel makes room by
-evicting entries that are not *assured*, so only assured ones count here. They need traffic in both
-directions, so a forged source address cannot get another client blocked.
+evicting entries that are not *assured*, so only assured ones count here.
 
-A holder is a task's address, a client's IPv4 address or a client's IPv6 /64. A busy proxy mostly
-holds closed connections (TIME_WAIT), which are evicted first. Only if that is not enough does the
-holder lose open connections, and it then cannot open new ones for `BLOCK_S`.
+A holder is a task's address, a client's IPv4 address or a client's IPv6 /64, with one protocol. A
+forged source address can make a UDP flow assured, but not a TCP connection, so it must not cost its
+owner any of those.
+
+A busy proxy mostly holds closed connections (TIME_WAIT), which are evicted first. Only if that is
+not enough does the holder lose open connections, and it then cannot open new ones for `BLOCK_S`.
 
 Below the threshold, packets pay nothing. A `ct count` rule would walk the list of a holder's
 connections for new connections, and it does not count closed ones.
@@ -45,17 +47,19 @@ _PREFIX_BYTES = 8
 _BLOCKING = (
     'iifname "lo" accept',
     "ct state != new accept",
-    "ip saddr @blocked_ip drop",
-    "ip6 saddr @blocked_ip6 drop",
-    "ip6 saddr & ffff:ffff:ffff:ffff:: @blocked_ip6 drop",
+    "ip saddr . meta l4proto @blocked_ip drop",
+    "ip6 saddr . meta l4proto @blocked_ip6 drop",
+    "ip6 saddr & ffff:ffff:ffff:ffff:: . meta l4proto @blocked_ip6 drop",
 )
+_Holder = tuple[bytes, int]
+"""A packed source address or prefix, and an IP protocol number."""
 
 
 class ConntrackShares:
     """Keeps room in the conntrack table of the calling thread's network namespace."""
 
     def __init__(self) -> None:
-        self._previous = b""
+        self._previous: _Holder | None = None
         """The holder that the previous check evicted, if any."""
 
     def check(self, rules: IngressRules, runner: Nft) -> None:
@@ -65,7 +69,7 @@ class ConntrackShares:
             OSError: If the table cannot be read or changed.
             NftError: If the holder cannot be blocked.
         """
-        previous, self._previous = self._previous, b""
+        previous, self._previous = self._previous, None
         count, limit = tables.conntrack_usage()
         if not 0 < limit * FULL_RATIO <= count:
             return
@@ -81,17 +85,19 @@ class ConntrackShares:
         if excess <= 0:
             return
         self._previous = holder
+        source, protocol = holder
         closed, active = list[Received](), list[Received]()
         for entry in held:
             (closed if conntrack.is_closed(entry) else active).append(entry)
         victims = closed + active[: max(0, excess - len(closed))]
         # Blocking another node would let one of its tasks cut it off from this one.
-        is_node = any(holder == _holder_of(peer.address.packed, rules) for peer in rules.peers)
+        is_node = any(source == _source_of(peer.address.packed, rules) for peer in rules.peers)
         if (len(closed) < excess or holder == previous) and not is_node:
-            runner.run(_block(holder))
+            runner.run(_block(source, protocol))
         logger.warning(
-            "conntrack table is nearly full, evicting: source=%s entries=%d evicted=%d",
-            ip_address(holder),
+            "conntrack table is nearly full, evicting: source=%s protocol=%d entries=%d evicted=%d",
+            ip_address(source),
+            protocol,
             len(held),
             len(victims),
         )
@@ -99,14 +105,15 @@ class ConntrackShares:
             channel.request(*map(conntrack.delete, victims), ignore=(errno.ENOENT,))
 
 
-def _largest_holder(entries: list[Received], rules: IngressRules) -> tuple[bytes, list[Received]]:
-    by_holder = defaultdict[bytes, list[Received]](list)
+def _largest_holder(entries: list[Received], rules: IngressRules) -> tuple[_Holder, list[Received]]:
+    by_holder = defaultdict[_Holder, list[Received]](list)
     for entry in entries:
-        by_holder[_holder_of(conntrack.packed_source(entry), rules)].append(entry)
+        source = _source_of(conntrack.packed_source(entry), rules)
+        by_holder[source, conntrack.protocol_number(entry)].append(entry)
     return max(by_holder.items(), key=lambda item: len(item[1]))
 
 
-def _holder_of(source: bytes, rules: IngressRules) -> bytes:
+def _source_of(source: bytes, rules: IngressRules) -> bytes:
     """Return a packed address, reduced to its /64 if it is an IPv6 address of an outside client."""
     prefix, pool = source[:_PREFIX_BYTES], rules.base.pool6
     if pool is not None and pool.network_address.packed.startswith(prefix):
@@ -114,12 +121,12 @@ def _holder_of(source: bytes, rules: IngressRules) -> bytes:
     return prefix.ljust(len(source), b"\0")
 
 
-def _block(holder: bytes) -> str:
+def _block(source: bytes, protocol: int) -> str:
     """Return nftables commands that block a holder. The kernel ends the block by itself."""
     lines = [f"add table {SHARES_TABLE}", f"flush table {SHARES_TABLE}", f"table {SHARES_TABLE} {{"]
     for family in (IPV4, IPV6):
-        kind = f"type {family.address_type}; timeout {BLOCK_S}s"
-        elements = [str(it) for it in family.select([ip_address(holder)])]
+        kind = f"type {family.address_type} . inet_proto; timeout {BLOCK_S}s"
+        elements = [f"{it} . {protocol}" for it in family.select([ip_address(source)])]
         lines += nft.set_block(f"blocked_{family.ip}", kind, elements)
     lines += nft.chain_block("prerouting", _BLOCKING, "type filter hook prerouting priority -150")
     return "\n".join([*lines, "}\n"])

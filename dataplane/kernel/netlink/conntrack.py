@@ -177,6 +177,11 @@ def packed_source(entry: Received) -> bytes:
     return entry.body[_SOURCE_OFFSET : _SOURCE_OFFSET + (4 if entry.body[0] == AF_INET else 16)]
 
 
+def protocol_number(entry: Received) -> int:
+    """Return an entry's IP protocol number, which follows two addresses and three headers."""
+    return entry.body[_SOURCE_OFFSET + 2 * len(packed_source(entry)) + 12]
+
+
 def is_closed(entry: Received) -> bool:
     """Return whether an entry is a TCP connection that has ended."""
     return _tcp_state(unpack_attributes(entry.body[_HEADER.size :])) in _CLOSED_TCP_STATES
