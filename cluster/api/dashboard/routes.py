@@ -42,8 +42,11 @@ The kinds are the dashboard's cluster overview, its page for one service, and th
 measurements. The limit for service pages is lower, because each one connects to every node.
 """
 _CLUSTER_READERS = PerServer(lambda: ReaderSlots("dashboards", total_max=30, each_max=8))
-_SERVICE_READERS = PerServer(lambda: ReaderSlots("service pages", total_max=6, each_max=2))
-"""The streams that read-only users may have. Two of each kind remain for administrators."""
+_SERVICE_READERS = PerServer(lambda: ReaderSlots("service pages", total_max=6, each_max=4))
+"""The streams that read-only users may have. Two of each kind remain for administrators.
+
+The stream of a closed page lasts a few seconds longer, so one browser can hold three service pages.
+"""
 _STATIC = Path(__file__).with_name("static")
 _FILES = {
     "": "text/html",

@@ -53,7 +53,7 @@ class Stalled:
         ("/events", {}, REQUESTS_MAX),
         ("/events", {PROXIED_HEADER: "1"}, 12),
         ("/hivewire/ui/live", {}, 8),
-        ("/hivewire/ui/live/x", {}, 2),
+        ("/hivewire/ui/live/x", {}, 4),
     ],
 )
 async def test_greedy_reader_leaves_streams_for_others(
