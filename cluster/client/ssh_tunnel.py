@@ -37,7 +37,7 @@ _ERROR_LINES_MAX = 5
 _COMMAND_NOT_FOUND = 127
 _PING = b"HEAD /_ping HTTP/1.0\r\n\r\n"
 _OPTIONS = (
-    "-T", "-a", "-x",  # the node gets no terminal, SSH agent or X11 display
+    "-T", "-a", "-x", "-k",  # the node gets no terminal, SSH agent, X11 display or Kerberos ticket
     "-oRemoteCommand=none", "-oExitOnForwardFailure=no",
     "-oConnectTimeout=30", "-oServerAliveInterval=15",
 )  # fmt: skip

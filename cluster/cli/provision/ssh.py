@@ -24,8 +24,8 @@ _OPTIONS = (
     "ConnectTimeout=15",
     "ServerAliveInterval=15",
 )
-_ISOLATION = ("-T", "-a", "-x", "-oClearAllForwardings=yes")
-"""The host may be compromised, so it gets no terminal, SSH agent, X11 display or forwarded port."""
+_ISOLATION = ("-T", "-a", "-x", "-k", "-oClearAllForwardings=yes")
+"""The host is untrusted: it gets no terminal, SSH agent, X11 display, Kerberos ticket or port."""
 _SSH_FAILED = 255
 """Exit status that indicates a failure of ssh itself (ssh(1))."""
 _MARKER = "hivewire-output:"

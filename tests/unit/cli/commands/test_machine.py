@@ -114,10 +114,14 @@ def test_host_gets_nothing_that_the_ssh_configuration_forwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = tmp_path / "config"
-    config.write_text("ForwardAgent yes\nForwardX11 yes\nRemoteForward /tmp/gpg /run/gpg\n")
+    config.write_text(
+        "ForwardAgent yes\nForwardX11 yes\nRemoteForward /tmp/gpg /run/gpg\n"
+        "GSSAPIDelegateCredentials yes\n"
+    )
     monkeypatch.setattr(RemoteShell, "attempt", lambda *_: CommandResult(0, "0", ""))
     with connect_ssh("host.invalid", ("-F", str(config)), str) as remote:
         command = [*remote.ssh, "-G", remote.name]
         settings = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     assert {"forwardagent no", "forwardx11 no"} <= set(settings.splitlines())
     assert "/run/gpg" not in settings
+    assert "gssapidelegatecredentials yes" not in settings
