@@ -244,7 +244,7 @@ class KernelDriver:
                 repairs.append(clock())
 
     async def _repair(self, watch: DriftWatcher) -> bool:
-        """Reapply the last plan if needed. Return whether anything but sandboxes had changed."""
+        """Reapply the last plan if needed. Return whether that counts against the node's limit."""
         async with self._lock:
             drift = await asyncio.to_thread(self._on_node, lambda: self._read_drift(watch))
             plan, is_due = self._plan, self._repairs.is_due(time.monotonic())
@@ -259,7 +259,8 @@ class KernelDriver:
                     "failed to repair network configuration, retrying: error=%s",
                     "; ".join(f"{key} {it}".strip() for key, it in errors.items()),
                 )
-        return bool(drift)
+        # A task that deletes its interface also deletes the outer end. Its own limit covers that.
+        return bool(drift.tables) or (drift.is_routing and not drift.sandboxes)
 
     @property
     def has_reachable_ports(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import random
@@ -16,6 +17,7 @@ import pytest
 
 from dataplane.kernel import netns
 from dataplane.kernel.counters import KernelMeter
+from dataplane.kernel.driver import REPAIRS_PER_MINUTE_MAX
 from dataplane.kernel.names import FILTER_TABLE, TABLE, is_port_name
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import DUMP_COST_MAX, NETLINK_NETFILTER, Channel
@@ -243,6 +245,23 @@ async def test_repairs_are_limited_for_each_sandbox(one: Lab) -> None:
     assert [await is_repaired(HOSTILE) for _ in range(BURST + 1)] == [*[True] * BURST, False]
     assert await is_repaired(GOOD)
     await check_others_are_updated(one)
+
+
+@pytest.mark.slow
+async def test_deleted_interfaces_do_not_use_up_the_repairs_of_the_node(one: Lab) -> None:
+    node, replicas = one.nodes[1], tuple(Replica(f"r{n}", 1, 11 + n) for n in range(BURST))
+    await node.apply(World(1, replicas).plan(1))
+
+    async def wait_for_repair(place: Path, damage: str) -> None:
+        seen = (await node.request(b"status\n")).operations
+        shell(place, damage)
+        async with asyncio.timeout(20):  # the limit would take most of a minute
+            while (await node.request(b"status\n")).operations == seen:
+                await asyncio.sleep(0.02)
+
+    for number in range(REPAIRS_PER_MINUTE_MAX):
+        await wait_for_repair(one.sandbox(replicas[number % BURST]), "ip link delete eth0")
+    await wait_for_repair(node.namespace, "nft flush ruleset")
 
 
 def test_flood_of_notifications_implicates_only_its_sandbox(place: Path, tmp_path: Path) -> None:
