@@ -125,6 +125,8 @@ class SandboxState:
     """The sandbox's guest. Always None in a state that was read from the kernel."""
     has_user_namespace: bool = field(default=False, compare=False)
     """See `Sandbox.has_user_namespace`. It applies at creation, and is not read from the kernel."""
+    is_writable: bool = field(default=False, compare=False)
+    """See `Sandbox.is_writable`. It is not read from the kernel either."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -337,6 +339,7 @@ def desired_state(
                 _policy(sandbox, networks),
                 _guest(sandbox, networks, base),
                 sandbox.has_user_namespace,
+                sandbox.is_writable,
             )
             for sandbox in plan.sandboxes
         },

@@ -373,6 +373,8 @@ def _sandbox(
     view = views.sandboxes[name]
     if view is None:
         return SandboxState()
+    if desired is not None and desired.is_writable:
+        view = _with_default_routes(view)
     interfaces: dict[int, Port | Uplink] = {}
     outside = [views.node, *filter(None, views.networks.values())]
     for device, link in view.links.items():
@@ -386,6 +388,21 @@ def _sandbox(
             found = _with_ipv6(found, expected, view, link, far=far, node=views.node)
             interfaces[number] = _with_routes(found, expected, view, link)
     return SandboxState(interfaces, _services(view, desired, rendered))
+
+
+def _with_default_routes(view: _View) -> _View:
+    """Take any default route, such as a VPN client's, for the one through the gateway.
+
+    A missing one is still repaired, because a container that restarts keeps its sandbox.
+    """
+    main = {route.destination for route in view.routes if route.table == rt.RT_TABLE_MAIN}
+    routes = [
+        dumps.Route(rt.RT_TABLE_MAIN, default, index, via)
+        for default in main.intersection(rt.DEFAULT_ROUTES.values())
+        for index, via, mac in view.permanent
+        if via is not None and via in default and mac == names.UPLINK_MAC
+    ]
+    return replace(view, routes=[*routes, *view.routes])
 
 
 def _with_routes(

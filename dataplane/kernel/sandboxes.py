@@ -159,6 +159,8 @@ def _configure(name: str, interface: Port | Uplink) -> None:
                 channel.request(rt.set_address(index, address6.ip, address6.network.prefixlen))
             return
         _route_by_default(channel, index, interface.address, interface.gateway)
+        # VPN clients add a route to their server through the gateway, without `onlink`.
+        channel.request(rt.set_route(ip_network(interface.gateway), index=index))
         if interface.address6 is not None:
             _route_by_default(channel, index, interface.address6, UPLINK_HOP)
 

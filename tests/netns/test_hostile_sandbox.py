@@ -264,6 +264,26 @@ async def test_deleted_interfaces_do_not_use_up_the_repairs_of_the_node(one: Lab
     await wait_for_repair(node.namespace, "nft flush ruleset")
 
 
+@pytest.mark.parametrize("is_dual_stack", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_vpn_client_keeps_its_own_default_route(one: Lab, *, is_dual_stack: bool) -> None:
+    """Like OpenVPN's `redirect-gateway`, which first adds a route to its server."""
+    plan, place = plan_of(replace(BEFORE, is_dual_stack=is_dual_stack)), one.sandbox(HOSTILE)
+    await one.nodes[1].apply(plan)
+    shell(
+        place,
+        """ip route add 192.0.2.1 via $(ip route show default | cut -d' ' -f3)
+        ip link add tun0 up type bridge; ip route replace default dev tun0
+        if ip -6 route show default | grep -q .; then ip -6 route replace default dev lo; fi""",
+    )
+    await one.nodes[1].request(b"invalidate\n")
+    assert await one.nodes[1].apply(plan) == 0
+    assert "tun0" in shell(place, "ip route show default")
+
+    shell(place, "ip link delete tun0")
+    await one.nodes[1].apply(plan)
+    assert "eth1" in shell(place, "ip route show default")
+
+
 def test_flood_of_notifications_implicates_only_its_sandbox(place: Path, tmp_path: Path) -> None:
     def watch() -> None:
         with contextlib.closing(DriftWatcher(tmp_path)) as watcher:
