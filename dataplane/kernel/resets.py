@@ -89,9 +89,13 @@ def reset_inbound(sources: Collection[Address]) -> None:
     Raises:
         OSError: If conntrack entries cannot be listed.
     """
+    packed = {address.packed for address in sources}
     with Channel(NETLINK_NETFILTER) as channel, Channel(NETLINK_SOCK_DIAG) as sockets:
-        for it in map(conntrack.read_connection, _list_entries(channel, sources)):
-            if it.is_open_tcp and it.source in sources:
+        entries = (
+            e for e in _list_entries(channel, sources) if conntrack.packed_source(e) in packed
+        )
+        for it in map(conntrack.read_connection, entries):
+            if it.is_open_tcp:
                 ends = it.destination, it.destination_port, it.source, it.source_port
                 if not _abort_socket(sockets, Connection(*ends, it.source, is_open_tcp=True)):
                     _send_tickle_ack(it)

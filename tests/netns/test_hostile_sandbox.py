@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.kernel import netns
+from dataplane.kernel import netns, resets
 from dataplane.kernel.counters import KernelMeter
 from dataplane.kernel.driver import REPAIRS_PER_MINUTE_MAX
 from dataplane.kernel.names import FILTER_TABLE, TABLE, is_port_name
@@ -222,6 +222,30 @@ def test_dumps_of_a_sandbox_share_one_budget(place: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr("dataplane.kernel.netlink.channel.DUMP_COST_MAX", 1000)
     with pytest.raises(OSError, match="too many"):
         netns.run_in_namespace(place, dump_repeatedly)
+
+
+def test_revocation_does_not_fail_the_sandbox_of_a_busy_server(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its callers decide how many conntrack entries it has, so they must not make it fail."""
+    shell(
+        place,
+        """ip link set lo up; nft add table ip t
+        nft 'add chain ip t c { type filter hook input priority 0; ct state new accept; }'""",
+    )
+    monkeypatch.setattr("dataplane.kernel.netlink.channel.DUMP_COST_MAX", 100)
+
+    def revoke() -> None:
+        with (
+            socket.create_server(("127.0.0.1", 80)),
+            socket.socket(type=socket.SOCK_DGRAM) as other,
+            socket.create_connection(("127.0.0.1", 80), 5, ("127.0.0.2", 0)),
+        ):
+            for port in range(1000, 1200):
+                other.sendto(b"", ("127.0.0.1", port))
+            resets.reset_inbound({IPv4Address("127.0.0.2")})
+
+    netns.run_in_namespace(place, revoke)
 
 
 @pytest.mark.slow

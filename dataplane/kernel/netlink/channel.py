@@ -41,7 +41,8 @@ _TIMEOUT_S = 10.0
 _DUMP_RETRIES = 5
 _NLM_F_DUMP_INTR = 0x10
 DUMP_COST_MAX = 1 << 16
-"""The budget of `limit_dumps`: about 65,000 conntrack entries, 30,000 routes or 1,400 devices."""
+"""The budget of `limit_dumps`: about 30,000 routes or 1,400 devices."""
+_COST_BYTES = 32
 _SUBSYSTEM_CONNTRACK = 1
 _budget = threading.local()
 
@@ -52,12 +53,11 @@ def limit_dumps() -> None:
 
 
 def _charge(received: Received) -> None:
-    if hasattr(_budget, "left"):
-        # Honest tasks have many conntrack entries, of which only a few attributes are parsed.
-        unit_bytes = 256 if received.type >> 8 == _SUBSYSTEM_CONNTRACK else 32
-        _budget.left -= 1 + len(received.body) // unit_bytes
+    # Conntrack entries are free: the kernel limits them, and a server's callers create them.
+    if hasattr(_budget, "left") and received.type >> 8 != _SUBSYSTEM_CONNTRACK:
+        _budget.left -= 1 + len(received.body) // _COST_BYTES
         if _budget.left < 0:
-            raise OSError("the namespace has too many devices, routes, rules or connections")
+            raise OSError("the namespace has too many devices, routes or rules")
 
 
 class NetlinkError(OSError):
