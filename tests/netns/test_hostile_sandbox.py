@@ -383,7 +383,7 @@ def test_helper_is_confined(place: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     [
         ("it.ctypes.string_at(0)", "exited with -11"),
         ("it.subprocess.time.sleep(60)", "timed out"),
-        pytest.param("while True: pass", "exited with -9", marks=pytest.mark.slow),
+        ("while True: pass", "exited with -27"),  # SIGPROF
     ],
 )
 def test_helper_that_crashes_or_hangs_is_an_error(

@@ -5,7 +5,7 @@ crash it. In the sandbox of a task with CAP_NET_ADMIN, each transaction therefor
 helper process. The helper has no files and limited CPU time and memory. Its only sockets are
 netfilter sockets of that sandbox, so it cannot use the namespace IDs of the sandbox's veth peers.
 
-Source: ioctl_ns(2), getrlimit(2).
+Source: ioctl_ns(2), getrlimit(2), setitimer(2).
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ import ctypes
 import fcntl
 import os
 import resource
+import signal
 import subprocess
 import sys
+import time
 from collections.abc import Collection
 from pathlib import Path
 
@@ -27,8 +29,11 @@ from dataplane.sidecar.privileges import NFTABLES, drop_privileges
 TIMEOUT_S = 10.0
 MEMORY_BYTES_MAX = 256 << 20
 _OUTPUT_BYTES_MAX = 4096
-_CHARS_PER_CPU_S = 100_000
-"""A helper gets one second of CPU time, and one more for each such length of its commands."""
+_CPU_STARTS, _CHARS_PER_START = 3, 10_000
+"""A helper's CPU time, in multiples of what its own start took, which adapts it to the machine.
+
+It gets one more for each such length of its commands. The node's update waits for the helper.
+"""
 _REJECTED = 3
 """Exit status of a helper whose transaction was rejected."""
 _NS_GET_USERNS = 0xB701
@@ -92,11 +97,12 @@ def main() -> None:
     """Run the transaction on standard input. This is the entry point of the helper."""
     commands, nft = sys.stdin.read(), LibraryNft()
     for limit, value in (
-        (resource.RLIMIT_CPU, 1 + len(commands) // _CHARS_PER_CPU_S),
         (resource.RLIMIT_AS, MEMORY_BYTES_MAX),
         (resource.RLIMIT_FSIZE, _OUTPUT_BYTES_MAX),
     ):
         resource.setrlimit(limit, (value, value))
+    cpu_s = time.process_time() * (_CPU_STARTS + len(commands) / _CHARS_PER_START)
+    signal.setitimer(signal.ITIMER_PROF, cpu_s)  # its signal ends the process
     _join_owner()
     drop_privileges(NFTABLES)
     try:
