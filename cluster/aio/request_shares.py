@@ -40,7 +40,7 @@ class RequestShares:
     """The CPU time and the concurrent requests of each client of one server."""
 
     def __init__(self) -> None:
-        self._account: Callable[[str], _Account] = lru_cache(_CLIENTS_MAX)(lambda _: _Account())
+        self._account = lru_cache(_CLIENTS_MAX)(_Account)
 
     async def run(self, client: str, handle: Callable[[], Awaitable[_T]]) -> _T:
         """Call a request's handler within the share of `client`, and return its result.
@@ -62,7 +62,7 @@ class RequestShares:
 
 
 class _Account:
-    def __init__(self) -> None:
+    def __init__(self, _client: str) -> None:
         self.requests = 0
         self._turn = asyncio.Lock()
         self._paid_at = 0.0

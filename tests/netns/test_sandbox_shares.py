@@ -158,7 +158,9 @@ async def test_driver_evicts_a_task_of_its_plan(host: Host) -> None:
     host.connect(GREEDY, HONEST, CONNTRACK_LIMIT)
     evicted = asyncio.Queue[tuple[str, str]]()
     async with asyncio.timeout(20), asyncio.TaskGroup() as group:
-        watching = group.create_task(driver.watch_tables(lambda *it: evicted.put(it)))
+        watching = group.create_task(
+            driver.watch_tables(lambda task, why: evicted.put((task, why)))
+        )
         assert await evicted.get() == (
             GREEDY.name,
             "evicted: the node is low on conntrack entries and the task used about 100",

@@ -97,7 +97,7 @@ def test_excessive_index_is_rejected(index: object) -> None:
 
 def test_values_of_large_real_images_are_accepted() -> None:
     packages = json.dumps([{"name": "p" * 40, "version": "1"}] * 10_000)  # as buildpacks write
-    config = {
+    config: dict[str, object] = {
         "Labels": {"io.buildpacks.build.metadata": packages, "empty": None},
         "ExposedPorts": {f"{number}/udp": {} for number in range(16384, 32769)},
         "Volumes": {"data": {}, '["/data"]': {}, "/srv/": None},

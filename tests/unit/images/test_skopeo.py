@@ -117,7 +117,7 @@ async def test_skopeo_reads_the_ca_and_private_client_key_of_a_registry(
     context.verify_mode = ssl.CERT_REQUIRED
     server = RawTestServer(respond)
     await server.start_server(ssl=context)
-    address = f"127.0.0.1:{server.port}"
+    address = server.make_url("/").authority
     directory = tmp_path / ".config/containers/certs.d" / address
     directory.mkdir(mode=0o700, parents=True)
     for path in (certificate, key):

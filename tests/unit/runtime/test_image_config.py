@@ -43,13 +43,19 @@ HEALTH = st.fixed_dictionaries(
         ("Interval", "Timeout", "StartPeriod", "StartInterval", "Retries"), NUMBERS
     ),
 )
+
+
+def history(count: int, created: str) -> list[dict[str, str]]:
+    return [{"created": created}, *[dict[str, str]()] * count]
+
+
 FIELDS: dict[str, st.SearchStrategy[object]] = {
     **dict.fromkeys(("User", "WorkingDir", "StopSignal"), TEXTS),
     **dict.fromkeys(("Env", "Entrypoint", "Cmd"), LISTS),
     **dict.fromkeys(("Volumes", "ExposedPorts", "Labels"), st.builds(dict.fromkeys, KEYS, TEXTS)),
     "Healthcheck": HEALTH,
     **dict.fromkeys(("architecture", "os", "created", "author"), TEXTS),
-    "history": st.builds(lambda n, text: [{"created": text}] + [{}] * n, COUNTS, TEXTS),
+    "history": st.builds(history, COUNTS, TEXTS),
     "unknown": st.sampled_from([60, 500]).map(lambda n: json.loads("[" * n + "]" * n)),
 }
 CHANGES = st.lists(st.sampled_from(list(FIELDS)), min_size=1, max_size=2, unique=True).flatmap(

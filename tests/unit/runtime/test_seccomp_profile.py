@@ -112,7 +112,7 @@ def rules_by_name(profile: Json, capability: str) -> dict[str, list[Json]]:
 def allows(rules: list[Json], arguments: dict[int, int]) -> bool:
     """Return the verdict of the first rule that matches."""
     matching = (it for it in rules if all(holds(c, arguments) for c in it.get("args") or ()))
-    return any(next(matching, {}).get("action") == it for it in ("SCMP_ACT_ALLOW", "SCMP_ACT_LOG"))
+    return next((it["action"] for it in matching), "") in ("SCMP_ACT_ALLOW", "SCMP_ACT_LOG")
 
 
 def cases(name: str, rules: list[Json]) -> Iterator[tuple[str, dict[int, int]]]:

@@ -70,7 +70,7 @@ def planted(value: _T, path: str) -> _T:
     """Return a dataclass or struct with a distinct canary in each string field but `PUBLIC`."""
     old: Any = value
     changes: dict[str, object] = {}
-    for name, kind in get_type_hints(type(old)).items():
+    for name, kind in get_type_hints(type(value)).items():
         canary, inner = f"CANARY.{path}.{name}", getattr(old, name)
         strings: dict[object, object] = {
             str: canary,

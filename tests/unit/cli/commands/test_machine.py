@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import AsyncGenerator
 from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -118,7 +119,7 @@ def test_host_gets_nothing_that_the_ssh_configuration_forwards(
         "ForwardAgent yes\nForwardX11 yes\nRemoteForward /tmp/gpg /run/gpg\n"
         "GSSAPIDelegateCredentials yes\n"
     )
-    monkeypatch.setattr(RemoteShell, "attempt", lambda *_: CommandResult(0, "0", ""))
+    monkeypatch.setattr(RemoteShell, "attempt", Mock(return_value=CommandResult(0, "0", "")))
     with connect_ssh("host.invalid", ("-F", str(config)), str) as remote:
         command = [*remote.ssh, "-G", remote.name]
         settings = subprocess.run(command, capture_output=True, text=True, check=True).stdout
