@@ -36,7 +36,9 @@ TEXTS = st.sampled_from(
 COUNTS = st.sampled_from([0, 2, 1024, 1025, 20_000, 120_000])
 NUMBERS = st.sampled_from([None, -(2**63), -1, 1, 2**31, 2**63 - 1, 2**64, 0.5])
 LISTS = st.lists(TEXTS, max_size=3) | COUNTS.map(lambda n: [f"V{it}=" for it in range(n)])
-KEYS = st.lists(TEXTS, max_size=2) | COUNTS.map(lambda n: [f"{it}/udp" for it in range(n)])
+MAPS = st.dictionaries(TEXTS, TEXTS, max_size=2) | COUNTS.map(
+    lambda n: {f"{it}/udp": "" for it in range(n)}  # with long values, this would take gigabytes
+)
 HEALTH = st.fixed_dictionaries(
     {"Test": LISTS.map(lambda it: ["CMD", "true", *it])},
     optional=dict.fromkeys(
@@ -52,7 +54,7 @@ def history(count: int, created: str) -> list[dict[str, str]]:
 FIELDS: dict[str, st.SearchStrategy[object]] = {
     **dict.fromkeys(("User", "WorkingDir", "StopSignal"), TEXTS),
     **dict.fromkeys(("Env", "Entrypoint", "Cmd"), LISTS),
-    **dict.fromkeys(("Volumes", "ExposedPorts", "Labels"), st.builds(dict.fromkeys, KEYS, TEXTS)),
+    **dict.fromkeys(("Volumes", "ExposedPorts", "Labels"), MAPS),
     "Healthcheck": HEALTH,
     **dict.fromkeys(("architecture", "os", "created", "author"), TEXTS),
     "history": st.builds(history, COUNTS, TEXTS),
