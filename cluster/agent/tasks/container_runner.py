@@ -265,6 +265,10 @@ class LocalContainers:
                 errors.append(error)
 
         await asyncio.shield(self._context.spawn(run()))
+        if errors and isinstance(errors[0], TimeoutError):
+            raise UnavailableError(
+                "timed out waiting for the container to stop or restart: see the daemon's log"
+            )
         if errors:
             raise TaskRuntimeError(f"failed to stop or restart the container: {errors[0]!r}")
 

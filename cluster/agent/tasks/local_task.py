@@ -40,6 +40,8 @@ class LocalTask:
     is_started: bool = False
     is_draining: bool = False
     is_drained: bool = False
+    discards_sandbox: bool = False
+    """Whether the task's failed sandbox is being removed, so that it can restart in a new one."""
     health: HealthReport = HealthReport()
     exit: Exit | None = None
     failure: str = ""
@@ -93,7 +95,8 @@ class LocalTask:
     def needs_sandbox(self) -> bool:
         """Whether the data plane plan must include a network namespace for this task."""
         is_in_progress = TaskState.PREPARING <= self.status.state <= TaskState.RUNNING
-        return not (self.is_on_host or self.is_outdated) and (is_in_progress or self.has_process)
+        is_excluded = self.is_on_host or self.is_outdated or self.discards_sandbox
+        return not is_excluded and (is_in_progress or self.has_process)
 
     @property
     def phase(self) -> Phase | None:

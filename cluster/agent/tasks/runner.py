@@ -224,7 +224,8 @@ class TaskRunner:
             has_names=local.is_on_host or self._context.network.has_names(local.task),
             may_restart=self._restart_delay_s() is not None
             and self._context.may_restart(local.task),
-            is_restart_due=self._is_restart_due and not self._context.is_shutting_down,
+            is_restart_due=self._is_restart_due
+            and not (local.discards_sandbox or self._context.is_shutting_down),
             is_drained=local.is_drained,
             is_remembered=self._context.is_saved(local.task.id, local.status.run),
             may_overlap=not local.is_started and self._context.may_overlap(local.task),
@@ -249,6 +250,7 @@ class TaskRunner:
                 self._restart_wait = self._restart_wait or self._context.spawn(
                     self._await_restart()
                 )
+                self._replace_failed_sandbox()
                 await self._wake.wait()
             case machine.Restart():
                 await self._restart()
@@ -427,6 +429,18 @@ class TaskRunner:
         self._is_exit_final = True
         self._wake.set()
 
+    def _replace_failed_sandbox(self) -> None:
+        """Leave a sandbox that blocks a restart out of the plan, until it has been removed.
+
+        A task with `NET_ADMIN` can damage its sandbox beyond repair.
+        """
+        local = self.local
+        has_failed = self._is_restart_due and bool(self._context.network.fatal_error(local.task.id))
+        if has_failed != local.discards_sandbox:
+            local.discards_sandbox = has_failed
+            self._context.changed(local.task.id)
+            self._wake.set()
+
     async def _restart(self) -> None:
         local, context, cause = self.local, self._context, self._exit_cause()
         if context.is_superseded(local.task):
@@ -458,7 +472,8 @@ class TaskRunner:
     def _cancel_wait(self) -> None:
         if self._restart_wait is not None:
             self._restart_wait.cancel()
-        self._restart_wait, self._is_restart_due = None, False
+        self._restart_wait = None
+        self._is_restart_due = self.local.discards_sandbox = False
 
     def _probe(self) -> Probe | None:
         task = self.local.task

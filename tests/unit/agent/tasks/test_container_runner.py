@@ -10,7 +10,9 @@ import pytest
 
 from cluster.agent.task_manager import TaskManager
 from cluster.agent.tasks.local_restart import backoff_s
+from cluster.aio.task_group import TaskGroup
 from cluster.model.container import HealthCheck
+from cluster.model.errors import UnavailableError
 from cluster.model.ids import ServiceId
 from cluster.model.standalone import (
     RESTARTING,
@@ -124,6 +126,28 @@ async def test_container_restarts_in_place_and_begins_a_new_run(tmp_path: Path) 
         task_manager.set_assignment(assignment())
         await wait_until(lambda: not task_manager.statuses())
     assert " ".join(bench.events) == "create start die start die start die destroy"
+
+
+@virtual
+async def test_restart_replaces_a_failed_sandbox(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager)
+        bench.driver.obstacles = {BOX.id: "its ruleset is unreadable"}
+        await asyncio.sleep(300)
+        async with TaskGroup() as group:
+            group.create_task(task_manager.containers.restart(BOX.id, "", 1))
+            await wait_until(lambda: not bench.driver.plans[-1].sandboxes)
+            bench.driver.obstacles = {}
+        assert bench.runtime.pid(BOX.id)
+        assert not any(map(is_ended, bench.states(BOX.id)))
+
+        bench.driver.obstacles = {BOX.id: "new sandboxes fail too"}
+        await asyncio.sleep(300)
+        with pytest.raises(UnavailableError, match="timed out"):
+            await task_manager.containers.restart(BOX.id, "", 1)
+        bench.driver.obstacles = {}
+        await wait_until(lambda: bench.runtime.pid(BOX.id))
 
 
 @virtual
