@@ -250,11 +250,12 @@ class KernelDriver:
             plan, is_due = self._plan, self._repairs.is_due(time.monotonic())
             if not (drift or is_due) or plan is None or plan.underlay is None:
                 return False
+            known = dict(self._repairs.errors)
             try:
                 errors = (await self._apply_in_thread(plan, drift)).broken
             except DriverError as error:
                 errors = {"": str(error)}
-            if errors:
+            if errors.items() - known.items():
                 logger.warning(
                     "failed to repair network configuration, retrying: error=%s",
                     "; ".join(f"{key} {it}".strip() for key, it in errors.items()),
