@@ -165,7 +165,6 @@ def _join_task(config: ShimConfig, groups: list[int], log: str) -> None:
     if not config.has_user_namespace:
         return
     try:
-        isolation.adjust_oom_score(config)
         isolation.apply_limits_and_user_namespace(config)
     except (StartError, ValueError) as error:
         with open(log, "w", encoding="utf-8") as file:
