@@ -53,7 +53,7 @@ from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.service import PublishMode
 from cluster.model.task import Attachment, Task, can_use_ipv6, is_standalone
-from cluster.runtime.capabilities import granted_capabilities, needs_user_namespace
+from cluster.runtime.capabilities import NET_ADMIN, granted_capabilities, needs_user_namespace
 from cluster.state.containers import is_container
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.affinity import ROUND_ROBIN, Balancing
@@ -371,7 +371,7 @@ def _sandboxes(node: _Node, cache: PlanCache) -> Iterator[Sandbox]:
             guest=plan_guest(task, assignment),
             is_ipv6_disabled=not can_use_ipv6(task),
             has_user_namespace=needs_user_namespace(task.spec.options),
-            is_writable="CAP_NET_ADMIN" in granted_capabilities(task.spec.options),
+            is_writable=NET_ADMIN in granted_capabilities(task.spec.options),
         )
 
 
