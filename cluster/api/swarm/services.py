@@ -227,6 +227,7 @@ def _dry_run_response(spec: ServiceSpec, warnings: list[str]) -> web.Response:
 
 
 def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[str]:
+    current = _current_spec(spec, snapshot)
     return [
         *ignored_setting_warnings(spec),
         *socket_warnings(spec.task),
@@ -240,9 +241,9 @@ def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[
         *capability_warnings(spec, snapshot, facts),
         *certificate_warnings(spec, snapshot),
         *routing_warnings(spec, snapshot),
-        *local_image_warnings(spec, _current_spec(spec, snapshot)),
+        *local_image_warnings(spec, current),
         *admission_warnings([spec], snapshot),
-        *port_warnings(spec, _current_spec(spec, snapshot), snapshot),
+        *port_warnings(spec, current, snapshot),
     ]
 
 
