@@ -238,20 +238,25 @@ def test_invalid_public_key_does_not_affect_other_peers() -> None:
     assert [peer.key for peer in one.device.peers(link.now)] == [two.device.public_key]
 
 
+def initiation_of_unknown_peer(responder: WireGuardPeer) -> bytes:
+    sender = Link(1, seed=9).ends[0]
+    sender.device.set_peers([responder], 0)
+    (burst,) = sender.device.take_outgoing()
+    return burst.datagrams[0]
+
+
 def test_known_peer_connects_with_cookie_under_load() -> None:
     link, one, two = connected()
     three = Link(3, seed=5).ends[2]
     link.ends.append(three)
-    flood = Link(1, seed=9).ends[0]
-    flood.device.set_peers([two.as_peer()], 0)
-    (burst,) = flood.device.take_outgoing()
+    initiation = initiation_of_unknown_peer(two.as_peer())
 
     three.device.set_peers([two.as_peer()], link.now)
     two.device.set_peers([one.as_peer(), three.as_peer(is_found=False)], link.now)
     link.collect()
     for _ in range(60):  # 6 seconds of 1,000 datagrams each
         for host in range(100):
-            link.inject(two, burst.datagrams[0], (f"198.18.66.{host}", 666))
+            link.inject(two, initiation, (f"198.18.66.{host}", 666))
         link.run(0.1)
     link.send(three, two, b"through")
     link.run(1)
@@ -264,14 +269,12 @@ def test_known_peer_connects_during_a_flood_from_one_address() -> None:
     link, one, two = connected()
     three = Link(3, seed=5).ends[2]
     link.ends.append(three)
-    flood = Link(1, seed=9).ends[0]
-    flood.device.set_peers([two.as_peer()], 0)
-    (burst,) = flood.device.take_outgoing()
+    initiation = initiation_of_unknown_peer(two.as_peer())
     two.device.set_peers([one.as_peer(), three.as_peer(is_found=False)], link.now)
     link.run(1.5)
 
     for port in range(1, 1500):
-        link.inject(two, burst.datagrams[0], ("198.18.66.66", port))
+        link.inject(two, initiation, ("198.18.66.66", port))
     link.run(0.1)
     three.device.set_peers([two.as_peer()], link.now)
     link.send(three, two, b"through")
