@@ -39,6 +39,22 @@ class MemberEntry:
     """The node's public keys (see `keys.NodeKeys`)."""
 
 
+@dataclass(slots=True)
+class NoteState:
+    """The state of the notes between this node and one member (see `notes`)."""
+
+    received: dict[str, bytes] = field(default_factory=dict[str, bytes])
+    sequence: int = 0
+    """Sequence number of the last note that was accepted from the member."""
+    unconfirmed: dict[str, int] = field(default_factory=dict[str, int])
+    """The topics to repeat, each with the last sequence number used before its value changed."""
+    timer: int = 0
+
+    def forget_received(self) -> None:
+        """Discard the notes of the member's previous daemon."""
+        self.received, self.sequence = {}, 0
+
+
 @dataclass(slots=True, eq=False)
 class Member:
     """This node's mutable state for one other member. Times are in monotonic seconds."""
@@ -93,6 +109,7 @@ class Member:
     challenge_sent_at: float = -1e9
     retry_at: float = 0.0
     retry_s: float = 0.0
+    notes: NoteState = field(default_factory=NoteState)
 
     @property
     def reached_at(self) -> Address:

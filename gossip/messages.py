@@ -36,6 +36,10 @@ LOG_BYTES_MAX = 2 << 20
 The limit ensures that all of them can be sent in a single 4 MiB frame over TLS.
 """
 SCOPES_PER_OWNER_MAX = 256
+NOTE_BYTES_MAX = 896
+"""Maximum size of a note's value, with which it still fits in a relayed packet."""
+NOTES_MAX = 2 * SCOPES_PER_OWNER_MAX
+"""Maximum number of notes from one node to another."""
 
 
 class GossipError(Exception):
@@ -263,4 +267,23 @@ class Delta:
     """The publishing node's signed checksum of all its records at version `end`, if available."""
 
 
-Message = Hello | Ping | Ack | PingRequest | Nack | Suspect | Update | Digest | Delta
+@dataclass(frozen=True, slots=True)
+class Note:
+    """The sender's current value on a topic, for the receiver only (see `notes`)."""
+
+    sequence: int
+    topic: str
+    value: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """The confirmation of a Note."""
+
+    sequence: int
+    topic: str
+
+
+Message = (
+    Hello | Ping | Ack | PingRequest | Nack | Suspect | Update | Digest | Delta | Note | Receipt
+)

@@ -22,7 +22,7 @@ _FIXARRAY_MAX = 15
 _SIGNATURE_BYTES_MAX = 64
 _ROOT_BYTES_MAX = 32
 _HASHES_BYTES_MAX = 64 * 8
-_PING_BYTES_MAX = 256  # including the encryption overhead
+_RELAYED_BYTES_MAX = 1100  # including the encryption overhead
 _ARRAY_MAX = wire.RECORDS_PER_LOG_MAX
 """Maximum number of messages in a frame, and of records in a message."""
 _VALUES_MAX = 16 * wire.RECORDS_PER_LOG_MAX
@@ -86,7 +86,7 @@ def _counted() -> Callable[[list[object]], list[object]]:
     return take
 
 
-def _fields(message: wire.Message) -> tuple[object, ...]:  # noqa: PLR0911 - one for each kind
+def _fields(message: wire.Message) -> tuple[object, ...]:  # noqa: C901, PLR0911 - one per kind
     match message:
         case wire.Ping(sequence, is_suspect):
             return (0, sequence, is_suspect)
@@ -109,6 +109,10 @@ def _fields(message: wire.Message) -> tuple[object, ...]:  # noqa: PLR0911 - one
             head = None if h is None else (h.maximum, h.gc, h.count, h.root, h.hlc, h.signature)
             held = [_record_fields(record) for record in records]
             return (8, scope, owner, *stamp, start, end, gc, held, head)
+        case wire.Note(sequence, topic, value):
+            return (9, sequence, topic, value)
+        case wire.Receipt(sequence, topic):
+            return (10, sequence, topic)
         case _:
             assert_never(message)
 
@@ -117,7 +121,7 @@ def _record_fields(r: wire.Record) -> tuple[object, ...]:
     return (r.key, r.version, r.hlc, r.value, r.signature)
 
 
-def _decode(raw: object) -> wire.Message:  # noqa: PLR0911 - one for each kind
+def _decode(raw: object) -> wire.Message:  # noqa: C901, PLR0911 - one for each kind
     match _array(raw):
         case [0, sequence, is_suspect]:
             return wire.Ping(_count(sequence), is_suspect is True)
@@ -126,7 +130,8 @@ def _decode(raw: object) -> wire.Message:  # noqa: PLR0911 - one for each kind
         case [2, *fields]:
             return _hello(*fields)
         case [3, sequence, target, packet]:
-            return wire.PingRequest(_count(sequence), _name(target), _blob(packet, _PING_BYTES_MAX))
+            relayed = _blob(packet, _RELAYED_BYTES_MAX)
+            return wire.PingRequest(_count(sequence), _name(target), relayed)
         case [4, sequence]:
             return wire.Nack(_count(sequence))
         case [5, subject, incarnation, reporter]:
@@ -137,6 +142,10 @@ def _decode(raw: object) -> wire.Message:  # noqa: PLR0911 - one for each kind
             return _digest(*fields)
         case [8, *fields]:
             return _delta(*fields)
+        case [9, sequence, topic, value]:
+            return wire.Note(_count(sequence), _key(topic), _blob(value, wire.NOTE_BYTES_MAX))
+        case [10, sequence, topic]:
+            return wire.Receipt(_count(sequence), _key(topic))
         case _:
             raise wire.MalformedPacketError(
                 "invalid gossip message: unknown type or wrong field count"
@@ -158,15 +167,11 @@ def _hello(  # noqa: PLR0917 - one parameter for each field on the wire
 def _record(
     key: object, version: object, hlc: object, value: object, signature: object
 ) -> wire.Record:
-    if not isinstance(key, str) or not key or len(key.encode()) > wire.KEY_BYTES_MAX:
-        raise wire.MalformedPacketError(
-            f"invalid record key: expected a string of 1 to {wire.KEY_BYTES_MAX} bytes"
-        )
-    number = _count(version)
+    name, number = _key(key), _count(version)
     if number == 0:
         raise wire.MalformedPacketError("invalid record version 0: expected at least 1")
     content = None if value is None else _blob(value, wire.VALUE_BYTES_MAX)
-    return wire.Record(key, number, _count(hlc), content, _blob(signature, _SIGNATURE_BYTES_MAX))
+    return wire.Record(name, number, _count(hlc), content, _blob(signature, _SIGNATURE_BYTES_MAX))
 
 
 def _stamp(incarnation: object, subscription: object) -> wire.Stamp:
@@ -250,6 +255,14 @@ def _name(value: object) -> str:
     if not isinstance(value, str) or not 0 < len(value) <= wire.NODE_ID_CHARS_MAX:
         raise wire.MalformedPacketError(
             f"invalid node ID: expected 1 to {wire.NODE_ID_CHARS_MAX} characters"
+        )
+    return value
+
+
+def _key(value: object) -> str:
+    if not isinstance(value, str) or not value or len(value.encode()) > wire.KEY_BYTES_MAX:
+        raise wire.MalformedPacketError(
+            f"invalid record key: expected a string of 1 to {wire.KEY_BYTES_MAX} bytes"
         )
     return value
 

@@ -22,6 +22,7 @@ from gossip.core import GossipConfig
 from gossip.keys import NodeKeys, SecretKeys
 from gossip.members import MemberEntry
 from gossip.messages import NODE_ID_CHARS_MAX, Address, InvalidError, MemberState
+from gossip.notes import NotesByNode
 from gossip.protocol import GossipProtocol
 from gossip.transport import Sockets, Transport
 from gossip.views import (
@@ -31,6 +32,7 @@ from gossip.views import (
     LogView,
     MemberChanged,
     MemberView,
+    NoteChanged,
     PathChanged,
     RecordView,
     ResponsivenessChanged,
@@ -113,6 +115,8 @@ class Peer:
         self.node_id = node_id
         self.ready = asyncio.Event()
         """Event that is set while the sockets are open."""
+        self.noted = asyncio.Event()
+        """Event that is set when a note to this node changes. Its one consumer clears it."""
         self.advertised: Address | None = None
         """The address advertised to other nodes, or None until the sockets are open."""
         self._clock, self._data_address, self._server_ssl = time.monotonic, data_address, server_ssl
@@ -207,6 +211,19 @@ class Peer:
         self._protocol.withdraw(scope, key, now=self._clock())
         self._flush()
 
+    def set_notes(self, notes: NotesByNode) -> None:
+        """Replace the values that this node shows to single members, by receiver and topic.
+
+        Topics have at most `KEY_BYTES_MAX` bytes, and values at most `NOTE_BYTES_MAX`. The caller
+        must not modify the mappings afterward.
+        """
+        self._protocol.set_notes(notes, now=self._clock())
+        self._flush()
+
+    def note(self, node_id: str, topic: str) -> bytes:
+        """Return a member's note to this node, which is empty if there is none."""
+        return self._protocol.note(node_id, topic)
+
     def members(self) -> Sequence[MemberView]:
         """Return the local view of this node and of each member that completed a handshake."""
         return self._protocol.members()
@@ -266,6 +283,9 @@ class Peer:
 
     def _on_event(self, event: Event) -> None:
         match event:
+            case NoteChanged():
+                self.noted.set()
+                return
             case MemberChanged():
                 logger.info(
                     "gossip member state changed node=%s state=%s", event.node_id, event.state.name

@@ -24,6 +24,7 @@ from gossip.core import Core, GossipConfig
 from gossip.keys import InvalidTag, NodeKeys, PacketCipher, parse_header_untrusted
 from gossip.members import Member, MemberEntry
 from gossip.messages import NODES, Address, Delta, InvalidError, MemberState, Message
+from gossip.notes import Notes, NotesByNode
 from gossip.outbox import Outbox, StreamPush
 from gossip.packets import unpack_untrusted
 from gossip.queues import Queues
@@ -103,6 +104,7 @@ class GossipProtocol:
         )
         self._membership.prober.on_probe = self._sync.piggyback
         self._validator = Validator(core, self._signatures, scopes, disseminator, self._sync)
+        self._notes = Notes(core, outbox, self._membership.prober.send_via_relays)
         self._since: float | None = None
         self._has_left = False
         self._now = 0.0
@@ -202,6 +204,14 @@ class GossipProtocol:
         update = self._scopes.withdraw(scope, key, now=now, hlc=self._core.clock.next(now))
         if update is not None:
             self._validator.publish(update, now=now)
+
+    def set_notes(self, notes: NotesByNode, *, now: float) -> None:
+        """Replace the values that this node shows to single members (see `Peer.set_notes`)."""
+        self._notes.set(notes, now=now)
+
+    def note(self, node_id: str, topic: str) -> bytes:
+        """Return a member's note to this node, which is empty if there is none."""
+        return self._notes.get(node_id, topic)
 
     def leave(self, *, now: float) -> None:
         """Announce that this node is leaving the cluster, and stop answering probes.
@@ -378,7 +388,7 @@ class GossipProtocol:
         else:
             self._membership.handshakes.reverify(member, now=now)
 
-    def _dispatch(
+    def _dispatch(  # noqa: C901 - one case for each kind
         self, message: Message, member: Member, salt: bytes, source: Address, *, now: float
     ) -> None:
         prober = self._membership.prober
@@ -401,6 +411,10 @@ class GossipProtocol:
                 prober.handle_ping_request(message, member, now=now)
             case wire.Nack():
                 prober.handle_nack(message, member)
+            case wire.Note():
+                self._notes.handle_note(message, member, source, now=now)
+            case wire.Receipt():
+                self._notes.handle_receipt(message, member)
             case _:
                 assert_never(message)
 
@@ -418,6 +432,7 @@ class GossipProtocol:
             for pause_s in _REPUBLISH_DELAYS_S:
                 self._core.timers.at(now + pause_s, self._validator.republish)
         self._sync.resync_with(node_id, now=now)
+        self._notes.resend(node_id, now=now)
 
     def _sweep(self, now: float) -> None:
         self._core.timers.at(now + _SWEEP_S, self._sweep)

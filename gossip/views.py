@@ -126,13 +126,27 @@ class RecordsChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class NoteChanged:
+    """An event reporting that a member has changed one of its notes to this node."""
+
+    node_id: str
+
+
+@dataclass(frozen=True, slots=True)
 class IdentityConflict:
     """An event reporting that two hosts use the same node ID and keys, as after cloning a disk."""
 
     node_id: str
 
 
-Event = MemberChanged | PathChanged | RecordsChanged | ResponsivenessChanged | IdentityConflict
+Event = (
+    MemberChanged
+    | PathChanged
+    | RecordsChanged
+    | ResponsivenessChanged
+    | NoteChanged
+    | IdentityConflict
+)
 
 
 LAG_BOUNDS_S = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)

@@ -124,6 +124,7 @@ class Membership:
                 if self._alarms.take(1, now=now):
                     self._core.events.append(IdentityConflict(member.node_id))
             member.previous_incarnation = member.incarnation
+            member.notes.forget_received()
         member.incarnation, member.data_address = hello.incarnation, hello.data_address
         member.retry_s = member.retry_at = 0.0
         self.suspicions.clear(member.node_id)

@@ -19,7 +19,6 @@ from types import MappingProxyType
 import msgpack
 import msgspec
 
-from cluster.agent.endpoints.drain_acks import decode_applied_untrusted, encode_applied
 from cluster.allocation import records
 from cluster.api.dashboard import reports
 from cluster.api.dashboard.merge import measured_tables
@@ -73,8 +72,10 @@ from gossip.messages import (
     MalformedPacketError,
     Message,
     Nack,
+    Note,
     Ping,
     PingRequest,
+    Receipt,
     Record,
     Stamp,
     Suspect,
@@ -234,8 +235,6 @@ def _agent_record(data: bytes) -> None:
         record = records.decode_body_untrusted(signed.body, signed.phase)
         body = records.encode_body(record)
         assert records.decode_body_untrusted(body, signed.phase) == record
-    with contextlib.suppress(records.MalformedRecordError):
-        decode_applied_untrusted(data)
 
 
 def _dispatch_from_node(data: bytes) -> None:
@@ -429,6 +428,8 @@ _GOSSIP_MESSAGES: tuple[Message, ...] = (
     Hello(9, "10.0.0.1", 7946, "10.0.0.1", 2**64 - 1, 5),
     PingRequest(8, "b", b"sealed"),
     Nack(8),
+    Note(9, "topic", b"value"),
+    Receipt(9, "topic"),
     Suspect("b", 9, "a"),
     Update("net", "a", Stamp(8, 1), Record("k", 3, 5, b"v", b"s" * 64)),
     Digest("net", DigestStage.COMPARE, 0, b"h" * 8),
@@ -459,10 +460,7 @@ TARGETS: Mapping[str, Target] = MappingProxyType(
         "gossip_packet": Target(_gossip_packet, (Insider().encrypt("b", Ping(7)),)),
         "agent_record": Target(
             _agent_record,
-            (
-                records.encode(_ENDPOINT.phase, records.encode_body(_ENDPOINT), bytes(64)),
-                encode_applied(["t1", "t2"]),
-            ),
+            (records.encode(_ENDPOINT.phase, records.encode_body(_ENDPOINT), bytes(64)),),
         ),
         "dispatch_from_node": Target(_dispatch_from_node, tuple(map(session.encode, FROM_NODE))),
         "dispatch_from_manager": Target(

@@ -20,8 +20,10 @@ from gossip.messages import (
     Hello,
     Message,
     Nack,
+    Note,
     Ping,
     PingRequest,
+    Receipt,
     Suspect,
     Update,
 )
@@ -104,6 +106,8 @@ class _Recorded(SimNetwork):
                 text = f"{scope} {stage.name}{held}"
             case Delta(scope=scope, owner=owner, start=start, end=end):
                 text = f"{scope}: {owner} {start}-{end}"
+            case Note(topic=topic) | Receipt(topic=topic):
+                text = topic
             case _:
                 assert_never(message)
         return f"{type(message).__name__} {text}"

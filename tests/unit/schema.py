@@ -10,7 +10,7 @@ from typing import Any, get_args, get_type_hints
 import msgspec
 
 MODULES = (
-    "cluster.agent.endpoints.drain_acks", "cluster.agent.state_file",
+    "cluster.agent.state_file",
     "cluster.allocation.records:_Wire",
     "cluster.allocation.records:_Body", "cluster.consensus.members:MemberChange",
     "cluster.consensus.messages", "cluster.consensus.sessions:_Dump",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from collections.abc import Set as AbstractSet
 
-from cluster.agent.endpoints.drain_acks import task_hash
+from cluster.agent.endpoints.drain_acks import APPLIED_KEY, ReadNote, has_acknowledged
 from cluster.agent.endpoints.gossip_view import DecodedRecords
 from cluster.allocation.records import RecordKey
 from cluster.model.ids import NodeId, TaskId
@@ -18,34 +18,31 @@ def unacknowledged(
     task: TaskId,
     scopes: Collection[str],
     reading: DecodedRecords,
+    note: ReadNote,
     pending: AbstractSet[ScopeMember] = frozenset(),
 ) -> frozenset[ScopeMember]:
     """Return the live nodes that may still send new connections to a draining task.
 
-    Each node gossips a list of the draining tasks that it has removed from its load balancers. A
-    node that has published no such list has not configured load balancing yet. It is ignored,
-    unless it is in `pending`.
+    Each node acknowledges the draining tasks that it has removed from its load balancers. A node
+    without an `applied` record has not configured load balancing yet. It is ignored, unless it is
+    in `pending`.
 
     Args:
         task: The draining task.
         scopes: The gossip scopes (network IDs, or `ingress`) in which the task has endpoints.
         reading: The data that the other nodes have gossiped.
-        pending: Nodes to wait for even if their list is missing. Their daemon may be restarting
+        note: The source of their acknowledgments.
+        pending: Nodes to wait for even if their record is missing. Their daemon may be restarting
             while the kernel still applies the old load-balancing rules.
 
     Returns:
-        A (scope, node) pair for each scope in which a node has not listed the task yet.
+        A (scope, node) pair for each scope in which a node has not acknowledged the task yet.
     """
-    expected = task_hash(task)
-    rows = {
-        (scope, node): hashes
-        for scope in scopes
-        for node, hashes in reading.applied.get(scope, {}).items()
-    }
+    rows = {(scope, node) for scope in scopes for node in reading.applied.get(scope, ())}
     return frozenset(
-        row
-        for row in rows.keys() | pending
-        if row[1] in reading.live and expected not in rows.get(row, frozenset())
+        (scope, node)
+        for scope, node in rows | pending
+        if node in reading.live and not has_acknowledged(note, node, APPLIED_KEY, scope, task)
     )
 
 
@@ -53,11 +50,15 @@ class DrainTracker:
     """Tells which nodes have stopped sending new connections to this node's draining tasks."""
 
     def __init__(
-        self, published: Callable[[], Iterable[RecordKey]], reading: Callable[[], DecodedRecords]
+        self,
+        published: Callable[[], Iterable[RecordKey]],
+        reading: Callable[[], DecodedRecords],
+        note: ReadNote,
     ) -> None:
-        """Store the sources of this node's published records, and of those of the other nodes."""
+        """Store the sources of this node's published records, and of the other nodes' data."""
         self._published = published
         self._reading = reading
+        self._note = note
         self.applied: AbstractSet[tuple[str, TaskId]] | None = None
         """The (scope, task) pairs that the applied plan drains, or None if there is no plan yet."""
         self.finished = 0
@@ -82,7 +83,7 @@ class DrainTracker:
         scopes = self._scopes(task)
         if any((scope, task) not in self.applied for scope in scopes):
             return False
-        return not unacknowledged(task, scopes, self._reading(), pending)
+        return not unacknowledged(task, scopes, self._reading(), self._note, pending)
 
     def suspects(self, task: TaskId) -> frozenset[ScopeMember]:
         """Return the possibly failed nodes that may still send connections to a draining task.
@@ -91,7 +92,7 @@ class DrainTracker:
         paired with the network (an ID, or `ingress`) for which its acknowledgment is missing.
         """
         reading = self._reading()
-        pending = unacknowledged(task, self._scopes(task), reading)
+        pending = unacknowledged(task, self._scopes(task), reading, self._note)
         return frozenset(row for row in pending if row[1] in reading.suspects)
 
     def _scopes(self, task: TaskId) -> set[str]:

@@ -1,74 +1,61 @@
-"""Encodes the `applied` gossip record, with which a node acknowledges draining tasks (pure).
+"""Encodes the acknowledgments of draining and starting tasks (pure).
 
-The record lists the draining tasks that the node has removed from its load balancers. A node
-publishes one for each gossip scope (overlay network, or ingress) that it subscribes to, even if the
-list is empty. The records therefore also show which nodes subscribe to a scope. The managers do not
-sign them, unlike the records that describe task endpoints.
+A node acknowledges a task after it has applied a plan that accounts for it. Only the task's node
+waits for that, so the acknowledgment is a gossip note to that node (`gossip.notes`). There is one
+note for each kind and gossip scope (overlay network, or ingress): a concatenation of task hashes.
 
-The wire format is a msgpack array. Later versions may append fields, which this one ignores.
+To show that it must be waited for, a node publishes an empty record in the scope, with the kind as
+its key. That record does not change when tasks do, and the managers do not sign it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from hashlib import blake2b
 
-import msgspec
-
-from cluster.allocation.records import MalformedRecordError, unpack_untrusted
+from cluster.model.ids import NodeId, TaskId
 
 APPLIED_KEY = "applied"
-"""The gossip key under which a node lists the draining tasks that it has stopped routing to.
+"""The kind of acknowledgment for draining tasks that a node has stopped routing to.
 
 All other gossip keys of a node are based on task IDs, which never equal this value.
 """
 KNOWN_KEY = "known"
-"""The gossip key of a record in the same format that lists starting tasks (see `start_delays`)."""
+"""The kind of acknowledgment for starting tasks (see `start_delays`)."""
 TASK_HASH_BYTES = 6
 """Length of the hash that stands for a task ID when a node acknowledges that task's drain.
 
 Task IDs are random, so this is enough to distinguish the tasks that drain at the same time.
 """
 APPLIED_TASKS_MAX = 128
-"""Maximum number of draining tasks that a node can acknowledge in one gossip record.
+"""Maximum number of one node's tasks that another node can acknowledge in one note.
 
 Any further tasks get no acknowledgment, so they stop only after their drain timeout.
 """
-_KIND = 2
+
+ReadNote = Callable[[NodeId, str], bytes]
+"""Returns the note that a node has sent to this node on a topic."""
 
 
-class _Wire(msgspec.Struct, array_like=True):
-    kind: int
-    hashes: bytes
+def encode_acks(acks: Iterable[tuple[NodeId, str, str, TaskId]]) -> dict[str, dict[str, bytes]]:
+    """Return the notes, by receiver and topic, for (task's node, kind, scope, task) tuples."""
+    notes: dict[str, dict[str, bytes]] = {}
+    for node, kind, scope, task in sorted(acks):
+        topics, topic = notes.setdefault(node, {}), _topic(kind, scope)
+        hashes = topics.get(topic, b"") + _task_hash(task)
+        topics[topic] = hashes[: APPLIED_TASKS_MAX * TASK_HASH_BYTES]
+    return notes
 
 
-_encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(_Wire)
+def has_acknowledged(note: ReadNote, node: NodeId, kind: str, scope: str, task: TaskId) -> bool:
+    """Return whether a node has acknowledged one of this node's tasks in a scope."""
+    # A match that spans two hashes is as unlikely as a collision.
+    return _task_hash(task) in note(node, _topic(kind, scope))
 
 
-def task_hash(task: str) -> bytes:
-    """Return the short hash that identifies a task in drain acknowledgment records."""
+def _topic(kind: str, scope: str) -> str:
+    return f"{kind} {scope}"
+
+
+def _task_hash(task: TaskId) -> bytes:
     return blake2b(task.encode(), digest_size=TASK_HASH_BYTES).digest()
-
-
-def encode_applied(tasks: Iterable[str]) -> bytes:
-    """Encode a gossip record that acknowledges up to `APPLIED_TASKS_MAX` draining tasks."""
-    hashes = sorted(task_hash(task) for task in tasks)[:APPLIED_TASKS_MAX]
-    return _encoder.encode(_Wire(_KIND, b"".join(hashes)))
-
-
-def decode_applied_untrusted(data: bytes) -> frozenset[bytes]:
-    """Decode a drain acknowledgment record, and return its task hashes.
-
-    Raises:
-        MalformedRecordError: If the data is not a valid `applied` record.
-    """
-    wire = unpack_untrusted(data, _decoder)
-    if wire.kind != _KIND or len(wire.hashes) % TASK_HASH_BYTES:
-        raise MalformedRecordError(
-            f"invalid drain acknowledgment: expected record type {_KIND} and a list of "
-            f"{TASK_HASH_BYTES}-byte task hashes, got type {wire.kind} and {len(wire.hashes)} "
-            "bytes"
-        )
-    starts = range(0, len(wire.hashes), TASK_HASH_BYTES)
-    return frozenset(wire.hashes[start : start + TASK_HASH_BYTES] for start in starts)

@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
-from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY, decode_applied_untrusted
+from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY
 from cluster.allocation.records import (
     EndpointRecord,
     MalformedRecordError,
@@ -87,13 +87,8 @@ class DecodedRecords:
         default_factory=dict[str, tuple[Endpoint, ...]]
     )
     """The task endpoints on live nodes, by gossip scope (a network ID, or `ingress`)."""
-    applied: Mapping[str, Mapping[NodeId, frozenset[bytes]]] = field(
-        default_factory=dict[str, Mapping[NodeId, frozenset[bytes]]]
-    )
-    """The draining tasks that each node has removed from its load balancers, as task ID hashes.
-
-    The outer key is the gossip scope (a network ID, or `ingress`), and the inner key is the node.
-    """
+    applied: Mapping[str, frozenset[NodeId]] = field(default_factory=dict[str, frozenset[NodeId]])
+    """The nodes that acknowledge drains, by gossip scope (a network ID, or `ingress`)."""
     suspects: frozenset[NodeId] = frozenset()
     """The live nodes that are in the SUSPECT state."""
     lost: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
@@ -116,10 +111,8 @@ class DecodedRecords:
     """The live nodes that are suspected and do not respond to this node's own probes."""
     restarting: frozenset[NodeId] = frozenset()
     """Nodes within the grace period of a planned daemon restart."""
-    known: Mapping[str, Mapping[NodeId, frozenset[bytes]]] = field(
-        default_factory=dict[str, Mapping[NodeId, frozenset[bytes]]]
-    )
-    """Like `applied`, for the starting tasks that each node's access policies account for."""
+    known: Mapping[str, frozenset[NodeId]] = field(default_factory=dict[str, frozenset[NodeId]])
+    """Like `applied`, for the nodes whose access policies must account for starting tasks."""
 
 
 def merge_cached(
@@ -306,13 +299,6 @@ def only_lost(reading: DecodedRecords, lost: Mapping[NodeId, str]) -> DecodedRec
     return replace(reading, lost=lost, stranded_endpoints=stranded_endpoints)
 
 
-@dataclass(frozen=True, slots=True)
-class AppliedTasks:
-    """A node's drain acknowledgment: hashes of the tasks that it no longer connects to."""
-
-    hashes: frozenset[bytes]
-
-
 class RejectReason(Enum):
     """The reason that a gossip record is ignored."""
 
@@ -334,7 +320,8 @@ class _Read:
     """The cached result of decoding one record value."""
 
     value: bytes
-    meaning: EndpointRecord | AppliedTasks | RejectReason
+    meaning: EndpointRecord | RejectReason | None
+    """None for an `applied` or `known` record, whose value is ignored."""
     proof: tuple[bytes, bytes] = (b"", b"")
     """The body and token that were verified."""
 
@@ -371,8 +358,7 @@ class RecordReader:
         key_path = (pending.scope, raw.owner, raw.key)
         try:
             if raw.key in (APPLIED_KEY, KNOWN_KEY):
-                hashes = decode_applied_untrusted(raw.value)
-                self._read[key_path] = _Read(raw.value, AppliedTasks(hashes))
+                self._read[key_path] = _Read(raw.value, None)
             else:
                 self._read[key_path] = self._verified(key_path, raw.value)
         except MalformedRecordError:
@@ -385,13 +371,13 @@ class RecordReader:
         is returned. Records that no longer exist are dropped from the cache.
         """
         endpoints: dict[str, tuple[Endpoint, ...]] = {}
-        applied: dict[str, Mapping[NodeId, frozenset[bytes]]] = {}
-        starting: dict[str, dict[NodeId, frozenset[bytes]]] = {}
+        applied: dict[str, frozenset[NodeId]] = {}
+        starting: dict[str, frozenset[NodeId]] = {}
         kept: dict[tuple[str, NodeId, str], _Read] = {}
         refused: dict[RejectReason, Counter[NodeId]] = {r: Counter() for r in RejectReason}
         for scope in sorted(scopes):
             found: list[Endpoint] = []
-            rows: dict[NodeId, frozenset[bytes]] = {}
+            rows: dict[str, set[NodeId]] = {APPLIED_KEY: set(), KNOWN_KEY: set()}
             for raw in self._of_others(gossip_view, scope):
                 key_path = (scope, raw.owner, raw.key)
                 if (known := self._read.get(key_path)) is None:
@@ -400,13 +386,12 @@ class RecordReader:
                 match known.meaning:
                     case EndpointRecord() as record:
                         found.append(Endpoint(raw.owner, record))
-                    case AppliedTasks(hashes=hashes) if raw.key == KNOWN_KEY:
-                        starting.setdefault(scope, {})[raw.owner] = hashes
-                    case AppliedTasks(hashes=hashes):
-                        rows[raw.owner] = hashes
+                    case None:
+                        rows[raw.key].add(raw.owner)
                     case RejectReason() as refusal:
                         refused[refusal][raw.owner] += 1
-            endpoints[scope], applied[scope] = tuple(found), rows
+            endpoints[scope], applied[scope] = tuple(found), frozenset(rows[APPLIED_KEY])
+            starting[scope] = frozenset(rows[KNOWN_KEY])
         self._read = kept
         live = {node: address for node, address in gossip_view.live.items() if node != self._own}
         malformed = refused[RejectReason.MALFORMED].total()

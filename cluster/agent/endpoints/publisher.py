@@ -19,6 +19,7 @@ from typing import Protocol
 
 from cluster.allocation.records import RecordKey
 from gossip.messages import InvalidError
+from gossip.notes import NotesByNode
 from gossip.views import LogView, MemberView, RecordView
 
 logger = logging.getLogger(__name__)
@@ -26,6 +27,9 @@ logger = logging.getLogger(__name__)
 
 class Gossip(Protocol):
     """The part of `gossip.peer.Peer` that the agent uses."""
+
+    noted: asyncio.Event
+    """Set when a note to this node changes."""
 
     def attach(self, scope: str) -> None:
         """Subscribe to a gossip topic (`scope`), to start sending and receiving its records.
@@ -54,6 +58,14 @@ class Gossip(Protocol):
 
     def withdraw(self, scope: str, key: str) -> None:
         """Delete the record that this node published under `key` in the gossip topic `scope`."""
+        ...
+
+    def set_notes(self, notes: NotesByNode) -> None:
+        """Replace the values that this node shows to single members, by receiver and topic."""
+        ...
+
+    def note(self, node_id: str, topic: str) -> bytes:
+        """Return a member's note to this node, which is empty if there is none."""
         ...
 
     def members(self) -> Sequence[MemberView]:

@@ -1,8 +1,8 @@
 """Delays a task's start until the access policies on its networks account for it (pure).
 
 A node that runs a restricted task publishes a `known` record in each of that task's networks. It
-lists the starting tasks in the plan that the node has applied, and has the format of a drain
-acknowledgment. A task starts once it is in the records of all reachable nodes.
+acknowledges the starting tasks in the plan that it has applied, as it does drains (`drain_acks`). A
+task starts once all reachable nodes with such a record have acknowledged it.
 
 Every task on such a network waits, whether or not it is allowed. An allowed task could otherwise
 lose its first packets, and any other task could inherit the rights of its address's previous owner.
@@ -16,7 +16,12 @@ from collections.abc import Container, Iterable
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
-from cluster.agent.endpoints.drain_acks import APPLIED_TASKS_MAX, task_hash
+from cluster.agent.endpoints.drain_acks import (
+    APPLIED_TASKS_MAX,
+    KNOWN_KEY,
+    ReadNote,
+    has_acknowledged,
+)
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.allocation.records import Phase
 from cluster.model.assignment import Assignment, Directory
@@ -44,14 +49,14 @@ def starting_tasks(endpoints: Iterable[Endpoint]) -> list[TaskId]:
     return [task for _, task in newest[:APPLIED_TASKS_MAX]]
 
 
-def unaware_nodes(task: Task, reading: DecodedRecords) -> frozenset[NodeId]:
+def unaware_nodes(task: Task, reading: DecodedRecords, note: ReadNote) -> frozenset[NodeId]:
     """Return the reachable nodes whose access policies do not account for a task yet."""
     return frozenset(
         node
         for attachment in task.attachments
-        for node, hashes in reading.known.get(attachment.network, {}).items()
+        for node in reading.known.get(attachment.network, ())
         if node in reading.live and node not in reading.unresponsive
-        if task_hash(task.id) not in hashes
+        if not has_acknowledged(note, node, KNOWN_KEY, attachment.network, task.id)
     )
 
 

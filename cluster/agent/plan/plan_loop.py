@@ -23,10 +23,10 @@ from pathlib import Path
 from typing import Annotated, Protocol
 
 from cluster.agent.endpoints.drain import DrainTracker
-from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY, encode_applied
+from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY, encode_acks
 from cluster.agent.endpoints.dual_stack import PortsByTask, is_dual_stack
 from cluster.agent.endpoints.gossip_view import DecodedRecords, GossipView
-from cluster.agent.endpoints.gossip_watcher import GossipWatcher
+from cluster.agent.endpoints.gossip_watcher import COALESCE_S, GossipWatcher
 from cluster.agent.endpoints.host_probe import HostProbe
 from cluster.agent.endpoints.listener_monitor import ListenerMonitor
 from cluster.agent.endpoints.local_records import endpoint_values
@@ -52,6 +52,7 @@ from dataplane.driver import ApplyResult, Driver, DriverError, Listener
 from dataplane.guests import GuestStatus
 from dataplane.ingress.routes import socket_of
 from dataplane.plan import NodePlan
+from gossip.notes import NotesByNode
 
 logger = logging.getLogger(__name__)
 
@@ -204,8 +205,8 @@ class _DesiredState:
     """Whether gossip has not synchronized since the start, so the kernel's state is at least as
     new.
     """
-    known: frozenset[tuple[str, TaskId]] = frozenset()
-    """The (network, task) pairs of the starting tasks that the plan's policies account for."""
+    acks: NotesByNode = field(default_factory=dict[str, Mapping[str, bytes]])
+    """The acknowledgments to send once the plan is applied."""
     reachable: Reachable = Reachable()
 
 
@@ -288,8 +289,10 @@ class PlanLoop:
         self._last_apply_ms = 0.0
         self._plans = 0
         self._cache = PlanCache()
-        self._gate = StartGate(node, driver, self._watcher, on_change)
-        self.drains = DrainTracker(lambda: self._publisher.published.records, lambda: self.reading)
+        self._gate = StartGate(node, driver, self._watcher, gossip.note, on_change)
+        self.drains = DrainTracker(
+            lambda: self._publisher.published.records, lambda: self.reading, gossip.note
+        )
         self._conflicts = self._failures = 0
         self._error = ""
         """The error from the last attempt to apply a plan, or empty after a success."""
@@ -423,6 +426,7 @@ class PlanLoop:
             group.create_task(self._taken.run())
             group.create_task(self._listeners.run())
             group.create_task(self._watcher.run())
+            group.create_task(self._watch_acks())
             group.create_task(
                 reconcile(
                     "plan",
@@ -459,6 +463,14 @@ class PlanLoop:
             restricted_ports=sum(it.access.is_restricted for it in (self.plan or NodePlan()).ports),
         )
 
+    async def _watch_acks(self) -> None:
+        """Report the other nodes' acknowledgments, which need no new plan."""
+        while True:
+            await self._gossip.noted.wait()
+            await asyncio.sleep(COALESCE_S)
+            self._gossip.noted.clear()
+            self._on_change()
+
     def _list_host_ports(self) -> AbstractSet[Listener]:
         return {it for it in self._driver.host_listeners() if it.socket not in self._proxy_ports}
 
@@ -478,9 +490,8 @@ class PlanLoop:
         local = self._local
         if local is None or all(node.id != self._node for node in local.info.nodes):
             return
-        desired = _publication(
-            local, self._applied, self._listeners.ports, has_predecessor=self._has_predecessor
-        )
+        has_plan = self._applied is not None or self._has_predecessor
+        desired = _publication(local, self._listeners.ports, has_plan=has_plan)
         self._publisher.sync(desired)
         self._watcher.listen(desired.scopes)
 
@@ -521,9 +532,10 @@ class PlanLoop:
         if not has_secrets and (local.info.serves_ipv6 or not view.has_reachable_ports):
             # The backends and restrictions of published ports must not wait for a manager.
             https_routes = planned.https_routes.without_hostnames()
+        acks = _acknowledgments(planned, view.reading)
         is_early = not self._watcher.is_up_to_date
         return _DesiredState(
-            planned.plan, planned.draining, https_routes, is_early, planned.known, planned.reachable
+            planned.plan, planned.draining, https_routes, is_early, acks, planned.reachable
         )
 
     def _decide(self, desired: _DesiredState | None) -> list[_DesiredState]:
@@ -571,6 +583,7 @@ class PlanLoop:
             self._take(outcome)
             self._applied, self._error = desired, ""
             self.drains.applied = desired.draining
+            self._gossip.set_notes(desired.acks)
             self._sandboxes = frozenset(kept - outcome.broken.keys())
             self._applied_at, self._planned_at = clock(), begun
             self._last_apply_ms = (self._applied_at - begun) * 1e3
@@ -612,12 +625,21 @@ class PlanLoop:
         self._failures += not outcome.is_complete
 
 
-def _publication(
-    local: LocalState, applied: _DesiredState | None, ports: PortsByTask, *, has_predecessor: bool
-) -> Publication:
-    """Return the records to publish: this node's endpoints and its acknowledgments.
+def _acknowledgments(planned: planner.PlanResult, reading: DecodedRecords) -> NotesByNode:
+    """Return the notes that tell other nodes which of their tasks a plan accounts for."""
+    return encode_acks(
+        (endpoint.owner, kind, scope, endpoint.record.task)
+        for kind, tasks in ((APPLIED_KEY, planned.draining), (KNOWN_KEY, planned.known))
+        for scope in {scope for scope, _ in tasks}
+        for endpoint in reading.endpoints.get(scope, ())
+        if (scope, endpoint.record.task) in tasks
+    )
 
-    A previous daemon's plan is unknown, so it acknowledges no drains.
+
+def _publication(local: LocalState, ports: PortsByTask, *, has_plan: bool) -> Publication:
+    """Return the records to publish: this node's endpoints, and which acknowledgments it owes.
+
+    `has_plan` includes a previous daemon's plan, which may still send connections to any task.
     """
     tasks = (local.assignment.tasks.get(task) for task in local.sandboxes)
     attachments = (a.network for task in tasks if task is not None for a in task.attachments)
@@ -627,11 +649,8 @@ def _publication(
         for key, value in endpoint_values(local.assignment, local.phases, ports).items()
         if key.scope in scopes
     }
-    draining = frozenset[tuple[str, TaskId]]() if applied is None else applied.draining
-    for scope in scopes if applied is not None or has_predecessor else ():
-        tasks_out = (task for where, task in draining if where == scope)
-        records[RecordKey(scope, APPLIED_KEY)] = encode_applied(tasks_out)
-    known = frozenset[tuple[str, TaskId]]() if applied is None else applied.known
+    for scope in scopes if has_plan else ():
+        records[RecordKey(scope, APPLIED_KEY)] = b""
     for scope in restricted_networks(local.assignment, local.sandboxes):
-        records[RecordKey(scope, KNOWN_KEY)] = encode_applied(t for s, t in known if s == scope)
+        records[RecordKey(scope, KNOWN_KEY)] = b""
     return Publication(scopes, records)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 
+from cluster.agent.endpoints.drain_acks import ReadNote
 from cluster.agent.endpoints.gossip_watcher import GossipWatcher
 from cluster.agent.endpoints.start_delays import (
     START_WAIT_S_MAX,
@@ -29,11 +30,17 @@ class StartGate:
     """Combines the conditions for a task's start, and calls `on_timer` when a delay ends."""
 
     def __init__(
-        self, node: NodeId, driver: Driver, watcher: GossipWatcher, on_timer: Callable[[], None]
+        self,
+        node: NodeId,
+        driver: Driver,
+        watcher: GossipWatcher,
+        note: ReadNote,
+        on_timer: Callable[[], None],
     ) -> None:
         self._node = node
         self._driver = driver
         self._watcher = watcher
+        self._note = note
         self._on_timer = on_timer
         self._assignment = Assignment()
         self._info = ClusterInfo(ClusterId(""))
@@ -79,7 +86,7 @@ class StartGate:
         """Return whether a starting task need not wait any longer for other nodes' policies."""
         if self._phases.get(task.id) is not Phase.STARTING:
             return True
-        unaware = unaware_nodes(task, self._watcher.reading)
+        unaware = unaware_nodes(task, self._watcher.reading, self._note)
         if not unaware or task.desired_state is not TaskState.RUNNING:
             return not unaware
         loop = asyncio.get_running_loop()

@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
+from functools import partial
 
+from cluster.agent.endpoints.drain_acks import APPLIED_KEY, encode_acks, has_acknowledged
 from cluster.agent.endpoints.publisher import Gossip
-from cluster.model.ids import NodeId
+from cluster.model.ids import NodeId, TaskId
 from gossip.messages import InvalidError, MemberState
+from gossip.notes import NotesByNode
 from gossip.views import LogView, MemberView, RecordView
 
 
@@ -25,6 +28,9 @@ class Ether:
         """The nodes that are in every scope, but none of whose records have arrived."""
         self.unresponsive: set[NodeId] = set()
         self.watchers: set[asyncio.Event] = set()
+        self.notes: dict[str, NotesByNode] = {}
+        """The notes of each sender."""
+        self.noted: dict[str, asyncio.Event] = {}
 
     def say(self, owner: NodeId, scope: str, key: str, value: bytes | None) -> None:
         """Publish or withdraw a record on behalf of `owner`."""
@@ -34,6 +40,24 @@ class Ether:
         else:
             said[key] = value
         self.wake()
+
+    def set_notes(self, sender: NodeId, notes: NotesByNode) -> None:
+        """Replace the notes of `sender`."""
+        before, self.notes[sender] = self.notes.get(sender, {}), notes
+        for node, noted in self.noted.items():
+            if before.get(node) != notes.get(node):
+                noted.set()
+
+    def acknowledge(self, sender: NodeId, owner: NodeId, scope: str, task: TaskId) -> None:
+        """Acknowledge the drain of a task of `owner` on behalf of `sender`."""
+        self.set_notes(sender, encode_acks([(owner, APPLIED_KEY, scope, task)]))
+
+    def has_acknowledged(self, sender: NodeId, owner: NodeId, scope: str, task: TaskId) -> bool:
+        """Return whether `sender` acknowledges the drain of a task of `owner`."""
+        return has_acknowledged(partial(self.note, owner), sender, APPLIED_KEY, scope, task)
+
+    def note(self, receiver: str, sender: str, topic: str) -> bytes:
+        return self.notes.get(sender, {}).get(receiver, {}).get(topic, b"")
 
     def set_state(self, node: NodeId, state: MemberState | None) -> None:
         """Set the state in which all peers see `node`. None makes it unknown."""
@@ -57,6 +81,8 @@ class EtherPeer:
         self._ether = ether
         self._node = node
         self.scopes: set[str] = set()
+        self.noted = ether.noted[node] = asyncio.Event()
+        ether.set_notes(node, {})  # a new daemon
 
     def attach(self, scope: str) -> None:
         self.scopes.add(scope)
@@ -74,6 +100,12 @@ class EtherPeer:
 
     def withdraw(self, scope: str, key: str) -> None:
         self._ether.say(self._node, scope, key, None)
+
+    def set_notes(self, notes: NotesByNode) -> None:
+        self._ether.set_notes(self._node, notes)
+
+    def note(self, node_id: str, topic: str) -> bytes:
+        return self._ether.note(self._node, node_id, topic)
 
     def members(self) -> Sequence[MemberView]:
         silent = self._ether.unresponsive

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.agent.endpoints.drain_acks import APPLIED_KEY, encode_applied
+from cluster.agent.endpoints.drain_acks import APPLIED_KEY
 from cluster.agent.endpoints.gossip_watcher import JOIN_S
 from cluster.agent.plan.port_conflicts import FREE_AFTER_S, POLL_INTERVAL_S
 from cluster.agent.state_file import AgentState, StateFile
@@ -185,7 +185,7 @@ async def test_thirty_tasks_share_few_plans(tmp_path: Path) -> None:
 @virtual
 async def test_drain_waits_for_every_node_that_is_attached(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B, C)
-    bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
+    bench.ether.say(B, NET, APPLIED_KEY, b"")
     tasks = assignment(ONE)
     async with bench.task_manager() as task_manager:
         task_manager.set_cluster_info(info())
@@ -198,7 +198,7 @@ async def test_drain_waits_for_every_node_that_is_attached(tmp_path: Path) -> No
         assert bench.driver.has_sandbox(ONE.id)
         assert S.SHUTDOWN not in bench.states(ONE.id)
 
-        bench.ether.say(B, NET, APPLIED_KEY, encode_applied([ONE.id]))
+        bench.ether.acknowledge(B, A, NET, ONE.id)
         took_s = await wait_until(lambda: S.SHUTDOWN in bench.states(ONE.id))
         assert took_s < 0.2
         assert phase_of(bench) is None
@@ -210,7 +210,7 @@ async def test_drain_waits_for_every_node_that_is_attached(tmp_path: Path) -> No
 @virtual
 async def test_drain_times_out(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
-    bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
+    bench.ether.say(B, NET, APPLIED_KEY, b"")
     tasks = assignment(ONE)
     async with bench.task_manager() as task_manager:
         task_manager.set_cluster_info(info())
@@ -225,7 +225,7 @@ async def test_drain_times_out(tmp_path: Path) -> None:
 @virtual
 async def test_drain_waits_longer_during_a_shutdown(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
-    bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
+    bench.ether.say(B, NET, APPLIED_KEY, b"")
     async with bench.task_manager() as task_manager:
         task_manager.set_cluster_info(info())
         task_manager.set_assignment(assignment(ONE))
@@ -237,7 +237,7 @@ async def test_drain_waits_longer_during_a_shutdown(tmp_path: Path) -> None:
 @virtual
 async def test_drain_does_not_wait_for_dead_nodes(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
-    bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
+    bench.ether.say(B, NET, APPLIED_KEY, b"")
     tasks = assignment(ONE)
     async with bench.task_manager() as task_manager:
         task_manager.set_cluster_info(info())
@@ -257,7 +257,7 @@ async def test_drain_waits_until_a_suspect_is_dead_or_back(
 ) -> None:
     """The suspect's daemon may be restarting, while its kernel forwards with the last plan."""
     bench = Bench(tmp_path, B)
-    bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
+    bench.ether.say(B, NET, APPLIED_KEY, b"")
     tasks = assignment(ONE)
     async with bench.task_manager() as task_manager:
         task_manager.set_cluster_info(info())
@@ -274,7 +274,8 @@ async def test_drain_waits_until_a_suspect_is_dead_or_back(
             bench.ether.say(B, NET, APPLIED_KEY, None)  # B's new daemon has not published yet
             await asyncio.sleep(0.5)
             assert S.SHUTDOWN not in bench.states(ONE.id)
-            bench.ether.say(B, NET, APPLIED_KEY, encode_applied([ONE.id]))
+            bench.ether.say(B, NET, APPLIED_KEY, b"")
+            bench.ether.acknowledge(B, A, NET, ONE.id)
         took_s = await wait_until(lambda: S.SHUTDOWN in bench.states(ONE.id))
         assert took_s < 0.2
         assert task_manager.stats().drains_timed_out == 0
@@ -283,7 +284,7 @@ async def test_drain_waits_until_a_suspect_is_dead_or_back(
 @virtual
 async def test_drain_times_out_for_a_suspected_node(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
-    bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
+    bench.ether.say(B, NET, APPLIED_KEY, b"")
     bench.ether.set_state(B, MemberState.SUSPECT)
     tasks = assignment(ONE)
     async with bench.task_manager() as task_manager:
@@ -301,7 +302,7 @@ async def test_drain_of_a_published_port_waits_for_nodes_without_the_network(
     tmp_path: Path,
 ) -> None:
     bench = Bench(tmp_path, B)
-    bench.ether.say(B, INGRESS_SCOPE, APPLIED_KEY, encode_applied([]))
+    bench.ether.say(B, INGRESS_SCOPE, APPLIED_KEY, b"")
     tasks = assignment(ONE, services=(service(EndpointMode.VIP, published()),))
     async with bench.task_manager() as task_manager:
         task_manager.set_cluster_info(info())
@@ -311,7 +312,7 @@ async def test_drain_of_a_published_port_waits_for_nodes_without_the_network(
         await asyncio.sleep(0.5)
         assert S.SHUTDOWN not in bench.states(ONE.id)
         assert bench.driver.connect_port(Protocol.TCP, 8080) is None
-        bench.ether.say(B, INGRESS_SCOPE, APPLIED_KEY, encode_applied([ONE.id]))
+        bench.ether.acknowledge(B, A, INGRESS_SCOPE, ONE.id)
         await wait_until(lambda: S.SHUTDOWN in bench.states(ONE.id))
 
 
@@ -328,21 +329,24 @@ async def test_node_acknowledges_the_drains_that_its_plan_implements(tmp_path: P
         bench.driver.delay_s = 0.1
         bench.ether.say(B, NET, two.task, signed(B, replace(two, phase=Phase.DRAINING)))
         await asyncio.sleep(0.05)
-        assert bench.ether.said_by(A, NET)[APPLIED_KEY] == encode_applied([])
+        assert bench.ether.notes[A] == {}
+        said = dict(bench.ether.said_by(A, NET))
         await asyncio.sleep(0.1)
-        assert bench.ether.said_by(A, NET)[APPLIED_KEY] == encode_applied([two.task])
+        assert bench.ether.has_acknowledged(A, B, NET, two.task)
+        assert bench.ether.notes[A].keys() == {B}
+        assert bench.ether.said_by(A, NET) == said, "other nodes have nothing to process"
         assert bench.driver.connect(IPv4Address(VIP)) == IPv4Address("10.0.1.11")
         assert [r.address for r in bench.driver.plan.networks[0].remotes] == [two.address]
 
         bench.ether.say(B, NET, two.task, None)
-        await wait_until(lambda: bench.ether.said_by(A, NET)[APPLIED_KEY] == encode_applied([]))
+        await wait_until(lambda: bench.ether.notes[A] == {})
         assert bench.driver.plan.networks[0].remotes == ()
 
 
 @virtual
 async def test_drain_stops_when_the_process_exits(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
-    bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
+    bench.ether.say(B, NET, APPLIED_KEY, b"")
     tasks = assignment(ONE)
     async with bench.task_manager() as task_manager:
         task_manager.set_cluster_info(info())
@@ -497,7 +501,8 @@ async def test_first_plan_is_no_older_than_the_kernel_state(tmp_path: Path) -> N
     bench.ether.set_state(B, None)
     async with bench.task_manager():
         await wait_until(lambda: phase_of(bench) is Phase.SERVING)
-        assert bench.ether.said_by(A, NET)[APPLIED_KEY] == encode_applied([])
+        assert APPLIED_KEY in bench.ether.said_by(A, NET)
+        assert bench.ether.notes[A] == {}
         await asyncio.sleep(0.5)
         assert bench.driver.plans == []
         assert bench.named[0].networks[0].names, "names are answered meanwhile, as remembered"
@@ -994,7 +999,7 @@ async def test_task_starts_once_remote_records_have_arrived(tmp_path: Path) -> N
         task_manager.set_assignment(assignment(ONE))
         await asyncio.sleep(0.2)
         assert bench.states(ONE.id)[-1] is S.STARTING
-        bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
+        bench.ether.say(B, NET, APPLIED_KEY, b"")
         assert await wait_until(lambda: S.RUNNING in bench.states(ONE.id)) < 0.2
 
 
@@ -1005,11 +1010,11 @@ async def test_task_waits_for_the_records_of_every_node_in_its_network(tmp_path:
     async with bench.task_manager() as task_manager:
         task_manager.set_cluster_info(info())
         task_manager.set_assignment(assignment(ONE))
-        bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
+        bench.ether.say(B, NET, APPLIED_KEY, b"")
         await asyncio.sleep(0.3)
         assert bench.states(ONE.id)[-1] is S.STARTING
         bench.ether.awaited.clear()
-        bench.ether.say(late, NET, APPLIED_KEY, encode_applied([]))
+        bench.ether.say(late, NET, APPLIED_KEY, b"")
         assert await wait_until(lambda: S.RUNNING in bench.states(ONE.id)) < 0.2
 
 

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.agent.endpoints.drain_acks import encode_applied
 from cluster.allocation.records import (
     BODY_BYTES_MAX,
     PORTS_MAX,
@@ -150,7 +149,7 @@ def test_body_with_an_invalid_field_is_rejected(bad: EndpointRecord) -> None:
         encode(Phase.SERVING, b"x", b"x" * (TOKEN_BYTES + 1)),
         msgspec.msgpack.encode([1, 3, b"", b""]),
         msgspec.msgpack.encode([7, 1, b"", b""]),
-        encode_applied(["x"]),
+        b"\x92\x02\xc4\x00",
     ],
 )
 def test_malformed_envelope_is_rejected(bad: bytes) -> None:

@@ -19,8 +19,10 @@ from gossip.messages import (
     MalformedPacketError,
     Message,
     Nack,
+    Note,
     Ping,
     PingRequest,
+    Receipt,
     Record,
     Stamp,
     Suspect,
@@ -46,12 +48,14 @@ def test_encoded_messages_match_golden_bytes() -> None:
         Update("net", "a", Stamp(8, 1), Record("k", 3, 5, b"v")),
         Digest("net", DigestStage.PULL, 0, b"h", (DigestEntry("a", Stamp(8, 1), 3, 2, 1),)),
         Delta("net", "a", Stamp(8, 1), 0, 3, 0, (Record("k", 3, 5, None),)),
+        Note(7, "t", b"v"),
+        Receipt(7, "t"),
     ]
 
     assert pack([encode(message) for message in batch]).hex() == (
-        "99930007c2920107970208a831302e302e302e31cd1f0aa33a3a31cfffffffffffffffff00940307a162c401"
+        "9b930007c2920107970208a831302e302e302e31cd1f0aa33a3a31cfffffffffffffffff00940307a162c401"
         "709204079405a16209a1619a06a36e6574a1610801a16b0305c40176c4009607a36e65740100c401689196a1"
-        "6108010302019a08a36e6574a16108010003009195a16b0305c0c400c0"
+        "6108010302019a08a36e6574a16108010003009195a16b0305c0c400c0940907a174c40176930a07a174"
     )
 
 

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.agent.endpoints.drain import unacknowledged
-from cluster.agent.endpoints.drain_acks import APPLIED_KEY, encode_applied, task_hash
+from cluster.agent.endpoints.drain import ScopeMember, unacknowledged
+from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY, encode_acks
 from cluster.agent.endpoints.gossip_view import (
     DecodedRecords,
     Endpoint,
@@ -23,7 +23,7 @@ from cluster.agent.endpoints.gossip_view import (
 )
 from cluster.allocation.records import INGRESS_SCOPE, Phase, encode
 from cluster.allocation.tokens import Verifier, new_key
-from cluster.model.ids import ClusterId, NodeId
+from cluster.model.ids import ClusterId, NodeId, TaskId
 from tests.unit.agent.objects import (
     CLUSTER,
     KEY,
@@ -74,7 +74,7 @@ def test_own_records_and_other_scopes_are_ignored() -> None:
 
 
 def test_malformed_records_are_counted() -> None:
-    junk = (RawRecord(B, "x", b"\xff"), RawRecord(B, APPLIED_KEY, b""))
+    junk = (RawRecord(B, "x", b"\xff"), RawRecord(B, "y", b""))
     reading = read(said(*junk, TWO))
     assert reading.malformed == 2
     assert len(reading.endpoints[NET]) == 1
@@ -223,26 +223,31 @@ def test_restarted_peer_can_withdraw_its_records() -> None:
     assert restarts.complete(said()) == said()
 
 
-def reading(**applied: list[str]) -> DecodedRecords:
-    rows = {NodeId(node): frozenset(map(task_hash, tasks)) for node, tasks in applied.items()}
-    return DecodedRecords(live={B: "", C: ""}, applied={NET: rows})
-
-
 def test_drain_needs_acknowledgment_from_all_attached_nodes() -> None:
-    task = record(1, Phase.DRAINING).task
-    assert unacknowledged(task, {NET}, reading(b=[], c=[task])) == {(NET, B)}
-    assert unacknowledged(task, {NET}, reading(b=[task, "x"], c=[task])) == frozenset()
-    assert unacknowledged(task, {NET}, reading(dead=[])) == frozenset()
-    pending = {(NET, B)}  # B was suspected before it acknowledged
-    assert unacknowledged(task, {NET}, reading(c=[task]), pending) == pending
-    assert unacknowledged(task, {NET}, reading(b=[task], c=[task]), pending) == frozenset()
-    assert unacknowledged(task, {NET, "unknown"}, reading()) == frozenset()
+    task, other = record(1).task, record(2).task
+
+    def missing(*pending: ScopeMember, **applied: list[TaskId]) -> frozenset[ScopeMember]:
+        notes = encode_acks(
+            (NodeId(node), APPLIED_KEY, NET, it) for node, tasks in applied.items() for it in tasks
+        )
+        seen = DecodedRecords(live={B: "", C: ""}, applied={NET: frozenset(map(NodeId, applied))})
+        return unacknowledged(
+            task, {NET, "unknown"}, seen, lambda n, t: notes.get(n, {}).get(t, b""), set(pending)
+        )
+
+    assert missing(b=[other], c=[task]) == {(NET, B)}
+    assert missing(b=[task, other], c=[task]) == frozenset()
+    assert missing(dead=[]) == frozenset()
+    assert missing((NET, B), c=[task]) == {(NET, B)}  # B was suspected before it acknowledged
+    assert missing((NET, B), b=[task], c=[task]) == frozenset()
+    assert missing() == frozenset()
 
 
-def test_drain_acknowledgments_are_decoded() -> None:
-    row = RawRecord(B, APPLIED_KEY, encode_applied(["x"]))
-    seen = read(said(row))
-    assert seen.applied == {NET: {B: frozenset({task_hash("x")})}}
+def test_records_show_which_nodes_owe_acknowledgments() -> None:
+    seen = read(said(RawRecord(B, APPLIED_KEY, b"")))
+    assert seen.applied[NET] == {B}
+    assert not seen.known[NET]
+    assert read(said(RawRecord(B, KNOWN_KEY, b""))).known[NET] == {B}
 
 
 def test_reading_forgets_networks_that_the_node_has_left() -> None:
