@@ -14,7 +14,7 @@ import re
 from dataclasses import dataclass
 from enum import IntEnum
 from ipaddress import ip_address, ip_network
-from typing import Annotated, TypeVar
+from typing import Annotated, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -59,8 +59,7 @@ class Phase(IntEnum):
     """The task is about to stop. It is still reachable, but must not get new connections."""
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class RecordKey:
+class RecordKey(NamedTuple):
     """The gossip scope and key under which an endpoint record is published."""
 
     scope: str

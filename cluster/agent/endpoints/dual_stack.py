@@ -12,14 +12,8 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv4Network, IPv6Address, IPv6Network
 
 from cluster.allocation.build import gateway_address
-from cluster.allocation.records import (
-    INGRESS_SCOPE,
-    PUBLISHED_BY_HOSTNAME,
-    EndpointRecord,
-    Phase,
-    decode_body,
-)
-from cluster.model.assignment import Allocation, Assignment, ClusterInfo
+from cluster.allocation.records import INGRESS_SCOPE, PUBLISHED_BY_HOSTNAME, EndpointRecord
+from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import TaskId
 from cluster.model.task import Task, can_use_ipv6
 from dataplane.addressing import Address
@@ -85,14 +79,12 @@ def is_dual_stack(task: Task, assignment: Assignment, *, is_routed: bool = False
 
 
 def serves_ipv6(
-    task: TaskId, allocation: Allocation, assignment: Assignment, known: PortsByTask
+    record: EndpointRecord, scope: str, assignment: Assignment, known: PortsByTask
 ) -> bool:
-    """Return the value of `EndpointRecord.serves_ipv6` for one of a task's records."""
-    if task not in known:
-        return False
-    if allocation.scope != INGRESS_SCOPE:
+    """Return the value of `EndpointRecord.serves_ipv6` for a record of a task in `known`."""
+    task, ports = record.task, record.ports
+    if scope != INGRESS_SCOPE:
         return known[task].has_ipv6_server and not known[task].ipv4_only
-    ports = decode_body(allocation.body, Phase.SERVING).ports
     targets = {(it.protocol, it.target) for it in ports if it.published != PUBLISHED_BY_HOSTNAME}
     return targets <= _routed_ports(task, assignment, known)
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import lru_cache
 from types import MappingProxyType
+from typing import NamedTuple
 
 from cluster.agent.endpoints.dual_stack import PortsByTask, serves_ipv6
 from cluster.allocation.records import (
@@ -18,7 +20,15 @@ from cluster.allocation.records import (
 from cluster.model.assignment import Allocation, Assignment
 from cluster.model.ids import TaskId
 
+RECORDS_CACHED_MAX = 2048
+"""Number of built records that are kept. A task has one for each network, and one for its ports."""
 _NO_PORTS: PortsByTask = MappingProxyType({})
+
+
+class _Offer(NamedTuple):
+    key: RecordKey
+    value: bytes
+    record: EndpointRecord
 
 
 def endpoint_values(
@@ -31,12 +41,7 @@ def endpoint_values(
         phases: The tasks to announce, and whether each is starting, serving or draining.
         ports: The ports on which the tasks of dual-stack networks listen.
     """
-    return {
-        RecordKey(allocation.scope, allocation.key): encode(
-            phase, allocation.body, allocation.token, serves_ipv6=is_ipv6
-        )
-        for allocation, phase, is_ipv6 in _offered(assignment, phases, ports)
-    }
+    return {it.key: it.value for it in _offered(assignment, phases, ports)}
 
 
 def endpoint_records(
@@ -44,24 +49,33 @@ def endpoint_records(
 ) -> dict[RecordKey, EndpointRecord]:
     """Return the decoded records (addresses, names and ports) that announce this node's tasks.
 
+    A record that has not changed since a recent call is the identical object.
+
     Args:
         assignment: This node's tasks, with the records that the managers signed for them.
         phases: The tasks to include, and whether each is starting, serving or draining.
         ports: The ports on which the tasks of dual-stack networks listen.
     """
-    return {
-        RecordKey(allocation.scope, allocation.key): replace(
-            decode_body(allocation.body, phase), serves_ipv6=is_ipv6
-        )
-        for allocation, phase, is_ipv6 in _offered(assignment, phases, ports)
-    }
+    return {it.key: it.record for it in _offered(assignment, phases, ports)}
 
 
 def _offered(
     assignment: Assignment, phases: Mapping[TaskId, Phase], ports: PortsByTask
-) -> Iterator[tuple[Allocation, Phase, bool]]:
+) -> Iterator[_Offer]:
     for task, phase in sorted(phases.items()):
         for allocation in assignment.allocations.get(task, ()):
             # A starting task must receive replies, but no traffic from published ports.
             if phase is not Phase.STARTING or allocation.scope != INGRESS_SCOPE:
-                yield allocation, phase, serves_ipv6(task, allocation, assignment, ports)
+                offer = _offer(allocation, phase, is_ipv6=False)
+                if task in ports and serves_ipv6(offer.record, allocation.scope, assignment, ports):
+                    offer = _offer(allocation, phase, is_ipv6=True)
+                yield offer
+
+
+@lru_cache(maxsize=RECORDS_CACHED_MAX)
+def _offer(allocation: Allocation, phase: Phase, *, is_ipv6: bool) -> _Offer:
+    return _Offer(
+        RecordKey(allocation.scope, allocation.key),
+        encode(phase, allocation.body, allocation.token, serves_ipv6=is_ipv6),
+        replace(decode_body(allocation.body, phase), serves_ipv6=is_ipv6),
+    )

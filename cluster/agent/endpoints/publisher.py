@@ -123,10 +123,12 @@ def difference(published: Publication, desired: Publication) -> PublicationDiff:
             )
         ),
         publish=tuple(
-            (record_key, value)
-            for record_key, value in sorted(desired.records.items())
-            if published.records.get(record_key) != value
-            or record_key.scope not in published.scopes
+            sorted(
+                (record_key, value)
+                for record_key, value in desired.records.items()
+                if published.records.get(record_key) != value
+                or record_key.scope not in published.scopes
+            )
         ),
         detach=tuple(sorted(published.scopes - desired.scopes)),
     )

@@ -9,9 +9,9 @@ import pytest
 
 from cluster.agent.endpoints.dual_stack import TaskPorts, serves_ipv6, task_ports, with_ipv6_dnat
 from cluster.agent.endpoints.listener_monitor import ListenerMonitor
-from cluster.allocation.records import Phase, decode_untrusted, encode
-from cluster.model.assignment import Allocation, Assignment
-from cluster.model.ids import TaskId
+from cluster.allocation.records import EndpointRecord, Phase, decode_untrusted, encode
+from cluster.model.assignment import Assignment
+from cluster.model.ids import ServiceId, TaskId
 from dataplane.driver import Listener
 from dataplane.plan import IngressBackend, Protocol, PublishedPort
 from tests.unit.virtual_time import virtual
@@ -55,8 +55,9 @@ def test_listeners_are_classified_by_family(listeners: list[Listener], expected:
 def test_task_gets_aaaa_records_only_once_it_listens_on_ipv6(
     listeners: list[Listener], *, expected: bool
 ) -> None:
-    allocation, known = Allocation("network", "key", b"", b""), {TASK: task_ports(listeners)}
-    assert serves_ipv6(TASK, allocation, Assignment(), known) == expected
+    record = EndpointRecord(TASK, "web.1", ServiceId("web"), "web")
+    known = {TASK: task_ports(listeners)}
+    assert serves_ipv6(record, "network", Assignment(), known) == expected
 
 
 def test_port_uses_ipv6_dnat_only_if_it_has_backends_and_all_listen_on_ipv6() -> None:

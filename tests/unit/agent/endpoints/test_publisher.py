@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from dataclasses import replace
 
 from hypothesis import given, settings
@@ -50,6 +51,14 @@ def said(told: Assignment, phase: Phase) -> dict[RecordKey, EndpointRecord]:
     for place, sealed in read.items():
         assert VERIFIER.is_allocated_untrusted(A, place.scope, place.key, sealed.body, sealed.token)
     return records
+
+
+def test_only_changed_records_are_built_again() -> None:
+    told = assignment(ONE, task(2), services=(PUBLISHED,))
+    phases = dict.fromkeys(told.tasks, Phase.SERVING)
+    before = endpoint_records(told, phases)
+    after = endpoint_records(deepcopy(told), phases | {ONE.id: Phase.DRAINING})
+    assert {key.key for key in after if after[key] is not before[key]} == {ONE.id}
 
 
 def test_serving_task_has_a_record_in_each_scope() -> None:
