@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Network
@@ -62,6 +62,11 @@ logger = logging.getLogger(__name__)
 
 STARTS_MAX = 8
 """Maximum number of tasks that start concurrently."""
+STEPS_PER_TURN_MAX = 8
+"""Maximum number of task runners that begin a step in one turn of the event loop.
+
+A step takes a few milliseconds at most, so a burst of tasks does not delay probes and heartbeats.
+"""
 CHECKS_MAX = 4
 """Maximum number of health checks that start concurrently, to limit load on a node with many tasks.
 """
@@ -160,6 +165,10 @@ class TaskManager:
         self.emit = on_event
         self.now = now
         self.starts = asyncio.Semaphore(STARTS_MAX)
+        self._turns = asyncio.Semaphore(STEPS_PER_TURN_MAX)
+        self._next_update: asyncio.Handle | None = None
+        self._local: LocalState | None = None
+        """The state that the plan loop has."""
         self.health_checks = HealthChecks(asyncio.Semaphore(CHECKS_MAX), now)
         self._directory = state_directory
         self._file = StateFile(state_directory)
@@ -320,16 +329,20 @@ class TaskManager:
         content = self.contents.get(FileId(task_id))
         return b"" if content is None else content.data
 
-    def assignment(self) -> Assignment:
-        """Return this node's assignment, with each task's latest status and expanded hostname."""
-        assignment = self._tasks.assignment or Assignment()
-        statuses = self._tasks.statuses()
-        node = self.node_facts()
+    def assignment(self, only: Collection[TaskId] = ()) -> Assignment:
+        """Return this node's assignment, with each task's latest status and expanded hostname.
+
+        With `only`, all other tasks are omitted.
+        """
+        node, runners = self.node_facts(), self._tasks.runners
+        found = (runners[it].local for it in sorted(only or runners) if it in runners)
         tasks = {
-            t: replace(with_hostname(task, node.hostname, node.architecture), status=statuses[t])
-            for t, task in assignment.tasks.items()
+            it.task.id: replace(
+                with_hostname(it.task, node.hostname, node.architecture), status=it.status
+            )
+            for it in found
         }
-        return replace(assignment, tasks=tasks)
+        return replace(self._tasks.assignment or Assignment(), tasks=tasks)
 
     @property
     def subnet(self) -> IPv4Network | None:
@@ -368,8 +381,9 @@ class TaskManager:
 
     def is_saved(self, task: TaskId, run: int = 0) -> bool:
         """See `TaskContext`."""
-        assignment, status = self.saved.assignment, self.saved.statuses.get(task, TaskStatus())
-        return assignment is not None and task in assignment.tasks and run in (0, status.run)
+        assignment, status = self.saved.assignment, self.saved.statuses.get(task)
+        has_run = not run or (status is not None and status.run == run)
+        return assignment is not None and task in assignment.tasks and has_run
 
     def may_restart(self, task: Task) -> bool:
         """See `TaskContext`."""
@@ -408,6 +422,7 @@ class TaskManager:
         """See `TaskContext`."""
         if task_id not in self._tasks.runners:
             return  # removed while a background coroutine was still watching it
+        self._update_soon()  # first, so that the records are published before the report is sent
         status = self._tasks.to_report(task_id)
         if status is not None:
             self._report(task_id, status)
@@ -417,7 +432,11 @@ class TaskManager:
             for runner in self._tasks.runners.values():  # see `may_overlap`
                 if runner.local.status.state is TaskState.STARTING and not runner.local.is_started:
                     runner.wake()
-        self._update()
+
+    async def take_turn(self) -> None:
+        """See `TaskContext`."""
+        async with self._turns:
+            await asyncio.sleep(0)  # callbacks run in order, so a scheduled update comes first
 
     def spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """See `TaskContext`."""
@@ -468,12 +487,13 @@ class TaskManager:
     async def _run(self, runner: TaskRunner | GuestRunner) -> None:
         local = runner.local
         if local.is_adopting:
+            await self.take_turn()
             await runner.adopt()
             self._adopted += local.has_process
-            self._update()
+            self._update_soon()
         await runner.run()
         self._tasks.forget(local.task.id)
-        self._update()
+        self._update_soon()
 
     async def _remove_unknown(self, task_id: str) -> None:
         logger.warning("removing task that is not assigned to this node: task=%s", task_id)
@@ -489,30 +509,37 @@ class TaskManager:
             else:
                 return
 
+    def _update_soon(self) -> None:
+        """Schedule one `_update` for all changes in this turn of the event loop."""
+        self._next_update = self._next_update or asyncio.get_running_loop().call_soon(self._update)
+
     def _update(self) -> None:
-        """Pass the local state to the plan loop, once all tasks are adopted."""
+        """Pass the local state to the plan loop if it has changed, once all tasks are adopted."""
+        self._next_update = None
         self._unsaved.set()
         self._check_emptied()
         assignment = self._tasks.assignment
         if assignment is None or self._info is None or self._tasks.is_adopting:
             return
-        self.network.update(
-            LocalState(
-                assignment,
-                self._info,
-                self._tasks.sandboxes(),
-                self._tasks.phases(),
-                frozenset(self.contents),
-                self._is_leaving,
-            )
+        local = LocalState(
+            assignment,
+            self._info,
+            self._tasks.sandboxes(),
+            self._tasks.phases(),
+            frozenset(self.contents),
+            self._is_leaving,
         )
+        if local != self._local:
+            self.network.update(local)
+            self._local = local
 
     def _wake(self) -> None:
-        """Make every task runner reevaluate its next step."""
+        """Make the runners of all tasks that are not settled reevaluate their next step."""
         self._unsaved.set()
         self._check_emptied()
         for runner in self._tasks.runners.values():
-            runner.wake()
+            if not runner.local.is_settled:
+                runner.wake()
 
     def _check_emptied(self) -> None:
         has_plan = self._info is not None and self.network.plan != NodePlan()
@@ -537,11 +564,9 @@ class TaskManager:
             if str(error) != self.save_error:  # a full disk repeats the error every second
                 logger.warning("failed to save worker state, retrying: error=%s", error)
             self.save_error = str(error)
-            self._wake()
         else:
             self.saved, self.save_error = state, ""
-            for runner in self._tasks.runners.values():
-                runner.wake()
+        self._wake()
 
     def _unsaved_state(self) -> AgentState | None:
         """Return the state to save, or None if the file is up to date."""

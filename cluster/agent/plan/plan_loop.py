@@ -51,7 +51,7 @@ from dataplane.addressing import gateway_subnet
 from dataplane.driver import ApplyResult, Driver, DriverError, Listener
 from dataplane.guests import GuestStatus
 from dataplane.ingress.routes import socket_of
-from dataplane.plan import NodePlan
+from dataplane.plan import NodePlan, Sandbox
 from gossip.notes import NotesByNode
 
 logger = logging.getLogger(__name__)
@@ -282,7 +282,7 @@ class PlanLoop:
         self._applied: _DesiredState | None = None
         self._named: _DesiredState | None = None
         """An early plan of which only the DNS names were applied."""
-        self._sandboxes: frozenset[str] = frozenset()
+        self._sandboxes: dict[str, Sandbox] = {}
         self._applied_at = 0.0
         self._planned_at = 0.0
         """Gossip records received before this monotonic time are in the applied plan."""
@@ -352,11 +352,9 @@ class PlanLoop:
         subnet = gateway_subnet(plan.underlay.index, plan.underlay.pool)
         uplink = gateway_address(task, local.assignment.networks, subnet)
         addresses = [attachment.address for attachment in task.attachments]
-        return self.has_names(task) and any(
-            (it.id, it.gateway_address) == (task.id, uplink)
-            and [str(interface.address) for interface in it.interfaces] == addresses
-            for it in plan.sandboxes
-        )
+        sandbox = self._sandboxes[task.id]
+        planned = [str(interface.address) for interface in sandbox.interfaces]
+        return self.has_names(task) and (sandbox.gateway_address, planned) == (uplink, addresses)
 
     def last_error(self, task: TaskId) -> str:
         """Return the error that is delaying a task's sandbox, or an empty string."""
@@ -409,9 +407,9 @@ class PlanLoop:
 
     async def guest_status(self, task: Task) -> GuestStatus | None:
         """Return the state of a guest, or None until its settings are in effect."""
-        if self.plan is None or task.guest is None or task.id not in self._sandboxes:
+        if task.guest is None or task.id not in self._sandboxes:
             return None
-        planned = next(it.guest for it in self.plan.sandboxes if it.id == task.id)
+        planned = self._sandboxes[task.id].guest
         if planned is None or planned.revision != task.guest.revision:
             return None
         try:
@@ -568,8 +566,8 @@ class PlanLoop:
                 continue
             begun = clock()
             # Sandboxes that the plan removes are unusable as soon as it starts to apply.
-            kept = {sandbox.id for sandbox in desired.plan.sandboxes}
-            self._sandboxes = self._sandboxes & kept
+            kept = {sandbox.id: sandbox for sandbox in desired.plan.sandboxes}
+            self._sandboxes = {key: it for key, it in self._sandboxes.items() if key in kept}
             try:
                 outcome = await self._driver.apply(desired.plan)
                 await self._apply_names(desired.plan, is_early=False)
@@ -584,7 +582,7 @@ class PlanLoop:
             self._applied, self._error = desired, ""
             self.drains.applied = desired.draining
             self._gossip.set_notes(desired.acks)
-            self._sandboxes = frozenset(kept - outcome.broken.keys())
+            self._sandboxes = {key: it for key, it in kept.items() if key not in outcome.broken}
             self._applied_at, self._planned_at = clock(), begun
             self._last_apply_ms = (self._applied_at - begun) * 1e3
             self._plans += 1

@@ -75,6 +75,19 @@ class LocalTask:
         return should_stop and self.may_have_process
 
     @property
+    def is_settled(self) -> bool:
+        """Whether the task runs or has ended as desired, so that its runner has nothing to do.
+
+        No change of the plan, of gossip or of another task can then affect the runner's next step.
+        """
+        if self.is_deleted or self.is_outdated:
+            return False
+        if self.status.state is not TaskState.RUNNING:
+            return is_ended(self.status.state) and not self.has_process
+        must_stop = self.is_draining or self.interruption or is_ended(self.task.desired_state)
+        return self.has_process and not must_stop
+
+    @property
     def missed_status(self) -> TaskStatus | None:
         """The task's local status if it is further along than the managers' copy, or else None.
 
@@ -215,7 +228,17 @@ class TaskContext(Protocol):
         ...
 
     def changed(self, task_id: TaskId) -> None:
-        """Report that a task's local state changed. Does not block."""
+        """Report that a task's local state changed. Does not block.
+
+        The plan's inputs and the gossip records follow in the next turn of the event loop.
+        """
+        ...
+
+    async def take_turn(self) -> None:
+        """Wait until earlier calls of `changed` have taken effect, and it is the caller's turn.
+
+        Callers continue in the order of their arrival, and only a few in each event loop turn.
+        """
         ...
 
     def spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:

@@ -3,8 +3,9 @@
 One coroutine per task performs the steps, and a second one waits for the task's process. They share
 a `LocalTask`, which the task manager reads to plan the data plane and publish endpoints.
 
-Invariants: the task manager is notified of a process exit before any further step. A runtime
-failure in one task does not affect the others.
+Invariants: the task manager is notified of a process exit before any further step. The changes of
+one step are published before the next one begins. A runtime failure in one task does not affect the
+others.
 """
 
 from __future__ import annotations
@@ -142,6 +143,7 @@ class TaskRunner:
     async def run(self) -> None:
         """Perform the task's lifecycle steps, and return once the task is removed."""
         while True:
+            await self._context.take_turn()
             self._wake.clear()
             step = self._next_step()
             try:
@@ -556,6 +558,7 @@ class TaskRunner:
         local.is_draining = True  # also keeps a task that is not listening yet from serving
         self._context.changed(local.task.id)
         if was_serving:
+            await self._context.take_turn()
             in_time = await self._wait_until_acknowledged()
             if local.has_process:
                 self._context.drains.count(is_in_time=in_time)
@@ -596,6 +599,7 @@ class TaskRunner:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(begun + limit_s):
                     await self._wake.wait()
+            await self._context.take_turn()
             self._wake.clear()
         return True
 

@@ -6,18 +6,22 @@ are retained until then.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from typing import TypeVar
 
 from cluster.agent.tasks.guest_runner import GuestRunner
 from cluster.agent.tasks.local_task import LocalTask
 from cluster.agent.tasks.runner import TaskRunner
 from cluster.allocation.records import Phase
-from cluster.model.assignment import Allocation, Assignment, Directory, ServiceInfo
-from cluster.model.ids import NetworkId, ServiceId, TaskId
-from cluster.model.network import Network
+from cluster.model.assignment import Assignment, ServiceInfo
+from cluster.model.ids import ServiceId, TaskId
 from cluster.model.standalone import ProcessHistory
 from cluster.model.task import Task, TaskStatus, is_standalone, slot_name
 from cluster.model.volume import is_at_most_one, is_node_bound, written_volumes
+
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
 
 
 class TaskTable:
@@ -26,10 +30,9 @@ class TaskTable:
     def __init__(self) -> None:
         self.runners: dict[TaskId, TaskRunner | GuestRunner] = {}
         self._received: Assignment | None = None
-        self._networks: dict[NetworkId, Network] = {}
-        self._services: dict[ServiceId, ServiceInfo] = {}
-        self._allocations: dict[TaskId, tuple[Allocation, ...]] = {}
-        self._directory: Directory = {}
+        self._kept = Assignment()
+        self._checked: Mapping[TaskId, Task] = {}
+        """The managers' copies that `ahead_of` has compared."""
         self._reported: dict[TaskId, TaskStatus] = {}
 
     @property
@@ -38,12 +41,7 @@ class TaskTable:
 
         None until the first assignment has been applied.
         """
-        if self._received is None:
-            return None
-        tasks = {task: runner.local.task for task, runner in sorted(self.runners.items())}
-        return Assignment(
-            self._networks, self._services, tasks, self._allocations, directory=self._directory
-        )
+        return None if self._received is None else self._kept
 
     @property
     def is_adopting(self) -> bool:
@@ -61,20 +59,15 @@ class TaskTable:
         kept = [r.local.task for r in self.runners.values() if r.local.is_deleted]
         networks = {attachment.network for task in kept for attachment in task.attachments}
         services = {task.service for task in kept}
-        self._networks = {
-            n: v for n, v in self._networks.items() if n in networks
-        } | assignment.networks
-        self._services = {
-            s: v for s, v in self._services.items() if s in services
-        } | assignment.services
         left = networks - assignment.networks.keys()
-        self._directory = {
-            n: v for n, v in self._directory.items() if n in left
-        } | assignment.directory
-        deleted = {task.id for task in kept}
-        self._allocations = {
-            t: v for t, v in self._allocations.items() if t in deleted
-        } | assignment.allocations
+        deleted, old = {task.id: task for task in kept}, self._kept
+        self._kept = Assignment(
+            _only(old.networks, networks) | assignment.networks,
+            _only(old.services, services) | assignment.services,
+            deleted | assignment.tasks,
+            _only(old.allocations, deleted) | assignment.allocations,
+            directory=_only(old.directory, left) | assignment.directory,
+        )
         return [task for task_id, task in assignment.tasks.items() if task_id not in self.runners]
 
     def service_of(self, task: Task) -> ServiceInfo | None:
@@ -84,7 +77,7 @@ class TaskTable:
     def declared_ports(self, task: TaskId) -> set[tuple[str, int]]:
         """Return the (protocol, target port) pairs that a task's service declares."""
         runner = self.runners.get(task)
-        service = None if runner is None else self._services.get(runner.local.task.service)
+        service = None if runner is None else self._kept.services.get(runner.local.task.service)
         ports = () if service is None else service.endpoint.ports
         found = {(port.protocol, port.target_port) for port in ports}
         return found | ({("tcp", service.https_port)} if service and service.https_port else set())
@@ -94,13 +87,14 @@ class TaskTable:
 
         The result is 0 if the service was removed.
         """
-        service = self._services.get(service_id)
+        service = self._kept.services.get(service_id)
         return 0.0 if service is None else service.settings.stop_delay_s
 
     def forget(self, task: TaskId) -> None:
         """Drop a task from the table after it has been removed from the runtime."""
         del self.runners[task]
         self._reported.pop(task, None)
+        self._kept = replace(self._kept, tasks=_only(self._kept.tasks, self.runners))
 
     def statuses(self) -> dict[TaskId, TaskStatus]:
         """Return the status of every task."""
@@ -123,7 +117,7 @@ class TaskTable:
             task.service
             for task in tasks
             if task.slot
-            and self._allocations.get(task.id)
+            and self._kept.allocations.get(task.id)
             and not is_node_bound(task.spec, task.service_settings)
         }
 
@@ -145,12 +139,21 @@ class TaskTable:
         return status
 
     def ahead_of(self, assignment: Assignment) -> dict[TaskId, TaskStatus]:
-        """Return the local task statuses that are newer than those in the managers' assignment."""
+        """Return the local task statuses that are newer than those in the managers' assignment.
+
+        Call it after `take`. Managers do not send a task again for a change of its status, so only
+        a copy that has just arrived shows what they know.
+        """
+        checked, self._checked = self._checked, assignment.tasks
         return {
-            task: status
-            for task, runner in self.runners.items()
-            if task in assignment.tasks and (status := runner.local.missed_status)
+            key: status
+            for key, task in assignment.tasks.items()
+            if task is not checked.get(key) and (status := self.runners[key].local.missed_status)
         }
+
+
+def _only(values: Mapping[_Key, _Value], keys: Iterable[_Key]) -> dict[_Key, _Value]:
+    return {key: values[key] for key in keys if key in values}
 
 
 def may_overlap(task: Task, others: Iterable[LocalTask], *, is_uncertain: bool) -> bool:

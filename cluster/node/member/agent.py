@@ -11,7 +11,7 @@ import contextlib
 import logging
 import platform
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from random import Random
 
@@ -41,7 +41,7 @@ from cluster.images.peers.provider import ClusterImages
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import UnavailableError
-from cluster.model.ids import NodeId
+from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import NodeDescription, go_architecture
 from cluster.model.task import Task
 from cluster.node.member.addresses import gossip_host, is_behind_nat
@@ -429,10 +429,10 @@ class Agent:
             self._proxy.haproxy.access_log,
         )
 
-    def local_tasks(self) -> LocalTasks:
-        """Return an object for inspecting and running commands in this node's tasks."""
+    def local_tasks(self, only: Collection[TaskId] = ()) -> LocalTasks:
+        """Return an object for inspecting and running commands in this node's tasks, or in some."""
         tasks = self.tasks
-        assignment = tasks.assignment()
+        assignment = tasks.assignment(only)
         guests = {key: task for key, task in assignment.tasks.items() if task.guest is not None}
         containers = {key: task for key, task in assignment.tasks.items() if key not in guests}
         return LocalTasks(
@@ -492,7 +492,8 @@ class Agent:
 
     def _emit(self, task: Task, action: str, attributes: Mapping[str, str]) -> None:
         with self._barrier(task.id):
-            emit_container(self._events, container_of(self.local_tasks(), task), action, attributes)
+            container = container_of(self.local_tasks([task.id]), task)
+            emit_container(self._events, container, action, attributes)
 
     def _proxy_ports(self) -> frozenset[tuple[str, int, int]]:
         """Return the ports of an HTTPS proxy that outlived the previous daemon, if it responds."""

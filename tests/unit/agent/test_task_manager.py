@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import replace
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -657,7 +658,7 @@ async def test_lost_report_is_repeated(tmp_path: Path) -> None:
         task_manager.set_assignment(assignment(ONE))
         await wait_until(lambda: S.RUNNING in bench.states(ONE.id))
         bench.reports.clear()
-        task_manager.set_assignment(assignment(ONE))
+        task_manager.set_assignment(deepcopy(assignment(ONE)))  # as a new session decodes it
         assert bench.states(ONE.id) == [S.RUNNING]
 
 
