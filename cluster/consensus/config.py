@@ -25,12 +25,18 @@ class RaftConfig:
     election_timeout_s_min: float = 0.8
     """Lower bound of the randomized election timeout.
 
-    The default is just over three heartbeats. It tolerates event loop stalls of about 100 ms, and a
-    failed leader is replaced in about 2 seconds.
+    The default is just over three heartbeats. A leader whose host has failed is replaced in about 1
+    second.
     """
     election_timeout_s_max: float = 1.6
     """Upper bound of the election timeout. A leader also steps down after this long without a
     quorum.
+    """
+    busy_timeout_s: float = 10.0
+    """Time for which a silent manager counts as busy, not failed, if its host acknowledges data.
+
+    A leader whose process or disk hangs is replaced after this long. A manager that is slow itself
+    waits up to five times as long (`election.Lag`).
     """
     heartbeat_s: float = 0.25
     """Interval between the leader's heartbeats, which are most of an idle manager's work.

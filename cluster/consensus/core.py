@@ -23,7 +23,7 @@ from typing import Annotated, Any
 from cluster.consensus.adapters import to_message
 from cluster.consensus.apply import apply_entry
 from cluster.consensus.config import RaftConfig
-from cluster.consensus.election import Election
+from cluster.consensus.election import Election, Lag
 from cluster.consensus.errors import SafetyViolationError, StorageError
 from cluster.consensus.follower import Follower
 from cluster.consensus.interfaces import BackgroundRunner, MessageSender, SubmitDone, SubmitResult
@@ -39,6 +39,7 @@ from cluster.consensus.messages import (
     AppendReply,
     EngineMessage,
     NewerTerm,
+    Ping,
     ReadProbe,
     ReadProbeReply,
     SnapshotChunk,
@@ -152,13 +153,18 @@ class RaftCore:
         """Monotonic time at which the new commit index must be sent to the followers."""
         self._is_notice_urgent = False
         """Whether a follower is waiting for the new commit index."""
+        self.lag = Lag()
+        self._due_at = _NEVER
+        """Monotonic time by which the next tick should have run."""
         self._engine = Engine(config=config, wal=wal, hooks=self)
         self._election = Election(
             engine=self._engine,
             wal=wal,
             voters=self.voters,
             config=config,
-            timeout_s=self.election_timeout,
+            lag=self.lag,
+            timeout_s=self._base_timeout_s,
+            unacknowledged_s=sender.unacknowledged_s,
             post=self._post,
             voters_changed=self._update_peers,
         )
@@ -306,11 +312,14 @@ class RaftCore:
         """
         self._ticks += 1
         yield from self._flush()
+        now = engine_clock()
+        self.lag.record(now - self._due_at, now)
         last_index, commit_index = self._wal.last_index, self._wal.commit_index
         connected = {node_id for node_id in self._nodes if self._sender.is_connected(node_id)}
         self._engine.set_connected(n for n in connected if not self._is_congested(n))
         if self.is_leader:
             self._election.step_leader(self._nodes, connected)
+            self._election.check_quorum()
         self._engine.tick()
         has_appended = self._wal.last_index > last_index
         if self.is_leader:
@@ -320,6 +329,7 @@ class RaftCore:
             self._commit_notice_at = _NEVER
             self._election.step_follower()
             self._reads.fail()
+        self._due_at = max(self.next_deadline(), now)
         yield from self._flush()
         return self.is_leader and has_appended and not self._nodes
 
@@ -340,6 +350,8 @@ class RaftCore:
                 return not (message.success and self._is_settled)
             case ReadProbe() | ReadProbeReply():
                 self._on_read_message(node, message)
+            case Ping():
+                return False
             case _:
                 self._election.on_message(node, message)
         return True
@@ -470,7 +482,17 @@ class RaftCore:
             self.record_address(member)
 
     def election_timeout(self) -> float:
-        """Return a random election timeout within the configured range, in seconds."""
+        """Return a random election timeout, in seconds.
+
+        While there is no leader, it grows with the lag, so that slow managers can finish one
+        election before they begin the next. A leader's failure is detected equally fast at any lag.
+        """
+        slack_s = self.lag.round_trip_s
+        if slack_s and self.leader_id is None:  # the lag is 0 while the engine is being created
+            return self._base_timeout_s() + self._rng.uniform(slack_s / 2, slack_s)
+        return self._base_timeout_s()
+
+    def _base_timeout_s(self) -> float:
         config = self._config
         return self._rng.uniform(config.election_timeout_s_min, config.election_timeout_s_max)
 

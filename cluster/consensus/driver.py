@@ -75,7 +75,9 @@ class Driver:
     @property
     def disk_wait_s(self) -> float:
         """Duration of the log write in progress, in seconds, or 0 if there is none."""
-        return 0.0 if self._write is None else self._loop.time() - self._writes_since
+        # A finished write stays in `_write` for as long as the event loop is busy.
+        is_writing = self._write is not None and not self._write.done()
+        return self._loop.time() - self._writes_since if is_writing else 0.0
 
     def start(self, core: RaftCore) -> None:
         """Start running `core` on the event loop, and schedule its first round of processing."""
@@ -222,5 +224,9 @@ class Driver:
         deadline = self._core.next_deadline()
         if deadline + _DEADLINE_MARGIN_S > self._loop.time():
             self._wake_at(deadline)
+        elif self._tick is None and not self._is_kicked:
+            # On a busy event loop, another turn could take seconds. Timers run after the input of
+            # their turn has been read.
+            self._begin_tick()
         else:
             self.kick()

@@ -4,11 +4,19 @@ PySyncObj calls `may_campaign` when the election timeout expires. The manager fi
 could win (PreVote), so a manager that returns from a partition does not disrupt a healthy leader.
 Vote requests are ignored while a leader is active, except during a leadership transfer.
 
-Source: Ongaro's dissertation, sections 9.6, 4.2.3 and 3.10.
+A silent manager is *busy*, not failed, while its host still acknowledges TCP data. The kernel does
+that even if the manager's event loop is blocked. Followers wait for a busy leader, and a leader
+waits for busy followers, up to `RaftConfig.busy_timeout_s`.
+
+Invariant: time and acknowledgments by a host decide only when a manager campaigns, votes or steps
+down. They never count toward a commit or a read.
+
+Source: Ongaro's dissertation, sections 9.6, 4.2.3, 6.2 and 3.10.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -19,6 +27,7 @@ from cluster.consensus.messages import (
     EngineMessage,
     LeaderHint,
     NewerTerm,
+    Ping,
     PreVoteGranted,
     PreVoteRequest,
     TimeoutNow,
@@ -30,6 +39,28 @@ from cluster.consensus.storage.wal import Wal
 from cluster.consensus.voters import Voters
 
 _NEVER = float("-inf")
+_LAG_S_MAX = 10.0
+_LAG_HALF_LIFE_S = 20.0
+_LAGS_PER_ROUND_TRIP = 4
+"""A request and its reply each wait for about two turns of an event loop."""
+
+
+@dataclass(slots=True)
+class Lag:
+    """The longest recent delay of this manager's Raft processing. It decays exponentially."""
+
+    _peak_s: float = 0.0
+    _at: float = 0.0
+
+    def record(self, delay_s: float, now: float) -> None:
+        """Record a delay that was observed at `now`, in monotonic seconds."""
+        decayed_s = self._peak_s * math.exp2(min(self._at - now, 0.0) / _LAG_HALF_LIFE_S)
+        self._peak_s, self._at = min(max(delay_s, decayed_s), _LAG_S_MAX), now
+
+    @property
+    def round_trip_s(self) -> float:
+        """Time that the lag adds to a round trip, assuming that the peer is equally slow."""
+        return _LAGS_PER_ROUND_TRIP * self._peak_s
 
 
 @dataclass(slots=True)
@@ -82,7 +113,9 @@ class Election:
         wal: Wal,
         voters: Voters,
         config: RaftConfig,
+        lag: Lag,
         timeout_s: Callable[[], float],
+        unacknowledged_s: Callable[[str], float],
         post: Callable[[str, EngineMessage], None],
         voters_changed: Callable[[], None],
     ) -> None:
@@ -94,33 +127,39 @@ class Election:
         self._wal = wal
         self._voters = voters
         self._config = config
+        self._lag = lag
         self._timeout_s = timeout_s
+        self._unacknowledged_s = unacknowledged_s
         self._post = post
         self._voters_changed = voters_changed
         self._prevote = PreVote()
         self._votes: set[tuple[int, str]] = set()
         self._leader_contact_at = _NEVER
+        self._ping_at = math.inf
+        self._quorum_at = _NEVER
+        """Time at which this leader last had recent responses from a quorum."""
         self._transfer: _LeadershipTransfer | None = None
 
     def next_deadline(self) -> float:
-        """Return the time of the next election timeout or PreVote retry, in monotonic seconds."""
-        return max(self._engine.next_deadline(), self._prevote.repeat_at)
+        """Return the time of the next ping, election timeout or PreVote retry (monotonic)."""
+        return min(self._ping_at, max(self._engine.next_deadline(), self._prevote.repeat_at))
 
     def record_leader_contact(self) -> None:
         """Record a message from the current leader, and cancel any PreVote round."""
         self._leader_contact_at = engine_clock()
+        # This leaves the host more than a heartbeat interval before the election timeout.
+        self._ping_at = self._leader_contact_at + 2 * self._config.heartbeat_s
         self._prevote.stop()
 
     def is_leader_alive(self) -> bool:
-        """Return whether a leader was active within the minimum election timeout.
+        """Return whether a leader was active within the minimum election timeout, or is busy.
 
-        On the leader itself, this requires responses from a quorum.
+        On the leader itself, this requires a quorum that has responded or is busy.
         """
         since = engine_clock() - self._config.election_timeout_s_min
         if self._engine.is_leader():
-            voters = len(self._voters.others) + 1
-            return is_majority(len(self._engine.responded_since(since)) + 1, voters)
-        return self._leader_contact_at > since
+            return self._is_quorum(self._engine.responded_since(since) | self._busy_followers())
+        return self._leader_contact_at > since or self._is_leader_busy()
 
     def responsive_members(self) -> set[str]:
         """Return the other voters that responded to this leader within one election timeout."""
@@ -141,7 +180,9 @@ class Election:
         ):
             self._prevote.stop()
             return True
-        if self._prevote.term != term or now >= self._prevote.repeat_at:
+        if self._is_leader_busy():
+            self._engine.reset_election_timer()
+        elif self._prevote.term != term or now >= self._prevote.repeat_at:
             # Non-voters also send the request, because the reply can be a leader hint.
             self._engine.forget_leader()
             self.prevotes_started += 1
@@ -154,8 +195,10 @@ class Election:
         return False
 
     def win(self) -> None:
-        """Increment the count of elections won, and reset the leadership transfer state."""
+        """Increment the count of elections won, and reset the PreVote and transfer state."""
         self.elections_won += 1
+        self._quorum_at = engine_clock()
+        self._prevote.stop()  # a round may have begun while the votes were delayed
         self._transfer = None
 
     def on_message(self, node: MemberNode, message: ElectionMessage) -> None:
@@ -197,6 +240,17 @@ class Election:
         """Whether a leadership transfer is in progress, during which appends are paused."""
         return self._transfer is not None
 
+    def check_quorum(self) -> None:
+        """Step down as the leader unless a quorum has recently responded or is busy."""
+        now, responsive = engine_clock(), self.responsive_members()
+        if self._is_quorum(responsive):
+            self._quorum_at = now
+        elif self._is_quorum(responsive | self._busy_followers()):
+            # No other manager could lead a quorum that is this slow, so wait as long as possible.
+            self._lag.record(now - self._quorum_at, now)
+        else:
+            self._engine.resign()
+
     def step_leader(self, nodes: dict[str, MemberNode], connected: set[str]) -> None:
         """Advance a leadership transfer by sending TimeoutNow once the target has caught up.
 
@@ -222,8 +276,32 @@ class Election:
                 self._engine.send_timeout_now(node)
 
     def step_follower(self) -> None:
-        """Cancel any leadership transfer that this manager began before it became a follower."""
+        """Ping a silent leader, and cancel any transfer that this manager began as the leader."""
         self._transfer = None
+        leader_id, now = self._engine.leader_id(), engine_clock()
+        if leader_id is None:
+            self._ping_at = math.inf
+        elif now >= self._ping_at:
+            self._ping_at = now + self._config.heartbeat_s
+            self._post(leader_id, Ping())
+
+    def _is_quorum(self, followers: set[str]) -> bool:
+        return is_majority(len(followers) + 1, len(self._voters.others) + 1)
+
+    def _busy_since(self) -> float:
+        """Return the time before which a peer's last message is too old for it to count as busy."""
+        return engine_clock() - self._config.busy_timeout_s - self._lag.round_trip_s
+
+    def _is_host_up(self, node_id: str) -> bool:
+        return self._unacknowledged_s(node_id) < self._config.heartbeat_s
+
+    def _busy_followers(self) -> set[str]:
+        return set(filter(self._is_host_up, self._engine.responded_since(self._busy_since())))
+
+    def _is_leader_busy(self) -> bool:
+        leader_id = self._engine.leader_id()
+        is_recent = self._leader_contact_at > self._busy_since()
+        return leader_id is not None and is_recent and self._is_host_up(leader_id)
 
     def _is_up_to_date(self, last_term: int, last_index: int) -> bool:
         """Return whether a log with this last entry is at least as up to date as ours."""
@@ -253,6 +331,8 @@ class Election:
 
     def _on_prevote_request(self, node: MemberNode, request: PreVoteRequest) -> None:
         term = self._engine.term()
+        if node.id == self._engine.leader_id():
+            self._engine.forget_leader()  # it has stepped down or restarted, so it is not busy
         if request.proposed_term <= term:
             self._post(node.id, NewerTerm(term))
         elif self.is_leader_alive():

@@ -36,6 +36,14 @@ class MessageSender(Protocol):
         """Return the number of bytes in a peer's send queue."""
         ...
 
+    def unacknowledged_s(self, node_id: str) -> float:
+        """Return for how long a peer's host has not acknowledged the data that was sent to it.
+
+        The result is 0 if no data is in flight, and infinite unless the peer is connected in both
+        directions. It does not depend on whether either manager's event loop is running.
+        """
+        ...
+
 
 class BackgroundRunner(Protocol):
     """Runs blocking work in a thread, off the event loop."""

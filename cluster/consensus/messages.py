@@ -170,6 +170,10 @@ class LeaderHint(msgspec.Struct, frozen=True, array_like=True, tag=26):
     leader: Member
 
 
+class Ping(msgspec.Struct, frozen=True, array_like=True, tag=27):
+    """Data for a silent leader's host to acknowledge at the TCP level. It has no reply."""
+
+
 class ReadProbe(msgspec.Struct, frozen=True, array_like=True, tag=30):
     """The leader's request that a follower confirm that it is still the leader.
 
@@ -244,7 +248,7 @@ ElectionMessage = (
     | LeaderHint
 )
 ReadMessage = ReadProbe | ReadProbeReply
-EngineMessage = ReplicationMessage | ElectionMessage | ReadMessage
+EngineMessage = ReplicationMessage | ElectionMessage | ReadMessage | Ping
 PeerMessage = EngineMessage | ForwardedRequest | ForwardedResponse
 """Any message that can be sent after the handshake."""
 Message = PeerMessage | Hello | Welcome | Refused

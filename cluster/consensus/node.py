@@ -56,6 +56,8 @@ _T = TypeVar("_T")
 PROPOSE_S = 10.0
 READ_S = 5.0
 CHANGE_S = 20.0
+SLOW_S_MAX = 60.0
+"""Time up to which a proposal or a read outlasts its timeout while the cluster has a leader."""
 _STOPPED = "consensus has stopped on this manager"
 
 
@@ -166,7 +168,7 @@ class RaftNode:
             serve_other=self._membership.serve,
         )
         self._proposer = Proposer(self._forwarder)
-        self._deadlines = Deadlines()
+        self._deadlines = Deadlines(self._is_merely_slow)
         self._group: TaskGroup | None = None
         self._has_ended = False
         self._was_removed = False
@@ -233,6 +235,11 @@ class RaftNode:
         return self._driver.disk_wait_s
 
     @property
+    def slack_s(self) -> float:
+        """Time that recent overload may add to a round trip between managers. Normally near 0."""
+        return self._core.lag.round_trip_s
+
+    @property
     def was_removed(self) -> bool:
         """Whether Raft has stopped because a peer reported that this manager was removed."""
         return self._was_removed
@@ -271,6 +278,8 @@ class RaftNode:
     async def propose(self, command: bytes, *, timeout_s: float = PROPOSE_S) -> bytes:
         """Replicate a command exactly once, and wait until this manager has applied it.
 
+        While there is a leader, the timeout is extended up to `SLOW_S_MAX`.
+
         Returns:
             The state machine's response.
 
@@ -279,12 +288,13 @@ class RaftNode:
             UnavailableError: If the timeout expires or Raft stops. The command may still be
                 applied, but at most once.
         """
-        return await self._with_timeout(self._propose(command), timeout_s)
+        return await self._with_timeout(self._propose(command), timeout_s, SLOW_S_MAX)
 
     async def read_barrier(self, *, timeout_s: float = READ_S) -> None:
         """Wait until this manager has applied every entry committed before this call.
 
-        A local read after this call is linearizable.
+        A local read after this call is linearizable. While there is a leader, the timeout is
+        extended up to `SLOW_S_MAX`.
 
         Raises:
             UnavailableError: If no leader with a quorum responds before the timeout.
@@ -294,7 +304,7 @@ class RaftNode:
             result = await self._forwarder.call(RequestKind.READ, b"")
             await self._applied(result.response.index)
 
-        await self._with_timeout(wait(), timeout_s, is_read=True)
+        await self._with_timeout(wait(), timeout_s, SLOW_S_MAX, is_read=True)
 
     async def add_member(
         self, node_id: str, address: Address, *, timeout_s: float = CHANGE_S
@@ -380,7 +390,7 @@ class RaftNode:
                 self._driver.enter(lambda: self._core.deliver(node_id, message))
 
     def session_changed(self, node_id: str) -> None:
-        """Retry pending work after the outgoing connection to a peer opened or closed."""
+        """Retry pending work after a connection with a peer has changed."""
         if not self._mesh.is_connected(node_id):
             self._core.disconnected(node_id)
         self._forwarder.session_changed(node_id)
@@ -417,20 +427,29 @@ class RaftNode:
         await self._driver.failure
         raise _StoppedError
 
+    def _is_merely_slow(self) -> bool:
+        """Return whether requests can be expected to complete. A leader implies a live quorum."""
+        return self.leader_id is not None and self.disk_wait_s < READ_S
+
     async def _with_timeout(
-        self, work: Coroutine[None, None, _T], timeout_s: float, *, is_read: bool = False
+        self,
+        work: Coroutine[None, None, _T],
+        timeout_s: float,
+        slow_s: float = 0.0,
+        *,
+        is_read: bool = False,
     ) -> _T:
         if self._has_ended:
             work.close()
             raise UnavailableError(_STOPPED)
         try:
-            return await self._deadlines.run(work, timeout_s)
+            return await self._deadlines.run(work, timeout_s, slow_s)
         except TimeoutError:
             leader = self.leader_id
             cause = "no leader" if leader is None else f"no response from leader {leader}"
             outcome = "nothing was read" if is_read else "the outcome is unknown"
             raise UnavailableError(
-                f"Raft request timed out after {timeout_s:g} s: {cause}; {outcome}"
+                f"Raft request timed out after at least {timeout_s:g} s: {cause}; {outcome}"
             ) from None
 
     async def _propose(self, command: bytes) -> bytes:
@@ -457,7 +476,6 @@ class RaftNode:
         await future
 
     def _after_tick(self) -> None:
-        self._forwarder.retry_overdue()
         applied = self._core.applied_index
         while self._waiting_to_apply and self._waiting_to_apply[0][0] <= applied:
             future = heapq.heappop(self._waiting_to_apply)[2]

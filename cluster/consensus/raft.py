@@ -18,6 +18,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Iterable
@@ -252,8 +253,16 @@ class Engine(SyncObj):
     def step_down(self, term: int) -> None:
         """Become a follower in a newer term and reset the election timer."""
         self._SyncObj__setCurrentTerm(term, None)
+        self.resign()
+        self.reset_election_timer()
+
+    def resign(self) -> None:
+        """Become a follower without a leader, in the current term."""
         self._SyncObj__setState(_FOLLOWER)
         self._SyncObj__raftLeader = None
+
+    def reset_election_timer(self) -> None:
+        """Start a new election timeout."""
         self._SyncObj__raftElectionDeadline = engine_clock() + self._hooks.election_timeout()
 
     def forget_leader(self) -> None:
@@ -416,7 +425,7 @@ def _pysyncobj_conf(config: RaftConfig) -> SyncObjConf:
         raftMinTimeout=config.election_timeout_s_min,
         raftMaxTimeout=config.election_timeout_s_max,
         appendEntriesPeriod=config.heartbeat_s,
-        leaderFallbackTimeout=config.election_timeout_s_max,  # CheckQuorum timeout
+        leaderFallbackTimeout=math.inf,  # `Election` implements CheckQuorum
         connectionTimeout=max(3.5, config.election_timeout_s_max),  # unused, but validated
         appendEntriesUseBatch=True,
         appendEntriesBatchSizeBytes=config.batch_bytes,

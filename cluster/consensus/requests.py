@@ -1,8 +1,9 @@
 """Forwards requests to the leader, and serves requests forwarded by other managers.
 
 A request goes directly to the local core on the leader, and over the mesh on a follower. It is
-resent unchanged after a leader change or a timeout, so callers must make their requests idempotent.
-Commands do this with a session ID and a sequence number.
+resent unchanged when the leader or a connection to it changes, so callers must make their requests
+idempotent. Commands do this with a session ID and a sequence number. Nothing else can lose a
+response, so a request is not resent just because the leader is slow.
 """
 
 from __future__ import annotations
@@ -26,15 +27,8 @@ from cluster.consensus.network.transport import Mesh
 from cluster.consensus.sessions import ApplyResult
 from cluster.model.errors import UnavailableError
 
-_RETRY_S = 2.0
-"""Time after which an unanswered append or read is resent.
-
-By then, either the response was lost or the leader has no quorum. A retry is safe in both cases.
-"""
-_RETRY_CHANGE_S = 15.0
-"""Retry timeout for membership changes, which may have to wait for a joining manager."""
-_SWEEP_S = 0.25
-"""Interval between scans for overdue requests, which is cheaper than one timer per request."""
+_SERVE_S = 60.0
+"""Time after which the leader answers an unfinished forwarded request with `RETRY`."""
 _NO_LEADER_S = 0.05
 """Delay before resending a request after a `RETRY` response."""
 _SERVED_MAX = 8192
@@ -59,8 +53,6 @@ class LeaderResponse(NamedTuple):
 class _PendingRequest(NamedTuple):
     leader: str
     future: asyncio.Future[ForwardedResponse]
-    retry_at: float
-    """Time at which to resend the request, on the event loop's clock."""
 
 
 class RequestForwarder:
@@ -76,7 +68,6 @@ class RequestForwarder:
         self._loop = asyncio.get_running_loop()
         self._number = 0
         self._pending: dict[int, _PendingRequest] = {}
-        self._sweep_at = 0.0
         self._served = 0
         self._changed: set[asyncio.Future[None]] = set()
         self._failure = ""
@@ -136,15 +127,6 @@ class RequestForwarder:
         if node_id == self._core.leader_id:
             self.leadership_changed()
 
-    def retry_overdue(self) -> None:
-        """Retry timed-out requests. Scans are rate-limited, so frequent calls are cheap."""
-        now = self._loop.time()
-        if now < self._sweep_at:
-            return
-        self._sweep_at = now + _SWEEP_S
-        for number in [n for n, request in self._pending.items() if request.retry_at < now]:
-            self._complete(number, _retry(number))
-
     def on_response(self, node_id: str, response: ForwardedResponse) -> None:
         """Complete the pending request that matches a peer's response, if there is one."""
         request = self._pending.get(response.number)
@@ -158,9 +140,7 @@ class RequestForwarder:
             return
         self._served += 1
         # `SubmitDone` is not always called, so a timer guarantees a response.
-        timer = self._loop.call_later(
-            _retry_timeout_s(request.kind), lambda: reply(ResponseStatus.RETRY, 0, b"")
-        )
+        timer = self._loop.call_later(_SERVE_S, lambda: reply(ResponseStatus.RETRY, 0, b""))
 
         def reply(status: ResponseStatus, index: int, payload: bytes) -> None:
             if timer.cancelled():
@@ -217,9 +197,7 @@ class RequestForwarder:
         self._number += 1
         number = self._number
         future: asyncio.Future[ForwardedResponse] = self._loop.create_future()
-        self._pending[number] = _PendingRequest(
-            leader, future, self._loop.time() + _retry_timeout_s(kind)
-        )
+        self._pending[number] = _PendingRequest(leader, future)
         if self._core.is_leader:
             self._driver.guard(
                 partial(self._serve, kind, payload, partial(self._respond_locally, number))
@@ -247,11 +225,6 @@ def fail(future: asyncio.Future[Any], reason: str) -> None:
     """Fail a pending future with an `UnavailableError` that gives `reason`."""
     if not future.done():
         future.set_exception(UnavailableError(reason))
-
-
-def _retry_timeout_s(kind: RequestKind) -> float:
-    is_quick = kind is RequestKind.APPEND or kind is RequestKind.READ
-    return _RETRY_S if is_quick else _RETRY_CHANGE_S
 
 
 def _retry(number: int) -> ForwardedResponse:

@@ -8,6 +8,7 @@ state is checked at the end.
 from __future__ import annotations
 
 import heapq
+import math
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -53,6 +54,7 @@ CLUSTER = "c"
 CONFIG = RaftConfig(
     election_timeout_s_min=0.4,
     election_timeout_s_max=1.4,
+    busy_timeout_s=1.5,  # some random stalls must cause elections
     heartbeat_s=0.1,
     snapshot_entries=25,
     trailing_entries=6,
@@ -100,11 +102,15 @@ class SimNode:
         self.epochs: dict[str, int] = {}
         """Epoch of each open outgoing connection, by peer."""
         self.in_flight: Counter[str] = Counter()
+        self.lost_since: dict[str, float] = {}
+        """For each peer whose host is dead, the time of the first message that was sent to it."""
+        self.is_host_dead = False
         self.is_paused = False
         self.held: list[Callable[[], object]] = []
         self.is_kicked = False
         self.alarm = 0
-        sessions = Sessions(self.ledger, sessions_max=CONFIG.sessions_max)
+        config = world.config
+        sessions = Sessions(self.ledger, sessions_max=config.sessions_max)
         disk = world.disks[node_id]
         if initial is not None:
             initialize_storage(
@@ -120,9 +126,9 @@ class SimNode:
         self.wal: Wal = load_wal(disk, node_id=node_id, cluster_id=CLUSTER, data_key=KEY)
         self.disk_id = self.wal.identity.disk_id
         self.core = RaftCore(
-            config=CONFIG,
+            config=config,
             wal=self.wal,
-            snapshots=SnapshotStore(disk, data_key=KEY, chunk_bytes=CONFIG.chunk_bytes),
+            snapshots=SnapshotStore(disk, data_key=KEY, chunk_bytes=config.chunk_bytes),
             sessions=sessions,
             sender=self,
             background=self.in_background,
@@ -159,7 +165,10 @@ class SimNode:
     def send(self, node_id: str, message: EngineMessage) -> None:
         """Check a message against the invariants, and transmit it if the peer is connected."""
         self.world.checker.check_message(self, message)
-        if node_id in self.epochs:
+        peer = self.world.nodes.get(node_id)
+        if peer is not None and peer.is_host_dead:
+            self.lost_since.setdefault(node_id, self.world.now)
+        elif node_id in self.epochs:
             self.world.transmit(self, node_id, encode(message))
 
     def flush(self) -> None:
@@ -172,6 +181,14 @@ class SimNode:
     def waiting_bytes(self, node_id: str) -> int:
         """Return the number of bytes in flight to a peer."""
         return self.in_flight[node_id]
+
+    def unacknowledged_s(self, node_id: str) -> float:
+        """Return the time since the first message that a peer's dead host has not received."""
+        if node_id in self.lost_since:
+            return self.world.now - self.lost_since[node_id]
+        peer = self.world.nodes.get(node_id)
+        is_connected = peer is not None and node_id in self.epochs and self.node_id in peer.epochs
+        return 0.0 if is_connected else math.inf
 
     # Driver.
 
@@ -208,6 +225,25 @@ class SimNode:
         for call in held:
             self.enter(call)
         self.kick()
+
+    def stall(self, seconds: float) -> None:
+        """Block the event loop, while the host still acknowledges and buffers messages."""
+        self.is_paused = True
+        self.world.later(seconds, self.resume)
+
+    def overload(self, lag_s: tuple[float, float], until: float) -> None:
+        """Make each turn of the event loop take a random time in `lag_s`, until the given time.
+
+        A turn handles the input that has arrived. The tick that this causes runs in the next turn.
+        """
+        self.resume()
+        if self.world.now < until:
+            self.is_paused = True
+            self.world.later(self.world.rng.uniform(*lag_s), self.overload, lag_s, until)
+
+    def cut_power(self) -> None:
+        """Stop the host for good, without closing its connections."""
+        self.is_host_dead = self.is_paused = True
 
     def in_background(self, job: Callable[[], _T], done: Callable[[_T], None]) -> None:
         """Run a job and then its callback, each after a random delay."""
@@ -396,8 +432,15 @@ class World:
     """A simulated cluster of managers `n0` to `n<size - 1>`, of which `voters` start as members."""
 
     def __init__(
-        self, seed: int, *, size: int = 5, voters: int = 3, power_loss: bool = True
+        self,
+        seed: int,
+        *,
+        size: int = 5,
+        voters: int = 3,
+        power_loss: bool = True,
+        config: RaftConfig = CONFIG,
     ) -> None:
+        self.config = config
         self.rng = Random(seed)
         self.now = 0.0
         self.power_loss = power_loss
@@ -569,8 +612,7 @@ class World:
     def _pause(self) -> None:
         node = self._pick_node()
         if not node.is_paused:
-            node.is_paused = True
-            self.later(self.rng.uniform(0.2, 2.5), node.resume)
+            node.stall(self.rng.uniform(0.2, 2.5))
 
     def _kill(self) -> None:
         self.crash(self._pick_node().node_id)

@@ -12,11 +12,15 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
+import ssl
+import struct
 from collections.abc import Callable
 from typing import Protocol, cast
 
 from cluster.consensus.errors import MalformedMessageError
+from cluster.consensus.members import Address
 from cluster.consensus.messages import (
     FrameBuffer,
     Hello,
@@ -32,14 +36,27 @@ from cluster.consensus.network.identity import CertificateIdentity, certificate_
 
 WAITING_BYTES_MAX = 16 * 1024 * 1024
 """Send buffer size above which a slow peer is disconnected."""
-HANDSHAKE_TIMEOUT_S = 5.0
-"""Time allowed for an incoming connection to send `Hello`."""
+HANDSHAKE_TIMEOUT_S = 60.0
+"""Time allowed for a handshake between managers.
+
+It is long because each step waits for a possibly busy event loop. The kernel detects a dead host
+much sooner.
+"""
 _USER_TIMEOUT_MS = 3000
 """Time after which a connection with unacknowledged data is closed (`TCP_USER_TIMEOUT`).
 
 Without it, a connection would stall in the kernel's retransmission backoff after a partition heals.
 """
+_BACKLOG_TIMEOUT_MS = 60_000
+"""`TCP_USER_TIMEOUT` while a busy peer's receive window may be closed.
+
+The kernel also applies the timeout to a closed window, although the peer's host responds.
+"""
+_BACKLOG_BYTES = 16 * 1024
+"""Size of a write that may close the peer's receive window."""
 _KEEPALIVE_IDLE_S, _KEEPALIVE_INTERVAL_S, _KEEPALIVE_COUNT = 2, 1, 3
+_TCP_INFO = struct.Struct("=2xBB20xI28xI84xI")
+"""From Linux's `struct tcp_info`: retransmits, probes, unacked, last_ack_recv and notsent_bytes."""
 
 
 class OutgoingConnection(asyncio.Protocol):
@@ -61,11 +78,36 @@ class OutgoingConnection(asyncio.Protocol):
         self._queue: list[bytes] = []
         self._queued_bytes = 0
         self._transport: asyncio.Transport | None = None
+        self._socket: socket.socket
+        self._clock = loop.time
+        self._in_flight_since = 0.0
+
+    async def connect(self, address: Address, context: ssl.SSLContext, node_id: str) -> None:
+        """Open the TCP connection and complete the TLS handshake.
+
+        The kernel times out the TCP handshake, because a timer on the event loop would also expire
+        when this manager is busy. A peer is therefore reached soon after a partition heals.
+
+        Raises:
+            OSError: If the host does not respond, or a handshake fails.
+        """
+        loop = asyncio.get_running_loop()
+        family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
+        self._socket = socket.socket(family, proto=socket.IPPROTO_TCP)  # so asyncio sets NODELAY
+        try:
+            self._socket.setblocking(False)
+            set_dead_peer_timeouts(self._socket)
+            await loop.sock_connect(self._socket, address)
+        except BaseException:
+            self._socket.close()
+            raise
+        await loop.create_connection(
+            lambda: self, sock=self._socket, ssl=context, server_hostname=node_id
+        )
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send `Hello` if the certificate identifies the expected peer, and abort otherwise."""
         self._transport = cast("asyncio.Transport", transport)
-        set_dead_peer_timeouts(transport)
         if not self._is_expected(certificate_identity(transport)):
             self.abort()
             return
@@ -96,7 +138,18 @@ class OutgoingConnection(asyncio.Protocol):
     @property
     def is_open(self) -> bool:
         """Whether the connection is established and not closing."""
-        return self._transport is not None and not self._transport.is_closing()
+        is_closing = self._transport is None or self._transport.is_closing()
+        return not is_closing and self._socket.fileno() >= 0  # TLS learns of a reset a turn later
+
+    @property
+    def unacknowledged_s(self) -> float:
+        """Time for which the peer's host has acknowledged none of the data in flight."""
+        if not self.is_open:
+            return math.inf
+        _, probes, unacked, last_ack_ms, _ = self._tcp_info()
+        if probes > 1:  # the data cannot even be sent, and the host does not respond
+            return math.inf
+        return min(self._clock() - self._in_flight_since, last_ack_ms / 1000) if unacked else 0.0
 
     def send(self, frame: bytes) -> None:
         """Queue a frame until `flush`."""
@@ -107,8 +160,10 @@ class OutgoingConnection(asyncio.Protocol):
         """Write the queued frames, and abort if the send buffer exceeds its limit."""
         queue, self._queue = self._queue, []
         self._queued_bytes = 0
-        if queue and self._transport is not None and not self._transport.is_closing():
-            self._transport.write(b"".join(queue))
+        if queue and self._transport is not None and self.is_open:
+            data = b"".join(queue)
+            self._before_write(len(data))
+            self._transport.write(data)
             if self._transport.get_write_buffer_size() > WAITING_BYTES_MAX:
                 self.abort()
 
@@ -117,6 +172,20 @@ class OutgoingConnection(asyncio.Protocol):
         # On CPython 3.11.2, abort() fails if a closing transport has released its TLS state.
         if self._transport is not None and not self._transport.is_closing():
             self._transport.abort()
+
+    def _tcp_info(self) -> tuple[int, ...]:
+        info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        return _TCP_INFO.unpack(info)
+
+    def _before_write(self, size_bytes: int) -> None:
+        """Record when data goes in flight, and choose the time for which it may stay there."""
+        retransmits, probes, unacked, _, unsent_bytes = self._tcp_info()
+        if not unacked:
+            self._in_flight_since = self._clock()
+        has_backlog = unsent_bytes or size_bytes > _BACKLOG_BYTES
+        is_host_up = not retransmits and probes <= 1
+        timeout_ms = _BACKLOG_TIMEOUT_MS if has_backlog and is_host_up else _USER_TIMEOUT_MS
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
 
     def _handle_reply(self, message: Message) -> None:
         if self.handshake_reply.done() or not isinstance(message, Welcome | Refused):
@@ -160,6 +229,8 @@ class IncomingConnection(asyncio.Protocol):
         self.node_id = ""
         """The peer's node ID, taken from its certificate."""
         self.epoch = (0, 0)
+        self.is_used = False
+        """Whether the handler has received a message after the handshake."""
         self._handler = handler
         self._frames = FrameBuffer()
         self._is_established = False
@@ -169,7 +240,7 @@ class IncomingConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Check the peer's certificate and start the handshake timer."""
         self._transport = cast("asyncio.Transport", transport)
-        set_dead_peer_timeouts(transport)
+        set_dead_peer_timeouts(transport.get_extra_info("socket"))
         identity = certificate_identity(transport)
         if not self._handler.may_connect(self, identity):
             self.abort()
@@ -241,9 +312,8 @@ class IncomingConnection(asyncio.Protocol):
             self._timer = None
 
 
-def set_dead_peer_timeouts(transport: asyncio.BaseTransport) -> None:
+def set_dead_peer_timeouts(sock: socket.socket | None) -> None:
     """Enable TCP keepalive and `TCP_USER_TIMEOUT`, so that the kernel detects a dead peer."""
-    sock = transport.get_extra_info("socket")
     if sock is None or sock.family not in {socket.AF_INET, socket.AF_INET6}:
         return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _USER_TIMEOUT_MS)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import ssl
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -33,17 +34,16 @@ from cluster.consensus.messages import (
     Welcome,
     encode,
 )
-from cluster.consensus.network.connections import IncomingConnection, OutgoingConnection
+from cluster.consensus.network.connections import (
+    HANDSHAKE_TIMEOUT_S,
+    IncomingConnection,
+    OutgoingConnection,
+)
 from cluster.consensus.network.identity import CertificateIdentity, is_manager_of
 from cluster.consensus.storage.wal import Identity
 
 ALPN = "hivewire-raft/1"
 
-_DIAL_S = 2.0
-"""Timeout for connecting and completing the handshake.
-
-It expires before the second SYN retransmission, so a peer is reached soon after a partition heals.
-"""
 _REDIAL_S_MIN, _REDIAL_S_MAX = 0.1, 1.0
 _HANDSHAKES_MAX = 64
 """Maximum number of incoming connections that have not sent `Hello` yet."""
@@ -59,7 +59,10 @@ class MeshEvents(Protocol):
         ...
 
     def session_changed(self, node_id: str) -> None:
-        """Handle the opening or closing of the outgoing connection to a peer."""
+        """Handle a change of the connections with a peer, during which messages may be lost.
+
+        The outgoing connection has opened or closed, or the peer has begun to use a new one.
+        """
         ...
 
     def address_seen(self, member: Member) -> None:
@@ -203,6 +206,14 @@ class Mesh:
         connection = self._out.get(node_id)
         return 0 if connection is None else connection.waiting_bytes
 
+    def unacknowledged_s(self, node_id: str) -> float:
+        """Return for how long a peer's host has not acknowledged data. Infinite if cut off.
+
+        A peer without a connection to this manager is cut off, even if its host responds.
+        """
+        connection = self._out.get(node_id) if node_id in self._in else None
+        return math.inf if connection is None else connection.unacknowledged_s
+
     def pause_reading(self) -> None:
         """Stop reading from all peers until `resume_reading`, which applies TCP backpressure."""
         self._is_paused = True
@@ -276,6 +287,9 @@ class Mesh:
     def receive(self, connection: IncomingConnection, message: PeerMessage) -> None:
         """Deliver a message unless a newer connection from the same peer has replaced this one."""
         if self._in.get(connection.node_id) is connection:
+            if not connection.is_used:  # the peer dropped its messages until now
+                connection.is_used = True
+                self._events.session_changed(connection.node_id)
             self._events.message_received(connection.node_id, message)
 
     def lost(self, connection: IncomingConnection) -> None:
@@ -361,14 +375,8 @@ class Mesh:
             hello=hello, is_expected=lambda i: self._is_peer(i, node_id)
         )
         try:
-            async with asyncio.timeout(_DIAL_S):
-                await asyncio.get_running_loop().create_connection(
-                    lambda: connection,
-                    host,
-                    port,
-                    ssl=self._client_context(),
-                    server_hostname=node_id,
-                )
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                await connection.connect((host, port), self._client_context(), node_id)
                 reply = await connection.handshake_reply
             if not self._is_welcome(node_id, member, reply):
                 return False

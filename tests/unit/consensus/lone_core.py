@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import TypeVar
@@ -76,6 +77,8 @@ class LoneCore:
         self.unsynced_sends: list[EngineMessage] = []
         """Messages that were sent while the log had unsynced records."""
         self.peers: dict[str, Member] = {}
+        self.live_hosts: set[str] = set()
+        """The peers whose hosts acknowledge data."""
         self.jobs: list[Callable[[], None]] = []
         previous, last = BOOTSTRAP_LOG
         state = Sessions(Echo(), sessions_max=8).dump()()
@@ -122,6 +125,9 @@ class LoneCore:
 
     def waiting_bytes(self, node_id: str) -> int:  # noqa: ARG002
         return 0
+
+    def unacknowledged_s(self, node_id: str) -> float:
+        return 0.0 if node_id in self.live_hosts else math.inf
 
     def in_background(self, job: Callable[[], _T], done: Callable[[_T], None]) -> None:
         self.jobs.append(lambda: done(job()))

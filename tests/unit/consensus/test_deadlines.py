@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from cluster.consensus.deadlines import Deadlines
+from tests.unit.virtual_time import virtual
 
 
 async def never() -> None:
@@ -55,3 +56,20 @@ async def test_shorter_outer_timeout_cancels_nested_call() -> None:
 
     with pytest.raises(TimeoutError):
         await deadlines.run(inner(), 0.01)
+
+
+@pytest.mark.parametrize(
+    ("extend_until_s", "expected_s"), [(0.0, 10.0), (25.0, 30.0), (99.0, 55.0)]
+)
+@virtual
+async def test_timeout_restarts_while_allowed_up_to_its_limit(
+    extend_until_s: float, expected_s: float
+) -> None:
+    clock = asyncio.get_running_loop().time
+    begun = clock()
+    deadlines = Deadlines(lambda: clock() < begun + extend_until_s)
+
+    with pytest.raises(TimeoutError):
+        await deadlines.run(never(), 10.0, 55.0)
+
+    assert clock() - begun == pytest.approx(expected_s)
