@@ -23,6 +23,8 @@ REPORT_TIMEOUT_S = 5.0
 Managers send a report every second, and a failed attempt takes 3 seconds to time out.
 """
 REPORT_TIMEOUT_S_MAX = 320.0
+ROUND_TRIPS_PER_REPORT = 4
+"""A report may need a new TCP connection and a TLS handshake, and may have to be repeated."""
 CHECK_S = 1.0
 MISSES_MAX = 2
 """Number of consecutive failed health checks after which the leader transfers leadership.
@@ -39,6 +41,8 @@ class LeaderHealthCheck:
     each transfer, until a majority reports again. Otherwise, two managers that cannot reach each
     other would pass leadership back and forth, because neither can tell which one is at fault. No
     leader would then last long enough to detect failed nodes.
+
+    The time also grows while the managers are overloaded, which a new leader would make worse.
     """
 
     def __init__(
@@ -46,6 +50,7 @@ class LeaderHealthCheck:
         others: Callable[[], Collection[str]],
         reporting: Callable[[float], Collection[str]],
         hand_over: Callable[[], Awaitable[None]],
+        slack_s: Callable[[], float],
     ) -> None:
         """Initialize the check without starting it.
 
@@ -54,22 +59,27 @@ class LeaderHealthCheck:
             reporting: Returns the IDs of the managers that reported within the given number of
                 seconds.
             hand_over: Transfers leadership to another manager. May raise ClusterError.
+            slack_s: Returns the time that overload may add to a round trip between managers.
         """
         self._others = others
         self._reporting = reporting
         self._hand_over = hand_over
+        self._slack_s = slack_s
         self._timeout_s = REPORT_TIMEOUT_S
 
     async def lead(self) -> None:
         """Run the check until canceled. Call this only while this manager is the leader."""
+        clock = asyncio.get_running_loop().time
+        begun = clock()
         await asyncio.sleep(self._timeout_s)
         misses = 0
         while True:
             others = {*self._others()}
-            silent = others - {*self._reporting(self._timeout_s)}
+            allowed_s = self._timeout_s + ROUND_TRIPS_PER_REPORT * self._slack_s()
+            silent = others - {*self._reporting(allowed_s)}
             if is_majority_reporting(len(others), len(silent)):
                 misses, self._timeout_s = 0, REPORT_TIMEOUT_S
-            else:
+            elif clock() >= begun + allowed_s:
                 misses += 1
             if misses >= MISSES_MAX:
                 misses = 0

@@ -181,6 +181,7 @@ class Manager:
             others=lambda: self.raft.members().keys() - {record.node},
             reporting=self.sessions.reporting,
             hand_over=self.raft.transfer_leadership,
+            slack_s=lambda: self.raft.slack_s,
         )
         self._events = EventHistory(backend)
         self._backend = backend

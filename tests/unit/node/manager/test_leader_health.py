@@ -45,8 +45,9 @@ class Manager:
         self.silent_since = silent_since
         self.handed_over: list[float] = []
         self.refusals = 0
+        self.slack_s = 0.0
         self._leader_health = LeaderHealthCheck(
-            lambda: {"m2", "m3"}, self._reporting, self._hand_over
+            lambda: {"m2", "m3"}, self._reporting, self._hand_over, lambda: self.slack_s
         )
 
     async def lead(self, seconds: float) -> None:
@@ -93,6 +94,16 @@ async def test_leader_stays_when_reports_are_briefly_late() -> None:
         20.0 + REPORT_TIMEOUT_S + CHECK_S / 2, manager.silent_since.clear
     )
     await manager.lead(60.0)
+    assert not manager.handed_over
+
+
+@pytest.mark.parametrize("silent_since", [0.0, 20.0])
+@virtual
+async def test_leader_stays_when_reports_are_late_during_overload(silent_since: float) -> None:
+    manager = Manager({"m2": silent_since, "m3": silent_since})
+    manager.slack_s = 12.0
+    asyncio.get_running_loop().call_at(silent_since + 45.0, manager.silent_since.clear)
+    await manager.lead(90.0)
     assert not manager.handed_over
 
 
