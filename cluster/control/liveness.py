@@ -4,6 +4,10 @@ A node is DOWN after three missed heartbeats. It is DOWN sooner if it has no ses
 declared it dead, unless the operator has raised the heartbeat period. A node that announces a
 daemon restart is DISCONNECTED instead, for at most `RESTART_GRACE_S`.
 
+Under overload, silence is weak evidence. A node that would be DOWN is then only overdue, and keeps
+its state for the allowance of the leader, of the node's manager or of the node, whichever is
+largest (see `cluster.aio.overload`).
+
 All timers run on the leader's monotonic clock, and only their expiry is replicated
 (`Node.absence`), so a wall-clock jump has no effect. A new leader restarts the running timers: it
 may wait longer than its predecessor, but never less.
@@ -73,6 +77,8 @@ class LivenessSample:
     """Whether the node currently has an open connection (session) to any manager."""
     is_restarting: bool = False
     """Whether the node announced a daemon restart in its latest session."""
+    allowance_s: float = 0.0
+    """Additional time to wait for the node, because it or its manager is overloaded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +95,8 @@ class LivenessInputs:
 
     After the cluster has lost its Raft quorum, all nodes count as unseen.
     """
+    allowance_s: float = 0.0
+    """Additional time to wait for every node, because the leader is overloaded."""
 
 
 @dataclass(slots=True)
@@ -98,6 +106,12 @@ class _Timers:
     heartbeat_at: float
     period_s: float
     """The heartbeat period that the node may have been using at `heartbeat_at`."""
+    allowance_s: float = 0.0
+    """That of the latest sample, which may expire before the allowance does."""
+    overdue_since: float | None = None
+    """Since when the node would be DOWN without an allowance."""
+    was_unseen: bool = False
+    """Whether the node was in `LivenessInputs.unseen` at `overdue_since`."""
     restarting_since: float | None = None
     silent_since: float | None = None
     """When the node missed its first heartbeat. None unless it is DOWN."""
@@ -126,16 +140,17 @@ class LivenessMonitor:
         """
         term_s = now - inputs.started_at
         self._observe(snapshot, inputs, now)
-        states = {it.id: self._state(it, inputs, term_s) for it in snapshot.nodes.values()}
+        states = {it.id: self._patient_state(it, inputs, term_s) for it in snapshot.nodes.values()}
         for node in snapshot.nodes.values():
-            self._enter(node, states[node.id], inputs, term_s)
+            self._enter(node, states[node.id], term_s)
         held = self._held(inputs, term_s)
         changes: list[Change] = []
         for node in snapshot.nodes.values():
             state, since = states[node.id], self._timers[node.id].silent_since
             absence = None
             if since is not None:
-                absence = Absence(_expired_delay_s(snapshot, node, term_s - since), node.id in held)
+                silent_s = term_s - since - inputs.allowance_s
+                absence = Absence(_expired_delay_s(snapshot, node, silent_s), node.id in held)
             if (state, absence) != (node.state, node.absence):
                 message = _message(node, state, absence)
                 changes.append(SetNodeState(node.id, state, message, now, absence))
@@ -158,11 +173,23 @@ class LivenessMonitor:
         }
         for node_id, timers in self._timers.items():
             if sample := inputs.samples.get(node_id):
+                timers.allowance_s = sample.allowance_s
                 timers.heartbeat_at = max(
                     timers.heartbeat_at, min(sample.last_heartbeat_at, now) - origin
                 )
             knows_period = timers.heartbeat_at > self._period_changed_at + PERIOD_DELIVERY_S
             timers.period_s = period_s if knows_period else max(period_s, timers.period_s)
+
+    def _patient_state(self, node: Node, inputs: LivenessInputs, term_s: float) -> NodeState:
+        """Return the node's next state, postponing DOWN by the allowance."""
+        timers, state = self._timers[node.id], self._state(node, inputs, term_s)
+        if state is not NodeState.DOWN or node.state is NodeState.DOWN:
+            timers.overdue_since = None
+            return state
+        if timers.overdue_since is None:
+            timers.overdue_since, timers.was_unseen = term_s, node.id in inputs.unseen
+        allowance_s = max(inputs.allowance_s, timers.allowance_s)
+        return state if term_s >= timers.overdue_since + allowance_s else node.state
 
     def _state(self, node: Node, inputs: LivenessInputs, term_s: float) -> NodeState:
         timers, sample = self._timers[node.id], inputs.samples.get(node.id)
@@ -189,7 +216,7 @@ class LivenessMonitor:
         is_down = is_confirmed_dead or term_s >= timers.heartbeat_at + grace_s
         return NodeState.DOWN if is_down else node.state
 
-    def _enter(self, node: Node, state: NodeState, inputs: LivenessInputs, term_s: float) -> None:
+    def _enter(self, node: Node, state: NodeState, term_s: float) -> None:
         """Start or reset the timers that belong to a state."""
         timers = self._timers[node.id]
         if state is NodeState.READY:
@@ -202,7 +229,7 @@ class LivenessMonitor:
                 timers.silent_since, is_held = term_s - absence.elapsed_s, absence.is_held
             else:
                 timers.silent_since = self._missed_at(timers, term_s)
-                is_held = node.id in inputs.unseen and timers.heartbeat_at <= 0
+                is_held = timers.was_unseen and timers.heartbeat_at <= 0
             timers.is_earlier_failure = node.state is NodeState.DOWN and not is_held
             timers.held_until = term_s + HOLD_S if is_held else -math.inf
 

@@ -130,9 +130,10 @@ def notice_dead_peer(tcp: object) -> None:
     """Enable TCP keepalive and a user timeout, so that the kernel detects an unreachable peer.
 
     Args:
-        tcp: The `socket` extra info of an asyncio transport. Anything but an IP socket is ignored.
+        tcp: The `socket` extra info of an asyncio transport, or a socket. Anything but an IP socket
+            is ignored.
     """
-    if not isinstance(tcp, trsock.TransportSocket):
+    if not isinstance(tcp, trsock.TransportSocket | socket.socket):
         return
     if tcp.family not in {socket.AF_INET, socket.AF_INET6}:
         return

@@ -5,6 +5,9 @@ out, it tries another one immediately. Only after all have failed does it back o
 seconds, as SwarmKit's agent does. Without a manager, the node keeps running its last assignment.
 Task statuses are resent, across sessions, until a manager has committed them.
 
+Timeouts grow while this node or its manager is slow (see `cluster.aio.overload`), and after all
+managers have failed to open a session in time.
+
 The `SessionAgent` always receives the latest complete state from a separate asyncio task, so a slow
 agent does not affect the session.
 """
@@ -19,6 +22,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Annotated, Protocol
 
+from cluster.aio.overload import OverloadMeter
 from cluster.aio.task_group import TaskGroup
 from cluster.dispatch.assignments import managers_in
 from cluster.dispatch.channel import Channel, CloseCode
@@ -30,7 +34,7 @@ from cluster.dispatch.client_session import (
 )
 from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
 from cluster.dispatch.inbox import AssignmentInbox
-from cluster.dispatch.messages import DialBack, ManagerAddress, Registration
+from cluster.dispatch.messages import NODE_ALLOWANCE_S_MAX, DialBack, ManagerAddress, Registration
 from cluster.dispatch.outbox import StatusOutbox
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import ClusterError
@@ -78,8 +82,11 @@ class SessionAgent(Protocol):
         ...
 
 
-Connect = Callable[[ManagerAddress], Awaitable[Channel]]
-"""Opens a session channel (see `ManagerClient.open_session`), or raises ClusterError."""
+Connect = Callable[[ManagerAddress, float], Awaitable[Channel]]
+"""Opens a session channel (see `ManagerClient.open_session`), or raises ClusterError.
+
+The second argument is the number of seconds to add to the timeout.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +121,10 @@ class _Round:
     node's.
     """
     number: int = 0
+    extra_s: float = 0.0
+    """Added to the timeouts for opening a session, because the previous round was slow."""
+    slowest_s: float = 0.0
+    """Duration of the longest attempt that ended without an assignment."""
 
 
 class SessionClient:
@@ -146,6 +157,7 @@ class SessionClient:
         self._rng = rng
         self._timing = timing or ClientTiming()
         self._loop = asyncio.get_running_loop()
+        self._overload = OverloadMeter(NODE_ALLOWANCE_S_MAX)
         self._inbox = AssignmentInbox()
         self._outbox = StatusOutbox()
         self._tickets: asyncio.Queue[str] = asyncio.Queue(NODE_DIAL_BACKS_MAX)
@@ -213,6 +225,7 @@ class SessionClient:
     async def run(self) -> None:
         """Keep a session open, and serve reverse tunnel requests, until canceled."""
         async with TaskGroup() as group:
+            group.create_task(self._overload.run())
             group.create_task(self._deliver())
             group.create_task(self._keep_session())
             while True:  # a tunnel outlives the session that requested it
@@ -241,14 +254,19 @@ class SessionClient:
                 current = await self._pause(current)
                 continue
             manager = self._rng.choice(choice)
-            self._assigned_at = None
-            lost = await self._session(manager)
+            self._assigned_at, began_at = None, self._loop.time()
+            lost = await self._session(manager, current.extra_s)
+            if not self._has_assignment():
+                current.slowest_s = max(current.slowest_s, self._loop.time() - began_at)
             if self._was_stable():
                 current = _Round()
             current.tried.add(manager.node)
             current.behind += lost.code == CloseCode.BEHIND
             if lost.code == CloseCode.REMOVED:
                 self.removed.set()
+
+    def _has_assignment(self) -> bool:
+        return self._assigned_at is not None
 
     def _was_stable(self) -> bool:
         """Return whether the last session lasted long enough to reset the backoff."""
@@ -273,18 +291,18 @@ class SessionClient:
         with suppress(TimeoutError):
             async with asyncio.timeout(pause_s):
                 await self._restarting.wait()
-        return _Round(number=last.number + 1)
+        return _Round(number=last.number + 1, extra_s=min(2 * last.slowest_s, NODE_ALLOWANCE_S_MAX))
 
-    async def _session(self, manager: ManagerAddress) -> SessionLostError:
+    async def _session(self, manager: ManagerAddress, extra_s: float) -> SessionLostError:
         try:
-            channel = await self._connect(manager)
+            channel = await self._connect(manager, max(extra_s, self._overload.allowance_s))
         except ClusterError as error:
             lost = SessionLostError(str(error))
         else:
             self._manager, self._channel = manager.node, channel
             self._sessions += 1
             try:
-                lost = await self._run_session(channel)
+                lost = await self._run_session(channel, extra_s)
             finally:
                 self._manager = self._channel = self._current = None
         if self._is_disconnecting:
@@ -298,7 +316,7 @@ class SessionClient:
         self._last_error = str(lost)
         return lost
 
-    async def _run_session(self, channel: Channel) -> SessionLostError:
+    async def _run_session(self, channel: Channel, extra_s: float) -> SessionLostError:
         context = SessionContext(
             inbox=self._inbox,
             outbox=self._outbox,
@@ -307,9 +325,10 @@ class SessionClient:
             assigned=self._on_assignment,
             dial_back=self._on_ticket,
             restarting=self._restarting,
+            overload=self._overload,
         )
         self._current = ClientSession(channel, context, self._timing.session, self._rng)
-        return await self._current.run()
+        return await self._current.run(extra_s)
 
     def _on_ticket(self, request: DialBack) -> None:
         with suppress(asyncio.QueueFull):

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from itertools import count
 from random import Random
 from typing import assert_never
 
+from cluster.aio.overload import OverloadMeter
 from cluster.aio.task_group import TaskGroup
 from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
 from cluster.dispatch.cluster_info import patch
@@ -48,7 +50,7 @@ HEARTBEAT_JITTER = 0.1
 
 @dataclass(frozen=True, slots=True)
 class SessionTiming:
-    """Timeouts for a manager's responses within a session."""
+    """Timeouts for a manager's responses within a session, without the allowance for overload."""
 
     welcome_s: float = 2.0
     ack_s: float = 2.0
@@ -76,6 +78,8 @@ class SessionContext:
     dial_back: Callable[[DialBack], None]
     restarting: asyncio.Event
     """Set when the daemon is about to stop."""
+    overload: OverloadMeter
+    """Extends the timeouts, and learns the manager's response times."""
 
 
 class ClientSession:
@@ -89,7 +93,7 @@ class ClientSession:
         self._timing = timing
         self._rng = rng
         self._loop = asyncio.get_running_loop()
-        self._received_at = self._loop.time()
+        self._has_received = asyncio.Event()
         self._info: ClusterInfo | None = None
         """The cluster info received in this session, to which differences apply."""
         self._period_s = 5.0
@@ -97,11 +101,14 @@ class ClientSession:
         self._conditions = context.registration.description.conditions
         self._acks: asyncio.Queue[int] = asyncio.Queue()
 
-    async def run(self) -> SessionLostError:
-        """Exchange messages until the session is lost, and return the reason."""
+    async def run(self, extra_s: float) -> SessionLostError:
+        """Exchange messages until the session is lost, and return the reason.
+
+        `extra_s` is added to the timeout for the manager's first message.
+        """
         lost = SessionLostError("ended")
         try:
-            await self._handshake()
+            await self._handshake(self._timing.welcome_s + extra_s)
             async with TaskGroup() as group:
                 group.create_task(self._listen())
                 group.create_task(self._send_heartbeats())
@@ -124,10 +131,10 @@ class ClientSession:
             self._conditions = conditions
             self._beat_now.set()
 
-    async def _handshake(self) -> None:
+    async def _handshake(self, timeout_s: float) -> None:
         self._context.inbox.begin_session()
         await self._send(Hello(self._context.registration, self._context.inbox.sequence))
-        async with asyncio.timeout(self._timing.welcome_s):
+        async with self._await_response(timeout_s):
             welcome = decode_from_manager_untrusted(await self._channel.receive())
         if not isinstance(welcome, Welcome):
             raise MalformedMessageError(
@@ -138,7 +145,7 @@ class ClientSession:
     async def _listen(self) -> None:
         while True:
             message = decode_from_manager_untrusted(await self._channel.receive())
-            self._received_at = self._loop.time()
+            self._has_received.set()
             await self._receive(message)
 
     async def _receive(self, message: ManagerMessage) -> None:
@@ -178,30 +185,32 @@ class ClientSession:
         self._context.informed(info)
 
     async def _send_heartbeats(self) -> None:
-        number = 0
-        next_beat_at = self._loop.time()
-        sent_at: float | None = None  # of the oldest unacknowledged heartbeat
-        while True:
-            now = self._loop.time()
-            if sent_at is not None and self._received_at >= sent_at:
-                sent_at = None
-            if sent_at is not None and now >= sent_at + self._timing.ack_s:
-                raise SessionLostError(f"heartbeat timed out after {self._timing.ack_s:g} seconds")
-            if now >= next_beat_at or self._beat_now.is_set():
-                self._beat_now.clear()
-                number += 1
-                sent_at = sent_at or now
-                async with asyncio.timeout(self._timing.ack_s):
-                    is_restarting = self._context.restarting.is_set()
-                    await self._send(Heartbeat(number, is_restarting, self._conditions))
-                jitter = self._rng.uniform(1 - HEARTBEAT_JITTER, 1 + HEARTBEAT_JITTER)
-                next_beat_at = now + self._period_s * jitter
-            due = next_beat_at
-            if sent_at is not None:
-                due = min(due, sent_at + self._timing.ack_s)
+        context = self._context
+        for number in count(1):
+            self._beat_now.clear()
+            self._has_received.clear()
+            jitter = self._rng.uniform(1 - HEARTBEAT_JITTER, 1 + HEARTBEAT_JITTER)
+            next_beat_at = self._loop.time() + self._period_s * jitter
+            is_restarting, allowance_s = context.restarting.is_set(), context.overload.allowance_s
+            try:
+                async with self._await_response(self._timing.ack_s):
+                    await self._send(
+                        Heartbeat(number, is_restarting, self._conditions, allowance_s)
+                    )
+                    await self._has_received.wait()
+            except TimeoutError:
+                raise SessionLostError("heartbeat timed out") from None
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(due):
+                async with asyncio.timeout_at(next_beat_at):
                     await self._beat_now.wait()
+
+    @asynccontextmanager
+    async def _await_response(self, timeout_s: float) -> AsyncGenerator[None]:
+        """Limit the wait for the manager, and record its duration if the manager responds."""
+        began_at = self._loop.time()
+        async with self._context.overload.timeout(timeout_s):
+            yield
+        self._context.overload.record(self._loop.time() - began_at)
 
     async def _announce_restart(self) -> None:
         await self._context.restarting.wait()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
@@ -55,9 +56,18 @@ class PeerIdentityError(UnavailableError):
 @asynccontextmanager
 async def http_session() -> AsyncGenerator[HttpSession]:
     """Open an HTTP client session for requests to managers, and close it on exit."""
-    connector = aiohttp.TCPConnector(keepalive_timeout=KEEPALIVE_S, limit=0)
+    connector = aiohttp.TCPConnector(
+        keepalive_timeout=KEEPALIVE_S, limit=0, socket_factory=_new_socket
+    )
     async with aiohttp.ClientSession(connector=connector) as session:
         yield session
+
+
+def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
+    """Return a socket on which the kernel detects a dead host, however long a timeout is."""
+    tcp = socket.socket(*address[:3])
+    notice_dead_peer(tcp)
+    return tcp
 
 
 async def call(
@@ -69,6 +79,7 @@ async def call(
     node: str = "",
     body: Body | None = None,
     timeout_s: float = REQUEST_TIMEOUT_S,
+    connect_s: float | None = CONNECT_TIMEOUT_S,
     keep: bool = False,
 ) -> bytes:
     """Send one request to a manager, and return the response body.
@@ -82,6 +93,7 @@ async def call(
             `context` trusts is accepted.
         body: The body of a POST request, or None to send a GET request.
         timeout_s: Timeout for the whole request.
+        connect_s: Timeout for the TCP and TLS handshakes, or None to wait for a slow manager.
         keep: Whether to keep the connection open for reuse. An open connection never picks up a
             renewed client certificate, so the caller must pass False from time to time.
 
@@ -98,7 +110,7 @@ async def call(
             ssl=context,
             server_hostname=node or None,
             allow_redirects=False,
-            timeout=aiohttp.ClientTimeout(total=timeout_s, sock_connect=CONNECT_TIMEOUT_S),
+            timeout=aiohttp.ClientTimeout(total=timeout_s, sock_connect=connect_s),
         ) as response:
             answer = await _read(response)
             if response.status >= _ERROR_STATUS:
@@ -210,6 +222,7 @@ async def connect(
     context: ssl.SSLContext,
     node: str,
     message_bytes_max: int,
+    extra_s: float = 0.0,
 ) -> WebSocketChannel:
     """Open a WebSocket to a manager. The caller must close it.
 
@@ -220,21 +233,21 @@ async def connect(
         context: The TLS client context.
         node: The node ID that the server must prove.
         message_bytes_max: Maximum size of a received message.
+        extra_s: Added to the timeout.
 
     Raises:
         ClusterError: If the manager is unreachable or rejects the upgrade.
     """
 
     async def upgrade() -> WebSocketChannel:
-        async with asyncio.timeout(2 * CONNECT_TIMEOUT_S):
-            socket = await session.ws_connect(
+        async with asyncio.timeout(2 * CONNECT_TIMEOUT_S + extra_s):
+            websocket = await session.ws_connect(
                 f"https://{address}{path}",
                 ssl=context,
                 server_hostname=node,
                 max_msg_size=message_bytes_max,
             )
-        notice_dead_peer(socket.get_extra_info("socket"))
-        return WebSocketChannel(socket)
+        return WebSocketChannel(websocket)
 
     try:
         return await _with_translated_errors(upgrade(), address, node)

@@ -36,7 +36,11 @@ from gossip.connections import AcceptQueue
 
 logger = logging.getLogger(__name__)
 
-HANDSHAKE_S = 5.0
+HANDSHAKE_S = 30.0
+"""Timeout for a TLS handshake, which is long enough for overloaded hosts.
+
+Idle handshakes cannot lock out other peers, because a full pool evicts from its largest holder.
+"""
 ACCEPT_PAUSE_S = 0.1
 """Delay after a failed accept, for example when file descriptors are exhausted."""
 KEEPALIVE_S = 15.0

@@ -63,7 +63,8 @@ from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId
 
 _Response = TypeVar("_Response", bound=Body)
-LIVENESS_TIMEOUT_S = 2.0
+LIVENESS_TIMEOUT_S = 30.0
+"""Limit for a report under overload. `LivenessReporter` normally gives up much sooner."""
 REPORTS_PER_CONNECTION = 100
 """Number of node liveness reports that a manager sends to the leader over one TLS connection.
 
@@ -108,6 +109,7 @@ class ManagerClient:
             node=manager.node,
             body=RaftJoinRequest(own_address),
             timeout_s=RAFT_JOIN_S,
+            connect_s=None,
         )
         return _decoded(manager, answer, RaftJoinResponse).members
 
@@ -121,13 +123,13 @@ class ManagerClient:
             self._session, manager.address, context=self._contexts.http, node=manager.node
         )
 
-    async def open_session(self, manager: ManagerAddress) -> Channel:
-        """Open the WebSocket for a new session with a manager.
+    async def open_session(self, manager: ManagerAddress, extra_s: float = 0.0) -> Channel:
+        """Open the WebSocket for a new session with a manager, adding `extra_s` to the timeout.
 
         Raises:
             ClusterError: If the manager is unreachable or rejects the request.
         """
-        return await self._connect(manager, SESSION_PATH, MANAGER_MESSAGE_BYTES_MAX)
+        return await self._connect(manager, SESSION_PATH, MANAGER_MESSAGE_BYTES_MAX, extra_s)
 
     async def dial_back(self, manager: ManagerAddress, ticket: str, api_socket: Path) -> None:
         """Open a reverse tunnel from a manager to this node's API, and serve it until it closes.
@@ -156,7 +158,9 @@ class ManagerClient:
         """
         return await self._connect(manager, f"{NODE_API_PATH}?node={node}", MESSAGE_BYTES_MAX)
 
-    async def _connect(self, manager: ManagerAddress, path: str, message_bytes_max: int) -> Channel:
+    async def _connect(
+        self, manager: ManagerAddress, path: str, message_bytes_max: int, extra_s: float = 0.0
+    ) -> Channel:
         return await connect(
             self._session,
             manager.address,
@@ -164,6 +168,7 @@ class ManagerClient:
             context=self._contexts.http,
             node=manager.node,
             message_bytes_max=message_bytes_max,
+            extra_s=extra_s,
         )
 
     async def report_liveness(self, leader: ManagerAddress, report: LivenessReport) -> None:
@@ -181,6 +186,7 @@ class ManagerClient:
             node=leader.node,
             body=report,
             timeout_s=LIVENESS_TIMEOUT_S,
+            connect_s=None,
             keep=self._reports % REPORTS_PER_CONNECTION != 0,
         )
 

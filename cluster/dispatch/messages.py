@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv4Network, ip_address
+from typing import Annotated
 
 import msgspec
 
@@ -29,6 +30,8 @@ MANAGER_MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 """Maximum size of a message from a manager. It fits `PAGE_OBJECTS` objects of the largest size."""
 STATUSES_MAX = 100
 """Maximum task statuses per batch, as in SwarmKit's dispatcher (`maxBatchItems`)."""
+NODE_ALLOWANCE_S_MAX = 30.0
+"""The most that a node extends its timeouts under overload (see `cluster.aio.overload`)."""
 NAME_LENGTH_MAX = 253
 LABELS_MAX = 100
 MACHINE_FACTS_MAX = 64
@@ -91,6 +94,8 @@ class Heartbeat:
     Once sent, this stays in effect until the node's connection to the manager closes.
     """
     conditions: frozenset[Condition] = frozenset()
+    allowance_s: Annotated[float, msgspec.Meta(ge=0, le=NODE_ALLOWANCE_S_MAX)] = 0.0
+    """How much longer than usual the node may take to send a heartbeat, or to change managers."""
 
 
 @dataclass(frozen=True, slots=True)

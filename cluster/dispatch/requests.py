@@ -149,6 +149,8 @@ class LivenessEntry:
     """Time since the node's last message. An age is sent because managers' clocks may differ."""
     is_connected: bool
     is_restarting: bool = False
+    allowance_s: float = 0.0
+    """The larger of the node's and the manager's allowance (see `cluster.aio.overload`)."""
 
 
 class LivenessReport(msgspec.Struct, frozen=True):

@@ -38,6 +38,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._virtual.now
 
+    def stall(self, duration_s: float) -> None:
+        self._virtual.now += duration_s
+
     def run_in_executor(
         self,
         executor: object,  # noqa: ARG002
@@ -51,6 +54,13 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         except OSError as error:
             done.set_exception(error)
         return done
+
+
+def stall(duration_s: float) -> None:
+    """Advance the virtual clock without running anything, as if the process were stopped."""
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, VirtualLoop)
+    loop.stall(duration_s)
 
 
 def virtual(test: Callable[P, Coroutine[None, None, None]]) -> Callable[P, None]:

@@ -33,6 +33,7 @@ class LastSeen:
     at: float
     is_connected: bool
     is_restarting: bool = False
+    allowance_s: float = 0.0
 
 
 class LivenessTable:
@@ -42,15 +43,20 @@ class LivenessTable:
         self._own: dict[NodeId, LastSeen] = {}
         self._reports: dict[NodeId, tuple[float, dict[NodeId, LastSeen]]] = {}
 
-    def record_contact(self, node: NodeId, now: float, *, is_restarting: bool = False) -> None:
+    def record_contact(
+        self, node: NodeId, now: float, *, is_restarting: bool = False, allowance_s: float = 0.0
+    ) -> None:
         """Record a message from a node.
 
         Args:
             node: The sender.
             now: Monotonic time in seconds.
             is_restarting: Whether the node has announced a daemon restart.
+            allowance_s: See `Heartbeat.allowance_s`.
         """
-        self._own[node] = LastSeen(now, is_connected=True, is_restarting=is_restarting)
+        self._own[node] = LastSeen(
+            now, is_connected=True, is_restarting=is_restarting, allowance_s=allowance_s
+        )
 
     def record_disconnect(self, node: NodeId, now: float) -> None:
         """Mark a node as disconnected, keeping the time of its last message.
@@ -62,10 +68,11 @@ class LivenessTable:
             LastSeen(now, is_connected=False) if seen is None else replace(seen, is_connected=False)
         )
 
-    def report(self, now: float) -> tuple[LivenessEntry, ...]:
+    def report(self, now: float, allowance_s: float = 0.0) -> tuple[LivenessEntry, ...]:
         """Return the liveness of this manager's nodes, to be reported to the leader.
 
-        Each entry has the seconds from the node's last message until monotonic time `now`.
+        Each entry has the seconds from the node's last message until monotonic time `now`, and an
+        allowance of at least `allowance_s`, which is this manager's own.
         """
         self._own = {
             node: seen
@@ -73,7 +80,13 @@ class LivenessTable:
             if seen.is_connected or now - seen.at < DISCONNECTED_RETENTION_S
         }
         return tuple(
-            LivenessEntry(node, max(0.0, now - seen.at), seen.is_connected, seen.is_restarting)
+            LivenessEntry(
+                node,
+                max(0.0, now - seen.at),
+                seen.is_connected,
+                seen.is_restarting,
+                max(seen.allowance_s, allowance_s),
+            )
             for node, seen in sorted(self._own.items())
         )
 
@@ -87,7 +100,10 @@ class LivenessTable:
         """
         self._reports[manager] = (
             now,
-            {s.node: LastSeen(now - s.age_s, s.is_connected, s.is_restarting) for s in entries},
+            {
+                s.node: LastSeen(now - s.age_s, s.is_connected, s.is_restarting, s.allowance_s)
+                for s in entries
+            },
         )
 
     def reporters(self, since: float) -> set[NodeId]:

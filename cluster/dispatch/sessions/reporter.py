@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from cluster.aio.overload import OverloadMeter
 from cluster.dispatch.requests import LivenessReport
 from cluster.dispatch.sessions.liveness import REPORT_INTERVAL_S, LivenessTable
 from cluster.model.errors import ClusterError
@@ -14,6 +15,7 @@ from cluster.model.errors import ClusterError
 logger = logging.getLogger(__name__)
 
 REPORT_INTERVAL_S_MIN = 0.1
+REPORT_TIMEOUT_S = 2.0
 ISOLATION_TIMEOUT_S = 5.0
 """How long a manager may fail to reach the leader before it disconnects its nodes.
 
@@ -22,6 +24,12 @@ alive. Disconnecting them makes them switch to another manager.
 
 The timeout is much longer than a leader election. It is also short enough for the nodes to
 reconnect well before the leader marks them DOWN, which happens after three heartbeat periods.
+
+The timeout restarts with each Raft term. Because of pre-votes, the term rises only while a majority
+is holding elections, and each new leader gives the nodes three more periods.
+
+An overloaded manager adds its allowance, because elections are then slow, and reconnecting would
+add to the load. Its reports have told the leader to wait that much longer too.
 """
 
 SendReport = Callable[[LivenessReport], Awaitable[None]]
@@ -35,22 +43,31 @@ class LivenessReporter:
     """Reports a `LivenessTable` to the leader periodically, and on request.
 
     Attributes:
-        is_isolated: Whether reports have failed for `ISOLATION_TIMEOUT_S`.
+        is_isolated: Whether reports have failed for `ISOLATION_TIMEOUT_S` and the allowance.
     """
 
     def __init__(
-        self, table: LivenessTable, send: SendReport, on_isolated: Callable[[], None]
+        self,
+        table: LivenessTable,
+        send: SendReport,
+        overload: OverloadMeter,
+        term: Callable[[], int],
+        on_isolated: Callable[[], None],
     ) -> None:
         """Create the reporter.
 
         Args:
             table: The table to report.
             send: Delivers one report.
+            overload: Extends the timeouts, and learns the leader's response times.
+            term: Returns the current Raft term.
             on_isolated: Called after each failed report while this manager is isolated.
         """
         self.is_isolated = False
         self._table = table
         self._send = send
+        self._overload = overload
+        self._term = term
         self._on_isolated = on_isolated
         self._is_due = asyncio.Event()
 
@@ -61,26 +78,36 @@ class LivenessReporter:
     async def run(self) -> None:
         """Send reports until canceled."""
         loop = asyncio.get_running_loop()
-        reported_at = loop.time()
+        contact_at, term = loop.time(), self._term()
         while True:
             self._is_due.clear()
             try:
-                await self._send(LivenessReport(self._table.report(loop.time())))
-            except ClusterError as error:
-                logger.debug("failed to send liveness report: error=%s", error)
-                if loop.time() - reported_at >= ISOLATION_TIMEOUT_S:
+                await self._report()
+            except (ClusterError, TimeoutError) as error:
+                logger.debug("failed to send liveness report: error=%r", error)
+                if term != self._term():
+                    contact_at, term = loop.time(), self._term()
+                if loop.time() - contact_at >= ISOLATION_TIMEOUT_S + self._overload.allowance_s:
                     self._isolate(error)
             else:
                 if self.is_isolated:
                     logger.info("contact with the leader restored")
-                reported_at, self.is_isolated = loop.time(), False
+                contact_at, term, self.is_isolated = loop.time(), self._term(), False
             await asyncio.sleep(REPORT_INTERVAL_S_MIN)
             with suppress(TimeoutError):
                 async with asyncio.timeout(REPORT_INTERVAL_S):
                     await self._is_due.wait()
 
-    def _isolate(self, error: ClusterError) -> None:
+    async def _report(self) -> None:
+        clock = asyncio.get_running_loop().time
+        sent_at = clock()
+        entries = self._table.report(sent_at, self._overload.allowance_s)
+        async with self._overload.timeout(REPORT_TIMEOUT_S):
+            await self._send(LivenessReport(entries))
+        self._overload.record(clock() - sent_at)
+
+    def _isolate(self, error: Exception) -> None:
         if not self.is_isolated:
-            logger.warning("lost contact with the leader, closing node sessions: error=%s", error)
+            logger.warning("lost contact with the leader, closing node sessions: error=%r", error)
         self.is_isolated = True
         self._on_isolated()

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Annotated, assert_never
 
+from cluster.aio.overload import OverloadMeter
 from cluster.aio.task_group import TaskGroup
 from cluster.ca.certificates import PeerIdentity
 from cluster.control.liveness import LivenessSample
@@ -64,6 +65,8 @@ HELLO_S = 5.0
 """Timeout for a node's `Hello` message."""
 CATCH_UP_S = 2.0
 """Maximum wait for this manager to reach the Raft index that a connecting node has already seen."""
+ALLOWANCE_S_MAX = 120.0
+"""The most that a manager extends its timeouts under overload (see `cluster.aio.overload`)."""
 CHANGES_S = 0.1
 """Minimum interval between assignment updates, as in SwarmKit's dispatcher."""
 SESSIONS_MAX = 6_000
@@ -128,6 +131,7 @@ class _Session:
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     status_batch: asyncio.Task[None] | None = None
     is_restarting: bool = False
+    allowance_s: float = 0.0
 
     @property
     def node(self) -> NodeId:
@@ -149,6 +153,7 @@ class SessionServer:
         clock: Callable[[], float],
         rng: Random,
         sessions_max: int = SESSIONS_MAX,
+        term: Callable[[], int] = lambda: 0,
     ) -> None:
         """Create the server. `run` must be running while it serves sessions.
 
@@ -159,8 +164,10 @@ class SessionServer:
             clock: Returns the Unix time in seconds.
             rng: Generates session IDs.
             sessions_max: Maximum number of concurrent sessions.
+            term: Returns the current Raft term.
         """
         self.write_budget = WriteBudget()
+        self.overload = OverloadMeter(ALLOWANCE_S_MAX)
         self._replica = replica
         self._propose = propose
         self._clock = clock
@@ -170,7 +177,9 @@ class SessionServer:
         self._shared = SharedView(replica, self._wake)
         self._sessions: dict[NodeId, _Session] = {}
         self._liveness = LivenessTable()
-        self._reporter = LivenessReporter(self._liveness, forward, self._wake_all)
+        self._reporter = LivenessReporter(
+            self._liveness, forward, self.overload, term, self._wake_all
+        )
         self._statuses = StatusBatcher(propose)
         self._descriptions = TokenBuckets(rate=DESCRIPTIONS_PER_S, burst=DESCRIPTIONS_BURST)
         self._input = TokenBuckets(rate=INPUT_BYTES_PER_S, burst=INPUT_BURST_BYTES)
@@ -180,6 +189,7 @@ class SessionServer:
         """Keep all sessions up to date until canceled, and then close them."""
         try:
             async with TaskGroup() as group:
+                group.create_task(self.overload.run())
                 group.create_task(self._watch())
                 group.create_task(self._statuses.run())
                 group.create_task(self._reporter.run())
@@ -213,15 +223,20 @@ class SessionServer:
         self._liveness.receive(manager, report.entries, self._loop.time())
 
     def reporting(self, within_s: float) -> set[NodeId]:
-        """Return the other managers that sent a liveness report in the last `within_s` seconds."""
-        return self._liveness.reporters(self._loop.time() - within_s)
+        """Return the other managers that sent a liveness report in the last `within_s` seconds.
+
+        The period is longer while this manager is overloaded.
+        """
+        return self._liveness.reporters(self._loop.time() - within_s - self.overload.allowance_s)
 
     def liveness(self) -> Mapping[NodeId, LivenessSample]:
         """Return each node's last contact with any manager, in Unix time, for the leader's use."""
         clock_offset_s = self._clock() - self._loop.time()
         seen = self._liveness.merged(self._loop.time(), self._replica.snapshot().nodes)
         return {
-            n: LivenessSample(n, s.at + clock_offset_s, s.is_connected, s.is_restarting)
+            n: LivenessSample(
+                n, s.at + clock_offset_s, s.is_connected, s.is_restarting, s.allowance_s
+            )
             for n, s in seen.items()
         }
 
@@ -283,7 +298,7 @@ class SessionServer:
         if len(self._sessions) >= self._sessions_max:
             raise SessionClosedError(CloseCode.GOING_AWAY, "this manager has too many sessions")
         self._charge(node, HELLO_BYTES)
-        async with asyncio.timeout(HELLO_S):
+        async with self.overload.timeout(HELLO_S):
             hello = self._decode(node, await channel.receive())
         if not isinstance(hello, Hello):
             raise MalformedMessageError("protocol error: the node's first message must be Hello")
@@ -350,7 +365,7 @@ class SessionServer:
     async def _catch_up(self, session: _Session) -> None:
         try:
             with self._replica.watch() as changed:
-                async with asyncio.timeout(CATCH_UP_S):
+                async with self.overload.timeout(CATCH_UP_S):
                     while self._replica.snapshot().index < session.sequence:
                         changed.clear()
                         await changed.wait()
@@ -366,8 +381,9 @@ class SessionServer:
     async def _receive_messages(self, session: _Session, group: TaskGroup) -> None:
         while True:
             grace_s = HEARTBEATS_MISSED_MAX * self._shared.view.info.heartbeat_period_s
+            grace_s += session.allowance_s
             try:
-                async with asyncio.timeout(grace_s):  # also covers a node that stops reading
+                async with self.overload.timeout(grace_s):  # also covers a node that stops reading
                     data = await session.channel.receive()
                     self._record_contact(session)
                     await self._receive(session, self._decode(session.node, data), group)
@@ -394,7 +410,10 @@ class SessionServer:
             raise SessionClosedError(CloseCode.REFUSED, "the node's certificate has expired")
         if self._sessions.get(session.node) is session:
             self._liveness.record_contact(
-                session.node, self._loop.time(), is_restarting=session.is_restarting
+                session.node,
+                self._loop.time(),
+                is_restarting=session.is_restarting,
+                allowance_s=session.allowance_s,
             )
 
     async def _receive(self, session: _Session, message: NodeMessage, group: TaskGroup) -> None:
@@ -402,8 +421,9 @@ class SessionServer:
             case Heartbeat(number=number):
                 if message.is_restarting and not session.is_restarting:
                     session.is_restarting = True
-                    self._record_contact(session)
                     self._reporter.report_soon()
+                session.allowance_s = message.allowance_s
+                self._record_contact(session)
                 session.registration.set_conditions(message.conditions)
                 session.registration.repair_status()
                 await session.send(HeartbeatAck(number))

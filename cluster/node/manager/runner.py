@@ -176,6 +176,7 @@ class Manager:
             clock=clock,
             rng=rng,
             sessions_max=fd_budget.sessions,
+            term=lambda: self.raft.term,
         )
         self._leader_health = LeaderHealthCheck(
             others=lambda: self.raft.members().keys() - {record.node},
@@ -418,4 +419,10 @@ class Manager:
         # No leader saw the nodes fall silent during a loss of quorum, so it counts as a cold start.
         is_recovering = asyncio.get_running_loop().time() < self._recovering_until
         unseen = self.replica.snapshot().nodes if is_recovering else self._unseen()
-        return LivenessInputs(started_at, self.sessions.liveness(), self._dead(), unseen)
+        return LivenessInputs(
+            started_at,
+            self.sessions.liveness(),
+            self._dead(),
+            unseen,
+            self.sessions.overload.allowance_s,
+        )

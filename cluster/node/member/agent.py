@@ -479,11 +479,11 @@ class Agent:
         """
         await self.managers.dial_back(ticket, self._config.api_socket)
 
-    async def _open_session(self, manager: ManagerAddress) -> Channel:
+    async def _open_session(self, manager: ManagerAddress, extra_s: float) -> Channel:
         self._disconnected_at = self._disconnected_at or self._clock()
         if self._address_error:
             raise UnavailableError(self._address_error)
-        return await self.managers.open_session(manager)
+        return await self.managers.open_session(manager, extra_s)
 
     def _gossip_address(self, node: str) -> str:
         """Return the address that a node gossips from, or "" if it is unknown."""

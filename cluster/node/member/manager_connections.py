@@ -69,8 +69,10 @@ class ManagerConnections:
             split_host_port(self._rng.choice(self._join_names))[0] if self._join_names else ""
         )
 
-    async def open_session(self, manager: ManagerAddress) -> Channel:
+    async def open_session(self, manager: ManagerAddress, extra_s: float) -> Channel:
         """Open a session with a manager, trying at most two addresses.
+
+        `extra_s` is added to the timeout of each attempt.
 
         Raises:
             UnavailableError: If the manager is unreachable at both.
@@ -79,11 +81,11 @@ class ManagerConnections:
         first = self._gossip_address(manager.node) or known
         second = self.locate(manager.node) or known
         try:
-            return await self._open_session_at(manager.node, first, port)
+            return await self._open_session_at(manager.node, first, port, extra_s)
         except UnavailableError:
             if second == first:
                 raise
-        return await self._open_session_at(manager.node, second, port)
+        return await self._open_session_at(manager.node, second, port, extra_s)
 
     async def dial_back(self, ticket: str, api_socket: Path) -> None:
         """Open a connection to the current manager, over which it can call this node's API.
@@ -129,6 +131,8 @@ class ManagerConnections:
         """Return the managers, starting with the session's, which is most likely to be up."""
         return list(dict.fromkeys(filter(None, (self._session_manager, *self._managers))))
 
-    async def _open_session_at(self, manager: NodeId, host: str, port: int) -> Channel:
+    async def _open_session_at(
+        self, manager: NodeId, host: str, port: int, extra_s: float
+    ) -> Channel:
         self._session_manager = ManagerAddress(manager, host_port(host, port))
-        return await self._client.open_session(self._session_manager)
+        return await self._client.open_session(self._session_manager, extra_s)

@@ -96,6 +96,31 @@ def test_new_leader_waits_for_the_managers_reports() -> None:
     assert becomes(NodeState.READY, inputs(dead=True, started_at=NOW - 1)) is NodeState.DOWN
 
 
+@pytest.mark.parametrize(
+    "seen",
+    [
+        replace(inputs(NOW - 600, dead=True), allowance_s=20),
+        replace(inputs(), samples={A: LivenessSample(A, NOW - 15, False, allowance_s=20)}),
+    ],
+)
+def test_overdue_node_is_down_after_the_allowance(seen: LivenessInputs) -> None:
+    monitor, state = LivenessMonitor(), snapshot(NodeState.READY)
+    assert monitor.decide(state, seen, NOW) == []
+    assert monitor.decide(state, replace(seen, samples={}), NOW + 19) == []
+    assert apply(state, monitor.decide(state, seen, NOW + 20), 2).nodes[A].state is NodeState.DOWN
+
+
+def test_allowance_does_not_forfeit_the_hold_after_a_loss_of_quorum() -> None:
+    monitor, state = LivenessMonitor(), snapshot(NodeState.READY)
+    others = (replace(state.nodes[A], id=NodeId(it), index=ord(it)) for it in "bc")
+    state = apply(state, list(map(PutNode, others)), 2)
+    alive = {it: LivenessSample(it, NOW + 60, True) for it in state.nodes if it != A}
+    seen = LivenessInputs(NOW, alive, (), allowance_s=20)
+    assert monitor.decide(state, replace(seen, unseen=[A]), NOW + 15) == []
+    down = apply(state, monitor.decide(state, seen, NOW + 35), 3)
+    assert down.nodes[A].absence == Absence(is_held=True)
+
+
 def test_new_node_gets_a_full_grace_period() -> None:
     node = snapshot(NodeState.UNKNOWN).nodes[A]
     joined = Node(node.id, node.spec, node.description, index=1, meta=Meta(created_at=NOW - 10))

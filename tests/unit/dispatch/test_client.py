@@ -117,7 +117,7 @@ class Network:
     attempts: list[NodeId] = field(default_factory=list[NodeId])
     group: asyncio.TaskGroup | None = None
 
-    async def connect(self, manager: ManagerAddress) -> MemoryChannel:
+    async def connect(self, manager: ManagerAddress, _extra_s: float) -> MemoryChannel:
         self.attempts.append(manager.node)
         behavior = self.behaviors.get(manager.node)
         if behavior is None:
@@ -211,6 +211,18 @@ async def test_client_fails_over_when_the_handshake_times_out() -> None:
     quick = ClientTiming(SessionTiming(welcome_s=0.05, ack_s=1), 0.001, 0.01, 0)
     async with client_of(network, M1, M2, timing=quick) as (client, _):
         await wait_until(lambda: client.stats().manager == M2.node)
+
+
+@virtual
+async def test_client_waits_longer_after_all_managers_were_too_slow() -> None:
+    async def slowly(manager: ScriptedManager) -> None:
+        await asyncio.sleep(10)
+        await manager.serve(M1)
+
+    network = Network({M1.node: slowly})
+    async with client_of(network, M1, timing=ClientTiming()) as (_, agent):
+        await asyncio.sleep(20)
+        assert (len(agent.assignments), len(network.attempts)) == (1, 3)
 
 
 @virtual

@@ -38,6 +38,14 @@ def test_leader_merges_the_managers_reports() -> None:
     assert leader.merged(102.0, [B]) == {B: LastSeen(99.0, is_connected=False)}
 
 
+def test_report_has_the_larger_of_the_nodes_and_the_managers_allowance() -> None:
+    follower, leader = LivenessTable(), LivenessTable()
+    follower.record_contact(A, 1.0, allowance_s=20.0)
+    follower.record_contact(B, 1.0)
+    leader.receive(M1, follower.report(2.0, allowance_s=8.0), 2.0)
+    assert [it.allowance_s for it in leader.merged(2.0, [A, B]).values()] == [20.0, 8.0]
+
+
 def test_report_replaces_the_same_managers_previous_one() -> None:
     leader = LivenessTable()
     leader.receive(M1, [LivenessEntry(A, 0.0, is_connected=True)], 1.0)

@@ -284,6 +284,25 @@ async def test_flapping_conditions_cause_few_writes(served: Served) -> None:
     await end.channel.close(CloseCode.NORMAL, "")
 
 
+@pytest.mark.parametrize("allowance_s", [-1.0, 31.0, float("nan")])
+async def test_invalid_allowance_ends_the_session(served: Served, allowance_s: float) -> None:
+    end = await served.session(await served.new_node())
+    await end.send(Heartbeat(1, allowance_s=allowance_s))
+    assert (await end.ended()).code == CloseCode.MALFORMED
+
+
+@virtual
+async def test_overloaded_node_keeps_its_session_for_its_allowance(tmp_path: Path) -> None:
+    async with serving(tmp_path) as served:
+        node = await served.new_node()
+        end = await served.session(node)
+        await end.send(Heartbeat(1, allowance_s=10.0))
+        await asyncio.sleep(10)
+        sample = served.server.liveness()[node]
+        assert (sample.has_session, sample.allowance_s) == (True, 10.0)
+        assert (await end.ended()).code == CloseCode.SILENT
+
+
 async def test_unknown_condition_ends_the_session(served: Served) -> None:
     end = await served.session(await served.new_node())
     known = encode(Heartbeat(1, conditions=frozenset({Condition.DISK_PRESSURE})))
