@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from functools import partial
 from ipaddress import IPv4Network, IPv6Address, ip_address
 from random import Random
 
@@ -52,6 +53,7 @@ INDEX_SPREAD = 32
 """Number of free node indexes from which a manager picks at random when it retries a join.
 
 Each node needs a unique index. The random choice makes concurrent joins unlikely to collide again.
+A manager commits this many joins at once, each with another index, and queues the rest.
 """
 JOINS_PER_ADDRESS, JOINS_PER_ADDRESS_S = 64, 0.2
 """Rate limit for joins from one IPv4 address or IPv6 /64: the burst, and the rate per second."""
@@ -222,7 +224,9 @@ class Admission:
         self._has_vote = has_vote
         self._clock = clock
         self._rng = rng
-        self._join_lock = asyncio.Lock()
+        self._join_slots = asyncio.Semaphore(INDEX_SPREAD)
+        self._proposed: dict[NodeId, int] = {}
+        """The indexes of the nodes that are being committed."""
         self._joins = TokenBuckets(rate=JOINS_PER_ADDRESS_S, burst=JOINS_PER_ADDRESS)
         """Keyed by `source_network`."""
 
@@ -257,8 +261,11 @@ class Admission:
         check_not_floating(cluster, request.registration.address or seen_address)
         check_ingress(self._replica.snapshot(), request.registration.description.features)
         check_addresses(self._replica.snapshot(), request.registration, seen_address)
-        async with self._join_lock:
-            node = await self._put(request, node_id, role, seen_address)
+        async with self._join_slots:
+            try:
+                node = await self._put(request, node_id, role, seen_address)
+            finally:
+                self._proposed.pop(node_id, None)
         certificate = authority.issue_untrusted(
             request.csr, node=node_id, role=role, now=self._clock()
         )
@@ -369,8 +376,9 @@ class Admission:
                 role=role,
                 seen_address=seen_address,
                 now=self._clock(),
-                choose=self._rng.choice if attempt else min,
+                choose=partial(self._choose_index, is_retry=attempt > 0),
             )
+            self._proposed[node_id] = node.index
             try:
                 await self._propose([PutNode(node, expect=ABSENT)])
             except ConflictError as error:
@@ -381,6 +389,10 @@ class Admission:
             await self._until_seen(node_id)
             return node
         raise UnavailableError("too many nodes are joining concurrently, try again")
+
+    def _choose_index(self, free: Sequence[int], *, is_retry: bool) -> int:
+        unused = sorted({*free} - {*self._proposed.values()}) or free
+        return self._rng.choice(unused) if is_retry else unused[0]
 
     async def _until_seen(self, node_id: NodeId) -> None:
         """Wait until the local state has the node, which connects to this manager first."""

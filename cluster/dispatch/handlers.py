@@ -462,4 +462,4 @@ async def _errors_as_bodies(request: web.Request, handler: Handler) -> web.Strea
         refuse(loggable(request.path), remote_address(request), loggable(error))
         return _error(HTTPStatus.BAD_REQUEST, "Invalid", f"malformed request: {error}")
     except TimeoutError:
-        return _error(HTTPStatus.REQUEST_TIMEOUT, "Invalid", "the request timed out")
+        return _error(HTTPStatus.REQUEST_TIMEOUT, "Unavailable", "the request timed out")

@@ -49,6 +49,10 @@ _VALIDITY_ERROR_CODES = (9, 10)
 _T = TypeVar("_T")
 
 
+class UnreachableError(UnavailableError):
+    """No connection to the manager could be established."""
+
+
 class PeerIdentityError(UnavailableError):
     """The server's certificate does not belong to the expected manager."""
 
@@ -310,7 +314,7 @@ def _translate_error(error: BaseException, target: str) -> UnavailableError:
     below = error.os_error
     # asyncio replaces the message of a failed connect. getaddrinfo's error numbers are negative.
     reason = os.strerror(below.errno) if below.errno and below.errno > 0 else str(below)
-    return UnavailableError(f"{target} cannot be reached: {reason}")
+    return UnreachableError(f"{target} cannot be reached: {reason}")
 
 
 def _tls_error(error: BaseException) -> ssl.SSLError | None:

@@ -8,9 +8,12 @@ obtain the token or impersonate the cluster.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from random import SystemRandom
 
 from cluster.ca.certificates import (
     CertificateRequest,
@@ -24,7 +27,13 @@ from cluster.ca.errors import CertificateError
 from cluster.ca.files import Credentials
 from cluster.ca.tls import joining_context, pinning_context
 from cluster.ca.tokens import JoinToken, parse_token_untrusted
-from cluster.dispatch.http_client import HttpSession, PeerIdentityError, call, http_session
+from cluster.dispatch.http_client import (
+    HttpSession,
+    PeerIdentityError,
+    UnreachableError,
+    call,
+    http_session,
+)
 from cluster.dispatch.messages import MalformedMessageError, Registration
 from cluster.dispatch.requests import (
     CA_PATH,
@@ -38,6 +47,11 @@ from cluster.model.host_port import host_port, split_host_port
 from cluster.model.node import Availability
 
 DEFAULT_PORT = 2377
+REQUEST_TIMEOUT_S = 30.0
+SLOW_S = 2.0
+"""Duration after which a failed attempt is blamed on overload, if the manager was reachable."""
+BACKOFFS_S = (0.0, 2.0, 4.0, 8.0, 16.0)
+"""The longest pause before each attempt to join through overloaded managers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +72,7 @@ async def join(
     availability: Availability = Availability.ACTIVE,
     clock: Callable[[], float],
 ) -> JoinResult:
-    """Join a cluster through the first manager that responds.
+    """Join a cluster through the first manager that responds, retrying if managers are slow.
 
     Args:
         addresses: The managers to try in order, each as `host[:port]`.
@@ -75,16 +89,24 @@ async def join(
     """
     parsed = parse_token_untrusted(token)
     body = JoinRequest(token.strip(), request.csr, registration, availability)
-    errors: list[str] = []
+    errors: dict[str, str] = {}
+    monotonic = asyncio.get_running_loop().time
+    remaining = [with_port(address) for address in addresses]
     async with http_session() as session:
-        for address in [with_port(address) for address in addresses]:
-            try:
-                response = await _join_at(session, address, parsed, body)
-            except UnavailableError as error:
-                errors.append(str(error))
-                continue
-            return _checked(address, response, request, parsed, clock())
-    raise UnavailableError("; ".join(errors) or "no manager address was given")
+        for backoff_s in BACKOFFS_S:
+            if remaining:
+                await asyncio.sleep(backoff_s * SystemRandom().uniform(0.5, 1.0))
+            for address in tuple(remaining):
+                began_at = monotonic()
+                try:
+                    response = await _join_at(session, address, parsed, body)
+                except UnavailableError as error:
+                    errors[address] = str(error)
+                    if isinstance(error, UnreachableError) or monotonic() - began_at < SLOW_S:
+                        remaining.remove(address)
+                else:
+                    return _checked(address, response, request, parsed, clock())
+    raise UnavailableError("; ".join(errors.values()) or "no manager address was given")
 
 
 def with_port(address: str) -> str:
@@ -103,10 +125,11 @@ def with_port(address: str) -> str:
 async def _join_at(
     session: HttpSession, address: str, token: JoinToken, body: JoinRequest
 ) -> JoinResponse:
-    fetched = await call(session, address, CA_PATH, context=pinning_context())
+    request = partial(call, session, address, timeout_s=REQUEST_TIMEOUT_S, connect_s=None)
+    fetched = await request(CA_PATH, context=pinning_context())
     ca = _pinned(address, fetched, token)
     try:
-        response = await call(session, address, JOIN_PATH, context=joining_context(ca), body=body)
+        response = await request(JOIN_PATH, context=joining_context(ca), body=body)
     except PeerIdentityError as error:
         raise InvalidArgumentError(f"failed to join: {error}") from error
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -20,6 +21,7 @@ from cluster.dispatch.admission import (
     describe_change,
     new_node,
 )
+from cluster.dispatch.http_client import UnreachableError
 from cluster.dispatch.join import with_port
 from cluster.dispatch.messages import Registration
 from cluster.dispatch.requests import JoinRequest
@@ -37,7 +39,8 @@ from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, Role
 from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
-from tests.unit.dispatch.control_plane import REGISTRATION, World
+from tests.unit.dispatch.control_plane import REGISTRATION, World, join_with
+from tests.unit.virtual_time import virtual
 
 NOW = 1_800_000_000.0
 JOIN = JoinRequest("token", b"", REGISTRATION)
@@ -140,6 +143,7 @@ class Rivalry:
     def __init__(self, state: Path, defeats: int) -> None:
         self.world = World(state, lambda: NOW)
         self.defeats = defeats
+        self.commit_s = 0.0
         self.admission = Admission(
             replica=self.world.replica,
             propose=self.propose,
@@ -149,6 +153,7 @@ class Rivalry:
         )
 
     async def propose(self, changes: Sequence[Change]) -> int:
+        await asyncio.sleep(self.commit_s)
         if self.defeats:
             self.defeats -= 1
             (change,) = changes
@@ -171,6 +176,41 @@ async def test_join_retries_after_an_index_conflict(tmp_path: Path) -> None:
     nodes = rivalry.world.snapshot().nodes
     assert len(nodes) == 5
     assert [n.index for n in nodes.values()].count(node.index) == 1
+
+
+@virtual
+async def test_concurrent_joins_do_not_wait_for_each_others_commits(tmp_path: Path) -> None:
+    rivalry = Rivalry(tmp_path, defeats=0)
+    rivalry.commit_s = 1.0
+    nodes = await asyncio.gather(*(rivalry.join() for _ in range(47)))
+    assert sorted(node.index for node in nodes) == list(range(1, 48))
+    assert asyncio.get_running_loop().time() == 2 * rivalry.commit_s
+
+
+@pytest.mark.parametrize(
+    ("error", "duration_s", "expected"),
+    [(UnavailableError, 10, 5), (UnavailableError, 0, 1), (UnreachableError, 10, 1)],
+)
+@virtual
+async def test_join_is_retried_only_if_the_manager_is_slow(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    error: type[UnavailableError],
+    duration_s: float,
+    expected: int,
+) -> None:
+    attempts: list[object] = []
+
+    async def fail(*arguments: object) -> None:
+        attempts.append(arguments)
+        await asyncio.sleep(duration_s)
+        raise error("failed")
+
+    monkeypatch.setattr("cluster.dispatch.join._join_at", fail)
+    world = World(tmp_path, lambda: NOW)
+    with pytest.raises(UnavailableError, match=r"^failed$"):
+        await join_with(world, ["192.0.2.1"], world.cluster.join_tokens.worker)
+    assert len(attempts) == expected
 
 
 async def test_join_fails_after_too_many_conflicts(tmp_path: Path) -> None:
