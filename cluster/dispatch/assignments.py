@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from hashlib import sha256
-from itertools import islice
+from itertools import filterfalse, islice
 from operator import is_
 from typing import TypeVar
 
@@ -241,9 +241,7 @@ def difference(old: Assignment, new: Assignment) -> AssignmentChanges | None:
     removed = Removed(
         directory=removed_entries,
         **{
-            table.name: tuple(
-                i for i in getattr(old, table.name) if i not in getattr(new, table.name)
-            )
+            table.name: _removed(getattr(old, table.name), getattr(new, table.name))
             for table in fields(Removed)
             if table.name in _TABLES
         },
@@ -438,22 +436,25 @@ def _service_info(service: Service, names: Container[str]) -> ServiceInfo:
 
 
 def _changed(old: Mapping[_K, _V], new: Mapping[_K, _V]) -> dict[_K, _V]:
-    return {k: v for k, v in new.items() if k not in old or _is_other(v, old[k])}
+    replaced = (key for key in differing(old, new) if key in new)
+    return {k: new[k] for k in replaced if k not in old or _content(new[k]) != _content(old[k])}
 
 
-def _is_other(new: object, old: object) -> bool:
-    return new is not old and _content(new) != _content(old)
+def _removed(old: Mapping[_K, _V], new: Mapping[_K, _V]) -> tuple[_K, ...]:
+    return tuple(filterfalse(new.__contains__, old))
 
 
 def _content(value: object) -> object:
     return replace(value, status=_NO_STATUS, meta=_NO_META) if isinstance(value, Task) else value
 
 
-def _patched(
-    old: Mapping[_K, _V], changed: Mapping[_K, _V], removed: tuple[_K, ...]
-) -> dict[_K, _V]:
-    gone = frozenset(removed)
-    return {k: v for k, v in {**old, **changed}.items() if k not in gone}
+def _patched(old: dict[_K, _V], changed: dict[_K, _V], removed: tuple[_K, ...]) -> dict[_K, _V]:
+    if not changed and not removed:
+        return old
+    table = old | changed
+    for key in removed:
+        table.pop(key, None)
+    return table
 
 
 def _pages(assignment: Assignment) -> Iterator[Assignment]:

@@ -15,7 +15,7 @@ from typing import Annotated
 
 import msgspec
 
-from cluster.model.assignment import Assignment, ClusterInfo, NodeInfo
+from cluster.model.assignment import Assignment, ClusterInfo, HttpsInfo, NodeInfo
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.generic_resources import check_resources
 from cluster.model.ids import ID_LENGTH, FileId, NetworkId, NodeId, ServiceId, TaskId
@@ -140,7 +140,9 @@ class ClusterInfoDiff:
     """The nodes that were added or modified."""
     removed: tuple[NodeId, ...]
     rest: ClusterInfo | None
-    """The cluster's keys and settings, without the node list. None if they are unchanged."""
+    """The cluster's keys and settings, without nodes and routes. None if they are unchanged."""
+    https: tuple[HttpsInfo | int, ...] | None = None
+    """All HTTPS routes, or None if none changed. A number is a position in the previous routes."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,6 +65,7 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
 from tests.fakes.backend import make_node
 from tests.fakes.specs import with_labels
+from tests.operations import count_calls
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 SPEC = TaskSpec("host", ("true",))
@@ -113,6 +114,21 @@ def test_assignment_has_tasks_with_their_networks_and_services() -> None:
         )
     }
     assert assignment_of(view, NodeId("unknown"), Issuer()) == Assignment()
+
+
+def test_one_more_task_is_sent_and_applied_at_a_cost_independent_of_the_others() -> None:
+    calls: list[int] = []
+    for count in (10, 200):
+        old = Assignment(tasks={it.id: it for it in map(task, range(count))})
+        new = replace(old, tasks=old.tasks | {TaskId("t999"): task(999)})
+        with count_calls() as counted:
+            changes = difference(old, new)
+            assert changes is not None
+            patched = patch(old, changes)
+        assert patched.services is old.services
+        assert list(map(id, patched.tasks.values())) == list(map(id, new.tasks.values()))
+        calls.append(counted.total)
+    assert calls[1] <= 1.1 * calls[0]
 
 
 def test_assignment_omits_a_pending_task() -> None:
