@@ -13,35 +13,35 @@ from dataplane.dns.dhcp.codec import Lease
 from dataplane.dns.zone import SEARCH_DOMAIN, Names, NetworkNames, View
 from dataplane.guests import HostDevice, TapDevice
 from dataplane.plan import Network, NodePlan, Sandbox
+from dataplane.sidecar.sync import Derived
 
 _PORT = 53
 
 
-def names_of(plan: NodePlan, previous: Mapping[str, NetworkNames]) -> Names:
-    """Return the DNS records of a node's networks, and the networks that each task may look up.
+class NameBuilder:
+    """Derives the DNS records from successive plans, and reuses those of unchanged parts."""
 
-    Args:
-        plan: The node's desired network configuration.
-        previous: Records by network ID from the previous call. If a network's records are
-            unchanged, the same object is returned, so the caller can skip sending it to the DNS
-            process again.
-    """
-    names = {network.id: names_in(network) for network in plan.networks}
-    for id_, old in previous.items():
-        if names.get(id_) == old:
-            names[id_] = old
-    views = {
-        sandbox.id: View(
-            tuple(interface.network for interface in sandbox.interfaces),
-            # For a sandbox without egress, forwarded queries would be an egress channel.
-            has_upstream=sandbox.gateway_address is not None and not _is_host(sandbox),
-            upstreams=tuple((str(address), _PORT) for address in sandbox.resolvers),
-            addresses=frozenset(interface.address for interface in sandbox.interfaces),
-            has_ipv6=sandbox.has_ipv6,
+    def __init__(self) -> None:
+        self._networks = Derived[str, Network, NetworkNames](names_in)
+        self._views = Derived[str, Sandbox, View](_view)
+
+    def names_of(self, plan: NodePlan) -> Names:
+        """Return the records of a node's networks, and the networks that each task may look up."""
+        return Names(
+            self._networks.update({network.id: network for network in plan.networks}),
+            self._views.update({sandbox.id: sandbox for sandbox in plan.sandboxes}),
         )
-        for sandbox in plan.sandboxes
-    }
-    return Names(names, views)
+
+
+def _view(sandbox: Sandbox) -> View:
+    return View(
+        tuple(interface.network for interface in sandbox.interfaces),
+        # For a sandbox without egress, forwarded queries would be an egress channel.
+        has_upstream=sandbox.gateway_address is not None and not _is_host(sandbox),
+        upstreams=tuple((str(address), _PORT) for address in sandbox.resolvers),
+        addresses=frozenset(interface.address for interface in sandbox.interfaces),
+        has_ipv6=sandbox.has_ipv6,
+    )
 
 
 def _is_host(sandbox: Sandbox) -> bool:
@@ -54,8 +54,8 @@ def names_in(network: Network) -> NetworkNames:
     return NetworkNames(
         network=network.name.lower(),
         addresses={name.name: name.addresses for name in network.names},
-        pointers={pointer.address: pointer.name for pointer in network.pointers},
-        vips=frozenset(service.vip for service in network.services),
+        pointers={int(pointer.address): pointer.name for pointer in network.pointers},
+        vips=frozenset([int(service.vip) for service in network.services]),
         standalone=frozenset(name.name for name in network.names if name.is_standalone),
         starting={name.name: name.starting for name in network.names if name.starting},
         subnet=network.subnet,

@@ -37,6 +37,7 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network
 from random import Random
 
+from dataplane.access import IPV4
 from dataplane.addressing import Address
 from dataplane.dns.codec import CLASS_IN, AnswerRecords, Query, Rcode, Type, reverse_address
 from dataplane.dual_stack import SubnetPair
@@ -75,8 +76,9 @@ class NetworkNames:
     network: str
     """The network's name in lowercase."""
     addresses: Mapping[str, tuple[Address, ...]]
-    pointers: Mapping[Address, str]
-    vips: frozenset[Address]
+    pointers: Mapping[int, str]
+    """Keyed by addresses as integers, like `vips`, because `Address` objects are slow to hash."""
+    vips: frozenset[int]
     standalone: frozenset[str] = frozenset()
     """The DNS names in this network that belong to standalone containers rather than to services.
     """
@@ -165,7 +167,7 @@ class Zone:
             # The name exists but has no records of this type. An upstream would wrongly return
             # NXDOMAIN.
             return Reply(Rcode.NOERROR)
-        ttl_s = VIP_TTL_S if names.vips.issuperset(addresses) else TASK_TTL_S
+        ttl_s = VIP_TTL_S if names.vips.issuperset(map(int, addresses)) else TASK_TTL_S
         shuffled = tuple(rng.sample(addresses, len(addresses)))
         return Reply(Rcode.NOERROR, AnswerRecords(shuffled, ttl_s))
 
@@ -199,9 +201,9 @@ class Zone:
                 if (ipv4 := names.dual_stack.to_ipv4(asked)) is None:
                     return Reply(Rcode.NXDOMAIN)
                 address = ipv4
-            if address in names.pointers:
-                ttl_s = VIP_TTL_S if address in names.vips else TASK_TTL_S
-                return Reply(Rcode.NOERROR, AnswerRecords((names.pointers[address],), ttl_s))
+            if address.version == IPV4 and (name := names.pointers.get(int(address))) is not None:
+                ttl_s = VIP_TTL_S if int(address) in names.vips else TASK_TTL_S
+                return Reply(Rcode.NOERROR, AnswerRecords((name,), ttl_s))
             if any(address in it for it in (names.subnet, *names.other_subnets) if it is not None):
                 return Reply(Rcode.NXDOMAIN)
         return self._unknown(query)

@@ -4,20 +4,32 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
+from random import SystemRandom
 
 from dataplane.ingress.messages import (
+    NO_CONFIG,
     Command,
     ProxyRequest,
     ProxyStatus,
     RouteStats,
     decode_status,
+    encode_config,
     encode_request,
 )
-from dataplane.ingress.routes import Credential, ProcessLimits, ProxyPort, TproxyConfig, socket_of
+from dataplane.ingress.routes import (
+    Credential,
+    ProcessLimits,
+    ProxyConfig,
+    ProxyPort,
+    TproxyConfig,
+    socket_of,
+)
 from dataplane.sidecar.client import SidecarClient
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX
 from dataplane.sidecar.spawn import code_version
+from dataplane.sidecar.sync import Sender, Update
 
 SOCKET, LOG = "proxy.sock", "proxy.log"
 """File names of the control socket and the log in the run directory."""
@@ -61,42 +73,38 @@ class ProxyClient(SidecarClient[ProxyStatus]):
         """
         return cls.start_at(directory / SOCKET, [code_version(cls.package)])
 
+    def update(self, config: Sender[ProxyConfig], listeners: Mapping[int, socket.socket]) -> None:
+        """Give the proxy the sender's configuration. Established connections are kept.
+
+        Args:
+            config: Has the configuration. A port without a listening socket is skipped.
+            listeners: Listening TCP sockets and bound UDP sockets by port, for the ports that the
+                proxy does not have yet. The proxy gets copies; the caller closes the originals.
+        """
+
+        def request(ports: tuple[int, ...], update: Update) -> ProxyStatus:
+            descriptors = [listeners[port].fileno() for port in ports]
+            return self._request(ProxyRequest(Command.APPLY, update, ports), descriptors)
+
+        new = tuple(listeners)
+        for start in range(0, max(1, len(new)), DESCRIPTORS_MAX):
+            config.send(partial(request, new[start : start + DESCRIPTORS_MAX]))
+
     def apply(
         self,
         ports: Sequence[ProxyPort],
         credentials: Sequence[Credential],
         listeners: Mapping[int, socket.socket],
         transparency: TproxyConfig | None = None,
-        *,
-        keeps_hostnames: bool = False,
     ) -> None:
-        """Replace the proxy's ports and routes. Established connections are kept.
-
-        Args:
-            ports: All ports to serve. A port without a listening socket is skipped.
-            credentials: All credentials that the routes refer to.
-            listeners: Listening TCP sockets and bound UDP sockets by port, for the ports that the
-                proxy does not have yet. The proxy gets copies; the caller closes the originals.
-            transparency: Selects the clients whose source address is preserved. If None, replicas
-                always see the proxy's address.
-            keeps_hostnames: Replace only the PLAIN ports, and keep the credentials.
-        """
-        new = list(listeners.items())
-        for start in range(0, max(1, len(new)), DESCRIPTORS_MAX):
-            part = new[start : start + DESCRIPTORS_MAX]
-            numbers = tuple(port for port, _ in part)
-            request = ProxyRequest(
-                Command.APPLY,
-                tuple(ports),
-                tuple(credentials),
-                numbers,
-                transparency,
-                keeps_hostnames,
-            )
-            self._request(request, [listener.fileno() for _, listener in part])
+        """Like `update`, but send a complete configuration. See `Proxy.apply` for the arguments."""
+        sender = Sender(NO_CONFIG, encode_config, SystemRandom())
+        keys = {it.digest: it for it in credentials}
+        sender.set(ProxyConfig({port.port: port for port in ports}, keys, transparency))
+        self.update(sender, listeners)
 
     def scale(self, limits: ProcessLimits, link: socket.socket | None = None) -> ProxyStatus:
-        """Set the range for the number of processes, and return the status without counters.
+        """Set the range for the number of processes, and return the status.
 
         Args:
             limits: The range. Surplus workers exit after their last connection.
@@ -126,7 +134,7 @@ class ProxyClient(SidecarClient[ProxyStatus]):
         return dict(zip(sorted(status.ports), sockets, strict=False))
 
     def status(self) -> ProxyStatus:
-        """Return the proxy's ports, route counters and code version."""
+        """Return the proxy's ports and code version."""
         return self._request(ProxyRequest(Command.STATUS))
 
     def ports(self) -> frozenset[int]:
@@ -138,7 +146,7 @@ class ProxyClient(SidecarClient[ProxyStatus]):
 
     def stats(self) -> tuple[RouteStats, ...]:
         """Return the connection, request and failure counters of each route."""
-        return self.status().routes
+        return self._request(ProxyRequest(Command.COUNTERS)).routes
 
     def _request_stop(self) -> None:
         self._request(ProxyRequest(Command.STOP))

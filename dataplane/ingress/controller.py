@@ -16,22 +16,26 @@ from collections.abc import Set as AbstractSet
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from random import SystemRandom
 
 from dataplane.ingress.client import LOG, SOCKET, ProxyClient
-from dataplane.ingress.messages import RouteStats
+from dataplane.ingress.messages import NO_CONFIG, RouteStats, encode_config
 from dataplane.ingress.routes import (
     ONE_PROCESS,
     V6,
     Credential,
     ProcessLimits,
     ProtocolMode,
+    ProxyConfig,
     ProxyPort,
+    ProxyRoute,
     TproxyConfig,
     socket_of,
 )
 from dataplane.ingress.sockets import has_ipv6, listen
 from dataplane.ingress.workers.launcher import Configure, InNamespace, Launcher
 from dataplane.sidecar.controller import SidecarController
+from dataplane.sidecar.sync import Derived, Sender
 
 logger = logging.getLogger(__name__)
 
@@ -69,6 +73,12 @@ class ProxyController(SidecarController):
         self._held: frozenset[int] = frozenset()
         """Ports that the proxy listens on."""
         self._desired: _DesiredState = ((), {}, None, False)
+        self._sender = Sender(NO_CONFIG, encode_config, SystemRandom())
+        self._credentials = Derived[str, Credential, Credential](lambda it: it)
+        """Keeps the first of equal credentials, whose digest is already computed."""
+        self._tls_routes = Derived[tuple[int, str], tuple[ProxyRoute, str], ProxyRoute](
+            lambda it: replace(it[0], credential=it[1])
+        )
         self._handover: socket.socket | None = None
 
     async def apply(
@@ -163,7 +173,11 @@ class ProxyController(SidecarController):
     def _serve(self) -> frozenset[int]:
         """Start or update the proxy, and return the ports that it listens on."""
         ports, credentials, transparency, keeps_hostnames = self._desired
-        served, keys = _with_digests(ports, credentials), list(credentials.values())
+        credentials = self._credentials.update(dict(credentials))
+        served, keys = self._with_digests(ports, credentials), credentials.values()
+        self._sender.set(
+            ProxyConfig(served, {it.digest: it for it in keys}, transparency, keeps_hostnames)
+        )
         unavailable: dict[int, str] = {}
         is_routed = any(it.mode is ProtocolMode.ROUTED for port in ports for it in port.routes)
 
@@ -175,7 +189,7 @@ class ProxyController(SidecarController):
             if is_routed:
                 is_open = self._handover is not None and self._handover.fileno() >= 0
                 process.set_handover(self._handover if is_open else None)
-            process.apply(served, keys, sockets, transparency, keeps_hostnames=keeps_hostnames)
+            process.update(self._sender, sockets)
 
         with ExitStack() as opened:
             # Without credentials, a successor could not serve the hostnames.
@@ -204,6 +218,22 @@ class ProxyController(SidecarController):
         self._unavailable = frozenset(unavailable)
         return held
 
+    def _with_digests(
+        self, ports: Sequence[ProxyPort], credentials: Mapping[str, Credential]
+    ) -> dict[int, ProxyPort]:
+        """Return the ports with routes that refer to their credentials by digest, not by name."""
+        named = {
+            (port.port, route.name): (route, credentials[route.credential].digest)
+            for port in ports
+            for route in port.routes
+            if route.credential in credentials
+        }
+        routes, served = self._tls_routes.update(named), {port.port: port for port in ports}
+        for port in (served[number] for number in {number for number, _ in named}):
+            updated = [routes.get((port.port, it.name), it) for it in port.routes]
+            served[port.port] = replace(port, routes=tuple(updated))
+        return served
+
     def _start(self) -> ProxyClient:
         return self._in_namespace(lambda: ProxyClient.start(self._directory))
 
@@ -225,23 +255,6 @@ class ProxyController(SidecarController):
         )
         self._workers.keep_retired(self._socket_path)
         return {port: opened.enter_context(it) for port, it in listeners.items()}
-
-
-def _with_digests(
-    ports: Sequence[ProxyPort], credentials: Mapping[str, Credential]
-) -> list[ProxyPort]:
-    """Return the ports with routes that refer to their credentials by digest instead of by name."""
-    digests = {name: credential.digest for name, credential in credentials.items()}
-    return [
-        replace(
-            port,
-            routes=tuple(
-                replace(route, credential=digests.get(route.credential, route.credential))
-                for route in port.routes
-            ),
-        )
-        for port in ports
-    ]
 
 
 def _name(port: int) -> str:

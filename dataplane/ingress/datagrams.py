@@ -98,8 +98,8 @@ class UdpRelay:
         stricter: set[int] = set()
         for port in ports:
             (route,) = port.routes
-            target = self._targets.setdefault(port.port, Target(route))
-            if not route.access.covers(target.route.access):
+            target = self._targets[port.port] = self._targets.get(port.port) or Target(route)
+            if route is not target.route and not route.access.covers(target.route.access):
                 stricter.add(port.port)
             target.route = route
         for flow in list(self._flows.values()):

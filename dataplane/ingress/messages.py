@@ -7,11 +7,12 @@ removed.
 
 from __future__ import annotations
 
-import json
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from ipaddress import IPv4Address, IPv4Network, ip_network
 from typing import Any
+
+import msgspec
 
 from dataplane.access import Access
 from dataplane.affinity import Balancing
@@ -21,12 +22,16 @@ from dataplane.ingress.routes import (
     ProcessLimits,
     ProtocolMode,
     ProxyBackend,
+    ProxyConfig,
     ProxyPort,
     ProxyRoute,
     TproxyConfig,
 )
 from dataplane.sidecar import replies
 from dataplane.sidecar.replies import Count, Counters, Text
+from dataplane.sidecar.sync import Update, decode_mapping, encode_mapping
+
+NO_CONFIG = ProxyConfig({}, {})
 
 
 class Failure(StrEnum):
@@ -86,6 +91,8 @@ class Command(StrEnum):
     """The operation that the daemon requests from the HTTPS proxy."""
 
     STATUS = "status"
+    COUNTERS = "counters"
+    """Like STATUS, but the reply also has the counters of all routes."""
     APPLY = "apply"
     RETIRE = "retire"
     """Stop accepting connections and exit after the last one. The reply carries the listening
@@ -96,7 +103,7 @@ class Command(StrEnum):
     """Replace the channel to HAProxy with the attached socket, if any."""
     SCALE = "scale"
     """Set the limits for the number of processes, and add the worker whose link is attached, if
-    any. The reply has no counters.
+    any.
     """
 
 
@@ -105,21 +112,13 @@ class ProxyRequest:
     """A request from the daemon to the HTTPS proxy, which replies with a `ProxyStatus`."""
 
     command: Command
-    ports: tuple[ProxyPort, ...] = ()
-    """In an APPLY request, all ports that the proxy must serve. They replace its current ports.
-
-    Likewise, the request's `credentials` replace all of the proxy's certificates and keys.
-    """
-    credentials: tuple[Credential, ...] = ()
+    config: Update = Update()
+    """For APPLY, the changes from `encode_config`."""
     listeners: tuple[int, ...] = ()
     """In an APPLY request, the port number of each listening socket that is sent with the request.
 
     The numbers are in the same order as the sockets.
     """
-    transparency: TproxyConfig | None = None
-    """For APPLY, the transparent proxying settings. If None, replicas see the proxy's address."""
-    keeps_hostnames: bool = False
-    """For APPLY, whether to replace only the PLAIN ports, and to keep the credentials."""
     limits: ProcessLimits = ONE_PROCESS
     """For SCALE, the range for the number of processes."""
 
@@ -137,31 +136,17 @@ class ProxyStatus:
     """Number of processes, including the main one."""
     needs_worker: bool = False
     """Whether the daemon should start another worker process."""
+    is_out_of_sync: bool = False
+    """Whether the process lacks the configuration that an APPLY request is based on."""
 
 
 decode_status = replies.decoder(ProxyStatus, "status reply from the HTTPS proxy")
+_decode_request = replies.decoder(ProxyRequest, "request")
 
 
 def encode_request(request: ProxyRequest) -> bytes:
     """Encode a request as JSON. The result contains private keys and must not be logged."""
-    tproxy = request.transparency
-    return json.dumps(
-        {
-            "command": request.command,
-            "ports": list(map(_plain_port, request.ports)),
-            "credentials": [
-                # Binary data in one secret must not keep the previous routes in effect.
-                [part.decode(errors="replace") for part in (one.chain, one.key, one.client_ca)]
-                for one in request.credentials
-            ],
-            "listeners": request.listeners,
-            "transparency": tproxy and [list(map(str, tproxy.nodes)), str(tproxy.pool)],
-            "tunnel_address": str(tproxy.tunnel_address or "") if tproxy else "",
-            "tls_nodes": list(map(str, tproxy.tls_nodes)) if tproxy else [],
-            "keeps_hostnames": request.keeps_hostnames,
-            "processes": [request.limits.minimum, request.limits.maximum],
-        }
-    ).encode()
+    return msgspec.json.encode(request)
 
 
 def decode_request(document: bytes) -> ProxyRequest:
@@ -171,28 +156,50 @@ def decode_request(document: bytes) -> ProxyRequest:
         ValueError: If the request is malformed. The message never quotes the request.
     """
     try:
-        read = json.loads(document)
-        return ProxyRequest(
-            Command(read["command"]),
-            tuple(map(_port, read["ports"])),
-            tuple(
-                Credential(chain.encode(), key.encode(), client_ca.encode())
-                for chain, key, client_ca in read["credentials"]
-            ),
-            tuple(read["listeners"]),
-            _transparency(read["transparency"], read["tunnel_address"], read["tls_nodes"]),
-            read["keeps_hostnames"],
-            limits=ProcessLimits(*read["processes"]),
-        )
-    except (ValueError, LookupError, TypeError, AttributeError) as error:
-        # The original error may quote the input, which contains private keys.
-        raise ValueError(f"invalid request to the HTTPS proxy: {type(error).__name__}") from None
+        return _decode_request(document)
+    except ValueError:  # it may quote the input, which contains private keys
+        raise ValueError("invalid request to the HTTPS proxy") from None
 
 
-def _plain_port(port: ProxyPort) -> dict[str, object]:
+def encode_config(old: ProxyConfig, new: ProxyConfig) -> object:
+    """Return the differences between two configurations as JSON values, with private keys."""
+    tproxy = new.transparency
+    return {
+        "ports": encode_mapping(old.ports, new.ports, _plain_port),
+        "credentials": encode_mapping(old.credentials, new.credentials, _plain_credential),
+        "transparency": None if tproxy == old.transparency else [tproxy and _plain_tproxy(tproxy)],
+        "keeps_hostnames": new.keeps_hostnames,
+    }
+
+
+def decode_config(old: ProxyConfig, changes: Any) -> ProxyConfig:  # noqa: ANN401  (parsed JSON)
+    """Return `old` with the result of `encode_config` applied. Raises one of `DECODE_ERRORS`."""
+    tproxy = changes["transparency"]
+    return ProxyConfig(
+        decode_mapping(old.ports, changes["ports"], _port),
+        decode_mapping(old.credentials, changes["credentials"], _credential),
+        old.transparency if tproxy is None else _tproxy(*tproxy),
+        changes["keeps_hostnames"],
+    )
+
+
+def _plain_credential(_: object, one: Credential) -> object:
+    # Binary data in one secret must not keep the previous routes in effect.
+    return [part.decode(errors="replace") for part in (one.chain, one.key, one.client_ca)]
+
+
+def _credential(_: object, plain: list[str]) -> Credential:
+    return Credential(*(part.encode() for part in plain))
+
+
+def _routes(port: ProxyPort | None) -> dict[str, ProxyRoute]:
+    return {} if port is None else {route.name: route for route in port.routes}
+
+
+def _plain_port(old: ProxyPort | None, port: ProxyPort) -> dict[str, object]:
     return {
         "port": port.port,
-        "routes": list(map(_plain, port.routes)),
+        "routes": encode_mapping(_routes(old), _routes(port), _plain_route),
         "balancers": list(map(str, port.balancers)),
         "key_authorizations": port.key_authorizations,
         "address": port.address,
@@ -200,7 +207,7 @@ def _plain_port(port: ProxyPort) -> dict[str, object]:
     }
 
 
-def _plain(route: ProxyRoute) -> dict[str, object]:
+def _plain_route(_: object, route: ProxyRoute) -> dict[str, object]:
     return {
         "name": route.name,
         "backends": [[str(backend.address), backend.port] for backend in route.backends],
@@ -213,19 +220,25 @@ def _plain(route: ProxyRoute) -> dict[str, object]:
     }
 
 
-def _transparency(plain: Any, tunnel: str, tls_nodes: list[str]) -> TproxyConfig | None:  # noqa: ANN401  (parsed JSON)
+def _plain_tproxy(tproxy: TproxyConfig) -> object:
+    nodes, trusted = list(map(str, tproxy.nodes)), list(map(str, tproxy.tls_nodes))
+    return nodes, str(tproxy.pool), str(tproxy.tunnel_address or ""), trusted
+
+
+def _tproxy(plain: Any) -> TproxyConfig | None:  # noqa: ANN401  (JSON from `_plain_tproxy`)
     if plain is None:
         return None
-    nodes, pool = plain
+    nodes, pool, tunnel, tls_nodes = plain
     own = IPv4Address(tunnel) if tunnel else None
     trusted = frozenset(map(IPv4Address, tls_nodes))
     return TproxyConfig(frozenset(map(IPv4Address, nodes)), IPv4Network(pool), own, trusted)
 
 
-def _port(plain: Any) -> ProxyPort:  # noqa: ANN401  (JSON from `_plain_port`)
+def _port(old: ProxyPort | None, plain: Any) -> ProxyPort:  # noqa: ANN401  (parsed JSON)
+    routes = decode_mapping(_routes(old), plain["routes"], _route)
     return ProxyPort(
         plain["port"],
-        tuple(map(_route, plain["routes"])),
+        tuple(map(routes.__getitem__, sorted(routes))),
         tuple(map(ip_network, plain["balancers"])),
         tuple(plain["key_authorizations"]),
         plain["address"],
@@ -233,7 +246,7 @@ def _port(plain: Any) -> ProxyPort:  # noqa: ANN401  (JSON from `_plain_port`)
     )
 
 
-def _route(plain: Any) -> ProxyRoute:  # noqa: ANN401  (JSON from `_plain`)
+def _route(_: object, plain: Any) -> ProxyRoute:  # noqa: ANN401  (JSON from `_plain_route`)
     backends = tuple(ProxyBackend(IPv4Address(host), port) for host, port in plain["backends"])
     return ProxyRoute(
         plain["name"],

@@ -11,19 +11,27 @@ import select
 import socket
 import ssl
 from collections.abc import Sequence
+from functools import partial
 from time import monotonic
 
 import msgspec
 
-from dataplane.ingress.messages import Command, ProxyStatus, decode_request
+from dataplane.ingress.messages import (
+    NO_CONFIG,
+    Command,
+    ProxyStatus,
+    decode_config,
+    decode_request,
+)
 from dataplane.ingress.proxy import Proxy
-from dataplane.ingress.routes import ProcessLimits
+from dataplane.ingress.routes import ProcessLimits, ProxyConfig
 from dataplane.ingress.workers.member import Member
 from dataplane.ingress.workers.pool import Pool
 from dataplane.ingress.workers.scaling import LoadMeter
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX
 from dataplane.sidecar.privileges import TLS_PROXY, drop_privileges
 from dataplane.sidecar.server import ORPHAN_CHECK_S, ControlServer, log, prepare_process
+from dataplane.sidecar.sync import Receiver
 
 GARBAGE_MAX = 50_000
 """Number of allocated objects between two runs of the garbage collector."""
@@ -70,6 +78,7 @@ class ProxyProcess:
         """
         self._control, self._proxy = ControlServer(listening, self._handle_request), proxy
         self._role, self._version = role, version
+        self._config = Receiver(NO_CONFIG, decode_config)
         self._meter = LoadMeter(monotonic())
         self._check_at = 0.0
         self._retired_at: float | None = None
@@ -129,16 +138,13 @@ class ProxyProcess:
     ) -> tuple[bytes, Sequence[int]]:
         request = decode_request(message)
         attached: Sequence[int] = ()
+        is_in_sync = True
         match request.command:
             case Command.APPLY:
                 listeners = dict(zip(request.listeners, sockets, strict=True))
-                self._proxy.apply(
-                    request.ports,
-                    request.credentials,
-                    listeners,
-                    request.transparency,
-                    keeps_hostnames=request.keeps_hostnames,
-                )
+                is_in_sync = self._config.receive(request.config, partial(self._apply, listeners))
+                for unused in () if is_in_sync else sockets:
+                    unused.close()
             case Command.RETIRE:
                 # The daemon binds the ports that do not fit into the reply, so free them first.
                 self._proxy.stop_listening(kept_max=DESCRIPTORS_MAX)
@@ -150,10 +156,19 @@ class ProxyProcess:
                 self._is_stopping = True
             case Command.SCALE:
                 return msgspec.json.encode(self._scale(request.limits, sockets)), ()
-            case Command.STATUS:
+            case Command.STATUS | Command.COUNTERS:
                 pass
-        status = ProxyStatus(self._proxy.ports, self._proxy.stats(), self._version)
+        routes = self._proxy.stats() if request.command is Command.COUNTERS else ()
+        status = ProxyStatus(
+            self._proxy.ports, routes, self._version, is_out_of_sync=not is_in_sync
+        )
         return msgspec.json.encode(status), attached
+
+    def _apply(self, listeners: dict[int, socket.socket], config: ProxyConfig) -> None:
+        ports, keys = list(config.ports.values()), list(config.credentials.values())
+        self._proxy.apply(
+            ports, keys, listeners, config.transparency, keeps_hostnames=config.keeps_hostnames
+        )
 
     def _scale(self, limits: ProcessLimits, links: list[socket.socket]) -> ProxyStatus:
         pool = self._role

@@ -151,10 +151,14 @@ class Proxy:
         self._connector.transparency = self._datagrams.transparency = transparency
         desired = {port.port: port for port in ports}
         kept = {port for port, it in self._tables.items() if keeps_hostnames and it.plain is None}
+        tables = self._tables
+        kept_open = kept | {
+            it.port for it in ports if it.port in tables and tables[it.port].applied is it
+        }
         self._close(
             port
             for port, listener in {**self._listeners, **self._datagrams.listeners}.items()
-            if port not in kept and not _is_wanted(listener, desired.get(port))
+            if port not in kept_open and not _is_wanted(listener, desired.get(port))
         )
         held = self.ports
         for port, listener in listeners.items():
@@ -165,8 +169,9 @@ class Proxy:
         if self._is_worker:
             served = kept | {it.port for it in ports if it.is_listening and not it.port & UDP}
             self._tables = {port: self._tables.get(port) or RouteTable() for port in served}
-        for port in self._tables.keys() & desired.keys():
-            self._tables[port].apply(desired[port])
+        for port, table in self._tables.items():
+            if port in desired and table.applied is not desired[port]:
+                table.apply(desired[port])
         self._datagrams.apply(desired[port] for port in self._datagrams.listeners)
         routes = [(port.port, route) for port in ports for route in port.routes]
         restrictions = {

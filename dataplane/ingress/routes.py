@@ -6,8 +6,10 @@ logged.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import cached_property
 from hashlib import blake2b
 from ipaddress import IPv4Address, IPv4Network
 
@@ -207,7 +209,7 @@ class TproxyConfig:
         return local not in self.pool and (backend in self.pool or source not in self.nodes)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Credential:
     """A TLS certificate, its private key and an optional client CA. It is kept only in memory."""
 
@@ -220,13 +222,25 @@ class Credential:
     required.
     """
 
-    @property
+    @cached_property
     def digest(self) -> str:
         """Hexadecimal hash of the chain, key and client CA, which routes use as a reference."""
         digest = blake2b(digest_size=_DIGEST_BYTES)
         for part in (self.chain, self.key, self.client_ca):
             digest.update(len(part).to_bytes(8, "big") + part)
         return digest.hexdigest()
+
+
+@dataclass(frozen=True, slots=True)
+class ProxyConfig:
+    """The configuration of each process of the proxy. See `Proxy.apply` for the fields."""
+
+    ports: Mapping[int, ProxyPort]
+    """By `ProxyPort.port`."""
+    credentials: Mapping[str, Credential]
+    """By digest."""
+    transparency: TproxyConfig | None = None
+    keeps_hostnames: bool = False
 
 
 @dataclass(frozen=True, slots=True)

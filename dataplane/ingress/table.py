@@ -82,6 +82,7 @@ class RouteTable:
 
     __slots__ = (
         "_targets",
+        "applied",
         "balancers",
         "has_redirects",
         "key_authorizations",
@@ -93,6 +94,8 @@ class RouteTable:
     def __init__(self) -> None:
         self.port = 0
         """The `ProxyPort.port` that the routes belong to."""
+        self.applied: ProxyPort | None = None
+        """The argument of the latest `apply`."""
         self._targets: dict[str, Target] = {}
         self.unrouted = Target(ProxyRoute("", (), ProtocolMode.BYTES))
         """Placeholder target for clients that have no route yet."""
@@ -106,6 +109,7 @@ class RouteTable:
 
     def apply(self, port: ProxyPort) -> None:
         """Replace the routes with those of `port`. Routes that remain keep their counters."""
+        self.applied = port
         self.port, routes, self.balancers = port.port, port.routes, port.balancers
         self.key_authorizations = {
             proof.partition(".")[0]: proof for proof in port.key_authorizations

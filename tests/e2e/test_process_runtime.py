@@ -30,7 +30,6 @@ from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.launcher import Launcher
 from cluster.runtime.shim.config import ShimConfig, encode
 from cluster.runtime.supervised import SupervisedRuntime
-from dataplane.dns.from_plan import names_of
 from dataplane.dns.server import DnsServer, open_listening_sockets
 from dataplane.kernel.names import RESOLVER_LISTENER
 from dataplane.kernel.netns import create_namespace, delete_namespace, run_in_namespace
@@ -39,6 +38,7 @@ from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import Interface, Name, Network, NodePlan, Sandbox
 from tests.images import DirectoryImages, copy_programs
 from tests.prerequisites import CGROUPS, NAMESPACES, OTHER_USERS, require, requires
+from tests.unit.dataplane.dns.names import names_of
 
 _numbers = itertools.count(1)
 ROOT = Path(__file__).parents[2]
@@ -393,7 +393,7 @@ async def test_names_are_resolved_in_the_sandbox(
     rules = vip_rules.full(vip_rules.render(()), 0)
     run_in_namespace(namespace, lambda: LibraryNft().run(rules))
     server = DnsServer(tuple, Random(1))
-    server.set_names(names_of(NodePlan(networks=(network,), sandboxes=(sandbox,)), {}))
+    server.set_names(names_of(NodePlan(networks=(network,), sandboxes=(sandbox,))))
     sockets = run_in_namespace(namespace, lambda: open_listening_sockets(RESOLVER_LISTENER))
     await server.serve("box", *sockets)
     _, lines = await run(runtime, script("getent hosts web nope"), namespace)

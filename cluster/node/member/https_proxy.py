@@ -39,6 +39,7 @@ from dataplane.ingress.routes import (
 )
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.node import prepare_for_proxy
+from dataplane.sidecar.sync import Derived
 
 logger = logging.getLogger(__name__)
 
@@ -103,6 +104,7 @@ class HttpsProxy:
         self.traffic: tuple[ServiceTraffic, ...] = ()
         """HAProxy's counters from the last poll."""
         self._expiries: dict[str, float] = {}
+        self._ends = Derived[str, Credential, float | None](expiry)
         self._ports: tuple[ProxyPort, ...] = ()
         self._warned: dict[tuple[str, Failure], float] = {}
         """Monotonic time of the last warning, by hostname and reason."""
@@ -135,7 +137,8 @@ class HttpsProxy:
                 keeps_hostnames=routes.keeps_hostnames,
                 handover=self.haproxy.handover,
             )
-            self._ports, self._expiries = routes.ports, expiries(routes.ports, found)
+            ends = self._ends.update(found)
+            self._ports, self._expiries = routes.ports, expiries(routes.ports, ends)
         return held
 
     async def run(self) -> None:
@@ -201,21 +204,18 @@ def new_failures(
     return {key: number for key, number in found.items() if number > 0}
 
 
-def expiries(ports: tuple[ProxyPort, ...], found: Mapping[str, Credential]) -> dict[str, float]:
-    """Return the expiry of each hostname's certificate, in Unix seconds.
+def expiry(credential: Credential) -> float | None:
+    """Return the expiry of a certificate in Unix seconds, or None if it is unreadable."""
+    try:
+        return validity(credential.chain)[1]
+    except ValueError:  # the proxy reports this as a failure
+        return None
 
-    Args:
-        ports: The proxy's ports and their routes.
-        found: Credentials by the name that routes refer to. Unreadable certificates are skipped.
-    """
-    ends: dict[str, float] = {}
-    for name, credential in found.items():
-        try:
-            ends[name] = validity(credential.chain)[1]
-        except ValueError:  # the proxy reports this as a failure
-            continue
-    routes = (route for port in ports for route in port.routes)
-    return {route.name: ends[route.credential] for route in routes if route.credential in ends}
+
+def expiries(ports: tuple[ProxyPort, ...], ends: Mapping[str, float | None]) -> dict[str, float]:
+    """Return the expiry of each hostname's certificate, given `expiry` by credential name."""
+    routes = [route for port in ports for route in port.routes if route.credential]
+    return {it.name: end for it in routes if (end := ends.get(it.credential)) is not None}
 
 
 @dataclass(frozen=True, slots=True)

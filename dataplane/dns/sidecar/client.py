@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -16,12 +16,13 @@ from dataplane.dns.sidecar.messages import (
     DnsStatus,
     decode_status,
     encode_lease,
-    encode_names,
 )
-from dataplane.dns.zone import Names, NetworkNames
+from dataplane.dns.zone import Names
 from dataplane.sidecar.client import SidecarClient
+from dataplane.sidecar.sync import Sender, Update
 
 _SOCKETS_PER_SANDBOX = 2
+_NO_UPDATE = Update()
 
 
 def socket_path(directory: Path, version: str) -> Path:
@@ -44,17 +45,9 @@ class DnsClient(SidecarClient[DnsStatus]):
         """Return the sandboxes that the sidecar serves, and its query counters."""
         return self._request(Command.STATUS)[0]
 
-    def set_names(self, names: Names, known: Mapping[str, NetworkNames]) -> DnsStatus:
-        """Send new DNS records to the DNS sidecar, replacing all that it has.
-
-        The sidecar stops answering tasks that are not listed in `names.views`.
-
-        Args:
-            names: The records of all networks, and the networks that each task may look up.
-            known: The records that were last sent to this sidecar, by network ID. Networks whose
-                records have not changed are not sent again.
-        """
-        return self._request(Command.NAMES, names=encode_names(names, known))[0]
+    def set_names(self, names: Sender[Names]) -> DnsStatus:
+        """Give the sidecar the sender's records. It stops answering the tasks that they omit."""
+        return names.send(lambda update: self._request(Command.NAMES, names=update)[0])
 
     def serve(self, sandbox_id: str, sockets: Sequence[socket.socket]) -> None:
         """Pass a sandbox's UDP and TCP socket to the sidecar. The caller closes its own copies."""
@@ -62,7 +55,7 @@ class DnsClient(SidecarClient[DnsStatus]):
 
     def serve_dhcp(self, sandbox_id: str, lease: Lease, udp: socket.socket) -> None:
         """Pass a VM's lease and DHCP socket to the sidecar. The caller closes its own copy."""
-        self._request(Command.SERVE_DHCP, sandbox_id, names=encode_lease(lease), sockets=[udp])
+        self._request(Command.SERVE_DHCP, sandbox_id, lease=encode_lease(lease), sockets=[udp])
 
     def sockets(self, sandbox_id: str) -> list[socket.socket]:
         """Return copies of a sandbox's UDP and TCP socket, or an empty list if it is not served."""
@@ -79,11 +72,13 @@ class DnsClient(SidecarClient[DnsStatus]):
         command: Command,
         sandbox_id: str = "",
         *,
-        names: bytes = b"",
+        lease: bytes = b"",
+        names: Update = _NO_UPDATE,
         sockets: Sequence[socket.socket] = (),
     ) -> tuple[DnsStatus, list[socket.socket]]:
+        request = DnsRequest(command, sandbox_id, self._resolv_conf.read(), lease, names)
         return self._exchange(
-            msgspec.json.encode(DnsRequest(command, sandbox_id, self._resolv_conf.read(), names)),
+            msgspec.json.encode(request),
             [sock.fileno() for sock in sockets],
             sockets_max=_SOCKETS_PER_SANDBOX if command is Command.SOCKETS else 0,
         )

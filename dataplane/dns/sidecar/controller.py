@@ -15,15 +15,17 @@ from collections.abc import Set as AbstractSet
 from contextlib import ExitStack
 from dataclasses import fields, replace
 from pathlib import Path
+from random import SystemRandom
 
-from dataplane.dns.from_plan import PlannedLease, leases_of, names_of
+from dataplane.dns.from_plan import NameBuilder, PlannedLease, leases_of
 from dataplane.dns.server import DnsStats, Sockets
 from dataplane.dns.sidecar.client import DnsClient, socket_path
-from dataplane.dns.sidecar.messages import DnsStatus
+from dataplane.dns.sidecar.messages import NO_NAMES, DnsStatus, encode_names
 from dataplane.dns.zone import Names
 from dataplane.plan import NodePlan
 from dataplane.sidecar.controller import SidecarController
 from dataplane.sidecar.spawn import code_version
+from dataplane.sidecar.sync import Sender
 
 logger = logging.getLogger(__name__)
 
@@ -60,6 +62,8 @@ class DnsController(SidecarController):
         """The records to serve, and `is_early`. One value, because a worker thread reads it."""
         self._sent: Names | None = None
         """The records that the running sidecar has, or None if they are unknown."""
+        self._builder = NameBuilder()
+        self._sender = Sender(NO_NAMES, encode_names, SystemRandom())
         self._status = DnsStatus()
         self._unserved: frozenset[str] = frozenset()
 
@@ -74,9 +78,8 @@ class DnsController(SidecarController):
                 sidecar then has records that are at least as recent. It is left unchanged if it
                 already serves every task in the plan.
         """
-        previous, _ = self._desired
         self._leases = leases_of(plan)
-        self._desired = names_of(plan, {} if previous is None else previous.networks), is_early
+        self._desired = self._builder.names_of(plan), is_early
         await self._attempt(self._reconcile)
 
     def stats(self) -> DnsStats:
@@ -105,10 +108,11 @@ class DnsController(SidecarController):
         return not self._unserved
 
     def _update(self, client: DnsClient, names: Names, sent: Names | None) -> None:
-        if names is sent:
+        if names == sent:
             status = client.status()
         else:
-            status = client.set_names(names, {} if sent is None else sent.networks)
+            self._sender.set(names)
+            status = client.set_names(self._sender)
         missing = names.views.keys() - status.sandboxes
         for old in self._running(exclude=self._socket_path) if sent is None else ():
             with old:

@@ -9,17 +9,21 @@ STOP, and uses only the reply's list of sandboxes. These must not change between
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from dataclasses import astuple, dataclass, field
 from enum import StrEnum
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Any
 
+from dataplane.addressing import Address
 from dataplane.dns.dhcp.codec import Lease
 from dataplane.dns.zone import Names, NetworkNames, View
 from dataplane.dual_stack import SubnetPair
 from dataplane.sidecar import replies
 from dataplane.sidecar.replies import Counters, Text
+from dataplane.sidecar.sync import Update, decode_mapping, encode_mapping
+
+NO_NAMES = Names({}, {})
+_NO_NETWORK = NetworkNames("", {}, {}, frozenset())
 
 
 class Command(StrEnum):
@@ -34,7 +38,7 @@ class Command(StrEnum):
     STOP = "stop"
     """Stop accepting queries, finish those in flight, and exit."""
     NAMES = "names"
-    """Replace all DNS records, and stop answering the tasks that the request no longer lists."""
+    """Update the DNS records, and stop answering the tasks that they no longer list."""
     SERVE = "serve"
     """Start answering one task's DNS queries on the UDP and TCP sockets attached to the request."""
     SERVE_DHCP = "serve_dhcp"
@@ -50,8 +54,10 @@ class DnsRequest:
     upstreams: tuple[tuple[str, int], ...] = ()
     """Address and port of the host's resolvers. Every request carries them, because the confined
     process cannot read resolv.conf."""
-    names: bytes = b""
-    """The result of `encode_names` for NAMES, or of `encode_lease` for SERVE_DHCP."""
+    lease: bytes = b""
+    """For SERVE_DHCP, the result of `encode_lease`."""
+    names: Update = Update()
+    """For NAMES, the changes from `encode_names`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +70,8 @@ class DnsStatus:
     """The sidecar's counters, keyed by the field names of `DnsStats`."""
     dhcp: frozenset[Text] = frozenset()
     """IDs of the sandboxes in which the sidecar serves DHCP."""
+    is_out_of_sync: bool = False
+    """Whether the sidecar lacks the records that a NAMES request is based on."""
 
 
 decode_request = replies.decoder(DnsRequest, "request to the DNS sidecar")
@@ -91,78 +99,71 @@ def decode_lease(content: bytes) -> Lease:
         raise ValueError(f"invalid DHCP lease: {error!r}") from error
 
 
-def encode_names(names: Names, known: Mapping[str, NetworkNames]) -> bytes:
-    """Encode DNS records as JSON. Networks that are unchanged from `known` are sent by ID only."""
-    networks = {
-        id_: None if known.get(id_) is network else _plain(network)
-        for id_, network in names.networks.items()
-    }
-    views = {
-        id_: [view.networks, view.has_upstream, view.upstreams, sorted(map(int, view.addresses))]
-        for id_, view in names.views.items()
-    }
-    ipv6 = [id_ for id_, view in names.views.items() if view.has_ipv6]
-    return json.dumps({"networks": networks, "views": views, "ipv6": ipv6}).encode()
+def encode_names(old: Names, new: Names) -> object:
+    """Return the differences between two sets of DNS records, as JSON values."""
+    return (
+        encode_mapping(old.networks, new.networks, _plain_network),
+        encode_mapping(old.views, new.views, _plain_view),
+    )
 
 
-def decode_names(content: bytes, known: Mapping[str, NetworkNames]) -> Names:
-    """Decode the result of `encode_names`, taking the unchanged networks from `known`.
-
-    Raises:
-        ValueError: If the content is malformed or refers to a network that is not in `known`.
-    """
-    try:
-        return _names(json.loads(content), known)
-    except replies.DECODE_ERRORS as error:
-        raise ValueError(f"invalid DNS records: {error!r}") from error
+def decode_names(old: Names, changes: Any) -> Names:  # noqa: ANN401  (parsed JSON)
+    """Return `old` with the result of `encode_names` applied. Raises one of `DECODE_ERRORS`."""
+    networks, views = changes
+    return Names(
+        decode_mapping(old.networks, networks, _network), decode_mapping(old.views, views, _view)
+    )
 
 
-def _names(read: Any, known: Mapping[str, NetworkNames]) -> Names:  # noqa: ANN401  (parsed JSON)
-    networks = {
-        id_: known[id_] if network is None else _network(network)
-        for id_, network in read["networks"].items()
-    }
-    ipv6 = frozenset(read["ipv6"])
-    views = {
-        id_: View(
-            tuple(seen),
-            has_upstream,
-            tuple((host, port) for host, port in upstreams),
-            frozenset(map(ip_address, own)),
-            id_ in ipv6,
-        )
-        for id_, (seen, has_upstream, upstreams, own) in read["views"].items()
-    }
-    return Names(networks, views)
+def _plain_view(_: object, view: View) -> object:
+    own = list(map(int, view.addresses))
+    return view.networks, view.has_upstream, view.upstreams, own, view.has_ipv6
 
 
-def _plain(names: NetworkNames) -> dict[str, object]:
+def _view(_: object, plain: Any) -> View:  # noqa: ANN401  (JSON from `_plain_view`)
+    networks, has_upstream, upstreams, own, has_ipv6 = plain
+    resolvers = tuple((host, port) for host, port in upstreams)
+    return View(tuple(networks), has_upstream, resolvers, frozenset(map(ip_address, own)), has_ipv6)
+
+
+def _plain_addresses(_: object, addresses: tuple[Address, ...]) -> object:
+    return list(map(int, addresses))
+
+
+def _addresses(_: object, plain: list[int]) -> tuple[Address, ...]:
+    return tuple(map(ip_address, plain))
+
+
+def _plain_network(old: NetworkNames | None, new: NetworkNames) -> object:
+    """Encode the changes of one network. Those of a set are the symmetric difference."""
+    old = old or _NO_NETWORK
     return {
-        "network": names.network,
-        "addresses": {name: [int(a) for a in found] for name, found in names.addresses.items()},
-        "pointers": [(int(address), name) for address, name in names.pointers.items()],
-        "vips": [int(address) for address in names.vips],
-        "standalone": sorted(names.standalone),
-        "starting": {name: [int(a) for a in found] for name, found in names.starting.items()},
-        "subnet": None if names.subnet is None else str(names.subnet),
-        "other_subnets": list(map(str, names.other_subnets)),
-        "subnet6": None if names.dual_stack is None else str(names.dual_stack.ipv6),
-        "ipv4_only": [int(address) for address in names.ipv4_only],
+        "network": new.network,
+        "addresses": encode_mapping(old.addresses, new.addresses, _plain_addresses),
+        "pointers": encode_mapping(old.pointers, new.pointers, lambda _, name: name),
+        "vips": list(old.vips ^ new.vips),
+        "standalone": list(old.standalone ^ new.standalone),
+        "starting": encode_mapping(old.starting, new.starting, _plain_addresses),
+        "subnet": None if new.subnet is None else str(new.subnet),
+        "other_subnets": list(map(str, new.other_subnets)),
+        "subnet6": None if new.dual_stack is None else str(new.dual_stack.ipv6),
+        "ipv4_only": list(map(int, old.ipv4_only ^ new.ipv4_only)),
     }
 
 
-def _network(plain: Any) -> NetworkNames:  # noqa: ANN401  (JSON from `_plain`)
+def _network(old: NetworkNames | None, plain: Any) -> NetworkNames:  # noqa: ANN401  (parsed JSON)
+    old = old or _NO_NETWORK
     return NetworkNames(
         network=plain["network"],
-        addresses={name: tuple(map(ip_address, a)) for name, a in plain["addresses"].items()},
-        pointers={ip_address(address): name for address, name in plain["pointers"]},
-        vips=frozenset(map(ip_address, plain["vips"])),
-        standalone=frozenset(plain["standalone"]),
-        starting={name: tuple(map(ip_address, a)) for name, a in plain["starting"].items()},
+        addresses=decode_mapping(old.addresses, plain["addresses"], _addresses),
+        pointers=decode_mapping(old.pointers, plain["pointers"], lambda _, name: str(name)),
+        vips=old.vips.symmetric_difference(plain["vips"]),
+        standalone=old.standalone.symmetric_difference(plain["standalone"]),
+        starting=decode_mapping(old.starting, plain["starting"], _addresses),
         subnet=None if plain["subnet"] is None else ip_network(plain["subnet"]),
         other_subnets=tuple(map(ip_network, plain["other_subnets"])),
         dual_stack=SubnetPair(IPv4Network(plain["subnet"]), IPv6Network(plain["subnet6"]))
         if plain["subnet6"]
         else None,
-        ipv4_only=frozenset(map(ip_address, plain["ipv4_only"])),
+        ipv4_only=old.ipv4_only.symmetric_difference(map(ip_address, plain["ipv4_only"])),
     )

@@ -15,6 +15,7 @@ import msgspec
 from dataplane.dns.dhcp.server import DhcpServer
 from dataplane.dns.server import DnsServer
 from dataplane.dns.sidecar.messages import (
+    NO_NAMES,
     Command,
     DnsStatus,
     decode_lease,
@@ -24,6 +25,7 @@ from dataplane.dns.sidecar.messages import (
 from dataplane.dns.upstreams import Upstream
 from dataplane.sidecar.privileges import DNS, drop_privileges
 from dataplane.sidecar.server import ORPHAN_CHECK_S, ControlServer, log, prepare_process
+from dataplane.sidecar.sync import Receiver
 
 FILE_BYTES_MAX = 1024 * 1024
 """Size limit for the log file and for each reply to the daemon."""
@@ -51,6 +53,7 @@ class DnsSidecar:
         self._control = ControlServer(listening, self._handle_request)
         self._upstreams: tuple[Upstream, ...] = ()
         self._dns = DnsServer(lambda: self._upstreams, SystemRandom())
+        self._names = Receiver(NO_NAMES, decode_names)
         self._dhcp = DhcpServer()
         self._new_sandboxes: list[tuple[str, socket.socket, socket.socket]] = []
         """Sandboxes to start serving before the next request is read."""
@@ -93,13 +96,14 @@ class DnsSidecar:
         request = decode_request(message)
         self._upstreams = request.upstreams
         attached: Sequence[int] = ()
+        is_in_sync = True
         match request.command:
             case Command.NAMES:
-                self._dns.set_names(decode_names(request.names, self._dns.names.networks))
+                is_in_sync = self._names.receive(request.names, self._dns.set_names)
                 self._dhcp.retain(self._dns.names.views)
             case Command.SERVE_DHCP:
                 (udp,) = sockets
-                self._dhcp.serve(request.sandbox, decode_lease(request.names), udp)
+                self._dhcp.serve(request.sandbox, decode_lease(request.lease), udp)
             case Command.SERVE:
                 udp, tcp = sockets
                 self._new_sandboxes.append((request.sandbox, udp, tcp))
@@ -112,5 +116,6 @@ class DnsSidecar:
                 pass
         dhcp = self._dhcp
         stats = replace(self._dns.stats(), dhcp_replies=dhcp.replies, dhcp_malformed=dhcp.malformed)
-        status = DnsStatus(frozenset(self._dns.sandboxes), asdict(stats), dhcp.sandboxes)
+        sandboxes = frozenset(self._dns.sandboxes)
+        status = DnsStatus(sandboxes, asdict(stats), dhcp.sandboxes, not is_in_sync)
         return msgspec.json.encode(status), attached

@@ -14,8 +14,6 @@ from dataplane.addressing import Address
 from dataplane.affinity import Balancing
 from dataplane.diff import operations
 from dataplane.dns.codec import decode_query_untrusted, encode_response, reverse_address
-from dataplane.dns.from_plan import names_of
-from dataplane.dns.sidecar.messages import decode_names, encode_names
 from dataplane.dns.zone import Reply
 from dataplane.dual_stack import SubnetPair, cluster_prefix, gateway_pool6
 from dataplane.guests import Guest, HostDevice
@@ -23,6 +21,7 @@ from dataplane.plan import Name, NodePlan, Pointer
 from dataplane.policy import Callers, Policy, SourceCheck
 from dataplane.state import NodeState, desired_state
 from tests.netns.world import NETWORK, SUBNET, SUBNET6, VIP, Replica, World
+from tests.unit.dataplane.dns.names import names_of, received
 
 A, B, C = Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 2, 13)
 WORLD = World(2, (A, B, C), (A, B, C), is_dual_stack=True)
@@ -40,7 +39,7 @@ def plan_with(network: dict[str, object], sandbox: dict[str, object]) -> NodePla
 
 def lookup(plan: NodePlan, name: str, kind: str) -> list[str]:
     """Answer a query as the sidecar would, and decode the response with dnspython."""
-    zone = decode_names(encode_names(names_of(plan, {}), {}), {}).zone(A.name)
+    zone = received(names_of(plan)).zone(A.name)
     query = decode_query_untrusted(dns.message.make_query(name, kind).to_wire())
     reply = zone.answer(query, Random(0))
     assert isinstance(reply, Reply)

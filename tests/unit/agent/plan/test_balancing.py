@@ -22,14 +22,14 @@ from cluster.model.labels import (
 )
 from cluster.model.service import EndpointMode, ServiceSpec, TaskSpec, check_label_requirements
 from dataplane.affinity import BUCKETS, bucket_of, bucket_table
-from dataplane.ingress.messages import Command, ProxyRequest, decode_request, encode_request
-from dataplane.ingress.routes import ProxyRoute
+from dataplane.ingress.routes import ProxyConfig, ProxyRoute
 from dataplane.ingress.table import Target
 from dataplane.plan import Protocol, PublishedPort, VirtualService
 from dataplane.state import desired_state
 from tests.fakes.specs import with_labels
 from tests.unit.agent import objects
 from tests.unit.agent.objects import NET, WEB, A, B, ingress_record, record, task
+from tests.unit.dataplane.ingress.test_messages import received
 
 BACKENDS = st.lists(st.ip_addresses(v=4), min_size=2, max_size=6, unique=True).map(tuple)
 
@@ -62,8 +62,8 @@ def planned(balance: Balance, phase: Phase = Phase.SERVING, local: int = 1) -> P
 
 def routes(result: PlanResult) -> list[ProxyRoute]:
     """Return the routes of the hostname and the published port, as the proxy receives them."""
-    request = decode_request(encode_request(ProxyRequest(Command.APPLY, result.https_routes.ports)))
-    return [route for port in request.ports for route in port.routes if route.name]
+    config = received(ProxyConfig({it.port: it for it in result.https_routes.ports}, {}))
+    return [route for port in config.ports.values() for route in port.routes if route.name]
 
 
 @pytest.mark.parametrize(

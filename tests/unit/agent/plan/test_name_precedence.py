@@ -16,9 +16,9 @@ from cluster.model.ids import ServiceId
 from cluster.model.service import EndpointMode
 from dataplane.dns.codec import Type
 from dataplane.dns.from_plan import names_in
-from dataplane.dns.sidecar.messages import decode_names, encode_names
 from dataplane.dns.zone import Names, Reply, View, Zone
 from tests.unit.agent.objects import B, network, record
+from tests.unit.dataplane.dns.names import received
 from tests.unit.dataplane.dns.test_zone import question
 
 SERVICE = replace(record(1), aliases=("shop",))
@@ -40,7 +40,7 @@ def zone(*records: EndpointRecord) -> Zone:
     plans = [plan_network(network(f"net{n}", n), settled, (), {}) for n in (2, 1)]
     networks = {plan.id: names_in(plan) for plan in plans}
     names = Names(networks, {"task": View(tuple(networks), has_upstream=False)})
-    return decode_names(encode_names(names, {}), {}).zone("task")
+    return received(names).zone("task")
 
 
 def resolve(names: Zone, query: str, kind: int = Type.A) -> set[object]:

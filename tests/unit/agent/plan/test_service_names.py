@@ -17,12 +17,11 @@ from cluster.model.ids import Meta, ServiceId
 from cluster.model.labels import STACK_LABEL
 from cluster.model.task import Task
 from dataplane.dns.codec import Rcode, Type
-from dataplane.dns.from_plan import names_of
-from dataplane.dns.sidecar.messages import decode_names, encode_names
 from dataplane.dns.zone import Forward, Reply, Zone
 from dataplane.plan import NodePlan, VirtualService
 from tests.unit.agent.objects import NET, VIP, WEB, A, B, assignment, info, record, task
 from tests.unit.agent.plan.test_name_precedence import container, resolve
+from tests.unit.dataplane.dns.names import names_of, received
 from tests.unit.dataplane.dns.test_zone import question
 
 DB_VIP = IPv4Address("10.0.1.3")
@@ -52,7 +51,7 @@ def planned(
 
 
 def zone(node: NodePlan) -> Zone:
-    return decode_names(encode_names(names_of(node, {}), {}), {}).zone(CLIENT.id)
+    return received(names_of(node)).zone(CLIENT.id)
 
 
 def test_service_without_tasks_has_its_names_and_a_vip_without_backends() -> None:

@@ -18,9 +18,9 @@ import pytest
 
 from dataplane.dns.codec import Rcode
 from dataplane.dns.forwarder import Forwarder, Timeouts
-from dataplane.dns.from_plan import names_of
 from dataplane.dns.server import DnsServer, open_listening_sockets
 from dataplane.plan import Name, NodePlan
+from tests.unit.dataplane.dns.names import names_of
 from tests.unit.dataplane.dns.test_zone import PLAN, RED, address
 from tests.unit.virtual_time import virtual
 
@@ -106,7 +106,7 @@ async def server() -> AsyncIterator[DnsServer]:
 
 async def serve(server: DnsServer, plan: NodePlan) -> dict[str, int]:
     """Serve all sandboxes of a plan, and return the loopback port of each."""
-    server.set_names(names_of(plan, {}))
+    server.set_names(names_of(plan))
     ports: dict[str, int] = {}
     for sandbox in plan.sandboxes:
         udp, tcp = open_listening_sockets(LOOPBACK)
@@ -143,7 +143,7 @@ async def test_sandboxes_are_answered_from_the_plan(server: DnsServer) -> None:
 async def test_set_names_replaces_records_and_closes_removed_sandboxes(server: DnsServer) -> None:
     ports = await serve(server, PLAN)
     fewer = replace(MANY, sandboxes=(PLAN.sandboxes[0], PLAN.sandboxes[2]))
-    server.set_names(names_of(fewer, server.names.networks))
+    server.set_names(names_of(fewer))
     assert set(server.sandboxes) == {"in-red", "alone"}
     assert (await udp(ports["in-red"], "web")).rcode() is dns.rcode.NXDOMAIN
     with pytest.raises(ConnectionRefusedError):
@@ -192,7 +192,7 @@ async def test_sandbox_uses_its_custom_resolvers(upstreams: Upstreams) -> None:
     own, second = await upstreams.start(with_rcode(dns.rcode.NOERROR))
     server = DnsServer(fixed(first), Random(1))
     ports = await serve(server, PLAN)
-    names = names_of(PLAN, {})
+    names = names_of(PLAN)
     views = {**names.views, "alone": replace(names.views["alone"], upstreams=(second,))}
     server.set_names(replace(names, views=views))
     assert (await udp(ports["alone"], "example.com")).rcode() is dns.rcode.NOERROR

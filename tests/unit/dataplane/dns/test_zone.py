@@ -9,9 +9,10 @@ from random import Random
 import pytest
 
 from dataplane.dns.codec import RD, AnswerRecords, Query, Rcode
-from dataplane.dns.from_plan import names_in, names_of
+from dataplane.dns.from_plan import NameBuilder, names_in
 from dataplane.dns.zone import TASK_TTL_S, VIP_TTL_S, Forward, Reply, Zone
 from dataplane.plan import Interface, Name, Network, NodePlan, Pointer, Sandbox, VirtualService
+from tests.unit.dataplane.dns.names import names_of
 
 A, PTR, MX, AAAA = 1, 12, 15, 28
 
@@ -69,7 +70,7 @@ def question(name: str, type_: int = A) -> Query:
 
 
 def zone(sandbox: str, plan: NodePlan = PLAN) -> Zone:
-    return names_of(plan, {}).zone(sandbox)
+    return names_of(plan).zone(sandbox)
 
 
 def ask(sandbox: str, name: str, type_: int = A, *, has_upstream: bool = True) -> Reply | Forward:
@@ -152,7 +153,7 @@ def test_sandbox_without_gateway_has_no_upstream() -> None:
 
 def test_view_lists_custom_resolvers_of_sandbox() -> None:
     alone = replace(PLAN.sandboxes[2], resolvers=(address(9), address(8)))
-    views = names_of(replace(PLAN, sandboxes=(PLAN.sandboxes[0], alone)), {}).views
+    views = names_of(replace(PLAN, sandboxes=(PLAN.sandboxes[0], alone))).views
     assert views["alone"].upstreams == (("10.0.0.9", 53), ("10.0.0.8", 53))
     assert views["in-red"].upstreams == ()
 
@@ -175,8 +176,9 @@ def test_unsupported_opcode_class_or_edns_version_is_rejected() -> None:
 
 
 def test_unchanged_network_records_are_reused() -> None:
-    names = names_of(PLAN, {}).networks
+    builder = NameBuilder()
+    names = builder.names_of(PLAN).networks
     changed = replace(PLAN, networks=(RED, replace(BLUE, names=())))
-    again = names_of(changed, names).networks
+    again = builder.names_of(changed).networks
     assert again["red"] is names["red"]
     assert again["blue"] == names_in(replace(BLUE, names=()))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 
@@ -9,22 +10,27 @@ import msgspec
 import pytest
 
 from dataplane.ingress.messages import (
+    NO_CONFIG,
     Command,
     ProxyRequest,
     ProxyStatus,
     RouteStats,
+    decode_config,
     decode_request,
     decode_status,
+    encode_config,
     encode_request,
 )
 from dataplane.ingress.routes import (
     Credential,
     ProtocolMode,
     ProxyBackend,
+    ProxyConfig,
     ProxyPort,
     ProxyRoute,
     TproxyConfig,
 )
+from dataplane.sidecar.sync import Update
 
 CREDENTIAL = Credential(b"chain", b"secret", b"ca")
 ROUTE = ProxyRoute(
@@ -35,9 +41,16 @@ TPROXY = TproxyConfig(
 )
 
 
+def received(config: ProxyConfig) -> ProxyConfig:
+    """Return a configuration as a new process decodes it."""
+    return decode_config(NO_CONFIG, json.loads(json.dumps(encode_config(NO_CONFIG, config))))
+
+
 def test_request_and_status_round_trip() -> None:
     port = ProxyPort(443, (ROUTE,), (TPROXY.pool,), ("token.print",))
-    request = ProxyRequest(Command.APPLY, (port,), (CREDENTIAL,), (443,), TPROXY)
+    config = ProxyConfig({443: port}, {CREDENTIAL.digest: CREDENTIAL}, TPROXY)
+    assert received(config) == config
+    request = ProxyRequest(Command.APPLY, Update("old", "new", "{}"), (443,))
     assert decode_request(encode_request(request)) == request
     status = ProxyStatus(
         frozenset({443}), (RouteStats(443, "a.test", 2, 3, {"handshake": 1}),), "v"
@@ -46,10 +59,11 @@ def test_request_and_status_round_trip() -> None:
 
 
 def test_malformed_request_is_rejected_without_quoting_keys() -> None:
-    broken = encode_request(ProxyRequest(Command.APPLY, credentials=(CREDENTIAL,)))
+    broken = encode_request(ProxyRequest(Command.APPLY, Update(changes="secret")))
     for document in (
         broken[:-9],
         broken.replace(b'"command"', b'"Command"'),
+        broken.replace(b"secret", b"secret\xff"),
         b"[]",
         b"3",
         b"\xffsecret",
@@ -74,5 +88,5 @@ def test_source_address_is_not_preserved_for_nodes_and_sandboxes() -> None:
 
 
 def test_binary_client_ca_is_neither_an_error_nor_dropped() -> None:
-    request = ProxyRequest(Command.APPLY, credentials=(Credential(b"chain", b"key", b"\xff"),))
-    assert decode_request(encode_request(request)).credentials[0].client_ca
+    config = ProxyConfig({}, {"digest": Credential(b"chain", b"key", b"\xff")})
+    assert received(config).credentials["digest"].client_ca

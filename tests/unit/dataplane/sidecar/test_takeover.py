@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import socket
 import subprocess
 import sys
@@ -14,11 +15,10 @@ import dns.asyncquery
 import dns.message
 import pytest
 
-from dataplane.dns.from_plan import names_of
 from dataplane.dns.server import Sockets, open_listening_sockets
 from dataplane.dns.sidecar.client import DnsClient, socket_path
 from dataplane.dns.sidecar.controller import DnsController
-from dataplane.dns.sidecar.messages import encode_names
+from dataplane.dns.sidecar.messages import NO_NAMES, encode_names
 from dataplane.ingress.client import ProxyClient
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.routes import ProcessLimits, ProtocolMode, ProxyPort, ProxyRoute
@@ -26,6 +26,7 @@ from dataplane.sidecar.spawn import kill, process_id
 from dataplane.wireguard.client import WireGuardClient
 from dataplane.wireguard.messages import WireGuardPeer
 from tests import previous_release
+from tests.unit.dataplane.dns.names import names_of
 from tests.unit.dataplane.dns.test_zone import PLAN
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import LOOPBACK, Site, answering, replica
@@ -34,7 +35,7 @@ from tests.unit.polling import wait_until
 TIMEOUT_S = 30.0
 # These scripts run in the previous release, so they use its module and class names.
 PROLOGUE = """
-import importlib, socket, sys
+import importlib, json, random, socket, sys
 from pathlib import Path
 directory, descriptors = Path(sys.argv[1]), [int(number) for number in sys.argv[2:]]
 def module(name):
@@ -43,7 +44,10 @@ def module(name):
 START_DNS = """
 client, messages = module("dns.sidecar.client"), module("dns.sidecar.messages")
 with client.DnsClient.start_at(client.socket_path(directory, "old")) as sidecar:
-    sidecar.set_names(messages.decode_names((directory / "names").read_bytes(), {}), {})
+    names = module("sidecar.sync").Sender(messages.NO_NAMES, messages.encode_names, random.Random())
+    changes = json.loads((directory / "names").read_text())
+    names.set(messages.decode_names(messages.NO_NAMES, changes))
+    sidecar.set_names(names)
     sidecar.serve("in-red", [socket.socket(fileno=it) for it in descriptors])
 """
 START_PROXY = """
@@ -77,7 +81,7 @@ def run_in(release: Path, script: str, directory: Path, *sockets: socket.socket)
 async def test_dns_sidecar_is_replaced_without_losing_a_query(
     release: Path, directory: Path
 ) -> None:
-    (directory / "names").write_bytes(encode_names(names_of(PLAN, {}), {}))
+    (directory / "names").write_text(json.dumps(encode_names(NO_NAMES, names_of(PLAN))))
     udp, tcp = open_listening_sockets((LOOPBACK, 0))
     with udp, tcp:
         port = udp.getsockname()[1]

@@ -12,6 +12,7 @@ from cluster.node.member.https_proxy import (
     WARNINGS_MAX,
     HttpsProxy,
     expiries,
+    expiry,
     new_failures,
 )
 from dataplane.ingress.messages import Failure, RouteStats
@@ -55,5 +56,5 @@ def test_expiries_omit_hostnames_without_valid_certificate() -> None:
     pair = authority().issue("a.org")
     names = {"a.org": "pair", "b.org": "broken", "c.org": ""}
     port = ProxyPort(443, tuple(ProxyRoute(n, (), ProtocolMode.HTTP, c) for n, c in names.items()))
-    found = expiries((port,), {"pair": pair, "broken": Credential(b"", b"")})
+    found = expiries((port,), {"pair": expiry(pair), "broken": expiry(Credential(b"", b""))})
     assert found == {"a.org": validity(pair.chain)[1]}

@@ -7,17 +7,15 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from dataplane.dns.from_plan import names_of
 from dataplane.dns.sidecar.messages import (
     Command,
     DnsRequest,
     DnsStatus,
-    decode_names,
     decode_request,
     decode_status,
-    encode_names,
 )
-from tests.unit.dataplane.dns.test_zone import BLUE, PLAN, RED, address
+from tests.unit.dataplane.dns.names import names_of, received
+from tests.unit.dataplane.dns.test_zone import PLAN, address
 
 
 def test_requests_and_status_round_trip() -> None:
@@ -31,15 +29,10 @@ def test_requests_and_status_round_trip() -> None:
         decode_request(b'{"command": "dance", "sandbox": ""}')
 
 
-def test_unchanged_networks_are_not_sent_again() -> None:
+def test_names_round_trip() -> None:
     alone = replace(PLAN.sandboxes[2], resolvers=(address(9),))
-    first = names_of(replace(PLAN, sandboxes=(PLAN.sandboxes[0], alone)), {})
-    whole = encode_names(first, {})
-    assert decode_names(whole, {}) == first
-    second = names_of(replace(PLAN, networks=(RED, replace(BLUE, names=()))), first.networks)
-    change = encode_names(second, first.networks)
-    assert b'"red": null' in change
-    assert decode_names(change, decode_names(whole, {}).networks) == second
+    names = names_of(replace(PLAN, sandboxes=(PLAN.sandboxes[0], alone)))
+    assert received(names) == names
 
 
 def test_takeover_messages_keep_their_format() -> None:

@@ -1,0 +1,144 @@
+"""Keeps a sidecar's configuration equal to the daemon's, by sending only the differences.
+
+The configuration is an immutable value. Each version has a random *revision*, and an update names
+the revision that it is based on. A process that has any other revision changes nothing and says so,
+and then gets the complete value. The daemon therefore need not know why a process is out of sync:
+it may have restarted, missed a request, or been configured by an earlier daemon.
+
+Invariant: an update is decoded completely before any of it takes effect. Parts that it does not
+change remain the same objects, so that the sidecar can skip them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from random import Random
+from typing import Any, Generic, Protocol, TypeVar
+
+from dataplane.sidecar.replies import DECODE_ERRORS
+
+_REVISION_BITS = 128
+
+
+class _Reply(Protocol):
+    @property
+    def is_out_of_sync(self) -> bool: ...
+
+
+_K = TypeVar("_K")
+_V = TypeVar("_V")
+_T = TypeVar("_T")
+_R = TypeVar("_R", bound=_Reply)
+
+
+@dataclass(frozen=True, slots=True, repr=False)  # it can contain private keys
+class Update:
+    """The differences between two revisions. The empty revision is the empty configuration."""
+
+    base: str = ""
+    revision: str = ""
+    changes: str = ""
+    """A JSON document."""
+
+
+class Sender(Generic[_T]):
+    """The daemon's side. One sender can serve any number of processes."""
+
+    def __init__(self, empty: _T, encode: Callable[[_T, _T], object], rng: Random) -> None:
+        """Start with `empty`. `encode(old, new)` returns the differences as JSON values.
+
+        `rng` generates the revisions, which must differ from those of earlier daemons.
+        """
+        self._encode, self._rng = encode, rng
+        self._empty = self._previous = self._latest = "", empty
+
+    def set(self, value: _T) -> None:
+        """Make `value` the configuration that `send` delivers."""
+        revision = hex(self._rng.getrandbits(_REVISION_BITS))
+        self._previous, self._latest = self._latest, (revision, value)
+
+    def send(self, request: Callable[[Update], _R]) -> _R:
+        """Bring one process up to date with one or two requests, and return its last reply."""
+        reply = request(self._since(*self._previous))
+        return request(self._since(*self._empty)) if reply.is_out_of_sync else reply
+
+    def _since(self, base: str, old: _T) -> Update:
+        revision, new = self._latest
+        return Update(base, revision, json.dumps(self._encode(old, new)))
+
+
+class Receiver(Generic[_T]):
+    """The sidecar's side."""
+
+    def __init__(self, empty: _T, decode: Callable[[_T, Any], _T]) -> None:
+        """Start with `empty`. `decode(old, changes)` returns the new value, as a copy."""
+        self._empty, self._decode = empty, decode
+        self._revision, self._value = "", empty
+
+    def receive(self, update: Update, apply: Callable[[_T], None]) -> bool:
+        """Call `apply` with the complete new value. Return False if this process is out of sync.
+
+        An update may be repeated.
+
+        Raises:
+            ValueError: If the update is malformed. The message never quotes it.
+        """
+        if update.base and self._revision not in (update.base, update.revision):
+            return False
+        if not update.base or self._revision == update.base:
+            old = self._value if update.base else self._empty
+            try:
+                self._value = self._decode(old, json.loads(update.changes))
+            except DECODE_ERRORS as error:
+                raise ValueError(f"invalid configuration: {type(error).__name__}") from None
+        self._revision = ""  # stays so if `apply` fails
+        apply(self._value)
+        self._revision = update.revision
+        return True
+
+
+def encode_mapping(
+    old: Mapping[_K, _V], new: Mapping[_K, _V], encode: Callable[[_V | None, _V], object]
+) -> object:
+    """Return the removed keys, and `encode(old value, new value)` for each new or changed key."""
+    changed = [
+        (key, encode(old.get(key), value))
+        for key, value in new.items()
+        if key not in old or (old[key] is not value and old[key] != value)
+    ]
+    return list(old.keys() - new.keys()), changed
+
+
+def decode_mapping(
+    old: Mapping[_K, _V],
+    changes: Any,  # noqa: ANN401  (JSON from `encode_mapping`)
+    decode: Callable[[_V | None, Any], _V],
+) -> dict[_K, _V]:
+    """Return a copy of `old` with the changes. `decode` also gets the key's old value, if any."""
+    new, (removed, changed) = dict(old), changes
+    for key in removed:
+        del new[key]
+    return new | {key: decode(old.get(key), value) for key, value in changed}
+
+
+class Derived(Generic[_K, _V, _T]):
+    """Applies a pure function to a mapping's values, but only to those that have changed."""
+
+    def __init__(self, function: Callable[[_V], _T]) -> None:
+        self._function = function
+        self._sources: Mapping[_K, _V] = {}
+        self._results: Mapping[_K, _T] = {}
+
+    def update(self, sources: Mapping[_K, _V]) -> Mapping[_K, _T]:
+        """Return the result for each key. The caller must not modify `sources` afterward."""
+        old = self._sources
+        self._results = {
+            key: self._results[key]
+            if key in old and (old[key] is source or old[key] == source)
+            else self._function(source)
+            for key, source in sources.items()
+        }
+        self._sources = sources
+        return self._results

@@ -1,0 +1,167 @@
+"""Incremental updates give a sidecar the same configuration as a complete load."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from functools import partial
+from ipaddress import IPv4Address
+from random import Random
+from typing import Any, TypeVar
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dataplane.dns.from_plan import NameBuilder
+from dataplane.dns.sidecar.messages import NO_NAMES, decode_names, encode_names
+from dataplane.ingress.messages import NO_CONFIG, decode_config, encode_config
+from dataplane.ingress.routes import Credential, ProtocolMode, ProxyConfig, ProxyPort, ProxyRoute
+from dataplane.plan import Name, Network, NodePlan, Pointer, VirtualService
+from dataplane.sidecar.sync import Receiver, Sender, Update
+from tests.unit.dataplane.dns.names import names_of
+from tests.unit.dataplane.dns.test_zone import BLUE, PLAN, RED
+from tests.unit.dataplane.ingress.test_messages import ROUTE, TPROXY
+
+T = TypeVar("T")
+
+
+class Fault(Enum):
+    NONE = auto()
+    REPEATED = auto()
+    SIDECAR_RESTARTS = auto()
+    DAEMON_RESTARTS = auto()
+    REQUEST_LOST = auto()
+    REPLY_LOST = auto()
+    APPLY_FAILS = auto()
+
+
+@dataclass(frozen=True)
+class Reply:
+    is_out_of_sync: bool
+
+
+def check_steps(
+    steps: Sequence[tuple[T, Fault]],
+    empty: T,
+    encode: Callable[[T, T], object],
+    decode: Callable[[T, Any], T],
+) -> None:
+    rng = Random(0)
+    sender, receiver = Sender(empty, encode, rng), Receiver(empty, decode)
+    served: list[T] = []
+
+    def apply(fault: Fault, value: T) -> None:
+        if fault is Fault.APPLY_FAILS:
+            raise OSError
+        served.append(value)
+
+    def request(fault: Fault, update: Update) -> Reply:
+        if fault is Fault.REQUEST_LOST:
+            raise OSError
+        is_in_sync = receiver.receive(update, partial(apply, fault))
+        if fault is Fault.REPLY_LOST:
+            raise OSError
+        return Reply(not is_in_sync)
+
+    for value, fault in steps:
+        if fault is Fault.SIDECAR_RESTARTS:
+            receiver = Receiver(empty, decode)
+        if fault is Fault.DAEMON_RESTARTS:
+            sender = Sender(empty, encode, rng)
+        sender.set(value)
+        for _ in range(2 if fault is Fault.REPEATED else 1):
+            served.clear()
+            with contextlib.suppress(OSError):
+                assert not sender.send(partial(request, fault)).is_out_of_sync
+                assert served == [value]
+            assert served in ([], [value])
+
+
+def some(items: st.SearchStrategy[T]) -> st.SearchStrategy[tuple[T, ...]]:
+    return st.lists(items, max_size=3).map(tuple)
+
+
+ADDRESS = st.integers(1, 3).map(IPv4Address("10.0.0.0").__add__)
+TEXT = st.sampled_from("abc")
+
+
+@st.composite
+def networks(draw: st.DrawFn, base: Network) -> Network:
+    return replace(
+        base,
+        names=draw(some(st.builds(Name, TEXT, some(ADDRESS), st.booleans(), some(ADDRESS)))),
+        pointers=draw(some(st.builds(Pointer, ADDRESS, TEXT))),
+        services=draw(some(st.builds(VirtualService, ADDRESS, st.just(())))),
+        ipv4_only=draw(st.frozensets(ADDRESS)),
+    )
+
+
+@st.composite
+def ports(draw: st.DrawFn) -> ProxyPort:
+    backends = st.sampled_from([(), ROUTE.backends])
+    route = st.builds(ProxyRoute, TEXT, backends, st.just(ProtocolMode.HTTP), TEXT)
+    routes = {it.name: it for it in draw(some(route))}
+    ordered = tuple(routes[name] for name in sorted(routes))
+    return ProxyPort(draw(st.integers(1, 2)), ordered, is_listening=draw(st.booleans()))
+
+
+@st.composite
+def configs(draw: st.DrawFn) -> ProxyConfig:
+    keys = [Credential(text.encode(), b"key") for text in draw(some(TEXT))]
+    return ProxyConfig(
+        {port.port: port for port in draw(some(ports()))},
+        {key.digest: key for key in keys},
+        draw(st.sampled_from([None, TPROXY, replace(TPROXY, tls_nodes=TPROXY.nodes)])),
+        draw(st.booleans()),
+    )
+
+
+SANDBOXES = [*PLAN.sandboxes, *(replace(it, is_ipv6_disabled=True) for it in PLAN.sandboxes)]
+PLANS = st.builds(
+    NodePlan,
+    networks=some(st.just(RED) | networks(RED) | networks(BLUE)),
+    sandboxes=some(st.sampled_from(SANDBOXES)),
+)
+FAULTS = st.sampled_from(Fault)
+
+
+@given(st.lists(st.tuples(PLANS, FAULTS), min_size=3, max_size=6))
+def test_dns_records_equal_a_complete_load(steps: list[tuple[NodePlan, Fault]]) -> None:
+    builder = NameBuilder()
+    built = [(builder.names_of(plan), fault) for plan, fault in steps]
+    assert built == [(names_of(plan), fault) for plan, fault in steps]
+    check_steps(built, NO_NAMES, encode_names, decode_names)
+
+
+@given(st.lists(st.tuples(configs(), FAULTS), min_size=3, max_size=6))
+def test_proxy_config_equals_a_complete_load(steps: list[tuple[ProxyConfig, Fault]]) -> None:
+    check_steps(steps, NO_CONFIG, encode_config, decode_config)
+
+
+@pytest.mark.parametrize("fault", Fault)
+def test_update_after_a_fault_is_complete(fault: Fault) -> None:
+    first, second = names_of(PLAN), names_of(replace(PLAN, networks=(replace(RED, names=()), BLUE)))
+    steps = [(first, Fault.NONE), (second, fault), (second, Fault.NONE), (first, Fault.NONE)]
+    check_steps(steps, NO_NAMES, encode_names, decode_names)
+
+
+JSON = st.recursive(
+    st.none() | st.integers() | st.just("secret"),
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(TEXT, inner, max_size=1),
+    max_leaves=6,
+)
+
+
+@given(JSON)
+def test_malformed_update_raises_only_value_error(changes: object) -> None:
+    update = Update("", "new", json.dumps(changes))
+    applied: list[object] = []
+    for receiver in (Receiver(NO_NAMES, decode_names), Receiver(NO_CONFIG, decode_config)):
+        try:
+            receiver.receive(update, applied.append)
+        except ValueError as error:
+            assert "secret" not in repr(error)  # noqa: PT017  (some documents are valid)
