@@ -16,6 +16,7 @@ from pathlib import Path
 from dataplane.haproxy.config import backend_name, server_arguments, server_name
 from dataplane.haproxy.sites import Affinity, Upstream
 from dataplane.sidecar.client import REPLY_TIMEOUT_S
+from dataplane.sidecar.spawn import wait_for_reply
 
 VERSION_MIN = (2, 6)
 """Before this version, `add server` is experimental or recent, and a reload is used instead."""
@@ -103,11 +104,13 @@ class RuntimeApi:
         return {f"{backend}/{server}": admin == "0" for backend, server, admin in found}
 
     def _ask(self, line: str) -> str:
-        deadline, reply = time.monotonic() + REPLY_TIMEOUT_S, bytearray()
+        reply = bytearray()
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(REPLY_TIMEOUT_S)
             connection.connect(str(self._path))
             connection.sendall(f"{line}\n".encode())
+            wait_for_reply(connection, REPLY_TIMEOUT_S)
+            deadline = time.monotonic() + REPLY_TIMEOUT_S
             while len(reply) < REPLY_BYTES_MAX and (data := connection.recv(1 << 16)):
                 reply += data
                 connection.settimeout(max(0.001, deadline - time.monotonic()))

@@ -15,10 +15,13 @@ from typing import ClassVar, Generic, Self, TypeVar
 
 from dataplane.sidecar.ipc import as_sockets, close_all, receive, send
 from dataplane.sidecar.replies import REPLY_BYTES_MAX
-from dataplane.sidecar.spawn import connect, kill, start_sidecar
+from dataplane.sidecar.spawn import connect, kill, start_sidecar, wait_for_reply
 
 REPLY_TIMEOUT_S = 15.0
-"""Time after which a sidecar that has not replied is considered hung and is killed."""
+"""Time after which a sidecar that has not replied is considered hung and is killed.
+
+It excludes the time that the sidecar waits for a CPU (see `wait_for_reply`).
+"""
 _Status = TypeVar("_Status")
 
 
@@ -136,6 +139,7 @@ class SidecarClient(ABC, Generic[_Status]):
         """Send a request and return the reply, with at most `sockets_max` attached sockets."""
         try:
             send(self._connection, request, descriptors)
+            wait_for_reply(self._connection, self._timeout_s)
             reply, received = receive(self._connection, sockets_max, REPLY_BYTES_MAX)
         except TimeoutError:
             self.close()

@@ -30,6 +30,8 @@ RETRY_S = 0.5
 
 It is also the minimum interval between two checks of the sidecar.
 """
+RETRY_S_MAX = 8.0
+"""Limit for that delay, which doubles with each consecutive error."""
 
 
 class SidecarController(ABC):
@@ -50,6 +52,7 @@ class SidecarController(ABC):
         self._steps = 0
         """Number of completed calls of `_execute`."""
         self._is_converged = True
+        self._retry_s = RETRY_S
         self._last_error = ""
 
     async def run(self) -> None:
@@ -62,7 +65,8 @@ class SidecarController(ABC):
             self._wake.clear()
             steps = self._steps
             with self._wake_on_exit(), contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_INTERVAL_S if self._is_converged else RETRY_S):
+                pause_s = CHECK_INTERVAL_S if self._is_converged else self._retry_s
+                async with asyncio.timeout(pause_s):
                     await self._wake.wait()
             if self._steps == steps:  # otherwise the sidecar was just reconciled
                 # A sidecar that keeps disconnecting must not make the daemon spin.
@@ -94,9 +98,10 @@ class SidecarController(ABC):
                 logger.warning(
                     "failed to update sidecar, retrying: sidecar=%r error=%s", self._name, error
                 )
+            self._retry_s = min(2 * self._retry_s, RETRY_S_MAX) if self._last_error else RETRY_S
             self._last_error = str(error)
         else:
-            self._last_error = ""
+            self._retry_s, self._last_error = RETRY_S, ""
 
     async def _execute(self, step: Callable[[], bool]) -> None:
         """Run `step` in a worker thread, after any earlier step has finished."""

@@ -23,7 +23,6 @@ ORPHAN_CHECK_S = 5.0
 
 Without that file the daemon cannot reach the sidecar, so the sidecar exits.
 """
-_BACKLOG = 16
 
 RequestHandler = Callable[[bytes, list[socket.socket]], tuple[bytes, Sequence[int]]]
 """The type of the function that handles one request from the daemon to a sidecar.
@@ -61,8 +60,6 @@ class ControlServer:
             listening: The listening control socket.
             handler: Called for each request.
         """
-        # SO_PEERCRED reports the process that last called listen(2); that must not be the daemon.
-        listening.listen(_BACKLOG)
         listening.setblocking(False)
         self._listening, self._handler = listening, handler
         # Unlike the path, this descriptor remains usable after privileges are dropped.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import select
 import signal
 import socket
 import struct
@@ -17,8 +18,12 @@ import sys
 from collections.abc import Sequence
 from hashlib import blake2b
 from pathlib import Path
+from time import monotonic
 
 _BACKLOG = 16
+STARVED_FACTOR_MAX = 8
+"""Factor by which a timeout can grow while a sidecar is waiting for a CPU."""
+_SAMPLE_S = 1.0
 _CREDENTIALS = struct.Struct("3i")
 """Layout of SO_PEERCRED: PID, UID and GID (unix(7))."""
 _PROGRAM = Path(__file__).with_name("__main__.py")
@@ -132,10 +137,48 @@ def process_id(path: Path) -> int:
     Raises:
         OSError: If no process listens there.
     """
-    # Use a new connection: one that was opened before the sidecar called listen(2) reports the
-    # daemon's PID.
     with connect(path) as connection:
-        found = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        return _peer(connection)
+
+
+def wait_for_reply(connection: socket.socket, timeout_s: float) -> None:
+    """Wait until a connection to a sidecar is readable.
+
+    On an overloaded host, a new process would be just as slow as this one, and its start would add
+    to the load. While the sidecar is ready to run, only the CPU time that it gets therefore counts.
+
+    Raises:
+        TimeoutError: If the sidecar has slept or computed for `timeout_s`, and at the latest after
+            `STARVED_FACTOR_MAX` times as long.
+    """
+    poller, left_s = select.poll(), timeout_s
+    before_s: float | None = None
+    poller.register(connection, select.POLLIN)
+    deadline = monotonic() + timeout_s * STARVED_FACTOR_MAX
+    while not poller.poll(min(timeout_s, _SAMPLE_S) * 1000):
+        is_runnable, used_s = _activity(_peer(connection))
+        if not is_runnable:
+            left_s -= _SAMPLE_S
+        elif before_s is not None:
+            left_s -= used_s - before_s
+        before_s = used_s
+        if left_s <= 0 or monotonic() >= deadline:
+            raise TimeoutError("timed out")
+
+
+def _activity(pid: int) -> tuple[bool, float]:
+    """Return whether a thread of a process is ready to run, and its CPU seconds (proc(5))."""
+    try:
+        paths = Path(f"/proc/{pid}/task").glob("*/stat")
+        threads = [path.read_bytes().rpartition(b")")[2].split() for path in paths]
+    except OSError:
+        return False, 0.0
+    ticks = sum(int(user) + int(system) for user, system in (it[11:13] for it in threads))
+    return any(state == b"R" for state, *_ in threads), ticks / os.sysconf("SC_CLK_TCK")
+
+
+def _peer(connection: socket.socket) -> int:
+    found = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     return int(_CREDENTIALS.unpack(found)[0])
 
 

@@ -1,7 +1,11 @@
-"""The code version of a sidecar changes whenever any code that it runs changes."""
+"""The code version of a sidecar covers all its code, and only a hung sidecar times out."""
 
 from __future__ import annotations
 
+import asyncio
+import os
+import select
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +15,8 @@ import pytest
 from dataplane.dns.sidecar.client import DnsClient
 from dataplane.haproxy.client import CollectorClient
 from dataplane.ingress.client import ProxyClient
+from dataplane.sidecar import spawn
+from dataplane.sidecar.controller import SidecarController
 from dataplane.sidecar.spawn import source_files
 from tests.previous_release import CHECKOUT
 
@@ -32,3 +38,72 @@ def test_code_version_covers_every_imported_module(package: str) -> None:
     imported = subprocess.check_output(command, cwd=CHECKOUT, text=True).splitlines()
     assert imported
     assert set(map(Path, imported)) <= set(source_files(package))
+
+
+@pytest.mark.parametrize(
+    ("is_runnable", "cpu_ratio", "expected_s"),
+    [(False, 0.0, 15), (True, 1.0, 16), (True, 0.25, 61), (True, 0.01, 120)],
+    ids=["sleeping", "spinning", "slowed", "starved"],
+)
+def test_only_sleep_and_cpu_time_count_toward_the_timeout(
+    monkeypatch: pytest.MonkeyPatch, is_runnable: bool, cpu_ratio: float, expected_s: int
+) -> None:
+    class Clock:
+        now = 0.0
+
+        def register(self, *_: object) -> None:
+            pass
+
+        def poll(self, timeout_ms: float) -> None:
+            self.now += timeout_ms / 1000
+
+        def activity(self, _pid: int) -> tuple[bool, float]:
+            return is_runnable, self.now * cpu_ratio
+
+    clock = Clock()
+    monkeypatch.setattr(select, "poll", lambda: clock)
+    monkeypatch.setattr(spawn, "monotonic", lambda: clock.now)
+    monkeypatch.setattr(spawn, "_activity", clock.activity)
+    with socket.socket(socket.AF_UNIX) as connection, pytest.raises(TimeoutError):
+        spawn.wait_for_reply(connection, 15.0)
+    assert clock.now == expected_s
+
+
+def test_running_process_is_reported_as_runnable() -> None:
+    is_runnable, used_s = spawn._activity(os.getpid())  # pyright: ignore[reportPrivateUsage]
+    assert is_runnable
+    assert used_s > 0
+
+
+def test_sidecar_is_identified_while_it_starts(tmp_path: Path) -> None:
+    path = tmp_path / "control.sock"
+    spawn.start_sidecar(DnsClient.package, path, tmp_path / "log")
+    try:
+        assert spawn.process_id(path) != os.getpid()
+    finally:
+        spawn.kill(path)
+
+
+async def test_failed_start_is_retried_with_backoff(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses, timeout = asyncio.Queue[float](), asyncio.timeout
+
+    class Failing(SidecarController):
+        def _reconcile(self) -> bool:
+            raise OSError("failed to start")
+
+    def expire(pause_s: float) -> asyncio.Timeout:
+        pauses.put_nowait(pause_s)
+        return timeout(0)
+
+    async def skip(_delay_s: float) -> None:
+        pass
+
+    monkeypatch.setattr(asyncio, "timeout", expire)
+    monkeypatch.setattr(asyncio, "sleep", skip)
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(Failing("test", tmp_path / "socket", tmp_path / "log").run())
+        found = [await pauses.get() for _ in range(7)]
+        running.cancel()
+    assert found[1:] == [0.5, 1, 2, 4, 8, 8]
