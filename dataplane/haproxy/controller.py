@@ -42,6 +42,7 @@ from dataplane.haproxy.sites import (
 from dataplane.haproxy.traffic import AccessPage, ServiceTraffic
 from dataplane.sidecar.controller import SidecarController
 from dataplane.sidecar.spawn import code_version, connect
+from dataplane.sidecar.sync import Derived
 
 logger = logging.getLogger(__name__)
 
@@ -106,6 +107,9 @@ class HaproxyController(SidecarController):
         self._run_directory, self._directory = directory, directory / DIRECTORY
         self._in_namespace = in_namespace
         self._sites: tuple[Site, ...] = ()
+        self._served: tuple[Site, ...] | None = None
+        """The sites of the latest reconciliation, or None unless it has succeeded."""
+        self._digests = Derived[str, Site, str](lambda site: structure_digest([site], ""))
         self._admitted: dict[str, Admitted] = {}
         """By hostname. A file keeps it, because restrictions can change while no daemon runs."""
         self._admitted_path = self._directory / "admitted.json"
@@ -131,7 +135,9 @@ class HaproxyController(SidecarController):
             OSError: If HAProxy cannot be started. A running process keeps its configuration.
         """
         self._sites = tuple(sites)
-        await self._execute(self._reconcile)
+        await self._execute(
+            lambda: self._check() if self._sites == self._served else self._reconcile()
+        )
 
     @contextlib.asynccontextmanager
     async def applying(self, sites: Sequence[Site]) -> AsyncGenerator[None]:
@@ -234,7 +240,7 @@ class HaproxyController(SidecarController):
         )
 
     def _reconcile(self) -> bool:
-        sites = self._sites
+        sites, self._served = self._sites, None
         self._program = find_haproxy() if sites else None
         try:
             if self._program is not None:
@@ -245,6 +251,7 @@ class HaproxyController(SidecarController):
                 self._stop()
         finally:
             self._remove_old()
+        self._served = sites
         return True
 
     def _serve(self, program: Program, sites: Sequence[Site]) -> None:
@@ -253,7 +260,8 @@ class HaproxyController(SidecarController):
         threads = max(1, min(THREADS_MAX, len(os.sched_getaffinity(0)) // 2))
         channel_id = os.fstat(channel.accept.fileno()).st_ino
         environment = f"{program} {threads} {channel_id} {code_version(CollectorClient.package)}"
-        digest = structure_digest(sites, environment)
+        digests = self._digests.update({site.hostname: site for site in sites})
+        digest = structure_digest((), " ".join([environment, *sorted(digests.values())]))
         if self._current is not None and self._current.process_id() is None:
             self._count_failure(f"exited with output {self._current.last_output()!r}")
         # There are several only if a daemon ended in the middle of a reload.

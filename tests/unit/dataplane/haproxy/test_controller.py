@@ -10,15 +10,16 @@ import socket
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
 from ipaddress import IPv4Address
 from pathlib import Path
 
 import pytest
 
-from dataplane.haproxy import controller
+from dataplane.haproxy import config, controller
 from dataplane.haproxy.client import SOCKET, CollectorClient
+from dataplane.haproxy.config import render
 from dataplane.haproxy.controller import HaproxyController
 from dataplane.haproxy.sites import Hsts, Site, Upstream
 from dataplane.ingress.controller import ProxyController
@@ -295,3 +296,21 @@ def test_haproxy_is_confined_with_a_single_user_id(tmp_path: Path) -> None:
     shell = ["unshare", "-Urn", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]
     command = [*shell, sys.executable, "-c", ROOTLESS, str(tmp_path)]
     assert subprocess.check_output(command, cwd=CHECKOUT, text=True) == "503 []\n"
+
+
+async def test_only_changed_sites_are_rendered(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    sites = [replace(site_of(Upstream(f"s{n}")), hostname=f"{n}.test") for n in range(5)]
+    await node.haproxy.apply(sites)
+    rendered: list[Site] = []
+
+    def record(sites: Sequence[Site]) -> config.Config:
+        rendered.extend(sites)
+        return render(sites)
+
+    monkeypatch.setattr(config, "render", record)
+    await node.haproxy.apply(sites)
+    assert not rendered
+    backend = ProxyBackend(IPv4Address("127.0.0.1"), 9)
+    sites[0] = replace(site_of(Upstream("s0", (backend,))), hostname="0.test")
+    await node.haproxy.apply(sites)
+    assert [site.hostname for site in rendered] == ["0.test"]
