@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Container, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from ipaddress import IPv6Address
@@ -353,8 +353,11 @@ class Driver(Protocol):
         """
         ...
 
-    def host_listeners(self) -> AbstractSet[Listener]:
+    def host_listeners(self, ignored: Container[tuple[str, int, int]]) -> AbstractSet[Listener]:
         """Return the listening sockets of the host. This blocks briefly.
+
+        Args:
+            ignored: The `Listener.socket` of each TCP or UDP socket to omit.
 
         Raises:
             OSError: If the sockets cannot be listed.

@@ -364,9 +364,7 @@ class Node:
             fd_budget=divide_fd_limit(self._files_max),
             record=record,
             keystore=keystore,
-            describe=partial(
-                description.describe_node, self._engine_info, self._config.run_root, record.address
-            ),
+            describe=partial(description.describe_node, self._engine_info, record.address),
             cgroups=self._cgroups,
             images=self.images,
             volumes=self.volumes,

@@ -327,9 +327,9 @@ class KernelDriver:
         """
         return run_in_namespace(self.sandbox_path(sandbox_id), call)
 
-    def host_listeners(self) -> AbstractSet[Listener]:
+    def host_listeners(self, ignored: Container[tuple[str, int, int]]) -> AbstractSet[Listener]:
         """Return the listening sockets of the host, or raise OSError."""
-        return own_listeners().keys()
+        return own_listeners(ignored=ignored).keys()
 
     def task_listeners(self, sandbox_id: str) -> AbstractSet[Listener]:
         """Return the listening sockets of a sandbox (see `Driver.task_listeners`)."""

@@ -11,17 +11,21 @@ from __future__ import annotations
 import contextlib
 import os
 import struct
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
+from functools import lru_cache
 from ipaddress import ip_address
 from itertools import islice
 from pathlib import Path
 from socket import AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP
 
+from dataplane.access import IPV4, IPV6
 from dataplane.driver import Listener
 from dataplane.kernel.netlink.channel import NETLINK_SOCK_DIAG, Channel
 from dataplane.kernel.netlink.codec import MalformedNetlinkError, Message, Received
 from dataplane.kernel.netns import run_in_namespace
 
+Sockets = Container[tuple[str, int, int]]
+"""Values of `Listener.socket`."""
 TASK_SOCKETS_MAX = 2048
 """The most sockets of one protocol and family to read from a task, which can open millions."""
 _SOCK_DIAG_BY_FAMILY = 20
@@ -62,13 +66,17 @@ def has_sctp() -> bool:
     return False
 
 
-def listening_programs(ignored: Container[tuple[str, int, int]] = ()) -> dict[tuple[str, int], str]:
+def listening_programs(
+    ignored: Sockets = (), is_wanted: Callable[[Listener], bool] = bool
+) -> dict[tuple[str, int], str]:
     """Return the name of the program that listens on each of the node's ports.
 
-    This scans all processes in /proc. The current process's ports are omitted.
+    The current process's ports are omitted. If the sockets have changed
+    since the previous call, this scans all processes in /proc.
 
     Args:
         ignored: The protocol, port and IP version of further sockets to omit.
+        is_wanted: Selects among the remaining sockets.
 
     Returns:
         Program names by (protocol, port). A name is empty if the socket belongs to the kernel (as
@@ -77,9 +85,9 @@ def listening_programs(ignored: Container[tuple[str, int, int]] = ()) -> dict[tu
     Raises:
         OSError: If the kernel lacks the tcp_diag or udp_diag module.
     """
-    found = run_in_namespace(None, own_listeners)
-    ports = {(it.protocol, it.port): found[it] for it in found if it.socket not in ignored}
-    programs = _programs(set(ports.values()))
+    found = own_listeners(ignored=ignored)
+    ports = {(it.protocol, it.port): inode for it, inode in found.items() if is_wanted(it)}
+    programs = _programs(frozenset(ports.values()))
     own = str(os.getpid())
     return {
         port: programs.get(inode, ("", ""))[1]
@@ -88,7 +96,8 @@ def listening_programs(ignored: Container[tuple[str, int, int]] = ()) -> dict[tu
     }
 
 
-def _programs(inodes: set[int]) -> dict[int, tuple[str, str]]:
+@lru_cache(maxsize=1)
+def _programs(inodes: frozenset[int]) -> dict[int, tuple[str, str]]:
     """Return the PID and the command name of the process that owns each socket, by socket inode."""
     links = {f"socket:[{inode}]": inode for inode in inodes}
     found: dict[int, tuple[str, str]] = {}
@@ -106,11 +115,12 @@ def task_listeners() -> dict[Listener, int]:
     return own_listeners(TASK_SOCKETS_MAX)
 
 
-def own_listeners(count_max: int | None = None) -> dict[Listener, int]:
+def own_listeners(count_max: int | None = None, ignored: Sockets = ()) -> dict[Listener, int]:
     """Return the listening sockets of the current namespace, each with its inode.
 
     Args:
         count_max: The most sockets to read for each protocol and address family.
+        ignored: TCP and UDP sockets to skip, which is much cheaper than returning them.
 
     Raises:
         OSError: If the kernel lacks the tcp_diag or udp_diag module.
@@ -121,13 +131,15 @@ def own_listeners(count_max: int | None = None) -> dict[Listener, int]:
             request = Message(_SOCK_DIAG_BY_FAMILY, 0, _REQUEST.pack(family, number, 0, 1 << state))
             with Channel(NETLINK_SOCK_DIAG) as channel:
                 dump = channel.dump(request, must_exist=True, count_max=count_max)
-            found |= read_listeners(dump, protocol)
+            found |= read_listeners(dump, protocol, ignored)
     with contextlib.suppress(FileNotFoundError), _SCTP_ENDPOINTS.open() as lines:
         found |= read_sctp_listeners("".join(islice(lines.readlines(_SCTP_CHARS_MAX), count_max)))
     return found
 
 
-def read_listeners(dump: Iterable[Received], protocol: str = "tcp") -> dict[Listener, int]:
+def read_listeners(
+    dump: Iterable[Received], protocol: str = "tcp", ignored: Sockets = ()
+) -> dict[Listener, int]:
     """Parse a sock_diag dump into the sockets of `protocol`, each with its inode.
 
     Raises:
@@ -138,8 +150,9 @@ def read_listeners(dump: Iterable[Received], protocol: str = "tcp") -> dict[List
         if len(received.body) < _RESPONSE.size:
             raise MalformedNetlinkError("truncated sock_diag message")
         family, *_, port, packed, inode = _RESPONSE.unpack_from(received.body)
-        address = ip_address(packed if family == AF_INET6 else packed[:4])
-        found[Listener(protocol, int.from_bytes(port, "big"), address)] = inode
+        number, is_ipv6 = int.from_bytes(port, "big"), family == AF_INET6
+        if (protocol, number, IPV6 if is_ipv6 else IPV4) not in ignored:
+            found[Listener(protocol, number, ip_address(packed if is_ipv6 else packed[:4]))] = inode
     return found
 
 

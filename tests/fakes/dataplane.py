@@ -8,7 +8,7 @@ fails (see `obstacles`) does not affect the others.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from ipaddress import IPv4Address
@@ -135,9 +135,10 @@ class MemoryDriver:
         """See `Driver.task_listeners`. Tasks listen only on IPv4."""
         return {Listener(*port, IPv4Address(0)) for port in self.open_ports(sandbox_id)}
 
-    def host_listeners(self) -> AbstractSet[Listener]:
+    def host_listeners(self, ignored: Container[tuple[str, int, int]]) -> AbstractSet[Listener]:
         """See `Driver.host_listeners`."""
-        return {Listener(protocol, port, IPv4Address(0)) for protocol, port in self.taken}
+        found = (Listener(protocol, port, IPv4Address(0)) for protocol, port in self.taken)
+        return {it for it in found if it.socket not in ignored}
 
     def inspect_guest(self, path: Path) -> GuestTarget:
         """See `Driver.inspect_guest`. Every path is an empty namespace."""

@@ -470,7 +470,7 @@ class PlanLoop:
             self._on_change()
 
     def _list_host_ports(self) -> AbstractSet[Listener]:
-        return {it for it in self._driver.host_listeners() if it.socket not in self._proxy_ports}
+        return self._driver.host_listeners(self._proxy_ports)
 
     def _on_listeners_change(self) -> None:
         self._publish()

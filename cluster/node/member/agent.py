@@ -46,10 +46,10 @@ from cluster.model.node import NodeDescription, go_architecture
 from cluster.model.task import Task
 from cluster.node.member.addresses import gossip_host, is_behind_nat
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
+from cluster.node.member.description import Describer
 from cluster.node.member.floating import FloatingAddresses, FloatingStats
 from cluster.node.member.gossip_peer import create_peer, probe_host
 from cluster.node.member.https_proxy import (
-    HaproxyWatcher,
     HttpsProxy,
     ProxyStats,
     RoutingStats,
@@ -174,7 +174,7 @@ class Agent:
         self.managers = ManagerConnections(peers, record, self._gossip_address, rng)
         self._needs_registration = asyncio.Event()
         """Set when the node's description has changed since it last registered."""
-        self._haproxy_watcher = HaproxyWatcher(describe)
+        self._describer = Describer(describe, config.run_root)
         self._address_error = ""
         """The reason why other nodes cannot reach this node, or "" if they can."""
         self._on_cluster_info = on_cluster_info
@@ -210,7 +210,7 @@ class Agent:
             connect=self._open_session,
             registration=lambda: Registration(
                 description=replace(
-                    self._haproxy_watcher.describe(),
+                    self._describer.describe(),
                     tunnel_key=self.driver.tunnel_key,
                     gossip_key=keys.public,
                     conditions=self.monitor.stats.conditions,
@@ -288,7 +288,7 @@ class Agent:
             group.create_task(self.driver.watch_tables(self.runtime.evict))
             group.create_task(self._invalidate())
             group.create_task(self._register_again())
-            group.create_task(self._haproxy_watcher.run(self.announce))
+            group.create_task(self._describer.run(self.announce))
             if is_restart:
                 await _wait_until_published(self.tasks)
             group.create_task(
@@ -483,6 +483,7 @@ class Agent:
         self._disconnected_at = self._disconnected_at or self._clock()
         if self._address_error:
             raise UnavailableError(self._address_error)
+        await self._describer.list_ports()
         return await self.managers.open_session(manager, extra_s)
 
     def _gossip_address(self, node: str) -> str:
@@ -514,6 +515,7 @@ class Agent:
         while True:
             await self._needs_registration.wait()
             self._needs_registration.clear()
+            await self._describer.list_ports()  # for a session that is just being opened
             await self.client.disconnect()
             await asyncio.sleep(REGISTER_AGAIN_S)
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import platform
+from collections.abc import Callable
+from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 
@@ -20,6 +23,8 @@ from dataplane.kernel import ipv6
 from dataplane.kernel.host.uplink import node_addresses, own_addresses, own_networks
 from dataplane.kernel.listeners import has_sctp, listening_programs
 
+HAPROXY_CHECK_S = 5.0
+"""Interval at which a node checks whether HAProxy was installed or removed."""
 _EPHEMERAL_PORT_MIN = 32768
 """Start of Linux's default ephemeral port range (`ip_local_port_range`)."""
 
@@ -52,13 +57,13 @@ def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineInfo:
     )
 
 
-def describe_node(engine: EngineInfo, run_root: Path, address: str = "") -> NodeDescription:
-    """Return the description of this node for the managers, with its current networks and ports.
+def describe_node(engine: EngineInfo, address: str = "") -> NodeDescription:
+    """Return the description of this node for the managers, with its current networks.
+
+    The caller adds `listening_ports`, which can take long.
 
     Args:
         engine: The constant host information from `describe`.
-        run_root: The daemon's runtime directory. It is used to find the ports of the node's own
-            HTTPS proxy, which are left out of the ports reported as in use.
         address: The advertised address, or "" if the manager determines it. If it is a NAT
             address, the description states that the node supports only encrypted networks.
     """
@@ -81,25 +86,25 @@ def describe_node(engine: EngineInfo, run_root: Path, address: str = "") -> Node
         features=features,
         networks=tuple(map(str, widest)),
         addresses=tuple(sorted(chain(*interfaces.values())))[:MACHINE_FACTS_MAX],
-        listening=_listening(run_root),
         has_sctp=engine.has_sctp,
         has_haproxy=find_haproxy() is not None,
         lacks_ipv6=not ipv6.is_in_kernel(),
     )
 
 
-def _listening(run_root: Path) -> tuple[ListeningPort, ...]:
-    """Return the ports that other programs on this host listen on, except ephemeral UDP ports."""
+def listening_ports(run_root: Path) -> tuple[ListeningPort, ...]:
+    """Return the ports that other programs on this host listen on, except ephemeral UDP ports.
+
+    This blocks. The node's own HTTPS proxy, which is found in `run_root`, does not count.
+    """
     try:
-        found = listening_programs(ignored=proxy_ports(run_root))
+        found = listening_programs(
+            proxy_ports(run_root), lambda it: it.protocol == "tcp" or it.port < _EPHEMERAL_PORT_MIN
+        )
     except OSError:
         return ()
-    lasting = [
-        ListeningPort(protocol, port, program)
-        for (protocol, port), program in sorted(found.items(), key=lambda item: item[0][1])
-        if protocol == "tcp" or port < _EPHEMERAL_PORT_MIN
-    ]
-    return tuple(lasting[:MACHINE_FACTS_MAX])
+    lowest = sorted(found.items(), key=lambda item: item[0][1])[:MACHINE_FACTS_MAX]
+    return tuple(ListeningPort(protocol, port, program) for (protocol, port), program in lowest)
 
 
 def _operating_system() -> str:
@@ -109,3 +114,33 @@ def _operating_system() -> str:
         return "Linux"
     pairs = dict(line.split("=", 1) for line in lines if "=" in line)
     return pairs.get("PRETTY_NAME", "Linux").strip('"')
+
+
+class Describer:
+    """Describes the node for registrations, and detects that HAProxy was installed or removed."""
+
+    def __init__(self, describe: Callable[[], NodeDescription], run_root: Path) -> None:
+        self._describe, self._run_root = describe, run_root
+        self._has_haproxy: bool | None = None
+        self._listening: tuple[ListeningPort, ...] = ()
+        self._listing = asyncio.Lock()
+
+    async def list_ports(self) -> None:
+        """Update the listening ports that `describe` reports, without blocking the event loop."""
+        async with self._listing:  # an older result must not replace a newer one
+            self._listening = await asyncio.to_thread(listening_ports, self._run_root)
+
+    def describe(self) -> NodeDescription:
+        """Return the node's description for a registration."""
+        description = self._describe()
+        self._has_haproxy = description.has_haproxy
+        return replace(description, listening=self._listening)
+
+    async def run(self, on_change: Callable[[], None]) -> None:
+        """Call `on_change` while the last description is outdated, until canceled."""
+        while True:
+            await asyncio.sleep(HAPROXY_CHECK_S)
+            is_installed = await asyncio.to_thread(find_haproxy) is not None
+            if self._has_haproxy not in (None, is_installed):
+                self._has_haproxy = None
+                on_change()

@@ -263,8 +263,11 @@ class Enrollment:
         bootstrap.delete_manager_state(self._config.data_root)
 
     def _describe(self, address: str) -> NodeDescription:
-        described = facts.describe_node(self._engine, self._config.run_root, address)
-        return replace(described, gossip_key=gossip_keys.load(self._keystore).public)
+        described = facts.describe_node(self._engine, address)
+        listening = facts.listening_ports(self._config.run_root)
+        return replace(
+            described, listening=listening, gossip_key=gossip_keys.load(self._keystore).public
+        )
 
     def _check_family(self, address: str) -> None:
         """Reject an IPv6 node address on a rootless node."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -23,9 +23,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.model.assignment import ClusterInfo
 from cluster.model.https import LABEL
 from cluster.model.ids import NodeId
-from cluster.model.node import NodeDescription
 from dataplane.haproxy.controller import HaproxyController, HaproxyStats
-from dataplane.haproxy.program import find_haproxy
 from dataplane.haproxy.traffic import ServiceTraffic
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.messages import Failure, RouteStats
@@ -60,9 +58,6 @@ _WARNINGS = {
     Failure.CONNECTION_REFUSED: f"connection to task refused, check the label {LABEL}.port",
     Failure.CONNECTION_TIMEOUT: f"connection to task timed out, check the label {LABEL}.port",
 }
-
-HAPROXY_CHECK_S = 5.0
-"""Interval at which a node checks whether HAProxy was installed or removed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,26 +236,3 @@ def routing_stats(
     lacks = any(it.id == node and it.terminates_tls and not it.has_haproxy for it in info.nodes)
     by_name = {names[it.service]: it for it in traffic if it.service in names}
     return RoutingStats(by_name, haproxy, lacks_haproxy=lacks and bool(routed))
-
-
-class HaproxyWatcher:
-    """Detects that HAProxy was installed or removed since the node last described itself."""
-
-    def __init__(self, describe: Callable[[], NodeDescription]) -> None:
-        self._describe = describe
-        self._has_haproxy: bool | None = None
-
-    def describe(self) -> NodeDescription:
-        """Return the node's description for a registration."""
-        description = self._describe()
-        self._has_haproxy = description.has_haproxy
-        return description
-
-    async def run(self, on_change: Callable[[], None]) -> None:
-        """Call `on_change` while the last description is outdated, until canceled."""
-        while True:
-            await asyncio.sleep(HAPROXY_CHECK_S)
-            is_installed = await asyncio.to_thread(find_haproxy) is not None
-            if self._has_haproxy not in (None, is_installed):
-                self._has_haproxy = None
-                on_change()

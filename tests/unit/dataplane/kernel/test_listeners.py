@@ -1,0 +1,35 @@
+"""Listing the host's ports costs little for the proxy's sockets, and rarely scans processes."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from dataplane.driver import Listener
+from dataplane.kernel.listeners import listening_programs, own_listeners
+
+
+def test_only_the_ignored_sockets_are_skipped() -> None:
+    with ExitStack() as stack:
+        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2)]
+        ignored, kept = (server.getsockname()[1] for server in servers)
+        found = own_listeners(ignored={("tcp", ignored, 4), ("tcp", kept, 6), ("udp", kept, 4)})
+    assert {("tcp", ignored, 4), ("tcp", kept, 4)} & {it.socket for it in found} == {
+        ("tcp", kept, 4)
+    }
+
+
+def test_processes_are_scanned_only_when_the_sockets_change() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        own = ("tcp", server.getsockname()[1], 4)
+
+        def is_wanted(listener: Listener) -> bool:
+            return listener.socket == own
+
+        assert not listening_programs(is_wanted=is_wanted)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.delattr(Path, "glob")
+            assert not listening_programs(is_wanted=is_wanted)
