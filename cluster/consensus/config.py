@@ -35,7 +35,7 @@ class RaftConfig:
     busy_timeout_s: float = 10.0
     """Time for which a silent manager counts as busy, not failed, if its host acknowledges data.
 
-    A leader whose process or disk hangs is replaced after this long. A manager that is slow itself
+    A leader whose process hangs is replaced after this long. A manager that is slow itself
     waits up to five times as long (`election.Lag`).
     """
     heartbeat_s: float = 0.25

@@ -37,6 +37,7 @@ from cluster.consensus.members import (
 from cluster.consensus.messages import (
     AppendEntries,
     AppendReply,
+    DiskStalled,
     EngineMessage,
     NewerTerm,
     Ping,
@@ -352,6 +353,8 @@ class RaftCore:
                 self._on_read_message(node, message)
             case Ping():
                 return False
+            case DiskStalled():
+                self._election.give_up_on(node_id)
             case _:
                 self._election.on_message(node, message)
         return True

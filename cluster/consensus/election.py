@@ -151,6 +151,11 @@ class Election:
         self._ping_at = self._leader_contact_at + 2 * self._config.heartbeat_s
         self._prevote.stop()
 
+    def give_up_on(self, node_id: str) -> None:
+        """Stop waiting for a peer as a busy leader, because it has shown that it cannot lead."""
+        if node_id == self._engine.leader_id():
+            self._engine.forget_leader()
+
     def is_leader_alive(self) -> bool:
         """Return whether a leader was active within the minimum election timeout, or is busy.
 
@@ -331,8 +336,7 @@ class Election:
 
     def _on_prevote_request(self, node: MemberNode, request: PreVoteRequest) -> None:
         term = self._engine.term()
-        if node.id == self._engine.leader_id():
-            self._engine.forget_leader()  # it has stepped down or restarted, so it is not busy
+        self.give_up_on(node.id)  # if it was the leader, it has stepped down or restarted
         if request.proposed_term <= term:
             self._post(node.id, NewerTerm(term))
         elif self.is_leader_alive():

@@ -171,7 +171,11 @@ class LeaderHint(msgspec.Struct, frozen=True, array_like=True, tag=26):
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=27):
-    """Data for a silent leader's host to acknowledge at the TCP level. It has no reply."""
+    """Data for a silent leader's host to acknowledge at the TCP level."""
+
+
+class DiskStalled(msgspec.Struct, frozen=True, array_like=True, tag=28):
+    """The only reply to `Ping`: the leader is not merely busy, and should be replaced."""
 
 
 class ReadProbe(msgspec.Struct, frozen=True, array_like=True, tag=30):
@@ -248,7 +252,7 @@ ElectionMessage = (
     | LeaderHint
 )
 ReadMessage = ReadProbe | ReadProbeReply
-EngineMessage = ReplicationMessage | ElectionMessage | ReadMessage | Ping
+EngineMessage = ReplicationMessage | ElectionMessage | ReadMessage | Ping | DiskStalled
 PeerMessage = EngineMessage | ForwardedRequest | ForwardedResponse
 """Any message that can be sent after the handshake."""
 Message = PeerMessage | Hello | Welcome | Refused

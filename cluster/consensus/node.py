@@ -34,9 +34,11 @@ from cluster.consensus.errors import StorageError, VoterRemovedError
 from cluster.consensus.members import Address, Member
 from cluster.consensus.membership import Membership
 from cluster.consensus.messages import (
+    DiskStalled,
     ForwardedRequest,
     ForwardedResponse,
     PeerMessage,
+    Ping,
     RefusalReason,
     RequestKind,
     ResponseStatus,
@@ -134,6 +136,7 @@ class RaftNode:
                 data_key=data_key,
             )
         self._node_id = node_id
+        self._stalled_s = config.election_timeout_s_min
         self._wal = load_wal(disk, node_id=node_id, cluster_id=cluster_id, data_key=data_key)
         self._mesh = Mesh(
             identity=self._wal.identity,
@@ -386,6 +389,10 @@ class RaftNode:
                 self._driver.guard(lambda: self._forwarder.on_request(node_id, message))
             case ForwardedResponse():
                 self._forwarder.on_response(node_id, message)
+            case Ping():  # not queued, because the driver may be waiting for the disk
+                if self.disk_wait_s > self._stalled_s + self.slack_s:
+                    self._mesh.send(node_id, DiskStalled())
+                    self._mesh.flush()
             case _:
                 self._driver.enter(lambda: self._core.deliver(node_id, message))
 

@@ -201,6 +201,26 @@ async def test_follower_catches_up_after_disk_stall(
             await cluster.stop(name)
 
 
+async def test_leader_with_a_stalled_disk_does_not_count_as_busy(tmp_path: Path) -> None:
+    disk = FaultyDirectory(tmp_path / "slow")
+    cluster = Cluster(tmp_path, config=RaftConfig(0.4, 0.6, busy_timeout_s=600.0, heartbeat_s=0.1))
+    async with asyncio.TaskGroup() as group:
+        first = (await cluster.start(group, "n0", Bootstrap(), directory=disk)).node
+        for name in ("n1", "n2"):
+            joiner = await cluster.start(group, name, Join(dict(cluster.addresses)))
+            await first.add_member(name, joiner.address)
+        other = cluster.running["n2"].node
+        await other.propose(b"before")
+        disk.answers.clear()
+        try:
+            assert await other.propose(b"after") == b"2"
+            assert first.disk_wait_s > 0.0
+        finally:
+            disk.answers.set()
+        for name in list(cluster.running):
+            await cluster.stop(name)
+
+
 async def test_stop_waits_for_stalled_write(tmp_path: Path) -> None:
     disk = FaultyDirectory(tmp_path / "slow")
     cluster = Cluster(tmp_path)
