@@ -19,8 +19,8 @@ from bench.growth import SIZES
 from bench.reporting.output import value
 from bench.support.growth_cluster import converged_snapshot
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
+from cluster.agent.memo import Memo
 from cluster.agent.plan import planner
-from cluster.agent.plan.planner import PlanCache
 from cluster.allocation.build import build_records
 from cluster.allocation.issue import Issuer
 from cluster.allocation.records import INGRESS_SCOPE, Phase
@@ -73,7 +73,7 @@ def _lists(snapshot: Snapshot) -> None:
 
 
 def _plans(snapshot: Snapshot) -> None:
-    view, memo, nodes = _view(snapshot), PlanCache(), len(snapshot.nodes)
+    view, memo, nodes = _view(snapshot), Memo(), len(snapshot.nodes)
     value(f"growth_plan_first_ms_{nodes}", _min_cpu_ms(partial(planner.plan, view)))
     network = min(view.assignment.networks)
     for name, scopes in (("endpoint", {network}), ("published", {network, INGRESS_SCOPE})):
@@ -81,7 +81,7 @@ def _plans(snapshot: Snapshot) -> None:
         value(f"growth_plan_{name}_ms_{nodes}", _min_cpu_ms(partial(_plan_next, views, memo)))
 
 
-def _plan_next(views: list[planner.PlanInputs], memo: PlanCache) -> None:
+def _plan_next(views: list[planner.PlanInputs], memo: Memo) -> None:
     planner.plan(views.pop(), memo)
 
 

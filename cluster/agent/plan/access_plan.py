@@ -8,38 +8,44 @@ Invariant: an address is allowed only if its most recent allocation belongs to a
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from cluster.agent.endpoints.conflicts import ResolvedEndpoints
-from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
+from cluster.agent.endpoints.gossip_view import Endpoint
+from cluster.agent.memo import Memo
+from cluster.agent.plan.scope_plan import Group, Scope
 from cluster.allocation.build import ingress_ports, published_ports
 from cluster.model.access import AccessPolicy
-from cluster.model.assignment import Assignment, ClusterInfo, ServiceInfo
-from cluster.model.ids import NetworkId, ServiceId, TaskId
+from cluster.model.assignment import Assignment, NodeInfo, ServiceInfo
+from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.service import Endpoint as ServiceEndpoint
 from cluster.model.service import PublishMode
 from cluster.model.task import Task
+from dataplane.addressing import Address
 from dataplane.policy import Callers, SourceCheck
 
 
-def plan_callers(
-    policy: AccessPolicy, resolved: ResolvedEndpoints, stranded: Iterable[Endpoint]
-) -> Callers:
-    """Divide the endpoints of one network into those that `policy` admits, and the others.
+def address_holders(memo: Memo, scope: Scope) -> dict[Address, Endpoint]:
+    """Return the endpoint with the most recent allocation of each address in one network."""
+    holders: dict[Address, Endpoint] = {}
+    for found in memo.each("", _holders, scope.groups).values():
+        holders |= found
+    return holders
 
-    Args:
-        policy: The destination's policy.
-        resolved: The network's endpoints after conflict resolution.
-        stranded: Its endpoints on nodes whose daemon is dead but whose host responds.
-    """
-    holders = dict(resolved.at)
-    for endpoint in stranded:
+
+def _holders(group: Group) -> dict[Address, Endpoint]:
+    holders = dict(group.resolved.at)
+    for endpoint in group.stranded:
         address, allocation = endpoint.record.address, endpoint.record.allocation
         if address is not None and allocation >= holders.get(address, endpoint).record.allocation:
             holders[address] = endpoint
-    allowed = frozenset(address for address, it in holders.items() if _admits(policy, it))
-    return Callers(allowed, frozenset(holders.keys() - allowed))
+    return holders
+
+
+def plan_callers(policy: AccessPolicy, holders: dict[Address, Endpoint]) -> Callers:
+    """Divide the result of `address_holders` into those that `policy` admits, and the others."""
+    allowed = frozenset([address for address, it in holders.items() if _admits(policy, it)])
+    return Callers(allowed, frozenset(holders) - allowed)
 
 
 def _admits(policy: AccessPolicy, endpoint: Endpoint) -> bool:
@@ -49,19 +55,24 @@ def _admits(policy: AccessPolicy, endpoint: Endpoint) -> bool:
     )
 
 
-def without_revoked(reading: DecodedRecords, info: ClusterInfo) -> DecodedRecords:
+def without_revoked(
+    endpoints: Sequence[Endpoint],
+    attaching: Collection[int] | None,
+    nodes: Mapping[NodeId, NodeInfo],
+) -> Sequence[Endpoint]:
     """Drop the containers and guests of nodes that do not meet a network's attach constraints.
 
     Their signatures stay valid, so a node could otherwise keep publishing them.
+
+    Args:
+        endpoints: The endpoints that other nodes publish in the network.
+        attaching: The indexes of the nodes that meet its constraints, or None if it has none.
+        nodes: The cluster's nodes.
     """
-    live, stranded = dict(reading.endpoints), dict(reading.stranded_endpoints)
-    for key, indexes in info.attaching_nodes:
-        for found in (it for it in (live, stranded) if key in it):
-            allowed = {it.id for it in info.nodes if it.index in indexes}
-            found[key] = tuple(
-                e for e in found[key] if e.owner in allowed or not e.record.is_standalone
-            )
-    return replace(reading, endpoints=live, stranded_endpoints=stranded)
+    if attaching is None:
+        return endpoints
+    allowed = {it.id for it in nodes.values() if it.index in attaching}
+    return [it for it in endpoints if it.owner in allowed or not it.record.is_standalone]
 
 
 def published_targets(task: Task, service: ServiceInfo) -> frozenset[tuple[str, int]]:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import assert_never
 
 from cluster.model.assignment import Assignment
+from cluster.model.ids import NetworkId
+from cluster.model.network import Network
 from cluster.model.standalone import GuestKind, is_tunnel_port
 from cluster.model.task import Task
 from dataplane.driver import Listener
@@ -20,12 +22,12 @@ from dataplane.guests import (
 )
 
 
-def plan_guest(task: Task, assignment: Assignment) -> Guest | None:
+def plan_guest(task: Task, networks: Mapping[NetworkId, Network]) -> Guest | None:
     """Return a task's guest, or None if it has none. The task's networks must be allocated."""
     spec = task.guest
     if spec is None or len(task.attachments) != 1:
         return None
-    network = assignment.networks[task.attachments[0].network]
+    network = networks[task.attachments[0].network]
     device: GuestDevice
     match spec.kind:
         case GuestKind.NETNS:

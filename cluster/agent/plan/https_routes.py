@@ -6,15 +6,24 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network
+from itertools import chain
 
 from cluster.agent.endpoints.gossip_view import Endpoint, balancing_of
+from cluster.agent.memo import Memo, subset
 from cluster.agent.plan.traffic import TrafficStatus
 from cluster.allocation.records import PUBLISHED_BY_HOSTNAME
-from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo, NodeInfo, PathInfo
+from cluster.model.assignment import (
+    ClusterInfo,
+    FileContent,
+    HttpsInfo,
+    NodeInfo,
+    PathInfo,
+    RoutingInfo,
+)
 from cluster.model.https import PORT, REDIRECT_PORT
 from cluster.model.ids import FileId, NodeId, ServiceId
 from cluster.model.node import NodeState
-from dataplane.access import IPV4, IPV6, Access, IpNetwork, networks, of_family
+from dataplane.access import IPV6, Access, IpNetwork, networks, of_family
 from dataplane.addressing import ingress_address
 from dataplane.affinity import ROUND_ROBIN, Balancing
 from dataplane.haproxy.sites import Affinity, Hsts, PathRule, RateLimit, Site, Upstream
@@ -51,21 +60,23 @@ class HttpsRoutes:
 
 
 def plan_https_routes(
+    memo: Memo,
     info: ClusterInfo,
     own: NodeInfo,
-    endpoints: Collection[Endpoint],
+    replicas: Mapping[ServiceId, Replicas],
     taken: Collection[int],
-    plain: tuple[ProxyPort, ...] = (),
     *,
+    plain: tuple[ProxyPort, ...] = (),
     statuses: Mapping[NodeId, TrafficStatus] | None = None,
     unsettled: Collection[NodeId] = (),
 ) -> HttpsRoutes:
     """Return the desired configuration of this node's HTTPS proxy.
 
     Args:
+        memo: Supplies the routes that have not changed.
         info: The cluster info, which lists the HTTPS hostnames.
         own: This node's entry in `info`.
-        endpoints: The endpoints of the ingress scope.
+        replicas: The result of `replicas_by_service`.
         taken: The TCP ports that services publish.
         plain: Additional ports to serve, from `plain_ports`.
         statuses: The traffic status of every node, or None if all are active.
@@ -73,10 +84,44 @@ def plan_https_routes(
     """
     if not (info.https or info.key_authorizations or plain):
         return HttpsRoutes()
+    shown, forward, detour = memo.call(
+        "",
+        _node_routes,
+        replace(info, https=()),
+        own,
+        statuses,
+        tls_nodes(info, unsettled),
+        unsettled,
+    )
+    sites = plan_sites(memo, info.https, replicas) if detour is None else ()
+    ports = plan_proxy_ports(
+        memo,
+        info.https,
+        replicas,
+        taken,
+        networks(info.https_balancers),
+        key_authorizations=info.key_authorizations,
+        forward=forward,
+        detour=detour,
+    )
+    if info.serves_ipv6:
+        ports += tuple(replace(port, port=port.port + V6) for port in ports)
+    ports = tuple(memo.call(it.port, _with_client_addresses, memo, it, shown.pool) for it in ports)
+    return HttpsRoutes((*ports, *plain), shown, sites=sites)
+
+
+def _node_routes(
+    info: ClusterInfo,
+    own: NodeInfo,
+    statuses: Mapping[NodeId, TrafficStatus] | None,
+    terminating: Iterable[int],
+    unsettled: Collection[NodeId],
+) -> tuple[TproxyConfig, ProxyRoute | None, ProxyRoute | None]:
+    """Return the transparent proxy settings, and `forward` and `detour` of `plan_proxy_ports`."""
     nodes = frozenset(IPv4Address(a) for a in info.node_addresses if ":" not in a)
     pool = IPv4Network(info.gateway_pool)
     tunnel = None if own.is_rootless else ingress_address(own.index, pool)
-    trusted = frozenset(ingress_address(index, pool) for index in tls_nodes(info, unsettled))
+    trusted = frozenset(ingress_address(index, pool) for index in terminating)
     shown = TproxyConfig(nodes, pool, tunnel, trusted)
     settled = tuple(it for it in info.nodes if it.id not in unsettled)
     if any(
@@ -86,41 +131,29 @@ def plan_https_routes(
         own = replace(own, terminates_tls=False) if own.id in unsettled else own
     balancers = networks(info.https_balancers)
     forward = None if own.terminates_tls else _forwarding_route(info, own, balancers, statuses)
-    detour, sites = None, tuple[Site, ...]()
     if own.terminates_tls and own.has_haproxy:
-        sites = plan_sites(info.https, replicas_by_service(endpoints))
-    else:
-        routers = replace(info, nodes=tuple(it for it in info.nodes if it.has_haproxy))
-        detour = _forwarding_route(routers, own, balancers, statuses)
-    ports = plan_proxy_ports(
-        info.https,
-        endpoints,
-        taken,
-        balancers,
-        info.key_authorizations,
-        forward=forward,
-        detour=detour,
-    )
-    if info.serves_ipv6:
-        ports += tuple(replace(port, port=port.port + V6) for port in ports)
-    ports = tuple(_with_client_addresses(it, shown) for it in ports)
-    return HttpsRoutes((*ports, *plain), shown, sites=sites)
+        return shown, forward, None
+    routers = replace(info, nodes=tuple(it for it in info.nodes if it.has_haproxy))
+    return shown, forward, _forwarding_route(routers, own, balancers, statuses)
 
 
-def _with_client_addresses(port: ProxyPort, tproxy: TproxyConfig) -> ProxyPort:
+def _with_client_addresses(memo: Memo, port: ProxyPort, pool: IPv4Network) -> ProxyPort:
     """Add a PROXY header to the forwarded connections whose client the next node must know.
 
     The ingress tunnel preserves only the addresses of IPv4 clients outside the cluster.
     """
-    routes = tuple(
-        replace(route, proxy_protocol=2)
-        if route.mode is ProtocolMode.FORWARD
-        and (port.port & V6 or route.access.is_restricted)
-        and all(backend.address in tproxy.pool for backend in route.backends)
+    routes = [
+        memo.call(route.name, _with_proxy_header, route, pool)
+        if route.mode is ProtocolMode.FORWARD and (port.port & V6 or route.access.is_restricted)
         else route
         for route in port.routes
-    )
-    return replace(port, routes=routes)
+    ]
+    return replace(port, routes=tuple(routes))
+
+
+def _with_proxy_header(route: ProxyRoute, pool: IPv4Network) -> ProxyRoute:
+    is_tunneled = all(backend.address in pool for backend in route.backends)
+    return replace(route, proxy_protocol=2) if is_tunneled else route
 
 
 def proxy_ports(info: ClusterInfo) -> frozenset[tuple[Protocol, int]]:
@@ -176,22 +209,17 @@ def _advertised_ipv4(nodes: Iterable[NodeInfo]) -> list[IPv4Address]:
 
 
 def plain_ports(
-    ports: Collection[PublishedPort], *, serves_ipv4: bool, serves_ipv6: bool
+    memo: Memo, ports: Collection[PublishedPort], versions: Iterable[int]
 ) -> tuple[ProxyPort, ...]:
     """Convert published ports to proxy ports that forward raw TCP or UDP.
 
     Args:
+        memo: Supplies the ports that have not changed.
         ports: The node's published ports.
-        serves_ipv4: Whether the proxy serves IPv4 clients, as it must on a rootless node.
-        serves_ipv6: Whether the proxy serves IPv6 clients, whom the kernel cannot pass to IPv4.
+        versions: The IP versions of the clients that the proxy serves.
     """
-    versions = [IPV4] * serves_ipv4 + [IPV6] * serves_ipv6
-    return tuple(
-        _plain_port(port, version)
-        for version in versions
-        for port in ports
-        if port.protocol is not Protocol.SCTP
-    )
+    served = {(it.protocol, it.port): it for it in ports if it.protocol is not Protocol.SCTP}
+    return tuple(chain(*(memo.each(it, _plain_port, served, it).values() for it in versions)))
 
 
 def _plain_port(port: PublishedPort, version: int) -> ProxyPort:
@@ -215,12 +243,13 @@ def _backends(port: PublishedPort) -> tuple[ProxyBackend, ...]:
 
 
 def plan_proxy_ports(
+    memo: Memo,
     https: Collection[HttpsInfo],
-    endpoints: Iterable[Endpoint],
+    replicas: Mapping[ServiceId, Replicas],
     taken: Collection[int],
     balancers: tuple[IpNetwork, ...] = (),
-    key_authorizations: tuple[str, ...] = (),
     *,
+    key_authorizations: tuple[str, ...] = (),
     forward: ProxyRoute | None = None,
     detour: ProxyRoute | None = None,
 ) -> tuple[ProxyPort, ...]:
@@ -229,8 +258,9 @@ def plan_proxy_ports(
     Routes refer to their certificates by the names that `credential_of` returns.
 
     Args:
+        memo: Supplies the routes that have not changed.
         https: The services with HTTPS hostnames. The first one to list a hostname gets it.
-        endpoints: The endpoints of the ingress scope.
+        replicas: The result of `replicas_by_service`.
         taken: The TCP ports that services publish. The redirect port is omitted if it is one.
         balancers: The networks of trusted load balancers (see `ProxyPort`).
         key_authorizations: The responses to ACME HTTP-01 challenges.
@@ -239,16 +269,10 @@ def plan_proxy_ports(
     """
     if not https and not key_authorizations:
         return ()
-    replicas = replicas_by_service(endpoints)
-    routes: dict[str, ProxyRoute] = {}
-    for each in https:
-        route = _route(each, replicas.get(each.service, Replicas()), forward, detour)
-        route = replace(
-            route, access=Access(sources=each.sources), client_ca_id=each.client_ca or ""
-        )
-        for name in each.names:
-            routes.setdefault(name, replace(route, name=name))
-    ports = [ProxyPort(PORT, tuple(routes[name] for name in sorted(routes)), balancers)]
+    services = {it.names: (it, replicas.get(it.service)) for it in reversed([*https])}
+    found = memo.each("", _routes, services, forward, detour)
+    routes = {name: found[it.names][name] for it in reversed([*https]) for name in it.names}
+    ports = [ProxyPort(PORT, tuple([routes[name] for name in sorted(routes)]), balancers)]
     if REDIRECT_PORT not in taken:
         ports.append(
             ProxyPort(
@@ -259,6 +283,17 @@ def plan_proxy_ports(
             )
         )
     return tuple(ports)
+
+
+def _routes(
+    service: tuple[HttpsInfo, Replicas | None],
+    forward: ProxyRoute | None,
+    detour: ProxyRoute | None,
+) -> dict[str, ProxyRoute]:
+    https, replicas = service
+    route = _route(https, replicas or Replicas(), forward, detour)
+    route = replace(route, access=Access(sources=https.sources), client_ca_id=https.client_ca or "")
+    return {name: replace(route, name=name) for name in https.names}
 
 
 def _route(
@@ -336,7 +371,7 @@ def replicas_by_service(endpoints: Iterable[Endpoint]) -> dict[ServiceId, Replic
 
 
 def plan_sites(
-    https: Collection[HttpsInfo], replicas: Mapping[ServiceId, Replicas]
+    memo: Memo, https: Collection[HttpsInfo], replicas: Mapping[ServiceId, Replicas]
 ) -> tuple[Site, ...]:
     """Return a site for each hostname that HAProxy serves, sorted by hostname.
 
@@ -347,26 +382,34 @@ def plan_sites(
     paths = [path for _, routing in routed for path in routing.paths]
     withheld = {path.service for path in paths if path.is_withheld}
     served = {service: it for service, it in replicas.items() if service not in withheld}
-    upstreams = {it.service: _upstream(it, served.get(it.service, Replicas())) for it in paths}
+    upstreams = {
+        it.service: memo.call(it.service, _upstream, it, served.get(it.service)) for it in paths
+    }
     sites: dict[str, Site] = {}
-    for each, routing in routed:
-        rules = tuple(
-            PathRule(
-                path.prefix or "/",
-                upstreams[path.service],
-                strips_prefix=path.options.strips_prefix and bool(path.prefix),
-                redirect_to=routing.redirect,
-            )
-            for path in routing.paths
-        )
-        hsts = None if routing.hsts_s is None else Hsts(routing.hsts_s)
-        admission = " ".join((each.client_ca or "", *each.sources)).strip()
-        for name in each.names:
-            sites.setdefault(name, Site(name, rules, hsts, admission))
+    for each, routing in reversed(routed):
+        sites |= memo.call(each.names, _sites, each, routing, subset(upstreams, each.services))
     return tuple(sites[name] for name in sorted(sites))
 
 
-def _upstream(path: PathInfo, replicas: Replicas) -> Upstream:
+def _sites(
+    https: HttpsInfo, routing: RoutingInfo, upstreams: Mapping[ServiceId, Upstream]
+) -> dict[str, Site]:
+    rules = tuple(
+        PathRule(
+            path.prefix or "/",
+            upstreams[path.service],
+            strips_prefix=path.options.strips_prefix and bool(path.prefix),
+            redirect_to=routing.redirect,
+        )
+        for path in routing.paths
+    )
+    hsts = None if routing.hsts_s is None else Hsts(routing.hsts_s)
+    admission = " ".join((https.client_ca or "", *https.sources)).strip()
+    return {name: Site(name, rules, hsts, admission) for name in https.names}
+
+
+def _upstream(path: PathInfo, replicas: Replicas | None) -> Upstream:
+    replicas = replicas or Replicas()
     options, limit = path.options, path.options.rate_limit
     affinity = Affinity.SOURCE if replicas.balancing.is_sticky else Affinity.NONE
     return Upstream(

@@ -1,4 +1,7 @@
-"""Plans one overlay network of a node: remote endpoints, VIPs and DNS names (pure)."""
+"""Plans one overlay network of a node: remote endpoints, VIPs and DNS names (pure).
+
+Every name and address that an endpoint contributes must be among its claims in `scope_plan`.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +9,12 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Network
+from typing import Any
 
 from cluster.agent.endpoints.conflicts import ResolvedEndpoints
 from cluster.agent.endpoints.gossip_view import Endpoint, balancing_of
+from cluster.agent.memo import Memo, subset
+from cluster.agent.plan.scope_plan import Group, Scope
 from cluster.allocation.records import (
     EndpointRecord,
     Phase,
@@ -27,6 +33,38 @@ from dataplane.plan import (
     Subnet,
     VirtualService,
 )
+
+_Parts = dict[str, dict[Any, Any]]
+"""The items of some fields of a `Network`, by field name and sort key."""
+
+
+def plan_groups(
+    memo: Memo, network: model.Network, scope: Scope, tunnels: Mapping[NodeId, Address]
+) -> Network:
+    """Return the result of `plan_network` for a whole scope, planning only its changed groups."""
+    merged = defaultdict[str, dict[Any, Any]](dict)
+    groups = {key: (it, subset(tunnels, it.owners)) for key, it in scope.groups.items()}
+    for parts in memo.each("", _parts, groups, network).values():
+        for kind, found in parts.items():
+            merged[kind] |= found
+    ipv4_only = frozenset(merged.pop("ipv4_only", {}))
+    fields: dict[str, Any] = {
+        kind: tuple([found[key] for key in sorted(found)]) for kind, found in merged.items()
+    }
+    empty = plan_network(network, ResolvedEndpoints(), (), {})
+    return replace(empty, **fields, ipv4_only=ipv4_only)
+
+
+def _parts(item: tuple[Group, Mapping[NodeId, Address]], network: model.Network) -> _Parts:
+    group, tunnels = item
+    planned = plan_network(network, group.resolved, group.stranded, tunnels)
+    return {
+        "remotes": {int(it.address): it for it in planned.remotes},
+        "services": {int(it.vip): it for it in planned.services},
+        "names": {it.name: it for it in planned.names},
+        "pointers": {int(it.address): it for it in planned.pointers},
+        "ipv4_only": dict.fromkeys(planned.ipv4_only),
+    }
 
 
 def plan_network(

@@ -31,11 +31,11 @@ from cluster.agent.endpoints.host_probe import HostProbe
 from cluster.agent.endpoints.listener_monitor import ListenerMonitor
 from cluster.agent.endpoints.local_records import endpoint_values
 from cluster.agent.endpoints.publisher import Gossip, Publication, Publisher
+from cluster.agent.memo import Memo
 from cluster.agent.plan import planner
 from cluster.agent.plan.access_plan import restricted_networks
 from cluster.agent.plan.guest_plan import without_reservations
 from cluster.agent.plan.https_routes import HttpsRoutes, secrets_of
-from cluster.agent.plan.planner import PlanCache
 from cluster.agent.plan.port_conflicts import HostPortMonitor, Port, ProxySocket
 from cluster.agent.plan.readiness import Reachable, Serving
 from cluster.agent.plan.start_gate import StartGate
@@ -288,7 +288,7 @@ class PlanLoop:
         """Gossip records received before this monotonic time are in the applied plan."""
         self._last_apply_ms = 0.0
         self._plans = 0
-        self._cache = PlanCache()
+        self._memo = Memo()
         self._gate = StartGate(node, driver, self._watcher, gossip.note, on_change)
         self.drains = DrainTracker(
             lambda: self._publisher.published.records, lambda: self.reading, gossip.note
@@ -513,7 +513,7 @@ class PlanLoop:
             unsettled=frozenset(self._unsettled),
             has_reachable_ports=self._driver.has_reachable_ports,
         )
-        planned = planner.plan(view, self._cache)
+        planned = planner.plan(view, self._memo)
         if planned is None:
             return None
         self._conflicts = planned.conflicts

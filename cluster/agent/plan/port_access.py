@@ -10,16 +10,15 @@ replica is never a backend of a port whose restriction is not that of its own se
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
-from ipaddress import IPv4Network
 
 from cluster.agent.endpoints.conflicts import ResolvedEndpoints
 from cluster.agent.endpoints.gossip_view import Endpoint
-from cluster.allocation.build import gateway_address
-from cluster.model.assignment import Assignment
-from cluster.model.ids import ServiceId, TaskId
+from cluster.model.assignment import ServiceInfo
+from cluster.model.ids import ServiceId
 from cluster.model.service import PublishMode
+from cluster.model.task import Task
 from dataplane.access import Access
 from dataplane.addressing import Address
 from dataplane.plan import PublishedPort
@@ -56,48 +55,27 @@ def announced(endpoints: Iterable[Endpoint], resolved: ResolvedEndpoints) -> lis
     ]
 
 
-def assigned(
-    assignment: Assignment, tasks: Iterable[TaskId], subnet: IPv4Network
+def assigned(service: ServiceInfo) -> Iterator[Statement]:
+    """Yield the statements of a service in the node's own assignment."""
+    for port in service.endpoint.ports:
+        if port.mode is PublishMode.INGRESS:
+            key = (port.protocol, port.published_port)
+            yield Statement(key, service.id, service.endpoint.allocation, port.access)
+
+
+def in_host_mode(
+    task: Task, service: ServiceInfo | None, address: Address | None
 ) -> Iterator[Statement]:
-    """Yield the statements of a node's own services, and of the host-mode ports of `tasks`.
-
-    `subnet` is the node's gateway subnet.
-    """
-    allocations = {it.id: it.endpoint.allocation for it in assignment.services.values()}
-    for service in assignment.services.values():
-        for port in service.endpoint.ports:
-            if port.mode is PublishMode.INGRESS:
-                key = (port.protocol, port.published_port)
-                yield Statement(key, service.id, allocations[service.id], port.access)
-    for task in filter(None, map(assignment.tasks.get, tasks)):
-        for port in task.host_ports or ():
-            yield Statement(
-                (port.protocol, port.published_port),
-                task.service,
-                allocations.get(task.service, 0),
-                port.access,
-                gateway_address(task, assignment.networks, subnet),
-            )
+    """Yield the statements of the host-mode ports of a local task with this gateway address."""
+    allocation = 0 if service is None else service.endpoint.allocation
+    for port in task.host_ports or ():
+        key = (port.protocol, port.published_port)
+        yield Statement(key, task.service, allocation, port.access, address)
 
 
-def with_restrictions(
-    ports: tuple[PublishedPort, ...], statements: list[Statement]
-) -> tuple[PublishedPort, ...]:
-    """Return the ports with the restrictions that the statements give them."""
-    by_port: dict[_Port, list[Statement]] = {
-        it.port: [] for it in statements if it.access.is_restricted
-    }
-    if not by_port:
-        return ports
-    for statement in statements:
-        if statement.port in by_port:
-            by_port[statement.port].append(statement)
-    return tuple(_restricted(port, by_port) for port in ports)
-
-
-def _restricted(port: PublishedPort, by_port: Mapping[_Port, list[Statement]]) -> PublishedPort:
-    statements = by_port.get((port.protocol, port.port))
-    if statements is None:
+def restricted(port: PublishedPort, statements: Collection[Statement]) -> PublishedPort:
+    """Return a port with the restriction that the statements about it give it."""
+    if not any(it.access.is_restricted for it in statements):
         return port
     latest = {it.service: it for it in sorted(statements, key=_age)}
     # Two services share a port only while the host-mode task of its previous owner stops.

@@ -6,10 +6,12 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 from cluster.agent.endpoints.gossip_view import Endpoint
+from cluster.agent.memo import Memo
 from cluster.agent.plan.https_routes import (
     credentials,
     plan_https_routes,
     plan_proxy_ports,
+    replicas_by_service,
     secrets_named,
     secrets_of,
 )
@@ -42,7 +44,7 @@ def test_every_hostname_routes_to_the_serving_replicas() -> None:
     endpoints = (named(A, 1), named(B, 2), named(B, 3, Phase.DRAINING))
     addresses = sorted(e.record.gateway_address for e in endpoints[:2] if e.record.gateway_address)
     backends = tuple(ProxyBackend(IPv4Address(str(a)), 8000) for a in addresses)
-    secure, clear = plan_proxy_ports((SITE,), endpoints, taken=())
+    secure, clear = plan_proxy_ports(Memo(), (SITE,), replicas_by_service(endpoints), taken=())
     assert secure == ProxyPort(
         443,
         (
@@ -54,12 +56,12 @@ def test_every_hostname_routes_to_the_serving_replicas() -> None:
 
 
 def test_redirect_is_omitted_when_a_service_publishes_port_80() -> None:
-    assert [port.port for port in plan_proxy_ports((SITE,), (), taken={80})] == [443]
-    assert plan_proxy_ports((), (named(A, 1),), taken=()) == ()
+    assert [port.port for port in plan_proxy_ports(Memo(), (SITE,), {}, taken={80})] == [443]
+    assert plan_proxy_ports(Memo(), (), replicas_by_service([named(A, 1)]), taken=()) == ()
 
 
 def test_acme_challenges_are_served_before_a_certificate_exists() -> None:
-    secure, clear = plan_proxy_ports((), (), taken=(), key_authorizations=("token.print",))
+    secure, clear = plan_proxy_ports(Memo(), (), {}, taken=(), key_authorizations=("token.print",))
     assert (secure.routes, secure.key_authorizations, clear.key_authorizations) == (
         (),
         (),
@@ -69,20 +71,20 @@ def test_acme_challenges_are_served_before_a_certificate_exists() -> None:
 
 def test_first_service_wins_hostname_conflict() -> None:
     later = HttpsInfo(ServiceId("late"), ("b.org",), "bytes", None)
-    routes = plan_proxy_ports((SITE, later), (), taken=())[0].routes
+    routes = plan_proxy_ports(Memo(), (SITE, later), {}, taken=())[0].routes
     assert {route.mode for route in routes} == {ProtocolMode.HTTP}
 
 
 def test_one_secret_holds_key_and_certificate() -> None:
     contents = {FileId(name): FileContent(name.encode()) for name in ("pair", "ca")}
     assert secrets_of((SITE,)) == contents.keys()
-    (found,) = credentials(plan_proxy_ports((SITE,), (), taken=()), contents).values()
+    (found,) = credentials(plan_proxy_ports(Memo(), (SITE,), {}, taken=()), contents).values()
     assert (found.chain, found.key, found.client_ca) == (b"pair", b"pair", b"ca")
 
 
 def test_empty_client_ca_yields_no_credential() -> None:
     contents = {FileId("pair"): FileContent(b"pair"), FileId("ca"): FileContent(b"")}
-    assert credentials(plan_proxy_ports((SITE,), (), taken=()), contents) == {}
+    assert credentials(plan_proxy_ports(Memo(), (SITE,), {}, taken=()), contents) == {}
 
 
 def node(index: int) -> NodeInfo:
@@ -101,7 +103,7 @@ def test_node_without_keys_forwards_sites_and_serves_challenges_and_passthrough(
     https = (replace(SITE, proxy_protocol=1), challenge, HttpsInfo(WEB, ("c.org",), "bytes", None))
     nodes = (KEYLESS, ROOTLESS, node(3), replace(node(4), state=NodeState.DOWN))
     info = ClusterInfo(ClusterId("c"), nodes, https=https)
-    ports = plan_https_routes(info, KEYLESS, (), ()).ports
+    ports = plan_https_routes(Memo(), info, KEYLESS, {}, ()).ports
     routes = {route.name: route for route in ports[0].routes}
     tunnel = ProxyBackend(IPv4Address("100.64.3.254"), 443)
     assert routes["b.org"] == ProxyRoute(
@@ -115,7 +117,7 @@ def test_rootless_tls_node_is_reached_at_its_advertised_address() -> None:
     info = ClusterInfo(ClusterId("c"), (KEYLESS, ROOTLESS), https=(SITE,))
     for balancers, version in (((), 0), (("192.0.2.0/24",), 2)):
         route = (
-            plan_https_routes(replace(info, https_balancers=balancers), KEYLESS, (), ())
+            plan_https_routes(Memo(), replace(info, https_balancers=balancers), KEYLESS, {}, ())
             .ports[0]
             .routes[0]
         )
@@ -126,7 +128,7 @@ def test_rootless_tls_node_is_reached_at_its_advertised_address() -> None:
 def test_forwarding_avoids_a_tls_node_that_shuts_down() -> None:
     nodes = (KEYLESS, replace(node(2), is_shutting_down=True), node(3))
     info = ClusterInfo(ClusterId("c"), nodes, https=(SITE,))
-    route = plan_https_routes(info, KEYLESS, (), ()).ports[0].routes[0]
+    route = plan_https_routes(Memo(), info, KEYLESS, {}, ()).ports[0].routes[0]
     assert route.backends == (ProxyBackend(IPv4Address("100.64.3.254"), 443),)
 
 
@@ -135,7 +137,9 @@ def test_forwarding_avoids_a_suspected_tls_node_unless_it_is_the_last() -> None:
     info = ClusterInfo(ClusterId("c"), (KEYLESS, *tls), https=(SITE,))
     for other, expected in ((TrafficStatus.ACTIVE, 8), (TrafficStatus.DEAD, 7)):
         statuses = {tls[0].id: TrafficStatus.AVOIDED, tls[1].id: other}
-        route = plan_https_routes(info, KEYLESS, (), (), statuses=statuses).ports[0].routes[0]
+        route = (
+            plan_https_routes(Memo(), info, KEYLESS, {}, (), statuses=statuses).ports[0].routes[0]
+        )
         assert route.backends == (ProxyBackend(IPv4Address(f"100.64.{expected}.254"), 443),)
 
 
@@ -147,7 +151,7 @@ ROUTER = replace(node(3), has_haproxy=True)
 
 def test_node_with_haproxy_routes_paths_and_keeps_those_without_replicas() -> None:
     info = ClusterInfo(ClusterId("c"), (ROUTER,), https=(ROUTED,))
-    planned = plan_https_routes(info, ROUTER, (named(A, 1),), ())
+    planned = plan_https_routes(Memo(), info, ROUTER, replicas_by_service([named(A, 1)]), ())
     assert planned.ports[0].routes[1] == ProxyRoute(
         "b.org", (), ProtocolMode.ROUTED, "pair ca", client_ca_id="ca"
     )
@@ -162,7 +166,7 @@ def test_node_that_cannot_route_forwards_only_to_nodes_that_can() -> None:
     for others, backends in (((ROUTER,), (tunnel,)), ((), ())):
         info = ClusterInfo(ClusterId("c"), (keyless, node(2), *others), https=(ROUTED,))
         for own in info.nodes[:2]:
-            planned = plan_https_routes(info, own, (named(A, 1),), ())
+            planned = plan_https_routes(Memo(), info, own, replicas_by_service([named(A, 1)]), ())
             assert planned.ports[0].routes[1] == ProxyRoute(
                 "b.org", backends, ProtocolMode.FORWARD, client_ca_id="ca"
             )

@@ -11,8 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
+from cluster.agent.memo import Memo
 from cluster.agent.plan.access_plan import with_retained_policies
-from cluster.agent.plan.planner import PlanCache, PlanInputs, plan
+from cluster.agent.plan.planner import PlanInputs, plan
 from cluster.allocation.records import INGRESS_SCOPE, Phase
 from cluster.model.assignment import ClusterInfo, HttpsInfo
 from cluster.model.container import ContainerOptions, NodeNetwork
@@ -85,7 +86,7 @@ def view(*endpoints: Endpoint, live: dict[NodeId, str] | None = None) -> PlanInp
 
 def planned(seen: PlanInputs) -> NodePlan:
     """Return the plan, after checking that the plan cache does not change the result."""
-    made, cache, other = plan(seen), PlanCache(), view(endpoint(B, 2))
+    made, cache, other = plan(seen), Memo(), view(endpoint(B, 2))
     assert made is not None
     for each in (other, seen, seen, other):
         assert plan(each, cache) == plan(each)
@@ -460,7 +461,7 @@ def test_endpoint_with_an_ipv6_address_is_left_out() -> None:
 
 
 def test_only_changed_parts_are_planned_again() -> None:
-    cache = PlanCache()
+    cache = Memo()
     first, same, other = (plan(view(endpoint(B, slot)), cache) for slot in (2, 2, 3))
     assert first is not None
     assert same is not None

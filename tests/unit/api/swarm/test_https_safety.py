@@ -10,6 +10,7 @@ from random import Random
 
 import pytest
 
+from cluster.agent.memo import Memo
 from cluster.agent.plan.https_routes import plan_proxy_ports
 from cluster.api.swarm.tls_keys import admission_warnings
 from cluster.cli.terminal.hostnames import format_hostnames
@@ -137,7 +138,7 @@ async def test_withheld_hostname_is_not_routed_to_wildcard_of_other_service(
     await api.post("/services/create", other("*.test"), 201)
     await store_unchecked(backend, https)
     sites, table = cluster_info(backend.snapshot()).https, RouteTable()
-    table.apply(plan_proxy_ports(sites, (), ())[0])
+    table.apply(plan_proxy_ports(Memo(), sites, {}, ())[0])
     assert table.find("a.test") is not table.find("b.test")
     assert stored(backend).id not in {site.service for site in sites}
 

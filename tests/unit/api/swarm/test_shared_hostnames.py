@@ -7,6 +7,7 @@ from ipaddress import IPv4Address
 
 import pytest
 
+from cluster.agent.memo import Memo
 from cluster.agent.plan.https_routes import Replicas, plan_sites
 from cluster.cli.stack.deploy import hostname_conflicts
 from cluster.control.certificates.acme_certificates import due
@@ -72,7 +73,7 @@ def route(snapshot: Snapshot) -> HttpsInfo:
 def served(snapshot: Snapshot) -> dict[str, bool]:
     """Return whether each prefix has backends, if every service has a replica."""
     replicas = Replicas((ProxyBackend(IPv4Address("100.64.1.2"), 80),))
-    (site,) = plan_sites([route(snapshot)], dict.fromkeys(snapshot.services, replicas))
+    (site,) = plan_sites(Memo(), [route(snapshot)], dict.fromkeys(snapshot.services, replicas))
     return {rule.prefix: bool(rule.upstream.backends) for rule in site.rules}
 
 

@@ -1,0 +1,102 @@
+"""Memoizes a tree of pure function calls, so that a recomputation costs only what changed (pure).
+
+A computation is written as if it started from nothing, and makes its expensive calls through
+a `Memo`. Results do not depend on the memo, provided that the functions are pure and that nobody
+mutates their arguments or results.
+
+Arguments are compared with `==`, which containers skip for identical elements.
+`functools.lru_cache` would hash thousands of records instead, which costs most of what it saves.
+
+Invariants: the memo holds only the calls of the latest computation. A result that equals the
+previous one is the identical object, and so are the unchanged values of a dict.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from types import MappingProxyType
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+
+_Arguments = ParamSpec("_Arguments")
+_Item = TypeVar("_Item")
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
+_Calls = dict[tuple[Hashable, object], tuple[Any, Any, "_Calls"]]
+"""Maps (key, function) to the arguments, the result, and the calls that the function made."""
+_NOTHING: Any = MappingProxyType({})
+
+
+class Memo:
+    """The calls of the latest computation, which starts with one outermost `call`."""
+
+    def __init__(self) -> None:
+        self._previous: _Calls = {}
+        """The calls that the running function made when it last ran."""
+        self._current: _Calls = {}
+
+    def call(
+        self,
+        key: Hashable,
+        function: Callable[_Arguments, _Value],
+        /,
+        *args: _Arguments.args,
+        **kwargs: _Arguments.kwargs,
+    ) -> _Value:
+        """Return `function(*args, **kwargs)`, reusing the latest result for equal arguments.
+
+        `function` must be pure, and may make further calls through this memo. `key` distinguishes
+        the calls of `function` that the running function makes.
+        """
+        arguments = (args, kwargs)
+        place, previous, current = (key, function), self._previous, self._current
+        known, result, inner = current.get(place) or previous.get(place) or (None, None, _NOTHING)
+        if known != arguments:
+            self._previous, self._current = inner, {}
+            try:
+                result, inner = _reuse(result, function(*args, **kwargs)), self._current
+            finally:
+                self._previous, self._current = previous, current
+        current[place] = (arguments, result, inner)
+        return cast("_Value", result)
+
+    def each(
+        self,
+        key: Hashable,
+        function: Callable[Concatenate[_Item, _Arguments], _Value],
+        items: Mapping[_Key, _Item],
+        /,
+        *args: _Arguments.args,
+        **kwargs: _Arguments.kwargs,
+    ) -> dict[_Key, _Value]:
+        """Return `function(item, *args, **kwargs)` for each value of `items`, under the same key.
+
+        An unchanged item costs a tenth of a `call`. `function` must not use this memo.
+        """
+        place, arguments = (key, function), (args, kwargs)
+        latest = self._current.get(place) or self._previous.get(place)
+        (known, before), old, _ = latest or ((None, _NOTHING), _NOTHING, _NOTHING)
+        if known != arguments:
+            before = _NOTHING
+        results: dict[_Key, Any] = {
+            name: old[name]
+            if name in before and (before[name] is item or before[name] == item)
+            else _reuse(old.get(name), function(item, *args, **kwargs))
+            for name, item in items.items()
+        }
+        self._current[place] = ((arguments, items), results, _NOTHING)
+        return results
+
+
+def subset(mapping: Mapping[_Key, _Value], keys: Iterable[_Key]) -> dict[_Key, _Value]:
+    """Return the entries with the given keys, so that a call does not depend on the others."""
+    return {key: mapping[key] for key in keys if key in mapping}
+
+
+def _reuse(old: object, new: object) -> object:
+    """Return a value that equals `new`, and shares its unchanged parts with `old`."""
+    if old == new:
+        return old
+    if old.__class__ is not dict or new.__class__ is not dict:
+        return new
+    before, after = cast("tuple[dict[object, object], dict[object, object]]", (old, new))
+    return {k: it if before.get(k, it) is it else _reuse(before[k], it) for k, it in after.items()}
