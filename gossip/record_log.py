@@ -42,6 +42,7 @@ from gossip.messages import (
     Update,
 )
 from gossip.signatures import head_order
+from gossip.views import RecordView
 
 _RECORD_OVERHEAD_BYTES = 90
 """Approximate size of a record's version, timestamp and signature."""
@@ -100,6 +101,16 @@ class RecordLog:
 
     They are needed to rebuild an earlier state of the log, to check it against a signed checksum.
     """
+
+    views: dict[str, RecordView] = field(default_factory=dict[str, RecordView], compare=False)
+    """The views that `visible` has built of the current records, by key."""
+
+    def visible(self, owner: str) -> list[RecordView]:
+        """Return the records without tombstones, sorted by key. Unchanged ones keep their view."""
+        for key in self.records.keys() - self.views.keys():
+            if (record := self.records[key]).value is not None:
+                self.views[key] = RecordView(owner, key, record.version, record.value)
+        return [self.views[key] for key in sorted(self.views)]
 
     @property
     def position(self) -> tuple[int, int]:
@@ -193,13 +204,14 @@ class RecordLog:
         """Remove the record with this key, if it exists, without writing a tombstone."""
         old = self.records.pop(key, None)
         if old is not None:
+            self.views.pop(key, None)
             self.past.append(old)
             self.size_bytes -= _size(old)
             self.live -= _is_live(old)
 
     def clear(self) -> None:
         """Remove all records, but remember up to which version they had been received."""
-        self.records, self.size_bytes, self.live = {}, 0, 0
+        self.records, self.views, self.size_bytes, self.live = {}, {}, 0, 0
 
     def cover(self, version: int) -> None:
         """Mark all versions up to `version` as received, and advance `maximum` to the next gap."""

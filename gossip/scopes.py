@@ -15,6 +15,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import chain
 
 from gossip.core import Core
 from gossip.messages import (
@@ -255,13 +256,8 @@ class Scopes:
         found = self._views.get(scope)
         if found is None:
             logs = self.table.logs(scope)
-            found = tuple(
-                RecordView(owner, key, record.version, record.value)
-                for owner in sorted(logs)
-                if self.is_current(scope, owner)
-                for key, record in sorted(logs[owner].records.items())
-                if record.value is not None
-            )
+            owners = (owner for owner in sorted(logs) if self.is_current(scope, owner))
+            found = tuple(chain(*(logs[owner].visible(owner) for owner in owners)))
             self._views[scope] = found
         return found
 

@@ -13,12 +13,13 @@ Invariant: current records of a node in a scope replace all cached records of th
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY
+from cluster.agent.memo import subset
 from cluster.allocation.records import (
     EndpointRecord,
     MalformedRecordError,
@@ -132,6 +133,8 @@ def merge_cached(
     if not unknown_live:
         unknown.clear()
     silent = set(current.live if silent_live else ())
+    if not (unknown or silent or remembered.records):
+        return current  # the usual case
     records: dict[str, tuple[RawRecord, ...]] = {}
     for scope in sorted(current.records.keys() | remembered.records.keys()):
         fresh = current.records.get(scope, ())
@@ -320,49 +323,58 @@ class _Read:
     """The cached result of decoding one record value."""
 
     value: bytes
-    meaning: EndpointRecord | RejectReason | None
+    meaning: Endpoint | RejectReason | None
     """None for an `applied` or `known` record, whose value is ignored."""
     proof: tuple[bytes, bytes] = (b"", b"")
     """The body and token that were verified."""
+
+
+@dataclass(slots=True)
+class _ScopeCache:
+    """The decoded records of one scope, and their summary."""
+
+    read: dict[tuple[NodeId, str], _Read] = field(default_factory=dict[tuple[NodeId, str], _Read])
+    """Keyed by owner and key. Bounded by the records that gossip holds."""
+    source: tuple[tuple[RawRecord, ...], Mapping[NodeId, str]] | None = None
+    """The records and live nodes that the summary describes. None while some are unread."""
+    endpoints: tuple[Endpoint, ...] = ()
+    applied: frozenset[NodeId] = frozenset()
+    known: frozenset[NodeId] = frozenset()
+    rejected: tuple[tuple[RejectReason, NodeId], ...] = ()
 
 
 class RecordReader:
     """Decodes and verifies other nodes' gossip records, and caches the results.
 
     Verifying a signature takes about 0.25 ms, so callers should yield to the event loop between
-    batches.
+    batches. Unchanged scopes are skipped, and an unchanged record keeps its `Endpoint` object.
     """
 
     def __init__(self, own: NodeId, verifier: Verifier) -> None:
         self._own = own
         self.verifier = verifier
-        self._read: dict[tuple[str, NodeId, str], _Read] = {}
-        """Keyed by scope, owner and key. Bounded by the records that gossip holds."""
+        self._scopes = defaultdict[str, _ScopeCache](_ScopeCache)
 
     def unread(self, gossip_view: GossipView, scopes: Collection[str]) -> list[PendingRecord]:
         """Return the records that need verification, interleaved by node for fairness."""
         turns: list[tuple[int, PendingRecord]] = []
         counts: Counter[NodeId] = Counter()
         for scope in sorted(scopes):
-            for raw in self._of_others(gossip_view, scope):
-                known = self._read.get((scope, raw.owner, raw.key))
-                if known is None or known.value != raw.value:
-                    turns.append((counts[raw.owner], PendingRecord(scope, raw)))
-                    counts[raw.owner] += 1
+            for raw in self._unread_in(gossip_view, scope):
+                turns.append((counts[raw.owner], PendingRecord(scope, raw)))
+                counts[raw.owner] += 1
         turns.sort(key=lambda turn: turn[0])
         return [pending for _, pending in turns]
 
     def examine(self, pending: PendingRecord) -> None:
         """Decode and verify one record, and cache the result."""
-        raw = pending.record
-        key_path = (pending.scope, raw.owner, raw.key)
+        raw, cache = pending.record, self._scopes[pending.scope]
         try:
-            if raw.key in (APPLIED_KEY, KNOWN_KEY):
-                self._read[key_path] = _Read(raw.value, None)
-            else:
-                self._read[key_path] = self._verified(key_path, raw.value)
+            is_marker = raw.key in (APPLIED_KEY, KNOWN_KEY)
+            read = _Read(raw.value, None) if is_marker else self._verified(pending.scope, raw)
         except MalformedRecordError:
-            self._read[key_path] = _Read(raw.value, RejectReason.MALFORMED)
+            read = _Read(raw.value, RejectReason.MALFORMED)
+        cache.read[raw.owner, raw.key], cache.source = read, None
 
     def reading(self, gossip_view: GossipView, scopes: Collection[str]) -> DecodedRecords:
         """Return the verified gossip records that other nodes publish in the given networks.
@@ -370,63 +382,67 @@ class RecordReader:
         If a record has changed but `examine` has not verified the new value yet, the previous value
         is returned. Records that no longer exist are dropped from the cache.
         """
-        endpoints: dict[str, tuple[Endpoint, ...]] = {}
-        applied: dict[str, frozenset[NodeId]] = {}
-        starting: dict[str, frozenset[NodeId]] = {}
-        kept: dict[tuple[str, NodeId, str], _Read] = {}
-        refused: dict[RejectReason, Counter[NodeId]] = {r: Counter() for r in RejectReason}
-        for scope in sorted(scopes):
-            found: list[Endpoint] = []
-            rows: dict[str, set[NodeId]] = {APPLIED_KEY: set(), KNOWN_KEY: set()}
-            for raw in self._of_others(gossip_view, scope):
-                key_path = (scope, raw.owner, raw.key)
-                if (known := self._read.get(key_path)) is None:
-                    continue
-                kept[key_path] = known
-                match known.meaning:
-                    case EndpointRecord() as record:
-                        found.append(Endpoint(raw.owner, record))
-                    case None:
-                        rows[raw.key].add(raw.owner)
-                    case RejectReason() as refusal:
-                        refused[refusal][raw.owner] += 1
-            endpoints[scope], applied[scope] = tuple(found), frozenset(rows[APPLIED_KEY])
-            starting[scope] = frozenset(rows[KNOWN_KEY])
-        self._read = kept
-        live = {node: address for node, address in gossip_view.live.items() if node != self._own}
-        malformed = refused[RejectReason.MALFORMED].total()
-        unsigned = refused[RejectReason.UNSIGNED]
+        caches = {scope: self._summarized(gossip_view, scope) for scope in sorted(scopes)}
+        self._scopes = defaultdict(_ScopeCache, caches)
+        rejected = [each for it in caches.values() for each in it.rejected]
         return DecodedRecords(
-            live,
-            endpoints,
-            applied,
+            {node: address for node, address in gossip_view.live.items() if node != self._own},
+            {scope: it.endpoints for scope, it in caches.items()},
+            {scope: it.applied for scope, it in caches.items()},
             gossip_view.suspects,
-            malformed=malformed,
-            unsigned=unsigned,
-            known=starting,
+            malformed=sum(reason is RejectReason.MALFORMED for reason, _ in rejected),
+            unsigned=Counter(node for reason, node in rejected if reason is RejectReason.UNSIGNED),
+            known={scope: it.known for scope, it in caches.items()},
         )
 
-    def _verified(self, key_path: tuple[str, NodeId, str], value: bytes) -> _Read:
-        signed = decode_untrusted(value)
-        proof = (signed.body, signed.token)
-        known = self._read.get(key_path)
-        if known is not None and known.proof == proof:
-            meaning = known.meaning
-            if isinstance(meaning, EndpointRecord):
-                meaning = replace(meaning, phase=signed.phase, serves_ipv6=signed.serves_ipv6)
-            return _Read(value, meaning, proof)
-        scope, owner, key = key_path
-        record = decode_body_untrusted(signed.body, signed.phase)
-        if signed.serves_ipv6:
-            record = replace(record, serves_ipv6=True)
-        if self.verifier.is_allocated_untrusted(owner, scope, key, *proof):
-            return _Read(value, record, proof)
-        return _Read(value, RejectReason.UNSIGNED, proof)
+    def _summarized(self, gossip_view: GossipView, scope: str) -> _ScopeCache:
+        cache, source = self._scopes[scope], (gossip_view.records.get(scope, ()), gossip_view.live)
+        if cache.source == source:
+            return cache
+        read = subset(
+            cache.read, [(it.owner, it.key) for it in self._of_others(gossip_view, scope)]
+        )
+        return _ScopeCache(
+            read,
+            None if self._unread_in(gossip_view, scope) else source,
+            tuple([it.meaning for it in read.values() if isinstance(it.meaning, Endpoint)]),
+            frozenset(owner for owner, key in read if key == APPLIED_KEY),
+            frozenset(owner for owner, key in read if key == KNOWN_KEY),
+            tuple(
+                (it.meaning, owner)
+                for (owner, _), it in read.items()
+                if isinstance(it.meaning, RejectReason)
+            ),
+        )
 
-    def _of_others(self, gossip_view: GossipView, scope: str) -> Iterable[RawRecord]:
-        for raw in gossip_view.records.get(scope, ()):
-            if raw.owner != self._own and raw.owner in gossip_view.live:
-                yield raw
+    def _unread_in(self, gossip_view: GossipView, scope: str) -> list[RawRecord]:
+        cache = self._scopes[scope]
+        if cache.source == (gossip_view.records.get(scope, ()), gossip_view.live):
+            return []
+        return [
+            raw
+            for raw in self._of_others(gossip_view, scope)
+            if (known := cache.read.get((raw.owner, raw.key))) is None or known.value != raw.value
+        ]
+
+    def _verified(self, scope: str, raw: RawRecord) -> _Read:
+        signed = decode_untrusted(raw.value)
+        proof = (signed.body, signed.token)
+        known = self._scopes[scope].read.get((raw.owner, raw.key))
+        if known is not None and known.proof == proof:
+            if not isinstance(known.meaning, Endpoint):
+                return _Read(raw.value, known.meaning, proof)
+            record = known.meaning.record
+        else:
+            record = decode_body_untrusted(signed.body, signed.phase)
+            if not self.verifier.is_allocated_untrusted(raw.owner, scope, raw.key, *proof):
+                return _Read(raw.value, RejectReason.UNSIGNED, proof)
+        record = replace(record, phase=signed.phase, serves_ipv6=signed.serves_ipv6)
+        return _Read(raw.value, Endpoint(raw.owner, record), proof)
+
+    def _of_others(self, gossip_view: GossipView, scope: str) -> list[RawRecord]:
+        records = gossip_view.records.get(scope, ())
+        return [raw for raw in records if raw.owner != self._own and raw.owner in gossip_view.live]
 
 
 def balancing_of(record: EndpointRecord) -> Balancing:

@@ -1,8 +1,8 @@
 """Watches gossip, and maintains the verified endpoint records of the other nodes.
 
 An endpoint record holds a task's addresses, names and ports. After each gossip change, a refresh
-reads the records and verifies their signatures. It works in small batches, so that the event loop
-stays responsive.
+reads the changed records and verifies their signatures. It works in small batches, so that the
+event loop stays responsive.
 
 Invariants: a refresh takes effect atomically. Until it completes, the previous result applies, and
 a newly joined network has no data (`is_ready`). After this daemon starts, it uses the saved records
@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from cluster.agent.endpoints.gossip_view import (
@@ -32,12 +32,14 @@ from cluster.agent.endpoints.gossip_view import (
 )
 from cluster.agent.endpoints.host_probe import DeadHosts, DeadMember, HostProbe
 from cluster.agent.endpoints.publisher import Gossip
+from cluster.agent.memo import Memo
 from cluster.aio.task_group import TaskGroup
 from cluster.allocation.tokens import Verifier
 from cluster.model.assignment import ClusterInfo
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import RESTART_GRACE_S
 from gossip.messages import MemberState
+from gossip.views import MemberView, RecordView
 
 logger = logging.getLogger(__name__)
 
@@ -99,6 +101,7 @@ class GossipWatcher:
         self._on_refresh = on_refresh
         self._reader = RecordReader(node, Verifier(ClusterId(""), ()))
         """Rejects all endpoint records until `trust` supplies the managers' keys."""
+        self._memo = Memo()
         self._scopes: frozenset[str] = frozenset()
         self._read_scopes: frozenset[str] = frozenset()
         """The scopes that the last refresh covered."""
@@ -217,18 +220,18 @@ class GossipWatcher:
     async def _refresh(self) -> None:
         """Read the current gossip state, verify new records, and publish the result."""
         now = asyncio.get_running_loop().time()
-        scopes, reader = self._scopes, self._reader
+        scopes, reader, members = self._scopes, self._reader, self._gossip.members()
         is_recent = now - self._started_at < RECALL_SILENT_S
         restarting = frozenset(node for node, at in self._restart_deadlines.items() if now < at)
         if now - self._started_at >= RECALL_UNKNOWN_S:
             self._remembered = restrict(self._remembered, restarting)
-        if self._restarts.update(_incarnations(self._gossip), self.last_known, now):
+        if self._restarts.update(_incarnations(members), self.last_known, now):
             asyncio.get_running_loop().call_later(RECALL_SILENT_S, self._request_refresh)
         cached = self._remembered if is_recent else self._restarts.cached_view
-        current = _gossip_view(self._gossip, scopes, cached)
+        current = _gossip_view(members, self._records(cached))
         arrived = {it for it in scopes - self._synced_at.keys() if not self._gossip.awaited(it)}
-        is_confirmed = bool(scopes) and is_cache_confirmed(
-            current, self._remembered, scopes, self._node
+        is_confirmed = self.is_up_to_date or (
+            bool(scopes) and is_cache_confirmed(current, self._remembered, scopes, self._node)
         )
         self.gossip_view = merge_cached(
             self._restarts.complete(current),
@@ -236,10 +239,10 @@ class GossipWatcher:
             unknown_live=True,
             silent_live=is_recent,
         )
-        dead = _dead(self._gossip)
+        dead = _dead(members)
         self._hosts.take(dead, is_alone=self._is_alone)
         self.last_known = with_absent(self.gossip_view, self.last_known, self._hosts.living)
-        unresponsive = {NodeId(it.node_id) for it in self._gossip.members() if it.is_unresponsive}
+        unresponsive = {NodeId(it.node_id) for it in members if it.is_unresponsive}
         if not is_recent and current.live.keys() - {self._node}:
             # Gossip works, but these remembered nodes have been silent since the start.
             unresponsive |= self.gossip_view.live.keys() - current.live.keys()
@@ -263,9 +266,18 @@ class GossipWatcher:
             if any(record.owner != self._node for record in current.records[scope]):
                 self._synced_at[scope] = asyncio.get_running_loop().time()
         is_late = now - self._started_at >= RECALL_FIRST_S
-        self.is_up_to_date = self.is_up_to_date or is_confirmed or is_late
+        self.is_up_to_date = is_confirmed or is_late
         self._warn(now)
         self._on_refresh()
+
+    def _records(self, cached: GossipView) -> dict[str, tuple[RawRecord, ...]]:
+        """Return the current records, omitting incomplete record sets of nodes that are cached.
+
+        After a start, the newest records arrive first. A partial set would replace the cached one
+        and remove the remaining endpoints.
+        """
+        views = {scope: self._gossip.records(scope) for scope in sorted(self._scopes)}
+        return self._memo.call("", _raw_records, self._memo, views, _partial(self._gossip, cached))
 
     def _warn(self, now: float) -> None:
         """Log a rate-limited warning for each node that publishes unsigned records."""
@@ -285,43 +297,46 @@ class GossipWatcher:
                 )
 
 
-def _incarnations(gossip: Gossip) -> dict[NodeId, int]:
+def _incarnations(members: Iterable[MemberView]) -> dict[NodeId, int]:
     """Return the incarnation number of each live member."""
-    return {
-        NodeId(m.node_id): m.incarnation for m in gossip.members() if m.state <= MemberState.SUSPECT
-    }
+    return {NodeId(m.node_id): m.incarnation for m in members if m.state <= MemberState.SUSPECT}
 
 
-def _dead(gossip: Gossip) -> dict[NodeId, DeadMember]:
+def _dead(members: Iterable[MemberView]) -> dict[NodeId, DeadMember]:
     return {
         NodeId(m.node_id): DeadMember(m.address, m.port, m.data_address)
-        for m in gossip.members()
+        for m in members
         if m.state is MemberState.DEAD
     }
 
 
-def _gossip_view(gossip: Gossip, scopes: frozenset[str], cached: GossipView) -> GossipView:
-    """Return the current gossip view, omitting incomplete record sets of nodes that are cached.
-
-    After a start, the newest records arrive first. A partial set would replace the cached one and
-    remove the remaining endpoints.
-    """
-    members = gossip.members()
+def _gossip_view(
+    members: Collection[MemberView], records: dict[str, tuple[RawRecord, ...]]
+) -> GossipView:
     is_live = {member.node_id: member.state <= MemberState.SUSPECT for member in members}
-    partial = _partial(gossip, cached)
     return GossipView(
         live={NodeId(m.node_id): m.data_address for m in members if is_live[m.node_id]},
         dead=frozenset(NodeId(m.node_id) for m in members if not is_live[m.node_id]),
         suspects=frozenset(NodeId(m.node_id) for m in members if m.state is MemberState.SUSPECT),
-        records={
-            scope: tuple(
-                RawRecord(NodeId(record.owner), record.key, record.value)
-                for record in gossip.records(scope)
-                if (scope, record.owner) not in partial
-            )
-            for scope in sorted(scopes)
-        },
+        records=records,
     )
+
+
+def _raw_records(
+    memo: Memo, views: Mapping[str, Sequence[RecordView]], omitted: Collection[tuple[str, str]]
+) -> dict[str, tuple[RawRecord, ...]]:
+    return {it: memo.call(it, _raw_scope, memo, it, found, omitted) for it, found in views.items()}
+
+
+def _raw_scope(
+    memo: Memo, scope: str, views: Sequence[RecordView], omitted: Collection[tuple[str, str]]
+) -> tuple[RawRecord, ...]:
+    kept = {(it.owner, it.key): it for it in views if (scope, it.owner) not in omitted}
+    return tuple(memo.each("", _raw_record, kept).values())
+
+
+def _raw_record(view: RecordView) -> RawRecord:
+    return RawRecord(NodeId(view.owner), view.key, view.value)
 
 
 def _partial(gossip: Gossip, cached: GossipView) -> frozenset[tuple[str, str]]:

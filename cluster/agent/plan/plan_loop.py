@@ -287,13 +287,13 @@ class PlanLoop:
         self._planned_at = 0.0
         """Gossip records received before this monotonic time are in the applied plan."""
         self._last_apply_ms = 0.0
-        self._plans = 0
         self._memo = Memo()
+        self._planned_gossip: object = None  # `_gossip_inputs` at the last computation
         self._gate = StartGate(node, driver, self._watcher, gossip.note, on_change)
         self.drains = DrainTracker(
             lambda: self._publisher.published.records, lambda: self.reading, gossip.note
         )
-        self._conflicts = self._failures = 0
+        self._plans = self._conflicts = self._failures = 0
         self._error = ""
         """The error from the last attempt to apply a plan, or empty after a success."""
         self._broken: dict[str, _Broken] = {}
@@ -480,8 +480,15 @@ class PlanLoop:
         self._unsettled.remove(node)
         self._changed.set()
 
+    def _gossip_inputs(self) -> object:
+        """Return everything in gossip on which the desired state depends."""
+        watcher = self._watcher
+        return watcher.is_ready, watcher.is_up_to_date, planner.planned_records(watcher.reading)
+
     def _on_gossip_change(self) -> None:
-        self._changed.set()
+        has_synced = self._watcher.has_synced_since(self._planned_at)
+        if has_synced or self._gossip_inputs() != self._planned_gossip:
+            self._changed.set()
         self._on_change()
 
     def _publish(self) -> None:
@@ -494,7 +501,7 @@ class PlanLoop:
         self._watcher.listen(desired.scopes)
 
     def _desired_state(self) -> _DesiredState | None:
-        local = self._local
+        local, self._planned_gossip = self._local, self._gossip_inputs()
         if local is None:
             return None
         if local.is_leaving and not local.sandboxes:

@@ -42,7 +42,7 @@ from cluster.agent.plan.https_routes import (
     tls_nodes,
 )
 from cluster.agent.plan.network_plan import plan_groups
-from cluster.agent.plan.port_conflicts import Port
+from cluster.agent.plan.port_access import Port
 from cluster.agent.plan.port_plan import Gateway, local_claims, plan_ports
 from cluster.agent.plan.readiness import Reachable, reachable_services
 from cluster.agent.plan.scope_plan import Scope, plan_scope

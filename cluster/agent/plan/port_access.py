@@ -23,14 +23,15 @@ from dataplane.access import Access
 from dataplane.addressing import Address
 from dataplane.plan import PublishedPort
 
-_Port = tuple[str, int]
+Port = tuple[str, int]
+"""A protocol name and a port number."""
 
 
 @dataclass(frozen=True, slots=True)
 class Statement:
     """The restriction of one published port according to one source."""
 
-    port: _Port
+    port: Port
     service: ServiceId
     allocation: int
     """The Raft log index at which the service's ports last changed, according to the source."""

@@ -14,8 +14,7 @@ from itertools import chain
 from cluster.agent.endpoints.gossip_view import balancing_of
 from cluster.agent.memo import Memo, subset
 from cluster.agent.plan import port_access
-from cluster.agent.plan.port_access import Statement
-from cluster.agent.plan.port_conflicts import Port
+from cluster.agent.plan.port_access import Port, Statement
 from cluster.agent.plan.scope_plan import Group, Scope
 from cluster.allocation.build import gateway_address, published_ports
 from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, Phase
