@@ -20,6 +20,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from cluster.aio.task_group import TaskGroup, causes
+from cluster.aio.timed_loop import TimedLoop
 from cluster.api import tcp_port
 from cluster.api.server import serve
 from cluster.ca.errors import CertificateError
@@ -68,7 +69,8 @@ def run_daemon(config: NodeConfig) -> None:
             directories.write_versions(config.data_root, config.run_root)
             if config.node_namespace is not None:
                 egress.open_first(config.node_namespace)
-            asyncio.run(_run(config, files_max))
+            with asyncio.Runner(loop_factory=TimedLoop) as runner:
+                runner.run(_run(config, files_max))
             if config.node_namespace is not None and state_file.load(config.data_root) is None:
                 rootless.release(config.run_root)
     except* (CorruptMembershipError, CertificateError) as failures:

@@ -268,7 +268,8 @@ class Node:
         running = self.agent()
         filtered = None if running is None else await running.view().meter.filtered()
         tunnels = None if self._agent is None else await self._agent.tunnels()
-        return families(read_process(), agent, manager, tunnels, filtered)
+        process = read_process(asyncio.get_running_loop())
+        return families(process, agent, manager, tunnels, filtered)
 
     async def swarm_init(self, request: InitRequest) -> NodeId:
         """Create a cluster with this node as its manager, and return the node ID."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from dataclasses import dataclass
 from typing import Annotated
 
 import psutil
 
+from cluster.aio.timed_loop import LoopStats, TimedLoop
 from cluster.api.backend.exposition import Metric, MetricKind, metrics_of
 from cluster.model.version import VERSION
 
@@ -28,16 +30,18 @@ class ProcessStats:
         float, "process_start_time_seconds", "Start time of the daemon, as Unix time."
     ]
     open_files: Annotated[int, "process_open_fds", "Open file descriptors of the daemon."]
+    loop: LoopStats
 
 
-def read_process() -> ProcessStats:
-    """Return the current resource usage of this process."""
+def read_process(loop: asyncio.AbstractEventLoop | None = None) -> ProcessStats:
+    """Return the current resource usage of this process, and the lag of its `loop` if known."""
     process = psutil.Process()
     return ProcessStats(
         cpu_s=time.process_time(),
         resident_bytes=process.memory_info().rss,
         started_at=process.create_time(),
         open_files=process.num_fds(),
+        loop=loop.stats() if isinstance(loop, TimedLoop) else LoopStats(),
     )
 
 

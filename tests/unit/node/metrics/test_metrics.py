@@ -13,6 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 
 from cluster.agent.plan.plan_loop import PlanStats
 from cluster.agent.task_manager import TaskManagerStats
+from cluster.aio.timed_loop import LoopStats
 from cluster.api.admin.metrics import API
 from cluster.api.backend.exposition import MetricFamily, MetricKind, collect, render
 from cluster.api.backend.local_node import LocalTunnels
@@ -125,7 +126,8 @@ def everything(fill: Filler) -> list[MetricFamily]:
         names={NodeId("b"): "web1", NodeId("c"): "web2"},
         dropped={"mac": 3},
     )
-    return families(fill.fill(ProcessStats), agent, manager, tunnels)
+    process = fill.fill(ProcessStats, loop=fill.fill(LoopStats))
+    return families(process, agent, manager, tunnels)
 
 
 def values(found: list[MetricFamily]) -> Mapping[str, float]:
