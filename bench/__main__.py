@@ -39,7 +39,7 @@ NAMES = (
     "http_routing",
     "ui",
 )
-LONG_NAMES = ("churn",)
+LONG_NAMES = ("churn", "fleet")
 """Benchmarks that run only when named."""
 
 

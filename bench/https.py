@@ -14,7 +14,6 @@ import contextlib
 import os
 import statistics
 import tempfile
-import time
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
 from functools import partial
@@ -23,6 +22,7 @@ from pathlib import Path
 from bench.reporting.output import print_line, ratio, value
 from bench.support.lab import SERVER_PORT, Lab, inside, lab, node_address
 from bench.support.peers import require_program, running
+from bench.support.processes import cpu_time_s
 from bench.support.web import SERVERS, haproxy_config, servers, wrk
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
 from dataplane.ingress.client import ProxyClient
@@ -56,8 +56,7 @@ class _Subject:
     pids: Callable[[], list[int]]
 
     def cpu_times_s(self) -> dict[int, float]:
-        # The ID of a process's CPU clock, as clock_getcpuclockid(3) computes it.
-        return {pid: time.clock_gettime(~pid << 3 | 2) for pid in self.pids()}
+        return {pid: cpu_time_s(pid) for pid in self.pids()}
 
 
 def main() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
+from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
@@ -43,6 +44,28 @@ def usage(pid: int) -> ProcessUsage:
         (resident - shared) / pages_per_mib,
         ticks / os.sysconf("SC_CLK_TCK"),
     )
+
+
+def cpu_time_s(pid: int) -> float:
+    """Return a process's CPU time with nanosecond resolution. Raises OSError if it has exited."""
+    # The ID of the process's CPU clock, as clock_getcpuclockid(3) computes it.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def cpu_by_namespace_s() -> defaultdict[int, float]:
+    """Return the CPU time of all processes and their reaped children, by PID namespace inode."""
+    found = defaultdict[int, float](float)
+    for pid in _all_pids():
+        with contextlib.suppress(OSError):
+            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+            children_s = (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
+            found[pid_namespace(pid)] += cpu_time_s(pid) + children_s
+    return found
+
+
+def pid_namespace(pid: int) -> int:
+    """Return the inode number that identifies a process's PID namespace."""
+    return Path(f"/proc/{pid}/ns/pid").stat().st_ino
 
 
 def watch(pids: Collection[int], seconds: float) -> list[tuple[ProcessUsage, float]]:

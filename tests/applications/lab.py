@@ -22,6 +22,7 @@ import sys
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -238,7 +239,8 @@ class Node:
             self._daemon = subprocess.Popen(
                 [*self._nsenter(), *command], env=env, stdout=log, stderr=log
             )
-        wait_until(f"{self.name} answers", lambda: self.api.call("GET", "/_ping"), seconds=60)
+        ping = partial(self.api.call, "GET", "/_ping")
+        wait_until(f"{self.name} answers", ping, seconds=CONVERGENCE_TIMEOUT_S)
 
     def stop_daemon(self, signal_number: int = signal.SIGTERM) -> None:
         """Signal the daemon and wait for its exit. Its tasks keep running."""
@@ -320,6 +322,35 @@ def running_lab(
         is_ipv6: Give the nodes only IPv6 addresses, and encrypt the cluster.
         daemon_options: Additional arguments for every daemon.
     """
+    with (
+        powered_off_lab(
+            *images, managers=managers, workers=workers, disk_bytes=disk_bytes, is_ipv6=is_ipv6
+        ) as lab,
+        ExitStack() as stack,
+    ):
+        for node in lab.nodes:
+            stack.callback(_print_log, node)
+            node.daemon_options = daemon_options
+            node.power_on()
+        first, *others = lab.nodes
+        if is_ipv6:
+            first.hivewire(f"swarm init --encrypt --advertise-addr {first.address}")
+        else:
+            first.docker(f"swarm init --advertise-addr {first.address}")
+        for node in others:
+            role = "manager" if node.name.startswith("m") else "worker"
+            token = first.docker(f"swarm join-token --quiet {role}")
+            node.docker(f"swarm join --token {token} {host_port(first.address, 2377)}")
+        count = len(lab.nodes)
+        wait_until("nodes are ready", lambda: first.docker("node ls").count("Ready") == count)
+        yield lab
+
+
+@contextmanager
+def powered_off_lab(
+    *images: Image, managers: int, workers: int, disk_bytes: int = DISK_BYTES, is_ipv6: bool = False
+) -> Generator[Lab]:
+    """Provide the LAN, the registry and blank nodes of `running_lab` during the block."""
     packed = {f"library/{image.name}:latest": image.build() for image in images}
     names = [f"m{n + 1}" for n in range(managers)] + [f"w{n + 1}" for n in range(workers)]
     with ExitStack() as stack:
@@ -338,20 +369,7 @@ def running_lab(
             for n, name in enumerate(names)
         ]
         for node in nodes:
-            stack.callback(_print_log, node)
             stack.callback(node.power_off)
-            node.daemon_options = daemon_options
-            node.power_on()
-        first, *others = nodes
-        if is_ipv6:
-            first.hivewire(f"swarm init --encrypt --advertise-addr {first.address}")
-        else:
-            first.docker(f"swarm init --advertise-addr {first.address}")
-        for node in others:
-            role = "manager" if node.name.startswith("m") else "worker"
-            token = first.docker(f"swarm join-token --quiet {role}")
-            node.docker(f"swarm join --token {token} {host_port(first.address, 2377)}")
-        wait_until("nodes are ready", lambda: first.docker("node ls").count("Ready") == len(nodes))
         yield Lab(nodes, registry)
 
 
