@@ -2,19 +2,18 @@
 
 hivewire runs three managers with TLS between them. Each acknowledged write is encrypted at rest and
 fsynced on a majority. A write is one transaction that sets a 200-byte status on one of 1,000 tasks.
-etcd runs three members with TLS between them, and a write puts 200 bytes into one of 1,000 keys
-through the HTTP gateway. The same closed-loop client sends both over HTTP to the leader, on 1 and
-on 64 connections.
+etcd runs three members with TLS between them, and a write puts 200 bytes into one key through its
+gRPC interface. h2load sends both to the leader in a closed loop, on 1 and on 64 connections.
 
-The client shares the host with all servers, so the rates are not capacities. etcd's gateway is
-slower than its gRPC interface.
+The client shares the host with all servers, so the rates are not capacities. hivewire is reached
+through a minimal HTTP server, not through its API.
 """
 
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
+import re
 import statistics
 import subprocess
 import sys
@@ -22,67 +21,75 @@ import tempfile
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 
 from bench.reporting.output import print_line, ratio
-from bench.support import loadgen, peers
+from bench.support import peers
 from bench.support.certificates import CLUSTER, NOW, make_certificates
-from bench.support.loadgen import LoadResult
 
 ROUNDS = 3
-SECONDS = 4.0
+SECONDS = 4
 CLIENTS = (1, 64)
 VALUE = b"x" * 200
+_PUT_REQUEST = b"\x0a\x03key\x12\xc8\x01" + VALUE
+"""etcd's PutRequest in the Protocol Buffers encoding: field 1 is the key, and field 2 the value."""
+_GRPC_MESSAGE = b"\0" + len(_PUT_REQUEST).to_bytes(4) + _PUT_REQUEST
+_GRPC_HEADERS = ("-Hcontent-type: application/grpc", "-Hte: trailers")
 
 
 def main() -> None:
-    """Print the write rates and latencies of hivewire and etcd, and the ratios of the rates."""
+    """Print the write rates of hivewire and etcd, and their ratios."""
+    peers.require_program("h2load")
     asyncio.run(_main())
 
 
 async def _main() -> None:
-    results: dict[tuple[str, int], list[LoadResult]] = {}
     async with peers.etcd() as etcd_ports, _managers() as our_port:
         etcd_port = await _etcd_leader(etcd_ports)
-        paths = {"hivewire": (our_port, _our_put), "etcd": (etcd_port, _etcd_put)}
-        for _ in range(ROUNDS):
-            for clients in CLIENTS:
-                for name, (port, put) in paths.items():
-                    result = await loadgen.run(
-                        "127.0.0.1", port, put, clients=clients, seconds=SECONDS
-                    )
-                    results.setdefault((name, clients), []).append(result)
-    for clients in CLIENTS:
-        rates: dict[str, float] = {}
-        for name in paths:
-            best = sorted(results[name, clients], key=lambda r: r.per_second)[ROUNDS // 2]
-            rates[name] = statistics.median(r.per_second for r in results[name, clients])
-            print_line(f"{name}, {clients} clients: {best} (median of {ROUNDS})")
-        suffix = "" if clients == max(CLIENTS) else f"_{clients}_client"
-        ratio(f"commits{suffix}", rates["hivewire"], rates["etcd"])
+        our_url = f"http://127.0.0.1:{our_port}/put"
+        etcd_url = f"http://127.0.0.1:{etcd_port}/etcdserverpb.KV/Put"
+        for clients in CLIENTS:
+            ours, theirs = list[float](), list[float]()
+            for _ in range(ROUNDS):
+                ours.append(await _rate(our_url, VALUE, clients, "--h1"))
+                theirs.append(await _rate(etcd_url, _GRPC_MESSAGE, clients, *_GRPC_HEADERS))
+            suffix = "" if clients == max(CLIENTS) else f"_{clients}_client"
+            ratio(f"commits{suffix}", statistics.median(ours), statistics.median(theirs))
+        # gRPC reports errors in trailers, which h2load ignores.
+        revision = int((await _etcd_status(etcd_port))["header"]["revision"])
+        if revision < sum(theirs) * SECONDS:
+            raise RuntimeError(f"etcd rejected writes: its revision is only {revision}")
 
 
-def _our_put(_: int) -> bytes:
-    return loadgen.post("/put", VALUE)
-
-
-def _etcd_put(number: int) -> bytes:
-    key = base64.b64encode(f"key{number % 1000}".encode()).decode()
-    body = json.dumps({"key": key, "value": base64.b64encode(VALUE).decode()})
-    return loadgen.post("/v3/kv/put", body.encode())
+async def _rate(url: str, body: bytes, clients: int, *options: str) -> float:
+    """Post `body` with h2load, and return the requests per second."""
+    with tempfile.NamedTemporaryFile() as file:
+        file.write(body)
+        file.flush()
+        command = ("h2load", f"-c{clients}", f"-D{SECONDS}", f"--data={file.name}", *options, url)
+        process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
+        output = (await process.communicate())[0].decode()
+    found = re.search(r"(\d+) succeeded, 0 failed, 0 errored", output)
+    if not found:
+        raise RuntimeError(f"h2load failed: {output}")
+    return int(found[1]) / SECONDS
 
 
 async def _etcd_leader(ports: list[int]) -> int:
-    async with aiohttp.ClientSession() as session:
-        while True:
-            for port in ports:
-                url = f"http://127.0.0.1:{port}/v3/maintenance/status"
-                async with session.post(url, json={}) as response:
-                    status = await response.json()
-                if status.get("leader") and status["leader"] == status["header"]["member_id"]:
-                    return port
-            await asyncio.sleep(0.1)
+    while True:
+        for port in ports:
+            status = await _etcd_status(port)
+            if status.get("leader") and status["leader"] == status["header"]["member_id"]:
+                return port
+        await asyncio.sleep(0.1)
+
+
+async def _etcd_status(port: int) -> Any:  # noqa: ANN401  (JSON)
+    url = f"http://127.0.0.1:{port}/v3/maintenance/status"
+    async with aiohttp.ClientSession() as session, session.post(url, json={}) as response:
+        return await response.json()
 
 
 @asynccontextmanager

@@ -12,7 +12,6 @@ import asyncio
 import socket
 import statistics
 import tempfile
-import time
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -20,6 +19,7 @@ from pathlib import Path
 from bench.reporting.output import print_line, ratio
 from bench.support.lab import SERVER_PORT, Lab, inside, lab, node_address
 from bench.support.peers import require_program, running
+from bench.support.processes import cpu_time_s
 from bench.support.web import SERVERS, haproxy_config, servers
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
 from dataplane.haproxy import client as collector
@@ -139,5 +139,4 @@ async def _rate(testbed: Lab, load: Sequence[str], port: int, pids: Sequence[int
 
 
 def _cpu_time_s(pids: Sequence[int]) -> float:
-    # The clock's ID is that of clock_getcpuclockid(3). /proc has a resolution of only 10 ms.
-    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
+    return sum(map(cpu_time_s, pids))

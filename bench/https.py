@@ -4,6 +4,7 @@ An external client connects to node 1, which terminates TLS and forwards to ngin
 on node 2. Rates are per second of the CPU time of all of a proxy's processes, because wrk and nginx
 share the host and would dominate wall-clock rates. The client does not resume TLS sessions.
 
+HAProxy runs with its default buffer size and with the proxy's, and the better result counts.
 The proxy is measured twice: as one process, and after load has made it start workers.
 """
 
@@ -27,6 +28,7 @@ from bench.support.web import SERVERS, haproxy_config, servers, wrk
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
 from dataplane.ingress.client import ProxyClient
 from dataplane.ingress.controller import ProxyController
+from dataplane.ingress.relay import BUFFER_BYTES
 from dataplane.ingress.routes import (
     Credential,
     ProcessLimits,
@@ -74,7 +76,8 @@ async def _main() -> None:
         await stack.enter_async_context(servers(testbed))
         subjects = {
             "one": await stack.enter_async_context(_current(testbed, 8443, pair, 1)),
-            "haproxy": await stack.enter_async_context(_haproxy(testbed, 8444, pair)),
+            "haproxy": await stack.enter_async_context(_haproxy(testbed, 8444, pair, 16384)),
+            "buffers": await stack.enter_async_context(_haproxy(testbed, 8445, pair, BUFFER_BYTES)),
             "workers": await stack.enter_async_context(_current(testbed, 8446, pair, None)),
         }
         await _start_workers(testbed, subjects["workers"])
@@ -86,7 +89,7 @@ async def _main() -> None:
         rates = {name: statistics.median(found[kind, name]) for name in subjects}
         listed = ", ".join(f"{name} {rate:,.0f}" for name, rate in rates.items())
         print_line(f"{kind} per CPU second: {listed}")
-        ratio(kind, rates["one"], rates["haproxy"])
+        ratio(kind, rates["one"], max(rates["haproxy"], rates["buffers"]))
         ratio(f"{kind}_workers", rates["workers"], rates["one"])
 
 
@@ -129,14 +132,16 @@ async def _current(
 
 
 @contextlib.asynccontextmanager
-async def _haproxy(testbed: Lab, port: int, pair: Credential) -> AsyncGenerator[_Subject]:
+async def _haproxy(
+    testbed: Lab, port: int, pair: Credential, buffer_bytes: int
+) -> AsyncGenerator[_Subject]:
     directory = testbed.directory
     (directory / "pair.pem").write_bytes(pair.chain + pair.key)
-    config = directory / "haproxy.cfg"
+    config = directory / f"haproxy{port}.cfg"
     config.write_text(
         haproxy_config(
             "http", f"{port} ssl crt {directory}/pair.pem", "option forwardfor",
-            "http-request set-header X-Forwarded-Proto https",
+            "http-request set-header X-Forwarded-Proto https", buffer_bytes=buffer_bytes,
         )
     )  # fmt: skip
     command = inside(testbed.node(1), "haproxy", "-db", "-f", str(config))

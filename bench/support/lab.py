@@ -13,7 +13,7 @@ import contextlib
 import json
 import subprocess
 import sys
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Generator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -202,6 +202,16 @@ def ip_batch(path: Path | None, lines: Sequence[str]) -> None:
 @asynccontextmanager
 async def lab(directory: Path, *, is_dual_stack: bool = False) -> AsyncGenerator[Lab]:
     """Create the test network in `directory`, and remove it on exit."""
+    with bare_lab(directory, is_dual_stack=is_dual_stack) as testbed:
+        async with contextlib.AsyncExitStack() as stack:
+            for index in _LAYOUT:
+                await stack.enter_async_context(_node(testbed, index, is_dual_stack=is_dual_stack))
+            yield testbed
+
+
+@contextlib.contextmanager
+def bare_lab(directory: Path, *, is_dual_stack: bool = False) -> Generator[Lab]:
+    """Like `lab`, but without the drivers, and so without sandboxes and rules."""
     testbed = Lab(directory)
     switch = directory / "switch"
     namespaces = [switch, testbed.client, *(testbed.node(i) for i in _LAYOUT)]
@@ -209,10 +219,7 @@ async def lab(directory: Path, *, is_dual_stack: bool = False) -> AsyncGenerator
         for path in namespaces:
             create_namespace(path)
         _wire(testbed, switch, is_dual_stack=is_dual_stack)
-        async with contextlib.AsyncExitStack() as stack:
-            for index in _LAYOUT:
-                await stack.enter_async_context(_node(testbed, index, is_dual_stack=is_dual_stack))
-            yield testbed
+        yield testbed
     finally:
         for index in _LAYOUT:
             for pinned in (directory / f"run{index}").rglob("*"):

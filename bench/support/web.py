@@ -77,19 +77,22 @@ async def wrk(
     return float(requests[1]), float(transfer[1]) * _UNITS[transfer[2]]
 
 
-def haproxy_config(mode: str, bind: str, *settings: str) -> str:
+def haproxy_config(mode: str, bind: str, *settings: str, buffer_bytes: int = 16384) -> str:
     """Return a single-threaded HAProxy configuration that balances over the server sandboxes.
 
     Args:
         mode: `tcp` or `http`.
         bind: Port to listen on, optionally followed by TLS options.
         *settings: Additional lines for the `listen` section.
+        buffer_bytes: `tune.bufsize`. The default is HAProxy's.
     """
     base = gateway_subnet(2, GATEWAY_POOL).network_address
     lines = [f"  server {name} {base + 1 + int(name[1:])}:{SERVER_PORT}" for name in SERVERS]
     return "\n".join(
         [
-            "global", "  maxconn 8192", "  nbthread 1", "defaults", f"  mode {mode}",
+            "global", "  maxconn 8192", "  maxpipes 256", "  nbthread 1",
+            f"  tune.bufsize {buffer_bytes}",
+            "defaults", f"  mode {mode}",
             "  timeout connect 5s", "  timeout client 30s", "  timeout server 30s",
             "listen web", f"  bind :{bind}", *(f"  {each}" for each in settings),
             "  balance roundrobin", *lines, "",
