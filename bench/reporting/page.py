@@ -1,4 +1,4 @@
-"""Generates the table and the chart in `docs/reference/benchmarks.md` from the results."""
+"""Generates the tables and charts of the manual's pages on benchmarks and scale."""
 
 from __future__ import annotations
 
@@ -12,24 +12,38 @@ from bench.reporting.results import ROOT, MetricResult
 
 PAGE = ROOT / "docs/reference/benchmarks.md"
 CHART = ROOT / "docs/images/benchmarks.svg"
+SCALE_PAGE = ROOT / "docs/reference/scale.md"
+SCALE_CHART = ROOT / "docs/images/scale.svg"
 _BEGIN = "<!-- Generated from bench/results.json by `make bench`. Do not edit. -->\n"
 _END = "<!-- End of generated text. -->\n"
 
 # Chart geometry, in pixels.
 _WIDTH, _TOP, _ROW, _BOTTOM = 800, 56, 36, 52
 _LABEL_RIGHT, _PLOT_LEFT, _PLOT_RIGHT = 330, 380, 750
+_PANEL_WIDTH, _PANEL_HEIGHT, _PANEL_LEFT, _PANEL_TOP, _PANEL_STEP = 200, 200, 40, 80, 260
 _FASTER, _SLOWER, _GRAY = "#2b6cb0", "#c05621", "#59636e"
 
 
 def generated_files(results: Sequence[MetricResult]) -> dict[Path, str]:
-    """Return the up-to-date contents of the page and the chart, keyed by path."""
-    before, rest = PAGE.read_text().split(_BEGIN)
+    """Return the up-to-date contents of the pages and the charts, keyed by path."""
+    fleet = [it for it in results if it.benchmark == "fleet"]
+    others = [it for it in results if it.benchmark != "fleet" and it.run]
+    return {
+        PAGE: _filled(PAGE, table(others)),
+        CHART: chart(others),
+        SCALE_PAGE: _filled(SCALE_PAGE, _scale_table(fleet)),
+        SCALE_CHART: _scale_chart(fleet),
+    }
+
+
+def _filled(path: Path, generated: str) -> str:
+    before, rest = path.read_text().split(_BEGIN)
     _, after = rest.split(_END)
-    return {PAGE: f"{before}{_BEGIN}\n{table(results)}\n{_END}{after}", CHART: chart(results)}
+    return f"{before}{_BEGIN}\n{generated}\n{_END}{after}"
 
 
 def write(results: Sequence[MetricResult]) -> None:
-    """Regenerate the page's table and the chart on disk."""
+    """Regenerate the tables and the charts on disk."""
     for path, text in generated_files(results).items():
         path.write_text(text)
 
@@ -57,6 +71,14 @@ def table(results: Sequence[MetricResult]) -> str:
         lines += ["", "Notes:", ""]
     for number, note in enumerate(notes, start=1):
         lines.append(textwrap.fill(f"{number}. {note}", 100, subsequent_indent="   "))
+    return "\n".join(lines) + "\n"
+
+
+def _scale_table(results: Sequence[MetricResult]) -> str:
+    lines = ["| Metric | Before | Now |", "|---|--:|--:|"]
+    for it in results:
+        before = it.reference if it.before is None else _quantity(it.before, it.unit)
+        lines.append(f"| {it.title} | {before} | {_value_cell(it)} |")
     return "\n".join(lines) + "\n"
 
 
@@ -98,13 +120,7 @@ def chart(results: Sequence[MetricResult]) -> str:
 
     title, parity = "Speed of hivewire relative to a peer in the same run (log scale)", x_of(1)
     parts = [
-        (
-            f'<svg xmlns="http://www.w3.org/2000/svg" width="{_WIDTH}" height="{bottom + _BOTTOM}" '
-            f'viewBox="0 0 {_WIDTH} {bottom + _BOTTOM}" font-family="sans-serif" role="img">'
-        ),
-        f"<title>{title}</title>",
-        '<rect width="100%" height="100%" fill="white"/>',
-        _text(_WIDTH // 2, 30, title, "middle", size=17),
+        *_header(title, bottom + _BOTTOM),
         _text(parity - 12, bottom + 40, "← peer is faster", "end", color=_SLOWER),
         _text(parity + 12, bottom + 40, "hivewire is faster →", "start", color=_FASTER),
     ]
@@ -127,6 +143,54 @@ def chart(results: Sequence[MetricResult]) -> str:
             _text(x + gap, y + 23, f"{speed:.2f}", anchor),
         ]
     return "\n".join([*parts, "</svg>", ""])
+
+
+def _scale_chart(results: Sequence[MetricResult]) -> str:
+    """Return an SVG chart of cost against size, with one panel for each series."""
+    title = "A worker's CPU time for one change, in milliseconds"
+    parts = _header(title, _PANEL_TOP + _PANEL_HEIGHT + _BOTTOM)
+    parts.append(_text(_WIDTH // 2 - 8, 50, "before", "end", color=_SLOWER))
+    parts.append(_text(_WIDTH // 2 + 8, 50, "now", "start", color=_FASTER))
+    for number, series in enumerate(dict.fromkeys(it.series for it in results if it.series)):
+        points = [it for it in results if it.series == series]
+        parts += _panel(series, points, _PANEL_LEFT + _PANEL_STEP * number)
+    return "\n".join([*parts, "</svg>", ""])
+
+
+def _panel(title: str, points: Sequence[MetricResult], left: int) -> list[str]:
+    bottom = _PANEL_TOP + _PANEL_HEIGHT
+    highest = max(max(it.before or 1, it.value or 1) for it in points)
+    xs = [left + _PANEL_WIDTH * it.size // points[-1].size for it in points]
+    parts = [
+        f'<path d="M{left} {_PANEL_TOP}V{bottom}h{_PANEL_WIDTH}" stroke="{_GRAY}" fill="none"/>',
+        _text(left - 6, bottom + 4, "0", "end", color=_GRAY),
+        _text(left + _PANEL_WIDTH // 2, bottom + 40, title, "middle"),
+    ]
+    for x, point in zip(xs, points, strict=True):
+        parts.append(_text(x, bottom + 18, str(point.size), "middle", color=_GRAY))
+    before, now = [it.before for it in points], [it.value for it in points]
+    for color, label_offset, costs in ((_SLOWER, -8, before), (_FASTER, 15, now)):
+        corners: list[str] = []
+        for x, cost in zip(xs, costs, strict=True):
+            if cost is not None:
+                y = round(bottom - _PANEL_HEIGHT * cost / highest)
+                corners.append(f"{x},{y}")
+                parts.append(f'<circle cx="{x}" cy="{y}" r="3" fill="{color}"/>')
+                parts.append(_text(x, y + label_offset, f"{cost:.0f}", "start", color=color))
+        parts.append(f'<polyline points="{" ".join(corners)}" stroke="{color}" fill="none"/>')
+    return parts
+
+
+def _header(title: str, height: int) -> list[str]:
+    return [
+        (
+            f'<svg xmlns="http://www.w3.org/2000/svg" width="{_WIDTH}" height="{height}" '
+            f'viewBox="0 0 {_WIDTH} {height}" font-family="sans-serif" role="img">'
+        ),
+        f"<title>{title}</title>",
+        '<rect width="100%" height="100%" fill="white"/>',
+        _text(_WIDTH // 2, 30, title, "middle", size=17),
+    ]
 
 
 def _text(x: int, y: int, text: str, anchor: str, *, size: int = 13, color: str = "#1f2328") -> str:
