@@ -102,7 +102,7 @@ class Outbox:
 
     def send_updates(self, member: Member) -> int:
         """Buffer one packet of queued updates for a member, and return the number of updates."""
-        updates = self._queues.take(self.capacity_bytes, self._scopes.shared_with(member.node_id))
+        updates = self._take_updates(member, self.capacity_bytes)
         if updates:
             batch = self._batch(member, member.reached_at)
             batch.messages.extend(updates)
@@ -133,6 +133,10 @@ class Outbox:
         counters.bytes_out += sum(len(data) for data, _ in out)
         return out
 
+    def _take_updates(self, member: Member, capacity_bytes: int) -> list[bytes]:
+        scopes = self._scopes.shared_with(member.node_id, self._queues.scopes)
+        return self._queues.take(capacity_bytes, scopes)
+
     def _encrypt(self, member: Member, messages: list[bytes]) -> bytes:
         return self._packet_cipher.encrypt(pack(messages), self._core.cipher(member), member.tag)
 
@@ -154,5 +158,5 @@ class Outbox:
         member = batch.member
         can_piggyback = not (batch.is_filled or self._queues.is_empty)
         if can_piggyback and member.is_live and member.reached_at == address:
-            body += self._queues.take(capacity_bytes, self._scopes.shared_with(member.node_id))
+            body += self._take_updates(member, capacity_bytes)
         yield body

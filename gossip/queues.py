@@ -140,6 +140,11 @@ class Queues:
         """Whether no updates are queued."""
         return not any(self._by_priority)
 
+    @property
+    def scopes(self) -> set[str]:
+        """The scopes that have queued updates."""
+        return set[str]().union(*self._by_priority)
+
     def __len__(self) -> int:
         return sum(len(tiers) for scopes in self._by_priority for tiers in scopes.values())
 

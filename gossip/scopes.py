@@ -14,7 +14,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 
 from gossip.core import Core
@@ -229,10 +229,10 @@ class Scopes:
             self._peers[scope] = found
         return found
 
-    def shared_with(self, node_id: str) -> set[str]:
-        """Return the scopes that both this node and the given member are attached to."""
-        shared = {s for s in self._subscriptions if self.subscription(node_id, s) is not None}
-        return shared | {NODES}
+    def shared_with(self, node_id: str, among: Iterable[str]) -> set[str]:
+        """Return the scopes in `among` that both this node and the given member are attached to."""
+        mine = filter(self.is_attached, among)
+        return {scope for scope in mine if self.subscription(node_id, scope) is not None}
 
     def is_current(self, scope: str, owner: str) -> bool:
         """Return whether the stored records of node `owner` in `scope` are still in effect.

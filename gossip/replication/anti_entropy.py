@@ -1,10 +1,10 @@
 """Anti-entropy: two nodes compare their logs of a scope and exchange the differences (pure).
 
-A round starts with a digest that lists all logs if there are few, and otherwise has a single hash.
-If the hashes differ, the nodes exchange the hashes of 64 buckets, then the entries of the differing
-buckets, and finally the records. Each response is of a later step than its request, so an exchange
-takes at most four packets in each direction. A round without a response is soon retried with
-another member.
+A round starts with a digest that lists all logs if there are few and they changed recently, and
+otherwise has a single hash. If the hashes differ, the nodes exchange the hashes of 64 buckets, then
+the entries of the differing buckets, and finally the records. Each response is of a later step than
+its request, so an exchange takes at most four packets in each direction. A round without a response
+is soon retried with another member.
 
 Invariant: records received through anti-entropy are not rebroadcast, so joining a scope with many
 records causes no broadcast storm.
@@ -136,7 +136,7 @@ class Syncer:
         several nodes return at the same time, only one series of comparisons is scheduled. `now` is
         the current monotonic time, in seconds.
         """
-        for scope in sorted(self._scopes.shared_with(node_id)):
+        for scope in sorted(self._scopes.shared_with(node_id, self._schedules)):
             self.reset_interval(scope, now=now)
             schedule = self._schedules.get(scope)
             if schedule is not None and now >= schedule.extra_rounds_until:
@@ -264,7 +264,8 @@ class Syncer:
         self._outbox.send(member, self._opening(scope))
 
     def _opening(self, scope: str) -> Digest:
-        if self._digests.count(scope) <= _FEW_ENTRIES:
+        is_quiet = self._schedules[scope].interval_s > self._config.sync_interval_s
+        if not is_quiet and self._digests.count(scope) <= _FEW_ENTRIES:
             entries = self._digests.entries(scope)
             return Digest(scope, DigestStage.COMPARE, ALL_BUCKETS, b"", entries)
         return Digest(scope, DigestStage.COMPARE, 0, self._digests.total(scope))
