@@ -367,9 +367,11 @@ class LogTable:
             return MergeResult.REJECTED
         before = log.records
         kept = [record for record in log.records.values() if record.version > delta.end]
-        log.clear()
-        for record in records:
-            log.set(record)
+        # Most checksums only confirm the stored records.
+        if len(records) != len(before) or any(before.get(it.key) is not it for it in records):
+            log.clear()
+            for record in records:
+                log.set(record)
         log.is_evicted = False
         log.cover(delta.end)
         log.gc = delta.gc

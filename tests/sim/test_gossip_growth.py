@@ -49,3 +49,15 @@ def test_idle_scope_is_compared_by_one_hash() -> None:
         return (sum(node.protocol.counters.bytes_out for node in net.up) - before) / nodes
 
     assert idle_bytes(6) < 1.2 * idle_bytes(2)
+
+
+def test_signed_checksum_does_not_rebuild_an_unchanged_log() -> None:
+    net = settled(2, 1)
+    net.publish("n0", "0", "first", b"")
+    net.run(0.1)
+    net.publish("n0", "0", "second", b"")  # its checksum follows after a pause
+    net.run(0.1)
+    before = net.protocol("n1").records("0")
+    net.run(2)
+    net.publish("n1", "0", "own", b"")
+    assert set(map(id, before)) < set(map(id, net.protocol("n1").records("0")))
