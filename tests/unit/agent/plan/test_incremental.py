@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 from ipaddress import IPv4Address
 from random import Random
@@ -141,7 +141,11 @@ def site(key: ServiceId, *, is_routed: bool = False) -> HttpsInfo:
 
 def plan_as_one_group(view: PlanInputs) -> PlanResult | None:
     """Plan from scratch, and resolve the conflicts of each scope among all its endpoints."""
-    with mock.patch.object(scope_plan, "_claims", return_value=["everything"]):
+
+    def everything(groups: Collection[scope_plan.GroupKey]) -> list[scope_plan.GroupKey]:
+        return [tuple(sorted(key for (key,) in groups))] if groups else []
+
+    with mock.patch.object(scope_plan, "_overlapping", everything):
         return plan(view)
 
 
