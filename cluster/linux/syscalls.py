@@ -302,8 +302,9 @@ def load_seccomp_filter(program: bytes) -> None:
         program: Array of `struct sock_filter`; see `cluster.runtime.seccomp.compile_filter`.
     """
     _, seccomp = _KEYCTL_AND_SECCOMP.get(os.uname().machine, _GENERIC)
-    code = ctypes.create_string_buffer(program, len(program))
-    head = struct.pack("@HP", len(program) // _INSTRUCTION_BYTES, ctypes.addressof(code))
+    # `create_string_buffer` would create a class, which is slow in a process that has just forked.
+    address = ctypes.cast(ctypes.c_char_p(program), ctypes.c_void_p).value
+    head = struct.pack("@HP", len(program) // _INSTRUCTION_BYTES, address)
     flags = _SECCOMP_FILTER_FLAG_SPEC_ALLOW
     _call("seccomp", seccomp, _SECCOMP_SET_MODE_FILTER, flags, head)
 
@@ -336,8 +337,8 @@ def _call(subject: str, number: int, *arguments: int | bytes | None) -> int:
 
 
 def _prctl(option: int, argument: int) -> None:
-    words = [ctypes.c_ulong(word) for word in (argument, 0, 0, 0)]
-    _check(_libc.prctl(ctypes.c_int(option), *words), "prctl")
+    zero = ctypes.c_ulong(0)
+    _check(_libc.prctl(option, ctypes.c_ulong(argument), zero, zero, zero), "prctl")
 
 
 def _check(result: int, subject: str) -> None:

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import cast
 
@@ -105,9 +105,16 @@ class ExecProcess:
     """Handle of an exec process in the daemon. Implements `base.Exec`."""
 
     def __init__(
-        self, streams: ExecStreams, control: tuple[asyncio.StreamReader, asyncio.StreamWriter]
+        self,
+        streams: ExecStreams,
+        control: tuple[asyncio.StreamReader, asyncio.StreamWriter],
+        release: Callable[[bool], None],
     ) -> None:
-        """Take ownership of the streams and of the connection to the command's parent."""
+        """Take ownership of the streams and of the connection to the command's parent.
+
+        The first `close` calls `release` with whether the parent has reported the exit code.
+        """
+        self._release = release
         self.pid = 0
         self._streams = streams
         self._answers, self._control = control
@@ -198,6 +205,8 @@ class ExecProcess:
 
     async def close(self) -> None:
         """Close the streams and the control connection, which kills a running command."""
+        release, self._release = self._release, lambda _: None
+        release(self._exit.done() and self._exit.result() >= 0)
         self._control.close()
         for transport in self._outputs:
             transport.close()

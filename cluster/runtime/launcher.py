@@ -16,19 +16,24 @@ import os
 import signal
 import socket
 import sys
+from functools import partial
 from pathlib import Path
 
 from cluster.linux import syscalls
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.exec_client import ExecProcess, ExecStreams
-from cluster.runtime.shim import terminal
-from cluster.runtime.shim.config import ShimConfig, encode
+from cluster.runtime.shim import exec_process, terminal
+from cluster.runtime.shim.config import ShimConfig, encode, encode_exec
 from cluster.runtime.shim.main import STARTED, is_disconnected
 
 LAUNCHES_MAX = 8
 """Maximum number of concurrent starts. More would only compete for the CPU."""
 START_TIMEOUT_S = 30.0
 """Timeout from the request until the task's command runs, which normally takes milliseconds."""
+IDLE_SERVERS_MAX = 4
+"""Maximum number of exec servers that wait for another command."""
+IDLE_S = 45.0
+"""Time after which an unused exec server exits. The default health check interval is 30 s."""
 _ANSWER_BYTES_MAX = 64 * 1024
 _PACKAGE_ROOT = Path(__file__).resolve().parents[2]
 _PROGRAM = """\
@@ -48,6 +53,8 @@ class Launcher:
     def __init__(self) -> None:
         self._control: socket.socket | None = None
         self._pid = 0
+        self._idle: dict[socket.socket, asyncio.TimerHandle] = {}
+        """The connections to idle exec servers, oldest first, with the timers that close them."""
         self._launch_slots = asyncio.Semaphore(LAUNCHES_MAX)
 
     async def launch(self, launch: ShimConfig) -> None:
@@ -81,22 +88,20 @@ class Launcher:
             OSError: If the request cannot be sent to the zygote.
         """
         async with self._launch_slots:
-            zygote = self._running_zygote()
-            if _is_closed(zygote):
-                self._reap_zygote(zygote)
-                zygote = self._running_zygote()
+            server = self._exec_server()
             has_tty = launch.console == terminal.TERMINAL
             streams = ExecStreams(has_tty=has_tty, has_input=has_input)
             try:
-                ours = _request_fork(zygote, shim, *streams.theirs)
+                ours = _request_fork(server, shim, *streams.theirs)
             except OSError:
                 streams.close()
+                server.close()
                 raise
         streams.close_child_ends()
         connection = await asyncio.open_connection(sock=ours)
-        command = ExecProcess(streams, connection)
+        command = ExecProcess(streams, connection, partial(self._release, server))
         try:
-            connection[1].write(encode(launch))
+            connection[1].write(encode_exec(launch))
             await command.start()
         except BaseException:
             await command.close()
@@ -110,10 +115,35 @@ class Launcher:
 
     async def close(self) -> None:
         """Stop the helper process that forks new tasks (the zygote). Running tasks keep running."""
+        for server in list(self._idle):
+            self._claim(server).close()
         if self._control is not None:
             self._control.close()
             self._control = None
             await wait_for_exit(syscalls.pidfd_open(self._pid))
+
+    def _exec_server(self) -> socket.socket:
+        """Return a connection to the exec server that was used last, or to a new one."""
+        for server in reversed(list(self._idle)):
+            if not _is_closed(self._claim(server)):
+                return server
+            server.close()
+        zygote = self._running_zygote()
+        if _is_closed(zygote):
+            self._reap_zygote(zygote)
+        return _request_fork(self._running_zygote(), message=exec_process.REQUEST)
+
+    def _claim(self, server: socket.socket) -> socket.socket:
+        self._idle.pop(server).cancel()
+        return server
+
+    def _release(self, server: socket.socket, is_idle: bool) -> None:
+        """Keep an exec server for the next command, or make it exit."""
+        if is_idle and self._control is not None and len(self._idle) < IDLE_SERVERS_MAX:
+            loop = asyncio.get_running_loop()
+            self._idle[server] = loop.call_later(IDLE_S, lambda: self._claim(server).close())
+        else:
+            server.close()
 
     def _running_zygote(self) -> socket.socket:
         if self._control is None:
@@ -169,13 +199,15 @@ async def _request_start(zygote: socket.socket, request: bytes) -> bytes:
         return b""
 
 
-def _request_fork(zygote: socket.socket, *descriptors: int) -> socket.socket:
-    """Make the zygote fork, and return a socket that is connected to the child."""
+def _request_fork(
+    zygote: socket.socket, *descriptors: int, message: bytes = b"\0"
+) -> socket.socket:
+    """Make the zygote or an exec server fork, and return a socket connected to the child."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     ours.setblocking(False)
     with theirs:
         try:
-            socket.send_fds(zygote, [b"\0"], [theirs.fileno(), *descriptors])
+            socket.send_fds(zygote, [message], [theirs.fileno(), *descriptors])
         except ConnectionError:
             ours.close()
             raise

@@ -190,6 +190,8 @@ class SupervisedRuntime:
         """
         self._evictions: dict[str, str] = {}
         """Error of each evicted task. It is kept in memory, because the disk is full."""
+        self._last_execs: dict[str, tuple[tuple[RunSpec, ExecSpec], ShimConfig]] = {}
+        """Each task's last exec request and its launch parameters, which health checks repeat."""
         self._launching: set[str] = set()
         self._reclaimed: set[str] = set()
         """Exited tasks whose layers were deleted under disk pressure."""
@@ -357,10 +359,13 @@ class SupervisedRuntime:
         if shim is None:
             raise TaskRuntimeError(f"container {run_spec.task_id} is not running")
         try:
-            launch = self._driver_for(run_spec).exec_config(run_spec, directory, spec)
-            launch.directory = str(directory)
-            launch.cgroups = self._cgroups.members_files(run_spec.task_id)
-            launch.has_user_namespace = needs_user_namespace(run_spec.options)
+            request, launch = self._last_execs.get(run_spec.task_id, (None, None))
+            if launch is None or request != (run_spec, spec):
+                launch = self._driver_for(run_spec).exec_config(run_spec, directory, spec)
+                launch.directory = str(directory)
+                launch.cgroups = self._cgroups.members_files(run_spec.task_id)
+                launch.has_user_namespace = needs_user_namespace(run_spec.options)
+                self._last_execs[run_spec.task_id] = (run_spec, spec), launch
             return await self._launcher.enter(launch, shim, has_input=spec.has_input)
         except OSError as error:
             raise TaskRuntimeError(f"failed to start the exec process: {error}") from error
@@ -493,6 +498,7 @@ class SupervisedRuntime:
         return await asyncio.get_running_loop().run_in_executor(self._threads, function)
 
     async def _remove_cgroups(self, task_id: str) -> None:
+        self._last_execs.pop(task_id, None)  # it lists them
         await self._in_thread(partial(self._cgroups.remove, task_id))
 
     async def _prepare_mounts(self, run_spec: RunSpec, directory: Path) -> None:

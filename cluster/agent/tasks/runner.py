@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import logging
 from dataclasses import replace
+from functools import partial
 from signal import SIGKILL
 from typing import assert_never
 
@@ -499,9 +500,8 @@ class TaskRunner:
         monitor = self._context.health_checks.monitor
         while is_endless or local.health.health is not Health.UNHEALTHY:
             try:
-                async for report in monitor(
-                    self.execute, probe, local.health, is_endless=is_endless
-                ):
+                execute = partial(self._context.runtime.execute, self._run_spec())
+                async for report in monitor(execute, probe, local.health, is_endless=is_endless):
                     self._update_health(report)
             except Exception:
                 logger.exception("failed to run health check, retrying: task=%s", local.task.id)

@@ -10,6 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import marshal
+import socket
 import struct
 
 Pairs = tuple[tuple[str, str], ...]
@@ -173,7 +174,17 @@ class ShimConfig:
 
 def encode(config: ShimConfig) -> bytes:
     """Serialize a configuration, prefixed with its length."""
-    body = marshal.dumps({name: getattr(config, name) for name in ShimConfig.__slots__})
+    return _frame(marshal.dumps({name: getattr(config, name) for name in ShimConfig.__slots__}))
+
+
+def encode_exec(config: ShimConfig) -> bytes:
+    """Serialize a configuration as two messages. Only the second has the fields with secrets."""
+    fields = {name: getattr(config, name) for name in ShimConfig.__slots__}
+    command = fields.pop("arguments"), fields.pop("environment")
+    return _frame(marshal.dumps(fields)) + _frame(marshal.dumps(command))
+
+
+def _frame(body: bytes) -> bytes:
     return HEADER.pack(len(body)) + body
 
 
@@ -181,3 +192,27 @@ def decode(body: bytes) -> ShimConfig:
     """Deserialize a configuration from a message body, without its length prefix."""
     # only the daemon can write to this socket
     return ShimConfig(**marshal.loads(body))  # noqa: S302
+
+
+def receive(daemon: socket.socket) -> ShimConfig:
+    """Read one configuration from the daemon. Raise EOFError if it has disconnected."""
+    return decode(_receive_body(daemon))
+
+
+def receive_command(daemon: socket.socket, config: ShimConfig) -> None:
+    """Complete a configuration with the second message of `encode_exec`."""
+    config.arguments, config.environment = marshal.loads(_receive_body(daemon))  # noqa: S302
+
+
+def _receive_body(daemon: socket.socket) -> bytes:
+    (length,) = HEADER.unpack(_receive_exactly(daemon, HEADER.size))
+    if length > CONFIG_BYTES_MAX:
+        raise ValueError(f"invalid shim configuration: {length} bytes exceeds the size limit")
+    return _receive_exactly(daemon, length)
+
+
+def _receive_exactly(daemon: socket.socket, length: int) -> bytes:
+    data = daemon.recv(length, socket.MSG_WAITALL)
+    if len(data) < length:
+        raise EOFError("the daemon closed the connection")
+    return data

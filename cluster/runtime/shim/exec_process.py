@@ -1,17 +1,24 @@
-"""Runs an exec process: joins the namespaces of a running task and waits for the command.
+"""The exec server: joins the namespaces of a running task, forks the command and waits for it.
 
-`zygote` forks one process for each exec; `cluster.runtime.exec_client` is the daemon's side. The
-process receives a `ShimConfig` on the daemon's socket. It responds with one line that contains the
-command's PID or an error message, and later with one line that contains the exit code.
+`zygote` forks the server; `cluster.runtime.exec_client` is the daemon's side. Forking Python is
+most of a health check's cost, so a server runs many commands, one at a time, with one fork each.
+
+Each request brings a new socket, on which the daemon sends a `ShimConfig` in two messages. Only the
+forked child reads the second, which has the command and its environment. The server responds with
+one line that contains the command's PID or an error message, and later with one line that contains
+the exit code.
 
 Invariants:
 - The command is killed when the daemon disconnects.
 - The command has no more privileges than the task.
+- The child is in the task's mount and network namespaces before the task can see it.
+- The server never holds a command's environment, so that no task inherits the secrets of another.
+- An idle server has no descriptor of a task, and keeps none of its mounts or devices alive.
 """
-# ruff: noqa: PTH123
 
 from __future__ import annotations
 
+import contextlib
 import os
 import select
 import signal
@@ -28,7 +35,7 @@ from cluster.linux.syscalls import (
     CLONE_NEWUTS,
 )
 from cluster.runtime.shim import isolation
-from cluster.runtime.shim.config import ShimConfig
+from cluster.runtime.shim.config import ShimConfig, receive, receive_command
 from cluster.runtime.shim.main import ALIVE, exit_code
 from cluster.runtime.shim.rootfs import StartError
 
@@ -38,62 +45,137 @@ DESCRIPTORS = 5
 They are a socket connected to the daemon, a pidfd of the task's supervisor process (shim), and the
 command's standard input, output and error.
 """
-_NAMESPACES = (
-    CLONE_NEWNS | CLONE_NEWPID | CLONE_NEWNET | CLONE_NEWIPC | CLONE_NEWUTS | CLONE_NEWCGROUP
-)
+REQUEST = b"x"
+"""The message that makes the zygote fork an exec server instead of a shim."""
+_READ_BYTES_MAX = 4096
+_VISIBLE_NAMESPACES = CLONE_NEWNS | CLONE_NEWNET
+"""The namespaces of a process that a task can inspect or use without the right to trace it."""
+_OTHER_NAMESPACES = CLONE_NEWIPC | CLONE_NEWUTS | CLONE_NEWCGROUP
+"""Only the child joins these, because a rootless server could not return from them."""
 
 
-def run(config: ShimConfig, daemon: socket.socket, shim: int, streams: Sequence[int]) -> int:
-    """Run a command in a task, and report its PID and exit code to the daemon.
+def serve(channel: socket.socket, zygote: int) -> None:
+    """Run the commands that the daemon requests on `channel`, until it is closed or one fails.
 
-    Args:
-        config: The command and its process settings.
-        daemon: Connection to the daemon.
-        shim: A pidfd of the task's shim.
-        streams: Descriptors that become the command's standard input, output and error.
-
-    Returns:
-        The exit code for the calling process: 0 if the command was started, otherwise 1.
+    `zygote` is the PID of this process's parent.
     """
     syscalls.set_undumpable()  # the task can see the forked child, which has a copy of this memory
+    # Python or the zygote ignores these. A command would inherit that, but execve resets handlers.
+    for ignored in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(ignored, lambda _number, _frame: None)
+    own = ShimConfig(oom_score_adjustment=int(_read("/proc/self/oom_score_adj")))
+    while channel.fileno() >= 0:
+        _, descriptors, _, _ = socket.recv_fds(channel, 1, DESCRIPTORS)
+        if not descriptors:
+            return
+        for descriptor in descriptors:
+            os.set_inheritable(descriptor, False)
+        connection, shim, *streams = descriptors
+        with socket.socket(fileno=connection) as daemon:
+            try:
+                command = _start(channel, daemon, shim, streams)
+            except StartError as error:
+                daemon.sendall(str(error).replace("\n", " ").encode() + b"\n")
+                return
+            try:
+                _return_to(zygote)
+                isolation.adjust_oom_score(own)
+            except OSError:
+                channel.close()  # before the exit code, so that the daemon sends no other request
+            _supervise(command, daemon)
+
+
+def _start(channel: socket.socket, daemon: socket.socket, shim: int, streams: Sequence[int]) -> int:
+    """Enter a task, start the command, close `shim` and `streams`, and return the command's PID."""
+    config = receive(daemon)
     try:
         isolation.adjust_oom_score(config)
         groups = [os.open(path, os.O_WRONLY | os.O_CLOEXEC) for path in config.cgroups]
-        syscalls.setns(_first_process(config, shim), _NAMESPACES)
+        pid = int(_read(f"{config.directory}/{ALIVE}"))
+        task = _open_first_child(shim, pid) or _open_through_helper(config, shim, pid)
+        os.close(shim)
+        syscalls.setns(task, _VISIBLE_NAMESPACES | CLONE_NEWPID)
+        failure, failed = os.pipe2(os.O_CLOEXEC)
+        command = os.fork()
     except (OSError, ValueError) as error:
-        daemon.sendall(f"failed to enter the task's namespaces: {error}\n".encode())
-        return 1
-    failure, failed = os.pipe2(os.O_CLOEXEC)
-    command = os.fork()
+        raise StartError(f"failed to enter the task's namespaces: {error}") from error
     if command == 0:
-        isolation.enter(config, failed, lambda _: _prepare_command(groups, streams))
-    for descriptor in (*groups, *streams, failed):
+        try:
+            os.close(channel.detach())
+            receive_command(daemon, config)
+            isolation.enter(config, failed, lambda _: _prepare(task, groups, streams))
+        finally:
+            os._exit(127)
+    for descriptor in (task, *groups, *streams, failed):
         os.close(descriptor)
-    with open(failure, "rb") as reader:
-        reason = reader.read()  # EOF arrives when execve closes the write end
+    reason = os.read(failure, _READ_BYTES_MAX)  # EOF arrives when execve closes the write end
+    os.close(failure)
     if reason:
         os.waitpid(command, 0)
-        daemon.sendall(reason.replace(b"\n", b" ") + b"\n")
-        return 1
-    daemon.sendall(b"%d\n" % command)
+        raise StartError(reason.decode(errors="replace"))
+    return command
+
+
+def _return_to(zygote: int) -> None:
+    """Move this process from a task's namespaces back into those of the zygote."""
+    parent = syscalls.pidfd_open(zygote)
+    if os.getppid() != zygote:
+        raise ProcessLookupError("the zygote has exited, so its PID may have been reused")
+    syscalls.setns(parent, _VISIBLE_NAMESPACES)
+    os.close(parent)
+
+
+def _supervise(command: int, daemon: socket.socket) -> None:
+    """Report a command's PID and its exit code, and kill it if the daemon disconnects."""
+    with contextlib.suppress(ConnectionError):  # `poll` notices it too
+        daemon.sendall(b"%d\n" % command)
     ended = syscalls.pidfd_open(command)
     poll = select.poll()
     poll.register(ended, select.POLLIN)
     poll.register(daemon, select.POLLIN | select.POLLHUP)
     if ended not in dict(poll.poll()):
         os.kill(command, signal.SIGKILL)
+    os.close(ended)
     _, status = os.waitpid(command, 0)
     daemon.sendall(b"%d\n" % exit_code(status))
-    return 0
 
 
-def _first_process(config: ShimConfig, shim: int) -> int:
-    """Return a pidfd of the task's main process.
+def _read(path: str) -> bytes:
+    """Return the beginning of a file. File objects would make more than twice the system calls."""
+    file = os.open(path, os.O_RDONLY)
+    try:
+        return os.read(file, _READ_BYTES_MAX)
+    finally:
+        os.close(file)
 
-    Its recorded PID is valid only in the shim's PID namespace, so a child opens it there.
+
+def _nested_pids(pidfd: int) -> list[int]:
+    """Return a process's PID in the PID namespace of /proc and in each one below it."""
+    line = _read(f"/proc/self/fdinfo/{pidfd}").partition(b"NSpid:")[2].partition(b"\n")[0]
+    return list(map(int, line.split()))
+
+
+def _open_first_child(shim: int, pid: int) -> int | None:
+    """Return a pidfd of the shim's oldest child, if that has `pid` in the shim's PID namespace.
+
+    The result is None if the kernel lists no children, or /proc is of another PID namespace.
     """
-    with open(f"{config.directory}/{ALIVE}", encoding="ascii") as file:
-        pid = int(file.read())
+    with contextlib.suppress(OSError, IndexError):
+        own = _nested_pids(shim)
+        children = f"/proc/{own[0]}/task/{own[0]}/children"
+        child = syscalls.pidfd_open(int(_read(children).split()[0]))
+        with contextlib.suppress(OSError, IndexError):
+            # Check after opening, and the shim last, in case either PID has been reused.
+            found = _nested_pids(child)
+            is_first = int(_read(children).split()[0]) == found[0]
+            if is_first and found[len(own) - 1] == pid and _nested_pids(shim) == own:
+                return child
+        os.close(child)
+    return None
+
+
+def _open_through_helper(config: ShimConfig, shim: int, pid: int) -> int:
+    """Return a pidfd of the process with `pid` in the shim's PID namespace, opened by a child."""
     # The task may see the child, which therefore must not be in the node's network namespace.
     syscalls.setns(shim, CLONE_NEWPID | (CLONE_NEWNET if config.has_user_namespace else 0))
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -113,10 +195,11 @@ def _first_process(config: ShimConfig, shim: int) -> int:
     return descriptors[0]
 
 
-def _prepare_command(groups: Sequence[int], streams: Sequence[int]) -> None:
-    # ignored by Python or the zygote
-    for ignored in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):
-        signal.signal(ignored, signal.SIG_DFL)
+def _prepare(task: int, groups: Sequence[int], streams: Sequence[int]) -> None:
+    try:
+        syscalls.setns(task, _OTHER_NAMESPACES)
+    except OSError as error:
+        raise StartError(f"failed to enter the task's namespaces: {error}") from error
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
     try:

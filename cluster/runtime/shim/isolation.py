@@ -86,7 +86,7 @@ def adjust_oom_score(config: ShimConfig) -> None:
     redirect a write to its own /proc to another file (CVE-2025-52881). Lowering the value below the
     daemon's own minimum requires CAP_SYS_RESOURCE, and is skipped without it.
     """
-    with contextlib.suppress(PermissionError), open("/proc/self/oom_score_adj", "wb") as file:
+    with contextlib.suppress(PermissionError), open("/proc/self/oom_score_adj", "wb", 0) as file:
         file.write(b"%d" % config.oom_score_adjustment)
 
 
@@ -141,8 +141,10 @@ def _isolate(config: ShimConfig) -> None:
 
 def _exec(config: ShimConfig) -> None:
     os.umask(0o022)
-    user = find_user(["/"], config.user, config.groups)
-    environment = {"HOME": user.home} | dict(config.environment)
+    given, names = dict(config.environment), (*config.user.partition(":")[::2], *config.groups)
+    is_resolved = "HOME" in given and all(map(str.isdecimal, names))  # as for every health check
+    user = find_user([] if is_resolved else ["/"], config.user, config.groups)
+    environment = {"HOME": user.home} | given
     apply_limits_and_user_namespace(config)
     _reduce_privileges(config, user)
     program = _find_program(config, environment["PATH"])

@@ -94,6 +94,8 @@ def find_command(root: str, command: str, *, search_path: str, working_directory
         return _check_program(root, os.path.join(working_directory, command), command)
     for directory in search_path.split(":"):
         candidate = os.path.join(working_directory, directory, command)
+        if not root and not os.access(candidate, os.F_OK):
+            continue  # much cheaper than `resolve`
         found = resolve(root, candidate)
         if os.path.isfile(found) and os.access(found, os.X_OK):
             return candidate

@@ -1,4 +1,4 @@
-"""The zygote: a small child of the daemon that forks every shim and exec process.
+"""The zygote: a small child of the daemon that forks every shim and exec server.
 
 Forking a running interpreter is much faster than starting a new one, and lets all shims share most
 of their memory. `cluster.runtime.launcher` starts the zygote, and sends it one end of a socket pair
@@ -20,7 +20,7 @@ from cluster.linux import syscalls
 from cluster.linux.confinement import disable_code_loading
 from cluster.runtime.shim import exec_process
 from cluster.runtime.shim import main as shim
-from cluster.runtime.shim.config import CONFIG_BYTES_MAX, HEADER, ShimConfig, decode
+from cluster.runtime.shim.config import ShimConfig, receive
 
 FILES_OPEN = 65_536
 """Default soft RLIMIT_NOFILE of tasks, capped by the daemon's hard limit.
@@ -61,7 +61,7 @@ def main(arguments: list[str], command_line: list[str]) -> None:
 
 
 def serve(control: socket.socket) -> None:
-    """Fork a shim or an exec process for each request on `control`, until the daemon closes it."""
+    """Fork a shim or an exec server for each request on `control`, until the daemon closes it."""
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the children
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the daemon handles Ctrl-C
     os.chdir("/")
@@ -74,19 +74,19 @@ def serve(control: socket.socket) -> None:
     gc.collect()
     gc.freeze()  # without garbage collection, memory pages stay shared between shims
     gc.disable()
+    zygote = os.getpid()
     while True:
-        data, descriptors, _, _ = socket.recv_fds(control, 1, exec_process.DESCRIPTORS)
+        data, descriptors, _, _ = socket.recv_fds(control, 1, 1)
         if not data:
             return
-        for descriptor in descriptors:
-            os.set_inheritable(descriptor, False)
+        (descriptor,) = descriptors
+        os.set_inheritable(descriptor, False)
         if os.fork() == 0:
             control.close()
-            if len(descriptors) == exec_process.DESCRIPTORS:
-                _enter_task(*descriptors)
-            _become_shim(descriptors[0])
-        for descriptor in descriptors:
-            os.close(descriptor)
+            if data == exec_process.REQUEST:
+                _become_exec_server(descriptor, zygote)
+            _become_shim(descriptor)
+        os.close(descriptor)
 
 
 def _become_shim(descriptor: int) -> None:
@@ -96,23 +96,22 @@ def _become_shim(descriptor: int) -> None:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         os.setsid()
         with socket.socket(fileno=descriptor) as daemon:
-            config = _receive(daemon)
+            config = receive(daemon)
             _discard_standard_streams()
             code = _run_in_pid_namespace(config, daemon)
     finally:
         os._exit(code)
 
 
-def _enter_task(descriptor: int, shim: int, *streams: int) -> None:
-    """Run an exec process in a task. Never returns."""
-    code = 1
+def _become_exec_server(descriptor: int, zygote: int) -> None:
+    """Serve the daemon's exec requests on the socket `descriptor`. Never returns."""
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         _discard_standard_streams()
-        with socket.socket(fileno=descriptor) as daemon:
-            code = exec_process.run(_receive(daemon), daemon, shim, streams)
+        gc.enable()  # frozen objects stay shared
+        exec_process.serve(socket.socket(fileno=descriptor), zygote)
     finally:
-        os._exit(code)
+        os._exit(0)
 
 
 def _run_in_pid_namespace(config: ShimConfig, daemon: socket.socket) -> int:
@@ -125,20 +124,6 @@ def _run_in_pid_namespace(config: ShimConfig, daemon: socket.socket) -> int:
     if os.fork():
         return 0  # only the child is in the new namespace, as its PID 1
     return shim.supervise(config, daemon)
-
-
-def _receive(daemon: socket.socket) -> ShimConfig:
-    (length,) = HEADER.unpack(_receive_exactly(daemon, HEADER.size))
-    if length > CONFIG_BYTES_MAX:
-        raise ValueError(f"invalid shim configuration: {length} bytes exceeds the size limit")
-    return decode(_receive_exactly(daemon, length))
-
-
-def _receive_exactly(daemon: socket.socket, length: int) -> bytes:
-    data = daemon.recv(length, socket.MSG_WAITALL)
-    if len(data) < length:
-        raise EOFError("the daemon closed the connection")
-    return data
 
 
 def _discard_standard_streams() -> None:

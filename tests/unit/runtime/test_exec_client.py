@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
+import uuid
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
+import psutil
 import pytest
 
 from cluster.images.image import ImageConfig
@@ -14,9 +18,11 @@ from cluster.linux import syscalls
 from cluster.model.container import ContainerOptions, Ulimit
 from cluster.model.task import LogStream
 from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError
+from cluster.runtime.launcher import wait_for_exit
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.images import DirectoryImages, copy_programs, directory_image
 from tests.prerequisites import OTHER_USERS, requires
+from tests.unit.polling import wait_until
 
 SHELL = ("sh", "-c")
 OWN_NAMESPACES = {
@@ -90,6 +96,41 @@ async def test_exec_has_task_environment_and_namespaces(task: Task) -> None:
     )
     assert code == 0
     assert not OWN_NAMESPACES & set(namespaces.split())
+
+
+async def server_of(task: Task, spec: ExecSpec) -> int:
+    """Run a command that waits for its input to end, and return the PID of its parent."""
+    command = await task.runtime.execute(task.run_spec, replace(spec, has_input=True))
+    try:
+        server = psutil.Process(command.pid).ppid()
+        await command.close_input()
+        assert await command.wait() == 0
+        return server
+    finally:
+        await command.close()
+
+
+async def test_exec_server_is_reused_and_keeps_nothing_of_the_task(task: Task) -> None:
+    secret = uuid.uuid4().hex
+    spec = ExecSpec((*SHELL, f"cat # {secret}"), environment=(("PASSWORD", secret),))
+    server = await server_of(task, spec)
+    assert await server_of(task, spec) == server
+    proc = Path(f"/proc/{server}")
+    await wait_until(lambda: len(list((proc / "fd").iterdir())) == 4)  # and the daemon's channel
+    for name in ("mnt", "net", "ipc", "uts", "cgroup"):
+        assert (proc / "ns" / name).readlink() == (proc.parent / "self/ns" / name).readlink()
+    with (proc / "mem").open("rb", buffering=0) as memory:
+        for span, mode, *_ in map(str.split, (proc / "maps").read_text().splitlines()):
+            start, end = (int(it, 16) for it in span.split("-"))
+            if mode.startswith("rw"):
+                assert secret.encode() not in os.pread(memory.fileno(), end - start, start)
+    _, inherited = await task.run("grep SigIgn /proc/self/status; [ ! -e /proc/self/fd/3 ] || id")
+    _, ignored = inherited.split()
+    assert int(ignored, 16) % 2**31 == 0  # the C library reserves signals 32 and 33
+    pidfd = syscalls.pidfd_open(server)
+    syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
+    await wait_for_exit(pidfd)
+    assert await server_of(task, spec) != server
 
 
 async def test_exec_has_task_privileges_and_limits(task: Task) -> None:

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.prerequisites import USER_NAMESPACES, requires
 
 pytestmark = requires(USER_NAMESPACES)
@@ -31,6 +33,31 @@ async def main(directory, script, *groups):
         await runtime.close()
 asyncio.run(main(*sys.argv[1:]))
 """
+EXECUTE_TWICE = """
+import asyncio, sys
+from pathlib import Path
+from cluster.runtime.base import ExecSpec, RunSpec
+from cluster.runtime.cgroups import Cgroups
+from cluster.runtime.supervised import SupervisedRuntime
+async def main(directory):
+    runtime = SupervisedRuntime(Path(directory), cgroups=Cgroups(0))
+    try:
+        for name in ("one", "two"):
+            task = RunSpec(name, "web.1", "host", ("sleep", "100"), hostname=name)
+            await runtime.prepare(task)
+            await runtime.start(task, None)
+            script = "cat /etc/hostname /proc/sys/kernel/hostname /proc/2/comm"
+            command = await runtime.execute(task, ExecSpec(("sh", "-c", script)))
+            async for _, data in command.output():
+                print(data.decode(), end="")
+            print(await command.wait())
+            await command.close()
+    finally:
+        for name in await runtime.adopt():
+            await runtime.remove(name)
+        await runtime.close()
+asyncio.run(main(*sys.argv[1:]))
+"""
 CREATE_HOME = (
     "export HOME=/var/log/user; mount -t tmpfs disk /var/log; "
     'mkdir -p ~/app; touch ~/key ~/app/file; exec "$@"'
@@ -52,3 +79,11 @@ def test_host_task_cannot_read_home_outside_slash_home(tmp_path: Path) -> None:
 
 def test_unmapped_group_is_rejected(tmp_path: Path) -> None:
     assert "failed to add group 4242" in run_host_task(tmp_path, "true", "4242")
+
+
+@pytest.mark.parametrize("namespaces", ["-Urnm", "-Urnmpf"], ids=["own_proc", "foreign_proc"])
+def test_consecutive_execs_enter_their_own_tasks(tmp_path: Path, namespaces: str) -> None:
+    command = ["unshare", namespaces, sys.executable, "-c", EXECUTE_TWICE, str(tmp_path)]
+    checkout = Path(__file__).parents[3]
+    result = subprocess.run(command, cwd=checkout, capture_output=True, text=True, check=False)
+    assert result.stdout + result.stderr == "one\none\nsleep\n0\ntwo\ntwo\nsleep\n0\n"
