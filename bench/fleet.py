@@ -229,7 +229,9 @@ def _drain(fleet: Fleet) -> int:
 def _cut(fleet: Fleet, name: str, victims: Sequence[Node]) -> int:
     before = fleet.running_tasks()
     with _timed(f"fleet_{name}_cut_s"):
-        fleet.power_off(victims)
+        with _timed(f"fleet_{name}_cut_write_s"):
+            fleet.power_off(victims)
+            fleet.manager.api.update("services", "app", Labels={"cut": name})
         _wait_serving(fleet)
     fleet.power_on(victims)
     _wait_serving(fleet)

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 from bench.reporting.output import print_line
 from bench.support.processes import cpu_by_namespace_s, pid_namespace
-from cluster.client.api import Client
+from cluster.model.errors import ClusterError
 from tests.applications.lab import Node, powered_off_lab
 from tests.e2e.lab import wait_until
 
@@ -72,8 +72,12 @@ class Fleet:
         body = {"RemoteAddrs": [f"{self.manager.address}:2377"], "JoinToken": token}
 
         def join_one(node: Node) -> None:
-            client = Client(node.api.address, timeout_s=TIMEOUT_S, prefix="")
-            client.request("POST", "/swarm/join", body={**body, "AdvertiseAddr": node.address})
+            try:
+                node.api.call("POST", "/swarm/join", {**body, "AdvertiseAddr": node.address})
+            except ClusterError as error:
+                if "in the background" not in str(error):
+                    raise
+                print_line(f"{node.name} continues to join in the background")
 
         list(self._pool.map(join_one, nodes))
 
