@@ -26,6 +26,7 @@ import os
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -85,6 +86,8 @@ class ImageStore:
         self.leases = ImageLeases(directory / "uses")
         self.copies = CopyLeases(directory / "copies")
         self.staging = StagingArea(directory / "staging", directory / "blobs" / "sha256")
+        self._queues = WeakValueDictionary[str, asyncio.Lock]()
+        """The callers that wait for each pull. They continue one per turn of the event loop."""
         self._pulls = asyncio.Semaphore(PULLS_MAX)
 
     def create_directories(self) -> None:
@@ -323,7 +326,8 @@ class ImageStore:
         loaded = self.local(requested)
         digest = requested.digest or await self.registry.digest(requested, auth)
         pinned = replace(requested, tag="", digest=digest)
-        async with locked(self.directory / "pulls" / f"{_key(pinned)}.lock"):
+        queue = self._queues.setdefault(_key(pinned), asyncio.Lock())
+        async with queue, locked(self.directory / "pulls" / f"{_key(pinned)}.lock"):
             entry = self.catalog.find(pinned)
             if entry is None or self.image(entry) is None:
                 async with self._pulls:
