@@ -7,13 +7,16 @@ not configurable; they are constants next to the code that they protect.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 
 from gossip.keys import Cipher, NodeKeys
 from gossip.members import Member, Members
-from gossip.timers import HybridClock, Timers
+from gossip.timers import HybridClock, Lag, Timers
 from gossip.views import Counters, Event
+
+_ROUNDING_S = 0.001
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +35,8 @@ class GossipConfig:
     """Upper bound of the time to wait for a direct ack before sending indirect probes."""
     probe_timeout_min_s: float = 0.05
     """Lower bound of the probe timeout, which is otherwise four times the smoothed round-trip time.
+
+    It is also the time that a suspect's host has to accept a connection.
     """
     indirect_probes: int = 3
     """Number of members that are asked to relay a probe after the direct probe times out."""
@@ -140,9 +145,25 @@ class Core:
     rng: Random
     clock: HybridClock
     timers: Timers = field(default_factory=Timers)
+    lag: Lag = field(default_factory=Lag)
     members: Members = field(default_factory=Members)
     counters: Counters = field(default_factory=Counters)
     events: list[Event] = field(default_factory=list[Event])
+
+    def after_running(
+        self, delay_s: float, callback: Callable[[float], None], *, now: float
+    ) -> None:
+        """Schedule `callback` for `delay_s` seconds of running time after `now` (see `Lag`)."""
+        lost_s = self.lag.total_s
+
+        def resume(at: float) -> None:
+            left_s = now + delay_s + self.lag.total_s - lost_s - at
+            if left_s > _ROUNDING_S:
+                self.after_running(left_s, callback, now=at)
+            else:
+                callback(at)
+
+        self.timers.at(now + delay_s, resume)
 
     def cipher(self, member: Member) -> Cipher:
         """Return the cipher shared with `member`, deriving and caching it on first use."""

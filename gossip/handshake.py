@@ -10,7 +10,8 @@ replayed packet without persistent state or synchronized clocks, and no node can
     Hello(response=b)   ->                                      B has verified A
 
 The handshake with a member that is not live is retried with exponential backoff. It is repeated
-immediately if another node reports the member as live, or with a different incarnation.
+immediately if another node reports the member as live, or with a different incarnation. A
+node that lags retries later and less often (see `timers.Lag`).
 """
 
 from __future__ import annotations
@@ -30,6 +31,9 @@ _IN_FLIGHT_S = 0.02
 """How long a challenge counts as in flight, and is not repeated in the reply to a Hello."""
 _RELAY_AFTER_S = 0.5
 """Backoff delay above which a Hello is also sent through relays."""
+_RELAYED_PER_S = 2.0
+_RELAYED_BURST = 8.0
+"""Burst size of Hellos that are also sent through relays, each of which costs up to 12 packets."""
 _TICK_S = 0.02
 _RETRY_EACH_S = 5.0
 """Backoff limit per unreachable member, so that a healed partition is detected within this time."""
@@ -61,6 +65,7 @@ class Handshakes:
         self.send_via_relays: Callable[[Member, int, Iterable[Message]], object]
         """`Prober.send_via_relays`, used for members that may be unreachable directly."""
         self._reverify_budget = TokenBucket(rate=_REVERIFY_PER_S, burst=_REVERIFY_BURST)
+        self._relay_budget = TokenBucket(rate=_RELAYED_PER_S, burst=_RELAYED_BURST)
         self._timer = 0
 
     def schedule_hellos(self, *, now: float) -> None:
@@ -82,9 +87,9 @@ class Handshakes:
             now: Current monotonic time, in seconds.
             to: Destination address. Defaults to the member's known address.
         """
-        if now >= member.challenge_sent_at + _REVERIFY_INTERVAL_S and self._reverify_budget.take(
-            1, now=now
-        ):
+        cost = (self._core.lag.score + 1) ** 2
+        is_due = now >= member.challenge_sent_at + _REVERIFY_INTERVAL_S * cost
+        if is_due and self._reverify_budget.take(cost, now=now):
             self._send_hello(member, now=now, to=to)
 
     def handle_hello(
@@ -144,11 +149,11 @@ class Handshakes:
             due = self._core.rng.sample(due, _HELLOS_PER_TICK_MAX)
         first, longest = self._core.config.retry_s
         for member in due:
-            pause_s = max(first, 2 * member.retry_s)
+            pause_s = max(first * (self._core.lag.score + 1), 2 * member.retry_s)
             member.retry_s = min(longest, _RETRY_EACH_S * len(missing), pause_s)
             member.retry_at = now + member.retry_s * self._core.rng.uniform(0.5, 1.5)
             self._send_hello(member, now=now)
-            if member.retry_s > _RELAY_AFTER_S:
+            if member.retry_s > _RELAY_AFTER_S and self._relay_budget.take(1, now=now):
                 self.send_via_relays(member, 0, repeat(self._make_hello(member.challenge, 0)))
         if missing:
             soonest = min(member.retry_at for member in missing)

@@ -147,11 +147,13 @@ class Nack:
 
 @dataclass(frozen=True, slots=True)
 class Suspect:
-    """A report that `subject` failed a probe by `reporter`. Each receiver probes it again."""
+    """A report that `subject` failed a probe by `reporter`. Each receiver checks it itself."""
 
     subject: str
     incarnation: int
     reporter: str
+    serial: int
+    """Random number that distinguishes this report from the reporter's earlier ones."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,6 +66,8 @@ class Outbox:
         self.forwarded: list[tuple[bytes, Address]] = []
         """Other nodes' encrypted packets to forward, with their destinations."""
         self.pushes: list[StreamPush] = []
+        self.host_checks: dict[str, Address] = {}
+        """The addresses of the suspects whose hosts are to be checked, by node ID."""
 
     def may_respond(self, member: Member, units: float = 1.0, *, now: float) -> bool:
         """Charge a response to a member's rate limit, and return whether it may be sent.

@@ -98,8 +98,8 @@ def _fields(message: wire.Message) -> tuple[object, ...]:  # noqa: C901, PLR0911
             return (3, sequence, target, packet)
         case wire.Nack(sequence):
             return (4, sequence)
-        case wire.Suspect(subject, incarnation, reporter):
-            return (5, subject, incarnation, reporter)
+        case wire.Suspect(subject, incarnation, reporter, serial):
+            return (5, subject, incarnation, reporter, serial)
         case wire.Update(scope, owner, stamp, record):
             return (6, scope, owner, *stamp, *_record_fields(record))
         case wire.Digest(scope, stage, mask, hashes, entries):
@@ -134,8 +134,10 @@ def _decode(raw: object) -> wire.Message:  # noqa: C901, PLR0911 - one for each 
             return wire.PingRequest(_count(sequence), _name(target), relayed)
         case [4, sequence]:
             return wire.Nack(_count(sequence))
-        case [5, subject, incarnation, reporter]:
-            return wire.Suspect(_name(subject), _count(incarnation), _name(reporter))
+        case [5, subject, incarnation, reporter, serial]:
+            return wire.Suspect(
+                _name(subject), _count(incarnation), _name(reporter), _count(serial)
+            )
         case [6, *fields]:
             return _update(*fields)
         case [7, *fields]:

@@ -3,8 +3,10 @@
 The caller must:
     1. Call `start` once, and `set_members` whenever the managers' member list changes.
     2. Pass each datagram to `receive_datagram`, and each stream frame to `receive_frame`.
-    3. Call `handle_timer` when the time returned by `next_timer` is reached.
-    4. After each call, send `datagrams_to_send` and `streams_to_send`, and process `events`.
+    3. Call `handle_timer` when the time returned by `next_timer` is reached, but first pass on the
+       datagrams and the results of host checks that are already waiting.
+    4. After each call, send `datagrams_to_send` and `streams_to_send`, start `hosts_to_check`, and
+       process `events`.
 
 Invariants:
     A packet that was not encrypted for this node by a member changes only counters.
@@ -230,6 +232,7 @@ class GossipProtocol:
             source: Source address of the datagram.
             now: Current monotonic time, in seconds.
         """
+        self._note_lag(now)
         counters = self._core.counters
         counters.datagrams_in += 1
         counters.bytes_in += len(data)
@@ -295,15 +298,14 @@ class GossipProtocol:
     def handle_timer(self, *, now: float) -> None:
         """Run all timers that are due at monotonic time `now`.
 
-        If the call is more than one probe interval late, this node has stalled. Suspicion timeouts
-        are then extended, so that the stall is not blamed on other members.
+        If the call is late, this node has stalled. The delay counts toward no probe or suspicion
+        timeout, so that it is not blamed on other members.
         """
         self._now = now
-        lag_s = now - self._core.timers.due
-        if lag_s > self._core.config.probe_interval_s:
-            self._core.counters.stalls += 1
-            self._membership.prober.stalled()
-            self._membership.suspicions.postpone(lag_s, now=now)
+        self._note_lag(now)
+        self._core.counters.stalls += (
+            now - self._core.timers.due > self._core.config.probe_interval_s
+        )
         self._core.timers.fire(now)
 
     def datagrams_to_send(self) -> list[tuple[bytes, Address]]:
@@ -324,6 +326,17 @@ class GossipProtocol:
             now: Current monotonic time, in seconds.
         """
         self._transfer.stream_done(node_id, is_sent=is_sent, now=now)
+
+    def hosts_to_check(self) -> dict[str, Address]:
+        """Remove and return the addresses to open a TCP connection to, by node ID."""
+        checks, self._outbox.host_checks = self._outbox.host_checks, {}
+        return checks
+
+    def host_accepted(self, node_id: str) -> None:
+        """Report that a connection that `hosts_to_check` asked for was established."""
+        held = self._membership.suspicions.get(node_id)
+        if held is not None:
+            held.has_host_accepted = True
 
     def events(self) -> list[Event]:
         """Remove and return the pending events: member events in order, then record changes."""
@@ -360,6 +373,11 @@ class GossipProtocol:
         """Return a snapshot of the protocol's gauges and counters."""
         return report.stats(self._core, self._membership, self._scopes, self._queues)
 
+    def _note_lag(self, now: float) -> None:
+        # Timers that were set before `start` could not fire.
+        if now >= self._core.timers.due and self._since is not None:
+            self._core.lag.note(max(self._core.timers.due, self._since), now=now)
+
     def _handle_unverified(
         self, messages: list[Message], member: Member, salt: bytes, source: Address, *, now: float
     ) -> None:
@@ -384,7 +402,7 @@ class GossipProtocol:
         for message in messages:
             self._dispatch(message, member, salt, source, now=now)
         if member.is_live:
-            self._membership.suspicions.isolation.note_packet(now)
+            self._membership.suspicions.isolation.note_packet(now - self._core.lag.total_s)
         else:
             self._membership.handshakes.reverify(member, now=now)
 

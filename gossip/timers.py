@@ -1,8 +1,9 @@
-"""Timers, token buckets and a hybrid logical clock, all driven by the caller's time (pure)."""
+"""Timers, their lag, token buckets and a hybrid logical clock, in the caller's time (pure)."""
 
 from __future__ import annotations
 
 import heapq
+import math
 from collections import OrderedDict
 from collections.abc import Callable
 
@@ -11,6 +12,12 @@ _SLACK = 64
 """Number of canceled timers, beyond one per active timer, that triggers a rebuild of the heap."""
 _ACCOUNTS_MAX = 4096
 """Maximum number of buckets in a `TokenBuckets`. The least recently used one is evicted first."""
+LAG_MIN_S = 0.05
+"""Lateness of a timer that is still normal."""
+_LAG_PER_POINT_S = 0.5
+_LAG_MAX_S = 3.9
+_LAG_HALF_LIFE_S = 3.0
+"""Running time in which the recent lag halves. The highest score returns to zero in 9 seconds."""
 FUTURE_MS = 10_000
 """How far a record's timestamp may be ahead of the local clock before it counts as clock skew."""
 
@@ -67,6 +74,32 @@ class Timers:
         while heap and heap[0][1] not in callbacks:
             heapq.heappop(heap)
         self.due = heap[0][0] if heap else _NEVER
+
+
+class Lag:
+    """Measures how long this process could not run, from the lateness of its timers.
+
+    *Running time* is monotonic time without those periods. The failure detector's deadlines are in
+    running time, so that a node does not blame its own delays on others.
+    """
+
+    __slots__ = ("_noted_at", "_recent_s", "score", "total_s")
+
+    def __init__(self) -> None:
+        self.total_s = 0.0
+        """Monotonic time minus running time."""
+        self.score = 0
+        """The recent lag on the scale of Lifeguard's health score, from 0 (none) to 7."""
+        self._noted_at = self._recent_s = 0.0
+
+    def note(self, due: float, *, now: float) -> None:
+        """Record that the process runs at monotonic time `now`, with its next timer at `due`."""
+        late_s = now - due
+        lost_s = now - max(due, self._noted_at) if late_s > LAG_MIN_S else 0.0
+        self.total_s += lost_s
+        faded_s = self._recent_s * math.exp2((self._noted_at + lost_s - now) / _LAG_HALF_LIFE_S)
+        self._noted_at, self._recent_s = now, max(faded_s, min(late_s, _LAG_MAX_S))
+        self.score = int(self._recent_s / _LAG_PER_POINT_S)
 
 
 class TokenBucket:

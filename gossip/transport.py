@@ -6,6 +6,8 @@ identifies the remote node. Each frame has a 4-byte big-endian length prefix.
 
 Invariants:
     Socket errors and invalid input are counted and are never fatal. A bug terminates `run`.
+    Timers run after the datagrams that were waiting, unless a flood keeps the socket full.
+    At most one host check is open for each member.
     At most `STREAMS_MAX` streams are open in each direction, each for at most `_STREAM_S`.
     At most `HANDSHAKES_MAX` TLS handshakes from members' addresses are in progress, and as many
         from other addresses. A client that opens more evicts only its own (see `connections`).
@@ -18,6 +20,7 @@ import contextlib
 import logging
 import socket
 import ssl
+import struct
 from collections.abc import Callable, Generator
 
 from gossip.connections import AcceptQueue, ConnectionLimit
@@ -35,6 +38,12 @@ Contexts = Callable[[], ssl.SSLContext]
 _DATAGRAM_BYTES_MAX = 9216
 _BATCH = 64
 """Maximum number of datagrams read before the responses are sent."""
+_BATCHES_PER_TIMER = 4
+_DEFERRALS_MAX = 8
+"""Number of loop turns that a timer may wait for queued datagrams. They empty a full buffer."""
+_HOST_CHECK_S = 1.0
+_RESET_ON_CLOSE = struct.pack("ii", 1, 0)
+"""Value of `SO_LINGER`. The listener defers `accept`, so a reset connection never wakes it."""
 _SEND_TRIES = 3
 _BUFFER_BYTES = 1 << 20
 STREAMS_MAX = 16
@@ -128,7 +137,9 @@ class Transport:
         self._member_handshakes = ConnectionLimit[socket.socket](HANDSHAKES_MAX)
         self._other_handshakes = ConnectionLimit[socket.socket](HANDSHAKES_MAX)
         """TLS handshakes in progress from addresses of non-members, by source address."""
-        self._streams_out = 0
+        self._streams_out = self._deferrals = 0
+        self._host_checks: dict[str, tuple[socket.socket, float]] = {}
+        """The connecting socket and the start time of each host check, by node ID."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._group: asyncio.TaskGroup | None = None
         self._failure: asyncio.Future[None] | None = None
@@ -147,6 +158,7 @@ class Transport:
         finally:
             self._group = self._loop = None
             loop.remove_reader(self._sockets.udp)
+            self._end_host_checks(float("inf"))
             if self._timer is not None:
                 self._timer.cancel()
 
@@ -163,6 +175,8 @@ class Transport:
             self._send(data, address)
         for push in self._protocol.streams_to_send():
             self._start_push(push)
+        for node_id, address in self._protocol.hosts_to_check().items():
+            self._start_host_check(node_id, address)
         due = self._protocol.next_timer()
         if self._timer is None or due != self._timer_at:
             if self._timer is not None:
@@ -193,24 +207,57 @@ class Transport:
 
     def _fire(self) -> None:
         self._timer = None
+        is_empty = any(self._receive_batch() for _ in range(_BATCHES_PER_TIMER))
+        is_read = is_empty or self._deferrals >= _DEFERRALS_MAX
+        self._deferrals = 0 if is_read else self._deferrals + 1
         now = self._clock()
         self._protocol.set_wall_offset(self._wall() - now)
-        if self._protocol.next_timer() <= now:
+        self._end_host_checks(now)
+        if is_read and self._protocol.next_timer() <= now:
             self._protocol.handle_timer(now=now)
         self.flush()
 
+    def _start_host_check(self, node_id: str, address: Address) -> None:
+        if node_id in self._host_checks:
+            self._host_checks.pop(node_id)[0].close()
+        with contextlib.suppress(OSError):  # the suspect is then pinged instead
+            connection = _socket(address[0], socket.SOCK_STREAM)
+            self._host_checks[node_id] = connection, self._clock()
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+            connection.connect_ex(address)
+
+    def _end_host_checks(self, now: float) -> None:
+        """Report the established connections, and close them along with the expired ones.
+
+        The sockets are polled, because a task would learn the result several loop turns later.
+        """
+        for node_id, (connection, started_at) in list(self._host_checks.items()):
+            try:
+                connection.getpeername()
+            except OSError:
+                if now < started_at + _HOST_CHECK_S:
+                    continue
+            else:
+                self._protocol.host_accepted(node_id)
+            self._host_checks.pop(node_id)[0].close()
+
     def _read(self) -> None:
+        self._receive_batch()
+        self.flush()
+
+    def _receive_batch(self) -> bool:
+        """Pass queued datagrams to the protocol, and return whether none are left."""
         for _ in range(_BATCH):
             try:
                 data, address = self._sockets.udp.recvfrom(_DATAGRAM_BYTES_MAX)
             except (BlockingIOError, InterruptedError):
-                break
+                return True
             except OSError:  # an ICMP error of an earlier datagram
                 self.counters.receive_errors += 1
                 continue
             source = (str(address[0]), int(address[1]))
             self._protocol.receive_datagram(data, source, now=self._clock())
-        self.flush()
+        return False
 
     async def _accept(self, group: asyncio.TaskGroup) -> None:
         while True:
@@ -353,15 +400,19 @@ def _abort(transport: asyncio.BaseTransport | None) -> None:
             transport.abort()
 
 
-def _open(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
+def _socket(host: str, kind: socket.SocketKind) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    opened = socket.socket(family, kind | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+    return socket.socket(family, kind | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+
+
+def _open(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
+    opened = _socket(host, kind)
     try:
         if kind == socket.SOCK_STREAM:
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         else:
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
-        if family is socket.AF_INET6:  # duplicate address detection may still be in progress
+        if opened.family is socket.AF_INET6:  # duplicate address detection may still be in progress
             opened.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
         opened.bind((host, port))
     except OSError:

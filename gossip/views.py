@@ -39,6 +39,11 @@ class MemberView:
     This can become true before the state changes to SUSPECT.
     """
 
+    @property
+    def is_suspected(self) -> bool:
+        """Whether the member failed a probe of this node or, reportedly, of another one."""
+        return self.state is MemberState.SUSPECT or self.suspicion_ends_at is not None
+
 
 @dataclass(frozen=True, slots=True)
 class RecordView:
@@ -119,6 +124,13 @@ class ResponsivenessChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class MemberSlow:
+    """An event reporting that a suspect's grace period has started, because its host responds."""
+
+    node_id: str
+
+
+@dataclass(frozen=True, slots=True)
 class RecordsChanged:
     """An event reporting that the records of a scope (usually a network) may have changed."""
 
@@ -141,6 +153,7 @@ class IdentityConflict:
 
 Event = (
     MemberChanged
+    | MemberSlow
     | PathChanged
     | RecordsChanged
     | ResponsivenessChanged

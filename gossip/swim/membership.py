@@ -1,16 +1,18 @@
 """State transitions of members after handshakes, probes, departures and removals (pure).
 
 Reports from other nodes only trigger a check by this node: a handshake with a member that is
-reported as live, or a probe of a member that is reported as suspect. Membership messages therefore
+reported as live, or a check of a member that is reported as suspect. Membership messages therefore
 need no signatures, and a false report has no lasting effect.
 
 Invariants:
     Only a member's own response makes it ALIVE. Only this node's failed probes make it SUSPECT.
+    A report is passed on at most once, so that it dies out when its subject answers.
     A node that is removed from the member list is dropped immediately.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 
 from gossip.core import Core
@@ -31,6 +33,8 @@ _SUSPECT_REPORTS_BURST = 512.0
 """Burst size of processed Suspect messages per sender, which limits the probes that a malicious
 node can cause.
 """
+_SEEN_REPORTS_MAX = 4096
+"""Number of Suspect messages that are remembered, to ignore further copies of them."""
 _ALARM_PAUSE_S = 60.0
 
 
@@ -73,6 +77,7 @@ class Membership:
         self._core, self._scopes, self._disseminator = core, scopes, disseminator
         self._on_return = on_return
         self._reports = TokenBuckets(rate=_SUSPECT_REPORTS_PER_S, burst=_SUSPECT_REPORTS_BURST)
+        self._seen: OrderedDict[Suspect, None] = OrderedDict()
         self._alarms = TokenBucket(rate=1 / _ALARM_PAUSE_S, burst=1)
 
     def set_members(self, listed: Iterable[MemberEntry], *, now: float) -> None:
@@ -87,21 +92,26 @@ class Membership:
         self.handshakes.schedule_hellos(now=now)
 
     def handle_suspect(self, suspect: Suspect, sender: Member, *, now: float) -> None:
-        """Ping a node that was reported as possibly failed, and pass the report on if it is new.
+        """Check a node that was reported as possibly failed, and pass the report on if it is new.
 
         The report is ignored unless both the reporting node and the suspected node are currently
         considered live. `now` is the current monotonic time, in seconds.
         """
         member = self._core.members.get(suspect.subject)
-        reporter = self._core.members.get(suspect.reporter)
+        reporter = self._core.members.get(suspect.reporter)  # None for this node's own reports
         if member is None or reporter is None or not (member.is_live and reporter.is_live):
             return
-        if suspect.incarnation != member.incarnation or not self._reports.take(
-            sender.node_id, now=now
-        ):
+        if suspect.incarnation != member.incarnation or suspect in self._seen:
             return
+        # A lagging node divides its budget among the senders, so that the total does not grow.
+        cost = min(1 + self._core.lag.score * len(self._core.members), _SUSPECT_REPORTS_BURST)
+        if not self._reports.take(sender.node_id, cost, now=now):
+            return
+        self._seen[suspect] = None
+        if len(self._seen) > _SEEN_REPORTS_MAX:
+            self._seen.popitem(last=False)
         if self.suspicions.add(member.node_id, reporter.node_id, now=now):
-            self._send_suspect(member, reporter.node_id, Priority.RELAYED_MEMBERSHIP, now=now)
+            self._send_suspect(suspect, Priority.RELAYED_MEMBERSHIP, now=now)
             self.prober.check(member.node_id, now=now)
 
     def left(self, member: Member, *, now: float) -> None:
@@ -151,17 +161,15 @@ class Membership:
         if member is None or not member.is_live:
             return
         if self.suspicions.add(node_id, me, now=now):
-            self._send_suspect(member, me, Priority.OWN_SUSPECT, now=now)
+            suspect = Suspect(node_id, member.incarnation, me, self._core.rng.getrandbits(32))
+            self._send_suspect(suspect, Priority.OWN_SUSPECT, now=now)
         if member.state is MemberState.ALIVE:
             self._core.members.set_state(member, MemberState.SUSPECT, now=now, by=me)
             self._changed(member)
         self.prober.check(node_id, now=now)
 
-    def _send_suspect(
-        self, member: Member, reporter: str, priority: Priority, *, now: float
-    ) -> None:
-        suspect = Suspect(member.node_id, member.incarnation, reporter)
-        name = ("suspect", member.node_id, reporter)
+    def _send_suspect(self, suspect: Suspect, priority: Priority, *, now: float) -> None:
+        name = ("suspect", suspect.subject, suspect.reporter)
         self._disseminator.put(NODES, priority, name, suspect, now=now)
 
     def _died(self, node_id: str, now: float) -> None:

@@ -1,8 +1,13 @@
 """SWIM's direct and indirect probes, with Lifeguard's local health score (pure).
 
 One member is probed in each interval: directly at first, and through relays if no ack arrives in
-time. A relay forwards the encrypted ping and ack, and can neither read nor forge them. A suspect is
-probed repeatedly until it responds or its suspicion times out. A late ack is still accepted.
+time. A relay forwards the encrypted ping and ack, and can neither read nor forge them. A late ack
+is still accepted.
+
+A suspect's host is checked first, with a TCP connection that its kernel completes. While the host
+accepts, the suspect is probably just slow: it gets a grace period, with a single ping from each
+node that has only heard of the suspicion. After that period, or as soon as the host does not
+accept, the suspect is probed repeatedly until it responds or its suspicion times out.
 
 Invariants:
     An ack proves that the member was running after the ping was sent, whichever path it took.
@@ -26,7 +31,9 @@ from gossip.members import Member
 from gossip.messages import Ack, Address, MemberState, Message, Nack, Ping, PingRequest
 from gossip.outbox import Outbox
 from gossip.swim.probe_schedule import ProbeSchedule
-from gossip.swim.suspicion import Suspicions
+from gossip.swim.suspicion import Suspicion, Suspicions
+from gossip.timers import LAG_MIN_S
+from gossip.views import MemberSlow
 
 _PENDING_MAX = 1024
 """Maximum number of pings that are awaiting an ack. On overflow, the oldest is discarded."""
@@ -34,6 +41,10 @@ _RELAYS_MAX = 256
 _RELAYS_EACH_MAX = 64
 _FORWARDED_MAX = 8
 """Maximum number of packets, in both directions together, that a relay forwards for one request."""
+_GRACE_TIMEOUTS = 2
+"""Length of a slow suspect's grace period, as a multiple of its shortest suspicion timeout."""
+_GRACE_PING_SHARE = 0.4
+"""Part of the grace period that passes before a node pings a suspect that others have reported."""
 
 
 @dataclass(slots=True, eq=False)
@@ -43,6 +54,8 @@ class _Probe:
     """Sequence number of the direct ping."""
     sent_at: float
     timer: int = 0
+    ends_at: float = 0.0
+    """Running time at which a scheduled probe fails."""
     relay_nodes: set[str] = field(default_factory=set[str])
     nacks: set[str] = field(default_factory=set[str])
     is_answered: bool = False
@@ -82,14 +95,12 @@ class Prober:
         """
         self.is_silent = False
         """Whether pings are ignored, because this node has left the cluster."""
-        self.health = 0
-        """Lifeguard's local health score. Zero is healthy, and higher values slow down probing."""
+        self._score = 0
+        """The part of `health` that is due to failed probes and to suspicions of this node."""
         self._core, self._outbox, self._suspicions = core, outbox, suspicions
         self._reachability, self._on_answer, self._on_failure = reachability, on_answer, on_failure
         self._worsened_at = -1e9
         self._probe: _Probe | None = None
-        self._checked: set[str] = set()
-        """IDs of the suspects that are being probed repeatedly."""
         self._pending: OrderedDict[int, _Probe] = OrderedDict()
         """Probes that are awaiting an ack, by ping sequence number."""
         self._schedule = ProbeSchedule(core)
@@ -99,30 +110,24 @@ class Prober:
         self._requesters: list[Member] = []
         """The requester of each active relay request, used to enforce the limits."""
 
+    @property
+    def health(self) -> int:
+        """Lifeguard's local health score. Zero is healthy, and higher values slow down probing."""
+        return min(self._core.config.health_max, max(self._score, self._core.lag.score))
+
     def start(self, *, now: float) -> None:
         """Schedule the first probe after monotonic time `now`."""
         self._core.timers.at(self._schedule.next_start(0, now=now), self._next_probe)
 
-    def stalled(self) -> None:
-        """Abandon the current liveness probe, because this process was paused or starved of CPU.
-
-        The reply may have been missed during the pause, so its absence does not show that the
-        target has failed. This node also rates its own health lower, which lengthens its probe
-        timeouts.
-        """
-        self._worsen()
-        if self._probe is not None:
-            self._core.timers.cancel(self._probe.timer)
-            self._probe = None
-
     def check(self, node_id: str, *, now: float) -> None:
-        """Keep pinging a node that may have failed, until it answers or is declared dead.
+        """Keep checking a suspect, until it answers or is declared dead.
 
-        The pings start at monotonic time `now`.
+        The checks start at monotonic time `now`.
         """
-        if node_id not in self._checked:
-            self._checked.add(node_id)
-            self._check(node_id, None, now)
+        held = self._suspicions.get(node_id)
+        if held is not None and not held.is_checked:
+            held.is_checked = True
+            self._check_host(held, 0, now)
 
     def handle_ping(self, ping: Ping, member: Member, source: Address, *, now: float) -> None:
         """Acknowledge a ping, unless this node has left the cluster.
@@ -162,7 +167,7 @@ class Prober:
             self._core.counters.probes_relayed += 1
         if not probe.is_answered and probe is self._probe:
             self._core.timers.cancel(probe.timer)
-            self.health = max(0, self.health - 1)
+            self._score = max(0, self._score - 1)
         probe.is_answered = True
         self._on_answer(probe.target, now)
 
@@ -244,18 +249,24 @@ class Prober:
             del self._relays[ends]
 
     def _worsen(self) -> None:
-        self.health = min(self._core.config.health_max, self.health + 1)
+        self._score = min(self._core.config.health_max, self._score + 1)
 
     def _interval_s(self) -> float:
         return self._core.config.probe_interval_s * (self.health + 1)
 
     def _next_probe(self, now: float) -> None:
+        last, lost_s = self._probe, self._core.lag.total_s
+        if last is not None and not last.is_answered and last.ends_at + lost_s > now + LAG_MIN_S:
+            self._core.timers.at(last.ends_at + lost_s, self._next_probe)
+            return
         self._finish_probe(now)
-        self._core.timers.at(self._schedule.next_start(self.health + 1, now=now), self._next_probe)
+        next_at = self._schedule.next_start(self.health + 1, now=now)
+        self._core.timers.at(next_at, self._next_probe)
         target = self._next_target(now)
         if target is None:
             return
         probe = self._probe = self._begin(target, now=now)
+        probe.ends_at = next_at - lost_s
         wait_s = self._reachability.timeout_s(target.node_id) * (self.health + 1)
         probe.timer = self._core.timers.at(now + wait_s, partial(self._probe_indirectly, probe))
         self._core.counters.probes += 1
@@ -316,32 +327,66 @@ class Prober:
             self._request(probe, number)
             yield Ping(number)
 
-    def _check(self, node_id: str, last: _Probe | None, now: float) -> None:
-        """Probe a suspect. This runs at least four times before the suspicion times out."""
-        member = self._core.members.get(node_id)
-        if member is None or not member.is_live or node_id not in self._suspicions:
-            self._checked.discard(node_id)  # any answer ended the suspicion
+    def _check_host(self, held: Suspicion, accepted: int, now: float) -> None:
+        """Connect to a suspect's host, which has accepted `accepted` connections so far."""
+        if self._is_current(held):
+            held.has_host_accepted = False
+            self._outbox.host_checks[held.member.node_id] = held.member.address
+            judge = partial(self._judge_host, held, accepted)
+            self._core.after_running(self._core.config.probe_timeout_min_s, judge, now=now)
+
+    def _judge_host(self, held: Suspicion, accepted: int, now: float) -> None:
+        """Continue or end a suspect's grace period, depending on the latest host check."""
+        if not self._is_current(held):
             return
-        if last is not None and not last.is_answered:
+        core, config = self._core, self._core.config
+        rounds = math.ceil(_GRACE_TIMEOUTS * held.shortest_s / config.probe_interval_s)
+        if held.has_host_accepted and accepted < rounds:
+            self._suspicions.restart(held, now=now)
+            if not accepted:
+                core.events.append(MemberSlow(held.member.node_id))
+            is_first_reporter = not accepted and held.member.state is MemberState.SUSPECT
+            if is_first_reporter or accepted == int(rounds * _GRACE_PING_SHARE):
+                self._begin(held.member, now=now)
+            again = partial(self._check_host, held, accepted + 1)
+            core.after_running(config.probe_interval_s - config.probe_timeout_min_s, again, now=now)
+            return
+        if accepted:
+            # Nodes that got an answer during the grace period need new reports.
+            held.reporters.clear()
+            self._suspicions.restart(held, now=now)
+        timeout_s = config.unresponsive_after_s * (self._score + 1) - config.probe_timeout_min_s
+        core.after_running(timeout_s, partial(self._suspicions.note_overdue, held), now=now)
+        self._check(held, now, is_first=True, is_host_up=held.has_host_accepted)
+
+    def _check(self, held: Suspicion, now: float, *, is_first: bool, is_host_up: bool) -> None:
+        """Probe a suspect. This runs at least four times before the suspicion times out.
+
+        If its host has accepted every connection, loss is unlikely, and fewer pings are sent.
+        """
+        if not self._is_current(held):
+            return
+        core, node_id = self._core, held.member.node_id
+        if not is_first:
             self._on_failure(node_id, now)
-        probe = self._begin(member, now=now)
-        wait_s = self._reachability.timeout_s(node_id)
-        self._core.timers.at(now + wait_s, partial(self._probe_indirectly, probe))
-        timeout_s = self._core.config.unresponsive_after_s * (self.health + 1)
-        self._core.timers.at(now + timeout_s, partial(self._note_overdue, probe))
-        scale = max(1.0, math.log10(len(self._core.members.live()) + 1))
-        pause_s = self._core.config.probe_interval_s * scale
-        self._core.timers.at(now + pause_s / 2, partial(self._ping_again, node_id))
-        self._core.timers.at(now + pause_s, partial(self._check, node_id, probe))
+        probe = self._begin(held.member, now=now)
+        wait_s = min(self._reachability.timeout_s(node_id), core.config.unresponsive_after_s / 2)
+        if is_first or not is_host_up:
+            core.after_running(wait_s, partial(self._probe_indirectly, probe), now=now)
+        pause_s = core.config.probe_interval_s * max(1.0, math.log10(len(core.members.live()) + 1))
+        if not is_host_up:
+            core.after_running(pause_s / 2, partial(self._ping_again, held), now=now)
+        again = partial(self._check, held, is_first=False, is_host_up=is_host_up)
+        core.after_running(pause_s, again, now=now)
 
-    def _note_overdue(self, probe: _Probe, _now: float) -> None:
-        self._suspicions.note_overdue(probe.target, sent_at=probe.sent_at)
-
-    def _ping_again(self, node_id: str, now: float) -> None:
+    def _ping_again(self, held: Suspicion, now: float) -> None:
         """Send a suspect an additional direct ping, to compensate for packet loss."""
-        member = self._core.members.get(node_id)
-        if member is not None and member.is_live and node_id in self._suspicions:
-            self._begin(member, now=now)
+        if self._is_current(held):
+            self._begin(held.member, now=now)
+
+    def _is_current(self, held: Suspicion) -> bool:
+        """Return whether a suspicion has not been ended by a response, a death or a departure."""
+        return self._suspicions.get(held.member.node_id) is held
 
 
 _SMOOTHING = 0.125

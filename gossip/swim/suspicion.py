@@ -2,7 +2,8 @@
 
 A timeout starts at its maximum, and shrinks as other members confirm the suspicion (LHA-Suspicion;
 Lifeguard, Dadgar et al. 2017, section IV-B). It pauses while this node receives no packets at all,
-because this node's own network may be at fault.
+because this node's own network may be at fault. It is measured in running time, and multiplied by
+the lag score plus 1, because a starved node's peers are probably starved too (see `timers.Lag`).
 
 Invariants:
     With n nodes, a timeout lasts at least `suspicion_multiplier` * max(1, log10 n) probe intervals,
@@ -19,13 +20,14 @@ from dataclasses import dataclass
 from functools import partial
 
 from gossip.core import Core
+from gossip.members import Member
 from gossip.views import ResponsivenessChanged
 
 
 class Isolation:
     """Accumulates the time during which this node received no packets from any live member.
 
-    The first `isolated_after_s` seconds of each gap are not counted.
+    The first `isolated_after_s` seconds of each gap are not counted. Times are running time.
     """
 
     __slots__ = ("_after_s", "_isolated_s", "_last_packet_at")
@@ -36,20 +38,12 @@ class Isolation:
         self._isolated_s = 0.0
 
     def note_packet(self, now: float) -> None:
-        """Record that a packet from a live member arrived at monotonic time `now`."""
+        """Record that a packet from a live member arrived at `now`."""
         self._isolated_s += self._silent_s(now)
         self._last_packet_at = now
 
-    def note_stall(self, lag_s: float) -> None:
-        """Do not count `lag_s` seconds as network silence, because this process was paused."""
-        if self._last_packet_at is not None:
-            self._last_packet_at += lag_s
-
     def isolated_s(self, now: float) -> float:
-        """Return the total seconds during which this node was cut off from all other members.
-
-        The total runs up to monotonic time `now`.
-        """
+        """Return the total seconds during which this node was cut off from all other members."""
         return self._isolated_s + self._silent_s(now)
 
     def _silent_s(self, now: float) -> float:
@@ -59,9 +53,13 @@ class Isolation:
 
 
 @dataclass(slots=True)
-class _Suspicion:
+class Suspicion:
+    """One period during which a member is suspected. Any response from the member ends it."""
+
+    member: Member
     reporters: set[str]
     started_at: float
+    """Running time at which the timeout started."""
     timer: int
     ends_at: float
     """Monotonic time at which the timer fires."""
@@ -70,11 +68,15 @@ class _Suspicion:
     longest_s: float
     isolated_s: float
     """This node's accumulated isolation time when the suspicion started."""
+    is_checked: bool = False
+    """Whether this node has started its own checks."""
+    has_host_accepted: bool = False
+    """Whether the member's host accepted the connection of the latest check."""
     is_unresponsive: bool = False
 
     def duration_s(self) -> float:
         """Return the timeout for the current number of confirmations, ignoring isolation."""
-        expected, found = self.expected_confirmations, len(self.reporters) - 1
+        expected, found = self.expected_confirmations, max(0, len(self.reporters) - 1)
         if expected < 1:
             return self.shortest_s
         share = math.log(found + 1) / math.log(expected + 1)
@@ -87,11 +89,15 @@ class Suspicions:
 
     def __init__(self, core: Core, on_death: Callable[[str, float], None]) -> None:
         self._core, self._on_death = core, on_death
-        self._held: dict[str, _Suspicion] = {}
+        self._held: dict[str, Suspicion] = {}
         self.isolation = Isolation(core.config.isolated_after_s)
 
     def __contains__(self, node_id: str) -> bool:
         return node_id in self._held
+
+    def get(self, node_id: str) -> Suspicion | None:
+        """Return the current suspicion of a member, or None if it is not suspected."""
+        return self._held.get(node_id)
 
     def add(self, node_id: str, reporter: str, *, now: float) -> bool:
         """Start a suspicion, or add a confirmation that shortens its timeout.
@@ -122,13 +128,12 @@ class Suspicions:
             if held.is_unresponsive:
                 self._core.events.append(ResponsivenessChanged(node_id, is_unresponsive=False))
 
-    def note_overdue(self, node_id: str, *, sent_at: float) -> None:
-        """Mark a suspect as unresponsive, unless it responded since monotonic time `sent_at`."""
-        held = self._held.get(node_id)
-        # Any response ends a suspicion, so a later start time indicates a new suspicion.
-        if held is not None and held.started_at <= sent_at and not held.is_unresponsive:
+    def note_overdue(self, held: Suspicion, _now: float) -> None:
+        """Mark a suspect as unresponsive, unless it has responded and thereby ended `held`."""
+        if self.get(held.member.node_id) is held:
             held.is_unresponsive = True
-            self._core.events.append(ResponsivenessChanged(node_id, is_unresponsive=True))
+            event = ResponsivenessChanged(held.member.node_id, is_unresponsive=True)
+            self._core.events.append(event)
 
     def is_unresponsive(self, node_id: str) -> bool:
         """Return whether a suspect has failed to answer this node's own probe in time."""
@@ -137,21 +142,17 @@ class Suspicions:
     def deadline(self, node_id: str) -> float | None:
         """Return the monotonic time at which a suspect will be declared dead unless it responds.
 
-        Returns None if the member is not suspected. Confirmations and isolation can move the
-        deadline.
+        Returns None if the member is not suspected. Confirmations, isolation, lag and the grace
+        period of a slow member can move the deadline.
         """
         held = self._held.get(node_id)
         return None if held is None else held.ends_at
 
-    def postpone(self, lag_s: float, *, now: float) -> None:
-        """Extend all suspicion timeouts by `lag_s`, the duration of a stall of this process.
-
-        `now` is the current monotonic time, in seconds.
-        """
-        self.isolation.note_stall(lag_s)
-        for node_id, held in self._held.items():
-            held.started_at += lag_s
-            self._arm(node_id, held, now=now)
+    def restart(self, held: Suspicion, *, now: float) -> None:
+        """Start a suspicion's timeout again at monotonic time `now`."""
+        held.started_at = now - self._core.lag.total_s
+        held.isolated_s = self.isolation.isolated_s(held.started_at)
+        self._arm(held.member.node_id, held, now=now)
 
     def _start(self, node_id: str, reporter: str, *, now: float) -> None:
         config = self._core.config
@@ -160,21 +161,22 @@ class Suspicions:
         shortest = max(config.suspicion_floor_s, config.suspicion_multiplier * scale)
         longest = shortest * config.suspicion_max_multiplier
         expected = max(0, min(config.suspicion_multiplier - 2, nodes - 2))
-        isolated_s = self.isolation.isolated_s(now)
-        held = _Suspicion({reporter}, now, 0, now, expected, shortest, longest, isolated_s)
+        member = self._core.members.known(node_id)
+        held = Suspicion(member, {reporter}, now, 0, now, expected, shortest, longest, 0.0)
         self._held[node_id] = held
         self._core.counters.suspicions += 1
-        self._arm(node_id, held, now=now)
+        self.restart(held, now=now)
 
-    def _arm(self, node_id: str, suspicion: _Suspicion, *, now: float) -> None:
+    def _arm(self, node_id: str, suspicion: Suspicion, *, now: float) -> None:
         self._core.timers.cancel(suspicion.timer)
         suspicion.ends_at = max(now, self._ends_at(suspicion, now=now))
         expire = partial(self._expire, node_id)
         suspicion.timer = self._core.timers.at(suspicion.ends_at, expire)
 
-    def _ends_at(self, suspicion: _Suspicion, *, now: float) -> float:
-        ends_at = suspicion.started_at + suspicion.duration_s()
-        isolated_s = self.isolation.isolated_s(now) - suspicion.isolated_s
+    def _ends_at(self, suspicion: Suspicion, *, now: float) -> float:
+        lag = self._core.lag
+        ends_at = suspicion.started_at + lag.total_s + suspicion.duration_s() * (lag.score + 1)
+        isolated_s = self.isolation.isolated_s(now - lag.total_s) - suspicion.isolated_s
         if isolated_s > 0 and any(other not in self._held for other in self._core.members.live()):
             return ends_at + min(isolated_s, suspicion.longest_s)
         return ends_at  # not isolated, or all live members are suspects
@@ -182,7 +184,7 @@ class Suspicions:
     def _expire(self, node_id: str, now: float) -> None:
         held = self._held[node_id]
         ends_at = self._ends_at(held, now=now)
-        if ends_at > now:  # ongoing isolation may extend the timeout further
+        if ends_at > now:  # ongoing isolation or lag may extend the timeout further
             held.ends_at = max(ends_at, now + self._core.config.probe_interval_s)
             held.timer = self._core.timers.at(held.ends_at, partial(self._expire, node_id))
             return

@@ -430,7 +430,7 @@ _GOSSIP_MESSAGES: tuple[Message, ...] = (
     Nack(8),
     Note(9, "topic", b"value"),
     Receipt(9, "topic"),
-    Suspect("b", 9, "a"),
+    Suspect("b", 9, "a", 7),
     Update("net", "a", Stamp(8, 1), Record("k", 3, 5, b"v", b"s" * 64)),
     Digest("net", DigestStage.COMPARE, 0, b"h" * 8),
     Digest("net", DigestStage.PULL, 0, b"", (DigestEntry("a", Stamp(8, 1), 3, 0),)),

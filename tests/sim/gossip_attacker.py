@@ -168,9 +168,13 @@ class Attacker:
     def _false_membership(self, victim: Node) -> list[Message]:
         """Return messages with false claims about the liveness and addresses of members."""
         rng, net, incarnation = self._rng, self._net, victim.protocol.identity[1]
+        serial = rng.getrandbits(32)
         lies: list[list[Message]] = [
-            [Suspect(victim.name, incarnation, name) for name in (NAME, *net.nodes, "nobody")],
-            [Suspect(node.name, node.protocol.identity[1], NAME) for node in net.up],
+            [
+                Suspect(victim.name, incarnation, name, serial)
+                for name in (NAME, *net.nodes, "nobody")
+            ],
+            [Suspect(node.name, node.protocol.identity[1], NAME, serial) for node in net.up],
             [Ack(rng.getrandbits(64)), Nack(rng.getrandbits(64)), Ping(1, is_suspect=True)],
             [PingRequest(1, victim.name, rng.randbytes(60))] * 20,
             [

@@ -130,8 +130,8 @@ def test_replayed_packets_do_not_revive_dead_member(seed: int) -> None:
 def test_repeated_suspect_messages_from_one_node_change_no_state(seed: int) -> None:
     world = World(seed)
     victim, *others = world.honest
-    suspect = Suspect(victim.name, victim.protocol.identity[1], NAME)
-    for _ in range(size(seed, 300, small=(5, 15), full_every=50)):
+    for serial in range(size(seed, 300, small=(5, 15), full_every=50)):
+        suspect = Suspect(victim.name, victim.protocol.identity[1], NAME, serial)
         for node in others:
             world.attacker.send(node.name, suspect)
         world.net.run(0.1)

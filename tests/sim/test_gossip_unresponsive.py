@@ -27,8 +27,18 @@ def test_all_nodes_notice_a_power_cut_within_three_seconds(seed: int) -> None:
     assert all(unresponsive(net, node.name) == {"n1"} for node in net.up)
 
 
+def test_hung_daemon_is_unresponsive_after_its_grace_period() -> None:
+    net = cluster(5, seed=1, config=GossipConfig.lan())
+    net.pause("n1")
+    net.run(9)
+    assert not any(unresponsive(net, node.name) for node in net.up)
+    net.run(2)
+    assert all(unresponsive(net, name) == {"n1"} for name in ("n0", "n2", "n3", "n4"))
+
+
 def test_member_is_responsive_again_after_one_ack() -> None:
     net = cluster(5, seed=1, config=GossipConfig.lan())
+    net.faults.streams = False  # the host seems to be down
     net.pause("n1")
     assert net.run(3, lambda: unresponsive(net, "n2") == {"n1"})
     net.resume("n1")
@@ -37,11 +47,15 @@ def test_member_is_responsive_again_after_one_ack() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_false_suspect_messages_make_no_member_unresponsive(seed: int) -> None:
+@pytest.mark.parametrize("do_hosts_accept", [False, True])
+def test_false_suspect_messages_make_no_member_unresponsive(
+    seed: int, do_hosts_accept: bool
+) -> None:
     world = World(seed)
-    for _ in range(40):
+    world.net.faults.streams = do_hosts_accept
+    for serial in range(40):
         for victim in world.honest:
-            suspect = Suspect(victim.name, victim.protocol.identity[1], NAME)
+            suspect = Suspect(victim.name, victim.protocol.identity[1], NAME, serial)
             for node in world.honest:
                 world.attacker.send(node.name, suspect)
         world.net.run(0.1)

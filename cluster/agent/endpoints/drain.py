@@ -88,7 +88,7 @@ class DrainTracker:
     def suspects(self, task: TaskId) -> frozenset[ScopeMember]:
         """Return the possibly failed nodes that may still send connections to a draining task.
 
-        These nodes are in gossip's SUSPECT state, and have not acknowledged the drain. Each is
+        These nodes are suspected in gossip, and have not acknowledged the drain. Each is
         paired with the network (an ID, or `ingress`) for which its acknowledgment is missing.
         """
         reading = self._reading()

@@ -55,7 +55,7 @@ class GossipView:
     )
     """The records that live nodes have published, by gossip scope (a network ID, or `ingress`)."""
     suspects: frozenset[NodeId] = frozenset()
-    """The live members that are in the SUSPECT state."""
+    """The live members that this or another node suspects."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,7 @@ class DecodedRecords:
     applied: Mapping[str, frozenset[NodeId]] = field(default_factory=dict[str, frozenset[NodeId]])
     """The nodes that acknowledge drains, by gossip scope (a network ID, or `ingress`)."""
     suspects: frozenset[NodeId] = frozenset()
-    """The live nodes that are in the SUSPECT state."""
+    """The live nodes that this or another node suspects."""
     lost: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
     """The nodes whose daemon is down but whose host still responds, with their data path addresses.
 

@@ -317,7 +317,7 @@ def _gossip_view(
     return GossipView(
         live={NodeId(m.node_id): m.data_address for m in members if is_live[m.node_id]},
         dead=frozenset(NodeId(m.node_id) for m in members if not is_live[m.node_id]),
-        suspects=frozenset(NodeId(m.node_id) for m in members if m.state is MemberState.SUSPECT),
+        suspects=frozenset(NodeId(m.node_id) for m in members if m.is_suspected),
         records=records,
     )
 

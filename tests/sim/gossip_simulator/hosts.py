@@ -92,6 +92,8 @@ class Node:
     """Network partition that the node is in. Packets between different partitions are dropped."""
     scopes: set[str] = field(default_factory=set[str])
     alarm_at: float = NEVER
+    deferrals: int = 0
+    """How often the overdue timers have waited for a buffered packet."""
     busy_until: float = 0.0
     is_serving: bool = False
     """Whether an event is scheduled to process the next packet in the inbox."""

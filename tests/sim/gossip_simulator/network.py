@@ -71,6 +71,8 @@ class SimNetwork:
         self.faults = Faults(loss=loss, duplicates=duplicates, latency_s=latency_s, streams=streams)
         self.service_s = service_s
         self.delivered = 0
+        self.host_checks = 0
+        """Number of connections that nodes opened to check the host of a suspect."""
         self.largest = 0
         """Size of the largest datagram sent so far, in bytes."""
         self.sent = Counter[str]()
@@ -203,7 +205,7 @@ class SimNetwork:
         self.nodes[name].is_paused = True
 
     def resume(self, name: str) -> None:
-        """Resume a paused node, which runs its overdue timers and then reads buffered packets."""
+        """Resume a paused node, which reads buffered packets and then runs its overdue timers."""
         node = self.nodes[name]
         node.is_paused = False
         self._set_alarm(node, node.protocol.next_timer())
@@ -317,6 +319,19 @@ class SimNetwork:
                 self._send(node, data, address)
         for push in protocol.streams_to_send():
             self._push(node, push)
+        for name, address in protocol.hosts_to_check().items():
+            self._check_host(node, name, address)
+
+    def _check_host(self, node: Node, name: str, address: Address) -> None:
+        """Simulate a TCP handshake, which the kernel of a paused or busy node also completes."""
+        self.host_checks += 1
+        other, faults = self._by_address.get(address), self.faults
+        if other is None or not faults.streams or node.is_blocked or other.is_blocked:
+            return
+        if self._passes(node, other) and self._passes(other, node):
+            there, back = faults.waits(self.rng), faults.waits(self.rng)
+            if there and back:
+                self.at(there[0] + back[0], partial(node.protocol.host_accepted, name))
 
     def _set_alarm(self, node: Node, due: float) -> None:
         node.alarm_at = due
@@ -333,6 +348,12 @@ class SimNetwork:
         if due > now:  # the timer behind this alarm was canceled
             self._set_alarm(node, due)
             return
+        if node.inbox and not node.is_blocked and node.deferrals < INBOX_MAX:
+            node.deferrals += 1
+            node.alarm_at = due  # as the transport does, read the waiting packets first
+            self._clock.at(max(now, node.busy_until) + node.service_s, self._wake, node, due)
+            return
+        node.deferrals = 0
         protocol.handle_timer(now=now)
         self._flush(node)
 

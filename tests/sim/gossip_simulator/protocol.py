@@ -22,10 +22,11 @@ class SimProtocol(GossipProtocol):
 
     @property
     def has_output(self) -> bool:
-        """Whether any events, datagrams or streams are waiting to be collected."""
+        """Whether any events, datagrams, streams or host checks are waiting to be collected."""
         outbox = self._outbox
         output: tuple[Collection[object], ...] = (
-            outbox.batches, outbox.forwarded, outbox.pushes, self._core.events, self._scopes.changed
+            outbox.batches, outbox.forwarded, outbox.pushes, outbox.host_checks,
+            self._core.events, self._scopes.changed,
         )  # fmt: skip
         return any(output)
 

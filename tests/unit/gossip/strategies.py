@@ -61,7 +61,7 @@ messages = st.one_of(
     st.builds(Nack, u64),
     st.builds(Note, u64, keys, st.binary(max_size=64)),
     st.builds(Receipt, u64, keys),
-    st.builds(Suspect, node_ids, u64, node_ids),
+    st.builds(Suspect, node_ids, u64, node_ids, u64),
     st.builds(Update, scopes, node_ids, stamps, records),
     digests,
     deltas,

@@ -232,10 +232,10 @@ def _with_two_insiders() -> tuple[SimProtocol, Insider, Insider]:
 
 def test_suspect_flood_does_not_block_reports_of_other_members() -> None:
     a, y, z = _with_two_insiders()
-    for _ in range(20):
-        z.send(a, *[Suspect("y", y.incarnation, "z")] * 50)
+    for first in range(0, 1000, 50):
+        z.send(a, *(Suspect("y", y.incarnation, "z", first + it) for it in range(50)))
     before = a.counters.suspicions
-    y.send(a, Suspect("z", z.incarnation, "y"))
+    y.send(a, Suspect("z", z.incarnation, "y", 0))
 
     assert a.counters.suspicions == before + 1
 

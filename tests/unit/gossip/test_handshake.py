@@ -106,9 +106,9 @@ def test_replayed_packets_change_no_state_after_restart(restarted: str) -> None:
     a.attach("net", now=0.0)
     if restarted == "both":
         b = make_protocol("b", "a", run=2)
-        for protocol in (a, b):
-            protocol.handle_timer(now=10.0)
-        exchange(a, b, now=10.0)
+        run(a, b, start=0.0, end=10.5)
+    else:
+        run(a, start=0.0, end=10.5, is_lost=True)
     before = (a.members(), a.records("net"), a.stats().records, a.stats().health)
     for packet in packets:
         for source in (address("b"), ELSEWHERE):

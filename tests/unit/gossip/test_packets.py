@@ -44,7 +44,7 @@ def test_encoded_messages_match_golden_bytes() -> None:
         Hello(8, "10.0.0.1", 7946, "::1", 2**64 - 1, 0),
         PingRequest(7, "b", b"p"),
         Nack(7),
-        Suspect("b", 9, "a"),
+        Suspect("b", 9, "a", 7),
         Update("net", "a", Stamp(8, 1), Record("k", 3, 5, b"v")),
         Digest("net", DigestStage.PULL, 0, b"h", (DigestEntry("a", Stamp(8, 1), 3, 2, 1),)),
         Delta("net", "a", Stamp(8, 1), 0, 3, 0, (Record("k", 3, 5, None),)),
@@ -54,8 +54,8 @@ def test_encoded_messages_match_golden_bytes() -> None:
 
     assert pack([encode(message) for message in batch]).hex() == (
         "9b930007c2920107970208a831302e302e302e31cd1f0aa33a3a31cfffffffffffffffff00940307a162c401"
-        "709204079405a16209a1619a06a36e6574a1610801a16b0305c40176c4009607a36e65740100c401689196a1"
-        "6108010302019a08a36e6574a16108010003009195a16b0305c0c400c0940907a174c40176930a07a174"
+        "709204079505a16209a161079a06a36e6574a1610801a16b0305c40176c4009607a36e65740100c401689196"
+        "a16108010302019a08a36e6574a16108010003009195a16b0305c0c400c0940907a174c40176930a07a174"
     )
 
 

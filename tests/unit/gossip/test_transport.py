@@ -1,14 +1,20 @@
-"""The gossip transport yields to the event loop between stream frames."""
+"""The gossip transport yields between stream frames, reads before timers, and checks hosts."""
 
 from __future__ import annotations
 
 import asyncio
+import socket
+import ssl
+from collections.abc import Callable
 from pathlib import Path
+
+import pytest
 
 from gossip.messages import Delta
 from gossip.packets import encode, pack
 from gossip.transport import Sockets, Transport
 from gossip.views import Event, RecordsChanged
+from tests.sim.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import make_protocol
 from tests.unit.gossip.peers import LOOPBACK, A, Z, contexts_of, send_stream
@@ -57,3 +63,59 @@ async def test_transport_yields_to_event_loop_between_frames(tmp_path: Path) -> 
     sockets.close()
 
     assert len(set(turns)) == _FRAMES
+
+
+async def _run_until(
+    protocol: SimProtocol, sockets: Sockets, is_done: Callable[[], object]
+) -> None:
+    """Run a transport whose clock stands at time 1, and close its sockets afterward."""
+    transport = Transport(
+        protocol,
+        sockets,
+        clock=lambda: 1.0,
+        wall=lambda: 1.0,
+        on_event=lambda _: None,
+        server_ssl=ssl.create_default_context,
+        client_ssl=ssl.create_default_context,
+        node_of_untrusted=lambda _: None,
+    )
+    async with asyncio.timeout(10), asyncio.TaskGroup() as group:
+        serving = group.create_task(transport.run())
+        while not is_done():
+            await asyncio.sleep(0)
+        serving.cancel()
+    sockets.close()
+
+
+async def test_overdue_timer_runs_after_queued_datagrams(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip.transport._BATCH", 4)
+    protocol, sockets = make_protocol("a"), Sockets(LOOPBACK)
+    read: list[int] = []
+
+    def handle_timer(**_: float) -> None:
+        read.append(protocol.counters.datagrams_in)
+
+    monkeypatch.setattr(protocol, "handle_timer", handle_timer)
+    with socket.socket(type=socket.SOCK_DGRAM) as sender:
+        for _ in range(100):
+            sender.sendto(b"x", ("127.0.0.1", sockets.port))
+    await _run_until(protocol, sockets, lambda: read)
+
+    assert read[0] == 100
+
+
+async def test_host_check_succeeds_without_the_daemon(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing serves the sockets of the stalled node, and the port of the stopped one is closed."""
+    protocol, sockets = make_protocol("a"), Sockets(LOOPBACK)
+    stalled, stopped = Sockets(LOOPBACK), Sockets(LOOPBACK)
+    checks = [{"stalled": ("127.0.0.1", stalled.port), "stopped": ("127.0.0.1", stopped.port)}]
+    stopped.close()
+    accepted: list[str] = []
+    monkeypatch.setattr(protocol, "hosts_to_check", lambda: checks.pop() if checks else {})
+    monkeypatch.setattr(protocol, "host_accepted", accepted.append)
+    await _run_until(protocol, sockets, lambda: accepted)
+
+    assert accepted == ["stalled"]
+    with pytest.raises(BlockingIOError):
+        stalled.tcp.accept()  # the check leaves no work for the daemon
+    stalled.close()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from gossip.messages import LEFT_KEY, NODES, MemberState, Ping, Stamp, Suspect
 from gossip.views import IdentityConflict, MemberChanged
 from tests.sim.gossip_simulator.protocol import SimProtocol
@@ -36,7 +38,7 @@ def _send_suspect(
     z: Insider, protocol: SimProtocol, subject: SimProtocol, reporter: str, now: float
 ) -> None:
     name, incarnation, _ = subject.identity
-    z.send(protocol, Suspect(name, incarnation, reporter), now=now)
+    z.send(protocol, Suspect(name, incarnation, reporter, round(10 * now)), now=now)
 
 
 def test_responsive_member_stays_alive_despite_suspect_messages() -> None:
@@ -76,20 +78,32 @@ def test_unresponsive_member_is_declared_dead_sooner_when_others_confirm() -> No
     assert found[1] < found[0]
 
 
-def test_probes_triggered_by_suspect_messages_are_rate_limited() -> None:
-    names = [chr(number) for number in range(1000, 1700)]
+def _flooded(members: int, *, now: float) -> SimProtocol:
+    """Return a node that was last run at time 0, after z has accused all its members at `now`."""
+    names = [chr(1000 + number) for number in range(members)]
     a, z = make_protocol("a"), Insider()
     a.set_members([*listed(names), *listed("z")], now=0.0)
     a.assume_alive([make_protocol(name) for name in names])
-    z.meet(a)
-    a.datagrams_to_send()
+    z.meet(a, now=0.0)
     incarnations = {view.node_id: view.incarnation for view in a.members()}
-    for _ in range(3):
-        z.send(a, *(Suspect(name, incarnations[name], "z") for name in names), now=1.0)
+    for serial in range(3):
+        z.send(a, *(Suspect(name, incarnations[name], "z", serial) for name in names), now=now)
+    return a
+
+
+def test_probes_triggered_by_suspect_messages_are_rate_limited() -> None:
+    a = _flooded(700, now=0.0)
 
     assert a.stats().counters.suspicions == 512
-    assert len(a.datagrams_to_send()) == 512, "each suspect is probed immediately"
+    assert len(a.hosts_to_check()) == 512, "each suspect is checked immediately"
     assert a.stats().suspect == 0
+
+
+@pytest.mark.parametrize("members", [20, 100])
+def test_lagging_node_limits_suspect_messages_of_all_senders_together(members: int) -> None:
+    from_one_sender = _flooded(members, now=1.2).counters.suspicions
+
+    assert 0 < from_one_sender * members <= 256
 
 
 def test_packets_from_unlisted_nodes_are_ignored() -> None:
@@ -176,7 +190,9 @@ def test_local_stall_makes_no_member_suspect() -> None:
 
     assert a.counters.stalls == 1
     assert a.stats().suspect == 0
-    assert a.stats().health == 1
+    assert a.stats().health == 7
+    run(a, b, start=60.0, end=72.0)
+    assert a.stats().health == 0
 
 
 def test_identity_conflict_is_reported_with_rate_limit() -> None:

@@ -76,8 +76,11 @@ def test_suspect_flag_in_ping_worsens_local_health_once_per_interval() -> None:
 
 def test_local_health_is_bounded_and_scales_interval_and_timeout() -> None:
     bench = Bench("bcd")
-    for _ in range(20):
-        bench.prober.stalled()
+    for second in range(-200, 0, 10):
+        bench.prober.handle_ping(
+            Ping(1, True), bench.core.members.known("b"), address("b"), now=second
+        )
+    bench.sent()
     assert bench.prober.health == 7
     bench.start_probe()
     bench.run_until(bench.now + 8 * CONFIG.probe_timeout_s - 0.01)
@@ -160,6 +163,18 @@ def test_member_is_relay_only_until_it_acks_directly() -> None:
 
     assert bench.paths == [(target, True), (target, False)]
     assert bench.failures == []
+
+
+def test_probe_is_extended_by_local_stall() -> None:
+    bench = Bench("b")
+    bench.start_probe()
+    bench.core.lag.note(bench.now + 0.5, now=bench.now + 10.5)
+    bench.timers.fire(bench.now + 10.5)
+    bench.run_until(bench.now + 10.99)
+    assert bench.failures == []
+    bench.run_until(bench.now + 11.0)
+
+    assert bench.failures == ["b"]
 
 
 def test_suspect_is_pinged_eight_times_before_timeout() -> None:

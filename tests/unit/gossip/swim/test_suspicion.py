@@ -57,7 +57,8 @@ def test_cleared_suspicion_does_not_end_a_later_one_early() -> None:
 def test_suspicion_is_extended_by_local_stall() -> None:
     bench = Bench("b")
     bench.suspect("b")
-    bench.suspicions.postpone(50.0, now=50.0)
+    bench.core.lag.note(0.0, now=50.0)
+    bench.core.lag.score = 0
     bench.run_until(100.0)
 
     bench.assert_only_death("b", 54.0)
@@ -77,13 +78,26 @@ def test_isolation_counts_only_time_beyond_threshold(silences: list[float], rest
     assert isolation.isolated_s(now + rest) == pytest.approx(sum(lost), abs=1e-9)
 
 
-def test_local_stall_does_not_count_as_isolation() -> None:
-    isolation = Isolation(_AFTER_S)
-    isolation.note_packet(1.0)
-    isolation.note_stall(50.0)
+def test_suspicion_is_multiplied_by_recent_lag() -> None:
+    bench = Bench("b")
+    bench.core.lag.note(0.0, now=1.0)
+    bench.suspect("b", now=1.0)
+    bench.run_until(100.0)
 
-    assert isolation.isolated_s(53.0) == 0
-    assert isolation.isolated_s(55.0) == pytest.approx(2.0)
+    bench.assert_only_death("b", 1.0 + 3 * 4.0)
+
+
+def test_local_stall_does_not_count_as_isolation() -> None:
+    bench = Bench("bcdefgh")
+    bench.suspicions.isolation.note_packet(0.0)
+    bench.suspect("b")
+    bench.core.lag.note(0.0, now=50.0)
+    bench.core.lag.score = 0
+    for second in range(50):
+        bench.suspicions.isolation.note_packet(second)
+        bench.run_until(51.0 + second)
+
+    bench.assert_only_death("b", 50.0 + 24.0)
 
 
 def test_suspicion_is_extended_by_isolation_time() -> None:
