@@ -588,7 +588,7 @@ def test_abandoned_start_does_not_run_later(tmp_path: Path) -> None:
     with zygotes:
         zygote = subprocess.Popen([sys.executable, "-c", program], stdin=zygotes.fileno(), cwd=ROOT)
     with control, theirs:
-        socket.send_fds(control, [b"x"], [theirs.fileno()])
+        socket.send_fds(control, [b"\0"], [theirs.fileno()])
     with ours:
         ours.settimeout(10)
         assert ours.recv(100) == b""  # no process holds the other end

@@ -45,7 +45,7 @@ DESCRIPTORS = 5
 They are a socket connected to the daemon, a pidfd of the task's supervisor process (shim), and the
 command's standard input, output and error.
 """
-REQUEST = b"x"
+REQUEST = b"e"
 """The message that makes the zygote fork an exec server instead of a shim."""
 _READ_BYTES_MAX = 4096
 _VISIBLE_NAMESPACES = CLONE_NEWNS | CLONE_NEWNET
