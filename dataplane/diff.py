@@ -18,12 +18,15 @@ was interrupted.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TypeVar
 
 from dataplane.access import Access
 from dataplane.addressing import Address, address_order
 from dataplane.guests import GuestState
-from dataplane.plan import Peer, Protocol, RemoteEndpoint, VirtualService
+from dataplane.memo import differing
+from dataplane.plan import Peer, Protocol, PublishedPort, RemoteEndpoint, VirtualService
 from dataplane.policy import Policy, SourceFilter, revoked
 from dataplane.state import (
     Base,
@@ -36,6 +39,8 @@ from dataplane.state import (
     Segment,
     Uplink,
 )
+
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,20 +319,31 @@ Operation = (
 
 def operations(found: NodeState, desired: NodeState) -> tuple[Operation, ...]:
     """Return the operations that turn the state `found` into `desired`, in execution order."""
-    early, late = _removals(found, desired)
+    changed = _without_shared(desired, found)
+    early, late = _removals(found, desired, changed)
     return (
         *early,
-        *_policies(found, desired),
+        *_policies(found, changed),
         *_encryption(found, desired),
         *_base(found, desired),
-        *_networks(found, desired),
-        *_sandboxes(found, desired),
-        *_services(found, desired),
+        *_networks(found, changed),
+        *_sandboxes(found, changed),
+        *_services(found, changed),
         *_rules(found, desired),
-        *_guests(found, desired),
+        *_guests(found, changed),
         *_flows(found, desired),
         *late,
     )
+
+
+def _without_shared(state: NodeState, other: NodeState) -> NodeState:
+    """Return `state` without the networks and sandboxes that are the same objects in `other`."""
+
+    def own(ours: Mapping[str, _T], theirs: Mapping[str, _T]) -> dict[str, _T]:
+        return {key: it for key, it in ours.items() if key not in theirs or theirs[key] is not it}
+
+    networks, sandboxes = own(state.networks, other.networks), own(state.sandboxes, other.sandboxes)
+    return replace(state, networks=networks, sandboxes=sandboxes)
 
 
 def forbidden_flows(enforced: IngressRules | None, installed: IngressRules) -> list[Operation]:
@@ -341,7 +357,7 @@ def forbidden_flows(enforced: IngressRules | None, installed: IngressRules) -> l
     """
     before, after = (
         {(it.protocol, it.port, it.access) for it in ports if it.access.is_restricted}
-        for ports in (() if enforced is None else enforced.ports, installed.ports)
+        for ports in differing(() if enforced is None else enforced.ports, installed.ports)
     )
     return [ResetForbidden(installed.base, frozenset(after - before))] if after - before else []
 
@@ -452,14 +468,19 @@ def _flows(found: NodeState, desired: NodeState) -> list[Operation]:
     flushes: list[Operation] = []
     gone = sorted(_gone_endpoints(found, desired), key=lambda it: (it[0], address_order(it[1])))
     released = _released_flows(found, desired)
+    known: dict[tuple[int, int], tuple[list[Flow], frozenset[Address]]] = {}
     for name, sandbox in desired.sandboxes.items():
         before = found.sandboxes.get(name)
-        if before is None:
+        if before is None or (before is sandbox and not gone and not released):
             continue
-        moved = _datagram_flows(before.services or (), sandbox.services or ())
+        key = (id(before.services), id(sandbox.services))
+        if key not in known:  # sandboxes on the same networks share their services
+            old, new = differing(before.services or (), sandbox.services or ())
+            known[key] = _datagram_flows(old, new), _served(new) - _served(old)
+        moved, vips = known[key]
         if flows := [flow for flow in moved if flow.backend not in desired.avoided] + released:
             flushes.append(FlushFlows(name, tuple(flows)))
-        if vips := _served(sandbox.services) - _served(before.services):
+        if vips:
             flushes.append(FlushUnbalanced(name, vips=vips))
         flows = [
             Flow(address)
@@ -471,10 +492,11 @@ def _flows(found: NodeState, desired: NodeState) -> list[Operation]:
         ]
         if flows:
             flushes.append(FlushRemovedBackends(name, tuple(flows)))
+    were, will_be = differing(*(it.rules.ports if it.rules else () for it in (found, desired)))
     moved = _port_flows(found.rules, desired.rules)
     if flows := [flow for flow in moved if flow.backend not in desired.avoided] + released:
         flushes.append(FlushFlows(None, tuple(flows)))
-    if ports := _served_ports(desired.rules) - _served_ports(found.rules):
+    if ports := _served_ports(will_be) - _served_ports(were):
         flushes.append(FlushUnbalanced(None, ports=frozenset(port for port, _ in ports)))
     return flushes
 
@@ -490,13 +512,12 @@ def _released_flows(found: NodeState, desired: NodeState) -> list[Flow]:
     return [Flow(address, None, Protocol.UDP) for address in sorted(released, key=address_order)]
 
 
-def _served(services: tuple[VirtualService, ...] | None) -> frozenset[Address]:
-    return frozenset(service.vip for service in services or () if service.backends)
+def _served(services: Sequence[VirtualService]) -> frozenset[Address]:
+    return frozenset(service.vip for service in services if service.backends)
 
 
-def _served_ports(rules: IngressRules | None) -> set[tuple[int, tuple[str, ...]]]:
+def _served_ports(ports: Sequence[PublishedPort]) -> set[tuple[int, tuple[str, ...]]]:
     """Return the UDP ports that have backends, each with the addresses at which it is served."""
-    ports = () if rules is None else rules.ports
     return {
         (p.port, p.access.addresses) for p in ports if p.protocol is Protocol.UDP and p.backends
     }
@@ -504,13 +525,16 @@ def _served_ports(rules: IngressRules | None) -> set[tuple[int, tuple[str, ...]]
 
 def _gone_endpoints(found: NodeState, desired: NodeState) -> set[tuple[str, Address]]:
     """Return the (network ID, address) pairs of the endpoints that no longer exist on any node."""
-    gone = _local_endpoints(found) - _local_endpoints(desired)
-    for name, network in found.networks.items():
+    kept_interfaces = {name: it.interfaces for name, it in desired.sandboxes.items()}
+    gone = _local_endpoints(
+        [it for name, it in found.sandboxes.items() if it.interfaces != kept_interfaces.get(name)]
+    )
+    for name, network in _without_shared(found, desired).networks.items():
         kept = desired.networks.get(name, NetworkState(None)).remotes
         gone |= {(name, remote.address) for remote in network.remotes - kept}
     if not gone:
         return gone
-    # An endpoint that moved to another node still exists.
+    # An endpoint that moved to another node or sandbox still exists.
     return gone - endpoints(desired)
 
 
@@ -521,13 +545,13 @@ def endpoints(state: NodeState) -> set[tuple[str, Address]]:
         for name, network in state.networks.items()
         for remote in network.remotes
     }
-    return remotes | _local_endpoints(state)
+    return remotes | _local_endpoints(state.sandboxes.values())
 
 
-def _local_endpoints(state: NodeState) -> set[tuple[str, Address]]:
+def _local_endpoints(sandboxes: Iterable[SandboxState]) -> set[tuple[str, Address]]:
     return {
         (interface.network, address)
-        for sandbox in state.sandboxes.values()
+        for sandbox in sandboxes
         for interface in sandbox.interfaces.values()
         if isinstance(interface, Port)
         for address in interface.addresses
@@ -535,11 +559,9 @@ def _local_endpoints(state: NodeState) -> set[tuple[str, Address]]:
 
 
 def _datagram_flows(
-    before: tuple[VirtualService, ...], after: tuple[VirtualService, ...]
+    before: Sequence[VirtualService], after: Sequence[VirtualService]
 ) -> list[Flow]:
     """Return the UDP flows to removed backends. TCP connections may finish during the drain."""
-    if before is after:
-        return []
     left = {service.vip: service.backends for service in after}
     return [
         Flow(backend, service.vip, Protocol.UDP)
@@ -550,27 +572,28 @@ def _datagram_flows(
 
 
 def _port_flows(before: IngressRules | None, after: IngressRules | None) -> list[Flow]:
-    if before is None or before is after:
+    if before is None:
         return []
-    left = (
-        {}
-        if after is None
-        else {(p.protocol, p.port): {*after.destinations(p)} for p in after.ports}
-    )
+    were, will_be = before.ports, after.ports if after else ()
+    if after and after.base == before.base:  # otherwise, the same port has other destinations
+        were, will_be = map(tuple, differing(were, will_be))
+    left = {(p.protocol, p.port): {*after.destinations(p)} for p in will_be if after}
     return [
         Flow(address, None, port.protocol, target)
-        for port in before.ports
+        for port in were
         if port.protocol is Protocol.UDP or after is None  # `DropPeers` handles dead nodes
         for address, target in before.destinations(port)
         if (address, target) not in left.get((port.protocol, port.port), ())
     ]
 
 
-def _removals(found: NodeState, desired: NodeState) -> tuple[list[Operation], list[Operation]]:
+def _removals(
+    found: NodeState, desired: NodeState, changed: NodeState
+) -> tuple[list[Operation], list[Operation]]:
     """Return the removals to run first, because their VNI or address is reused, and last."""
     claimed = {
         interface.address
-        for name, sandbox in desired.sandboxes.items()
+        for name, sandbox in changed.sandboxes.items()
         for interface in sandbox.interfaces.values()
         if name not in found.sandboxes or found.sandboxes[name].interfaces != sandbox.interfaces
     }
@@ -591,9 +614,9 @@ def _removals(found: NodeState, desired: NodeState) -> tuple[list[Operation], li
         if names:
             removals.append(RemoveSandboxes(tuple(sorted(names))))
     for name, network in found.networks.items():
-        if name in desired.networks:
+        if name in changed.networks:
             late.extend(_dropped_remotes(name, network, desired.networks[name]))
-        else:
+        elif name not in desired.networks:
             is_early = network.segment is not None and network.segment.vni in vnis
             (early if is_early else late).append(RemoveNetwork(name))
     if desired.encryption is None and found.encryption is not None:
@@ -603,7 +626,7 @@ def _removals(found: NodeState, desired: NodeState) -> tuple[list[Operation], li
             late.insert(0, RemoveBase())
     else:
         moved = {peer.index for peer in desired.peers}
-        dropped = tuple(peer for peer in found.peers if peer.index not in moved)
+        dropped = [peer for peer in found.peers if peer.index not in moved]
         if dropped:
             late.append(DropPeers(desired.base, tuple(sorted(dropped, key=_by_index))))
     return early, late
@@ -611,6 +634,8 @@ def _removals(found: NodeState, desired: NodeState) -> tuple[list[Operation], li
 
 def _dropped_remotes(name: str, found: NetworkState, desired: NetworkState) -> list[Operation]:
     surplus = found.remotes - desired.remotes
+    if not surplus:
+        return []
     addresses = {remote.address for remote in surplus} - {r.address for r in desired.remotes}
     macs = {remote.mac for remote in surplus} - {remote.mac for remote in desired.remotes}
     if not addresses and not macs:

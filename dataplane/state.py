@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from ipaddress import IPv4Network, IPv6Address, IPv6Interface, IPv6Network
+from operator import attrgetter
 
 from dataplane.addressing import (
     INGRESS_VNI,
@@ -24,6 +25,7 @@ from dataplane.addressing import (
 from dataplane.affinity import score
 from dataplane.dual_stack import SubnetPair
 from dataplane.guests import GuestState
+from dataplane.memo import Memo
 from dataplane.plan import (
     IPV6_EXTRA_BYTES,
     OVERLAY_MTU,
@@ -37,7 +39,9 @@ from dataplane.plan import (
     PublishedPort,
     RemoteEndpoint,
     Sandbox,
+    Underlay,
     VirtualService,
+    WireGuardConfig,
 )
 from dataplane.policy import BridgePort, Policy, SourceCheck, SourceFilter, with_ipv6
 
@@ -286,7 +290,7 @@ class NodeState:
 def desired_state(
     plan: NodePlan,
     uplink_mtu: int = OVERLAY_MTU,
-    previous: NodeState | None = None,
+    memo: Memo | None = None,
     host_forwarding: HostForwarding = _NO_FORWARDING,
     host_forwarding6: HostForwarding = _NO_FORWARDING,
 ) -> NodeState:
@@ -296,15 +300,22 @@ def desired_state(
         plan: The node's plan.
         uplink_mtu: MTU in bytes of the uplinks and the ingress VXLAN device, before any encryption
             overhead.
-        previous: An earlier state. Its unchanged parts are reused, which speeds up comparing the
-            two.
+        memo: The results of the previous call. The parts of the state that have not changed are
+            the same objects as then, and cost almost nothing here and in `dataplane.diff`.
         host_forwarding: The host's own IPv4 forwarding settings.
         host_forwarding6: The host's own IPv6 forwarding settings.
     """
-    underlay = plan.underlay
-    if underlay is None:
-        return NodeState()
-    base = Base(
+    memo = memo or Memo()
+    state = NodeState()
+    if plan.underlay is not None:
+        base = memo.call("", _base, plan.underlay, uplink_mtu)
+        state = _node_state(plan, base, memo, (host_forwarding, host_forwarding6))
+    memo.end_round()
+    return state
+
+
+def _base(underlay: Underlay, uplink_mtu: int) -> Base:
+    return Base(
         underlay.index,
         underlay.address,
         underlay.vxlan_port,
@@ -314,52 +325,90 @@ def desired_state(
         underlay.ingress_mtu,
         pool6=underlay.pool6,
     )
-    networks = {network.id: network for network in plan.networks}
-    known = NodeState() if previous is None else previous
-    services = _ServicesByNetworks(networks, known)
-    peers = frozenset(peer for peer in plan.peers if peer.index != underlay.index)
-    routed = {s.gateway_address: s for s in plan.sandboxes if s.gateway_address is not None}
-    proxy = {(ingress_address(base.index, base.pool), *port) for port in plan.proxy_ports}
-    backends = {(a, *port) for a, sandbox in routed.items() for port in sandbox.backend_ports}
+
+
+def _node_state(
+    plan: NodePlan, base: Base, memo: Memo, forwarding: tuple[HostForwarding, HostForwarding]
+) -> NodeState:
+    settings = {it.id: it for it in memo.map("", _settings, plan.networks)}
+    services = _ServicesByNetworks(plan.networks, memo)
+    attached: dict[str, list[Sandbox]] = {name: [] for name in settings}
+    sandboxes: dict[str, SandboxState] = {}
+    for sandbox in plan.sandboxes:
+        own = {it.network: settings[it.network] for it in sandbox.interfaces}
+        for name in own:
+            attached[name].append(sandbox)
+        state = memo.call(sandbox.id, _sandbox, sandbox, own, base)
+        sandboxes[sandbox.id] = memo.call(sandbox.id, _with_services, state, services.of(sandbox))
+    networks: dict[str, NetworkState] = {}
+    for network in plan.networks:
+        name = network.id
+        segment = memo.call(name, _segment, settings[name], base)
+        remotes = memo.map(name, _in_both_families, network.remotes, network.dual_stack)
+        source_filter = memo.call(name, _source_filter, settings[name], attached[name])
+        networks[name] = memo.call(name, _network, segment, remotes, source_filter)
+    members = [
+        memo.call(it.id, _members, it.remotes, it.vni) for it in plan.networks if it.is_encrypted
+    ]
+    rules = replace(
+        memo.call("", _rules, base, plan.peers, plan.sandboxes, plan.proxy_ports),
+        ports=tuple(sorted(plan.ports, key=attrgetter("protocol", "port"))),
+        vnis=frozenset({network.vni for network in plan.networks if not network.is_encrypted}),
+        host_forwarding=forwarding[0],
+        host_forwarding6=forwarding[1],
+        tls_nodes=plan.tls_nodes,
+        excluded_nodes=plan.excluded_nodes,
+    )
     return NodeState(
         base=base,
-        peers=_inside_tunnels(peers) if base.is_encrypted else peers,
-        networks={
-            network.id: NetworkState(
-                _segment(network, base),
-                _shared_remotes(network, known),
-                _source_filter(network, plan.sandboxes),
-            )
-            for network in networks.values()
-        },
-        sandboxes={
-            sandbox.id: SandboxState(
-                _interfaces(sandbox, networks, base),
-                services.of(sandbox),
-                _policy(sandbox, networks),
-                _guest(sandbox, networks, base),
-                sandbox.has_user_namespace,
-                sandbox.is_writable,
-            )
-            for sandbox in plan.sandboxes
-        },
-        rules=IngressRules(
-            base,
-            peers,
-            tuple(sorted(plan.ports, key=lambda port: (port.protocol, port.port))),
-            frozenset(network.vni for network in plan.networks if not network.is_encrypted),
-            frozenset((a, *port) for a, sandbox in routed.items() for port in sandbox.ingress_ports)
-            | proxy,
-            frozenset(a for a, sandbox in routed.items() if sandbox.allows_link_local),
-            host_forwarding,
-            host_forwarding6,
-            proxy_targets=frozenset(backends | proxy),
-            tls_nodes=plan.tls_nodes,
-            excluded_nodes=plan.excluded_nodes,
-        ),
-        encryption=_encryption(plan, base),
+        peers=memo.call("", _inside_tunnels, rules.peers) if base.is_encrypted else rules.peers,
+        networks=networks,
+        sandboxes=sandboxes,
+        rules=rules,
+        encryption=memo.call("", _encryption, plan.encryption, plan.peers, members, base),
         avoided=_avoided(plan, base),
     )
+
+
+def _settings(network: Network) -> Network:
+    """Return a network without the fields that change whenever one of its tasks does."""
+    return replace(network, remotes=(), services=(), names=(), pointers=(), ipv4_only=frozenset())
+
+
+def _rules(
+    base: Base,
+    peers: Iterable[Peer],
+    sandboxes: Iterable[Sandbox],
+    proxy_ports: Iterable[tuple[Protocol, int]],
+) -> IngressRules:
+    """Return the part of the rules that describes other nodes and local tasks."""
+    routed = {s.gateway_address: s for s in sandboxes if s.gateway_address is not None}
+    proxy = {(ingress_address(base.index, base.pool), *port) for port in proxy_ports}
+    published = {(a, *port) for a, sandbox in routed.items() for port in sandbox.ingress_ports}
+    backends = {(a, *port) for a, sandbox in routed.items() for port in sandbox.backend_ports}
+    return IngressRules(
+        base,
+        frozenset(peer for peer in peers if peer.index != base.index),
+        ports=(),
+        ingress_targets=frozenset(published | proxy),
+        link_local_clients=frozenset(a for a, it in routed.items() if it.allows_link_local),
+        proxy_targets=frozenset(backends | proxy),
+    )
+
+
+def _sandbox(sandbox: Sandbox, networks: Mapping[str, Network], base: Base) -> SandboxState:
+    return SandboxState(
+        _interfaces(sandbox, networks, base),
+        None,
+        _policy(sandbox, networks),
+        _guest(sandbox, networks, base),
+        sandbox.has_user_namespace,
+        sandbox.is_writable,
+    )
+
+
+def _with_services(state: SandboxState, services: tuple[VirtualService, ...]) -> SandboxState:
+    return replace(state, services=services)
 
 
 def _dual_stack(sandbox: Sandbox, network: Network) -> SubnetPair | None:
@@ -385,23 +434,27 @@ def _inside_tunnels(peers: Iterable[Peer]) -> frozenset[Peer]:
     return frozenset(Peer(peer.index, wireguard_address(peer.index)) for peer in peers)
 
 
-def _encryption(plan: NodePlan, base: Base) -> EncryptionState | None:
-    if plan.encryption is None:
+def _members(remotes: Iterable[RemoteEndpoint], vni: int) -> set[tuple[Address, int]]:
+    return {(remote.tunnel, vni) for remote in remotes}
+
+
+def _encryption(
+    config: WireGuardConfig | None,
+    peers: Iterable[Peer],
+    by_network: Iterable[set[tuple[Address, int]]],
+    base: Base,
+) -> EncryptionState | None:
+    if config is None:
         return None
-    members = {
-        (remote.tunnel, network.vni)
-        for network in plan.networks
-        if network.is_encrypted
-        for remote in network.remotes
-    }
+    members = set[tuple[Address, int]]().union(*by_network)
     if base.is_encrypted:
-        members |= {(peer.address, INGRESS_VNI) for peer in _inside_tunnels(plan.peers)}
+        members |= {(peer.address, INGRESS_VNI) for peer in _inside_tunnels(peers)}
     return EncryptionState(
         address=wireguard_address(base.index),
-        port=plan.encryption.port,
+        port=config.port,
         mtu=base.mtu + VXLAN_BYTES - WIREGUARD_OVERHEAD_BYTES,
         vxlan_port=base.port,
-        peers=frozenset(plan.encryption.peers),
+        peers=frozenset(config.peers),
         members=frozenset(members),
         is_over_ipv6=isinstance(base.address, IPv6Address),
     )
@@ -418,13 +471,13 @@ class _ServicesByNetworks:
     A sandbox is a single client, so a sticky service is reduced to the one backend that it uses.
     """
 
-    def __init__(self, networks: Mapping[str, Network], previous: NodeState) -> None:
-        self._networks = networks
-        self._previous = previous.sandboxes
+    def __init__(self, networks: Iterable[Network], memo: Memo) -> None:
+        self._networks = {network.id: network for network in networks}
+        self._memo = memo
         self._known: dict[object, tuple[VirtualService, ...]] = {}
         self._sticky = {
             key: [it for it in network.services if it.balancing.is_sticky and it.backends]
-            for key, network in networks.items()
+            for key, network in self._networks.items()
         }
 
     def of(self, sandbox: Sandbox) -> tuple[VirtualService, ...]:
@@ -437,19 +490,22 @@ class _ServicesByNetworks:
         }
         key = (networks, sandbox.has_ipv6, *chosen.values())
         if key not in self._known:
-            services = tuple(
+            services = [
                 replace(it, backends=(chosen[it.vip],))
                 if it.balancing.is_sticky and it.backends
                 else it
                 for network in networks
                 for it in self._networks[network].services
-            )
-            pairs = filter(None, (_dual_stack(sandbox, self._networks[it]) for it in networks))
-            services += tuple(it.to_ipv6(p) for p in pairs for it in services if it.vip in p.ipv4)
-            before = self._previous.get(sandbox.id)
-            is_equal = before is not None and before.services == services
-            self._known[key] = (before.services or ()) if before and is_equal else services
+            ]
+            twins: list[VirtualService] = []
+            for pair in filter(None, (_dual_stack(sandbox, self._networks[it]) for it in networks)):
+                twins += filter(None, self._memo.map((key, pair), _twin, services, pair))
+            self._known[key] = self._memo.call(key, tuple, services + twins)
         return self._known[key]
+
+
+def _twin(service: VirtualService, pair: SubnetPair) -> VirtualService | None:
+    return service.to_ipv6(pair) if service.vip in pair.ipv4 else None
 
 
 def _source_filter(network: Network, sandboxes: Iterable[Sandbox]) -> SourceFilter | None:
@@ -466,12 +522,16 @@ def _source_filter(network: Network, sandboxes: Iterable[Sandbox]) -> SourceFilt
     return SourceFilter(ports) if any(it.check is not SourceCheck.OFF for it in ports) else None
 
 
-def _shared_remotes(network: Network, previous: NodeState) -> frozenset[RemoteEndpoint]:
-    remotes = frozenset(network.remotes)
-    if (pair := network.dual_stack) is not None:
-        remotes |= {replace(it, address=pair.to_ipv6(it.address)) for it in network.remotes}
-    before = previous.networks.get(network.id)
-    return before.remotes if before is not None and before.remotes == remotes else remotes
+def _in_both_families(remote: RemoteEndpoint, pair: SubnetPair | None) -> set[RemoteEndpoint]:
+    twins = () if pair is None else (replace(remote, address=pair.to_ipv6(remote.address)),)
+    return {remote, *twins}
+
+
+def _network(
+    segment: Segment, remotes: Iterable[set[RemoteEndpoint]], source_filter: SourceFilter | None
+) -> NetworkState:
+    # A union of sets does not hash their elements again.
+    return NetworkState(segment, frozenset[RemoteEndpoint]().union(*remotes), source_filter)
 
 
 def _network_mtu(network: Network, base: Base) -> int:

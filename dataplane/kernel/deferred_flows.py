@@ -59,6 +59,12 @@ class DeferredFlows:
             del self._flows[next(iter(self._flows))]
             self.dropped += 1
 
+    def discard(self, operations: Iterable[FlushUnbalanced]) -> None:
+        """Discard queued flushes, except those that have been merged with others."""
+        for operation in operations:
+            if self._unbalanced.get(operation.sandbox) == operation:
+                del self._unbalanced[operation.sandbox]
+
     def _add_unbalanced(self, operation: FlushUnbalanced) -> None:
         name = operation.sandbox
         before = self._unbalanced.get(name, FlushUnbalanced(name))

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import socket
 import threading
 import time
@@ -66,6 +67,7 @@ from dataplane.kernel.repairs import SandboxRepairs
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import NftError, find_nft
 from dataplane.kernel.watch import Drift, DriftWatcher
+from dataplane.memo import Memo
 from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, VXLAN_BYTES, NodePlan
 from dataplane.state import IngressRules, NodeState, Port, SandboxState, Uplink, desired_state
 
@@ -122,6 +124,7 @@ class KernelDriver:
         """The node's current state, or None if it must be read from the kernel."""
         self._sandboxes: Mapping[str, SandboxState] = {}
         """The sandboxes as last configured. Unlike `_state`, this survives an external change."""
+        self._memo = Memo()
         self._repairs = SandboxRepairs()
         self._shares = SandboxShares(NodeState(), (), self.sandbox_path)
         self._reading_s = 0.0
@@ -409,7 +412,8 @@ class KernelDriver:
             todo = tuple(
                 o for o in operations(found, desired) if getattr(o, "sandbox", None) not in held
             )
-            self._deferred.add((o for o in todo if isinstance(o, _Deferred)), desired)
+            deferred = [o for o in todo if isinstance(o, _Deferred)]
+            self._deferred.add(deferred, desired)
             todo = tuple(o for o in todo if not isinstance(o, _Deferred))
             kept = _kept_interfaces(found, desired, held, writable, is_observed=is_observed)
             try:
@@ -418,6 +422,7 @@ class KernelDriver:
             except OSError as error:
                 raise DriverError(f"failed to disconnect a sandbox: {error}") from error
             failures.sandboxes.update(held)
+            self._deferred.discard(executor.needless(deferred))
             # Guests are verified after every observation, whether or not they have changed.
             todo = tuple(o for o in todo if not (is_observed and isinstance(o, ConnectGuest)))
             if is_observed and plan == self._plan:
@@ -425,6 +430,7 @@ class KernelDriver:
             if any(isinstance(operation, SetEncryption | RemoveEncryption) for operation in todo):
                 self._tunnel_key = self._read_tunnel_key()
             self._remember(plan, desired, failures, writable | failed_before)
+            self._skip_own_changes(is_observed=is_observed)
             before = self._stats
             self._stats = replace(
                 before,
@@ -434,16 +440,12 @@ class KernelDriver:
                 observations=before.observations + int(is_observed),
                 last_apply_ms=(time.perf_counter() - started) * 1e3,
             )
-            if failures.node:
-                more = len(failures.node) - _ERRORS_SHOWN_MAX
-                suffix = f"; and {more} more" if more > 0 else ""
-                raise DriverError("; ".join(failures.node[:_ERRORS_SHOWN_MAX]) + suffix)
             return _apply_result(failures, desired, unsupported)
 
     def _remember(
         self, plan: NodePlan, desired: NodeState, failures: OperationFailures, suspects: set[str]
     ) -> None:
-        """Cache the result of an `apply`, and discard the notifications that it has caused.
+        """Cache the result of an `apply`.
 
         If a sandbox outside `suspects` has failed, the cause may be elsewhere on the node, so the
         next `apply` reads everything.
@@ -453,15 +455,18 @@ class KernelDriver:
         self._plan = plan if len(failures) == len(failures.sandboxes) else None
         if self._plan is not None and failures.sandboxes.keys() <= suspects:
             self._state = desired
+
+    def _skip_own_changes(self, *, is_observed: bool) -> None:
+        """Discard the notifications that an `apply` has caused, and watch its new namespaces."""
         nft = self._prepare().nft
         if (watch := self._watch) is not None:
-            watch.follow()
+            watch.follow(may_be_replaced=is_observed)
             watch.skip(nft.written, is_nft_in_process=nft.is_in_process)
         nft.written.clear()
 
     def _confine(self, plan: NodePlan) -> set[str]:
         """Return the writable sandboxes, including unplanned ones, and confine nftables there."""
-        pinned = set(filter(None, map(names.sandbox_of, self._directory.iterdir())))
+        pinned = names.sandboxes_among(os.listdir(self._directory))  # noqa: PTH208 - for speed
         writable = pinned - {it.id for it in plan.sandboxes}
         writable |= {it.id for it in plan.sandboxes if it.is_writable}
         self._prepare().nft.writable = list(map(self.sandbox_path, writable))
@@ -499,18 +504,18 @@ class KernelDriver:
         """Return the desired state, and an error for each sandbox that cannot get IPv6 here."""
         mtu, host = self._uplink_mtu(plan), self._forwarding(forwarding.host_settings)
         if plan.underlay is None or plan.underlay.pool6 is None:
-            return desired_state(plan, mtu, self._state, host), {}
+            return desired_state(plan, mtu, self._memo, host), {}
         if self._ipv6_obstacle is None:
             self._ipv6_obstacle = ipv6.kernel_obstacle(self._prepare().nft)
             tables.raise_ipv6_limits()
         host6 = self._forwarding(forwarding6.host_settings)
-        desired = desired_state(plan, mtu, self._state, host, host6)
+        desired = desired_state(plan, mtu, self._memo, host, host6)
         obstacle = self._ipv6_obstacle or ipv6.mtu_obstacle(plan, desired)
         if not obstacle:
             return desired, {}
         error = f"this node cannot run a dual-stack network: {obstacle}"
         unsupported = dict.fromkeys(ipv6.dual_stack_sandboxes(plan), error)
-        return desired_state(ipv6.without_ipv6(plan), mtu, self._state, host), unsupported
+        return desired_state(ipv6.without_ipv6(plan), mtu, self._memo, host), unsupported
 
     def _execute(
         self,
@@ -675,7 +680,17 @@ def _vxlan_bytes(address: Address) -> int:
 def _apply_result(
     failures: OperationFailures, desired: NodeState, unsupported: dict[str, str]
 ) -> ApplyResult:
-    """Convert failures to an `ApplyResult`. A network's failure applies to all of its sandboxes."""
+    """Convert failures to an `ApplyResult`. A network's failure applies to all of its sandboxes.
+
+    Raises:
+        DriverError: If the node-wide configuration has failed.
+    """
+    if failures.node:
+        more = len(failures.node) - _ERRORS_SHOWN_MAX
+        suffix = f"; and {more} more" if more > 0 else ""
+        raise DriverError("; ".join(failures.node[:_ERRORS_SHOWN_MAX]) + suffix)
+    if not failures:
+        return ApplyResult(unsupported)
     if failures.encryption:
         for name, network in desired.networks.items():
             if network.segment is not None and is_wireguard_address(network.segment.tunnel):

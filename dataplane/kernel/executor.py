@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import re
 from collections.abc import Iterable
@@ -17,9 +18,9 @@ from dataplane.kernel.names import FILTER_TABLE, GENERATION, GUEST_TABLE_PATTERN
 from dataplane.kernel.netlink import conntrack, dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netlink.rtnetlink import AF_INET, family_of
-from dataplane.kernel.netns import is_namespace, run_in_namespace
+from dataplane.kernel.netns import channels_in, is_namespace, run_in_namespace
 from dataplane.kernel.observe import UNREADABLE
-from dataplane.kernel.rules import nft
+from dataplane.kernel.rules import nft, vip_rules
 from dataplane.kernel.rules.confined_nft import ConfinedNft
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import Nft, NftError
@@ -204,6 +205,22 @@ class Executor:
                     errors[sandbox] = f"{UNREADABLE}: {error}"
         return errors
 
+    def needless(self, operations: Iterable[diff.Operation]) -> list[diff.FlushUnbalanced]:
+        """Return the flushes that would find nothing. The new rules must be in effect."""
+        todo = {
+            names.sandbox_path(self._directory, it.sandbox): it
+            for it in operations
+            if isinstance(it, diff.FlushUnbalanced) and it.sandbox is not None
+        }
+        found: list[diff.FlushUnbalanced] = []
+        with channels_in(todo.keys() - self.nft.writable, NETLINK_NETFILTER) as channels:
+            for path, channel in channels.items():
+                families = set(map(family_of, todo[path].vips))
+                with contextlib.suppress(OSError):
+                    if all(_is_empty(channel, vip_rules.UNBALANCED, it) for it in families):
+                        found.append(todo[path])
+        return found
+
     def _set_concurrently(
         self, operations: list[diff.Operation], failures: OperationFailures
     ) -> None:
@@ -311,6 +328,7 @@ class Executor:
             case diff.RemoveSandboxes():
                 sandboxes.remove_sandboxes(self._directory, operation)
                 self.guests.forget(operation.sandboxes)
+                self._rules.forget(operation.sandboxes)
             case _:
                 assert_never(operation)
 
@@ -322,7 +340,7 @@ class Executor:
                 flows = [f for f in operation.flows if f.protocol is not Protocol.UDP]
                 datagrams = {f for f in operation.flows if f.protocol is Protocol.UDP}
                 for family in {family_of(flow.backend) for flow in datagrams}:
-                    if _is_without_datagrams(channel, family):
+                    if _is_empty(channel, nft.DATAGRAMS, family):
                         continue
                     if len(datagrams) <= conntrack.SCANS_MAX:
                         flows += (f for f in datagrams if family_of(f.backend) == family)
@@ -365,10 +383,9 @@ def _flush_flow(channel: Channel, flow: diff.Flow) -> None:
         channel.request(*map(conntrack.delete, entries), ignore=_GONE)
 
 
-def _is_without_datagrams(channel: Channel, family: int) -> bool:
-    """Return whether the rules in the channel's namespace have never load-balanced a UDP flow."""
-    dump = channel.dump(dumps.list_elements(names.TABLE, nft.DATAGRAMS, family))
-    return dumps.is_known_empty(dump)
+def _is_empty(channel: Channel, name: str, family: int) -> bool:
+    """Return whether a set exists in hivewire's table and has no elements."""
+    return dumps.is_known_empty(channel.dump(dumps.list_elements(names.TABLE, name, family)))
 
 
 def subject(operation: diff.Operation) -> str:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 
@@ -104,6 +105,7 @@ A rule on the ingress VXLAN device then sends each reply to the node that forwar
 """
 
 _INTERFACES_MAX = 256
+_PATHS_MAX = 512
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 
 
@@ -117,6 +119,7 @@ def wireguard_path(directory: Path) -> Path:
     return directory / "wireguard"
 
 
+@lru_cache(maxsize=_PATHS_MAX)
 def sandbox_path(directory: Path, sandbox: str) -> Path:
     """Return the path of the bind mount that keeps a task's network namespace (sandbox) alive."""
     return directory / f"t-{_checked(sandbox)}"
@@ -125,6 +128,11 @@ def sandbox_path(directory: Path, sandbox: str) -> Path:
 def sandbox_of(path: Path | None) -> str | None:
     """Return the ID of the sandbox that is pinned at `path`, or None for any other namespace."""
     return path.name[2:] if path is not None and path.name.startswith("t-") else None
+
+
+def sandboxes_among(files: Iterable[str]) -> set[str]:
+    """Return the IDs of the sandboxes that are pinned under some of these file names."""
+    return {name[2:] for name in files if name[:2] == "t-"}
 
 
 def port_name(sandbox: str, number: int) -> str:

@@ -19,12 +19,14 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Generator, Iterable
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import TypeVar
 
 from dataplane.kernel.names import sandbox_of
-from dataplane.kernel.netlink.channel import limit_dumps
+from dataplane.kernel.netlink.channel import Channel, limit_dumps
 
 T = TypeVar("T")
 
@@ -217,6 +219,27 @@ def run_in_each(
     return errors
 
 
+@contextmanager
+def channels_in(paths: Collection[Path], family: int) -> Generator[dict[Path, Channel]]:
+    """Open a netlink channel in each namespace that can be entered. Its dumps have no budget.
+
+    One thread opens them all. They are also closed together, because closing a netfilter socket
+    waits for the RCU grace period of its transactions.
+    """
+    channels: dict[Path, Channel] = {}
+
+    def open_all() -> None:
+        for path in paths:
+            with suppress(OSError):
+                _enter(path)
+                channels[path] = stack.enter_context(Channel(family))
+
+    with ExitStack() as stack:
+        if paths:
+            run_in_thread(open_all)
+        yield channels
+
+
 def open_socket_in(path: Path | None, family: int, kind: int, protocol: int = 0) -> socket.socket:
     """Open a socket in the network namespace pinned at `path`, or in the current one if None.
 
@@ -302,6 +325,7 @@ def run_in_thread(function: Callable[[], T]) -> T:
     return results[0]
 
 
+@cache
 def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
 

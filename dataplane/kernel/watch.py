@@ -87,7 +87,8 @@ class DriftWatcher:
         self._poller = select.epoll()
         self._sockets: dict[int, tuple[Path | None, socket.socket]] = {}
         """Each socket with its namespace, by file descriptor."""
-        self._inodes: dict[Path, int] = {}
+        self._inodes: dict[str, int] = {}
+        """The inode of each watched namespace, by file name."""
         self._subscribe(None)
 
     def close(self) -> None:
@@ -106,20 +107,29 @@ class DriftWatcher:
         finally:
             loop.remove_reader(self._poller)
 
-    def follow(self) -> None:
-        """Watch new namespaces, and close the sockets that would keep deleted ones alive."""
-        found = {it: it.stat().st_ino for it in self._directory.iterdir() if is_namespace(it)}
+    def follow(self, *, may_be_replaced: bool = True) -> None:
+        """Watch new namespaces, and close the sockets that would keep deleted ones alive.
+
+        Unless `may_be_replaced`, a file name that is already watched is not examined again.
+        """
+        files = set(os.listdir(self._directory))  # noqa: PTH208 - paths are ten times slower
+        found = {} if may_be_replaced else {it: n for it, n in self._inodes.items() if it in files}
+        for path in map(self._directory.joinpath, files - found.keys()):
+            if is_namespace(path):
+                found[path.name] = path.stat().st_ino
+        if found == self._inodes:
+            return
         self._inodes = dict(self._inodes.items() & found.items())
-        for descriptor, (path, listener) in list(self._sockets.items()):
-            if path is not None and path not in self._inodes:
+        for descriptor, (place, listener) in list(self._sockets.items()):
+            if place is not None and place.name not in self._inodes:
                 self._poller.unregister(listener)
                 del self._sockets[descriptor]
                 listener.close()
-        for path in () if self._poller.closed else found.keys() - self._inodes.keys():
+        for name in () if self._poller.closed else found.keys() - self._inodes.keys():
             # A namespace that cannot be entered contains no hivewire objects.
             with contextlib.suppress(OSError):
-                self._subscribe(path)
-                self._inodes[path] = found[path]
+                self._subscribe(self._directory / name)
+                self._inodes[name] = found[name]
 
     def skip(self, written: Container[Path | None], *, is_nft_in_process: bool) -> None:
         """Discard pending netlink notifications, so that the driver's own changes are not reported.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
 from dataplane.addressing import GATEWAY_POOL, endpoint_mac, gateway_subnet, wireguard_address
@@ -154,3 +154,25 @@ class World:
             if key and number != node
         )
         return WireGuardConfig(WIREGUARD_PORT, tuple(peers))
+
+
+def with_service(plan: NodePlan, number: int, network: int = 0) -> NodePlan:
+    """Add a service with one replica and a published port to node 1's plan.
+
+    Every fifth replica is local. As in the planner, the other parts remain the same objects.
+    """
+    name, subnet = f"net{network}", IPv4Network(f"10.{network}.0.0/16")
+    networks = {it.id: it for it in plan.networks}
+    before = networks.get(name) or Network(name, name, VNI + network, subnet, subnet[1])
+    vip, address, node = subnet[2 * number + 2], subnet[2 * number + 3], number % 5 + 1
+    mac, gateway = endpoint_mac(address), gateway_subnet(node, GATEWAY_POOL)[number // 5 + 2]
+    remotes, sandboxes = before.remotes, plan.sandboxes
+    if node == 1:
+        sandboxes += (Sandbox(f"task{number}", (Interface(name, address, mac),), gateway),)
+    else:
+        remotes += (RemoteEndpoint(address, mac, underlay(node)),)
+    services = (*before.services, VirtualService(vip, (address,)))
+    networks[name] = replace(before, remotes=remotes, services=services)
+    port = PublishedPort(Protocol.TCP, 20_000 + number, (IngressBackend(node, gateway, TCP_PORT),))
+    ports = (*plan.ports, port)
+    return replace(plan, networks=tuple(networks.values()), sandboxes=sandboxes, ports=ports)

@@ -6,6 +6,7 @@ socket belongs to the network namespace of the thread that created it.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import socket
@@ -32,7 +33,11 @@ NETLINK_NETFILTER = 12
 NETLINK_GENERIC = 16
 _SOL_NETLINK = 270
 _NETLINK_CAP_ACK = 10
+_SO_SNDBUFFORCE = 32
 _RECEIVE_BYTES = 1 << 18
+_ACKNOWLEDGMENT_BYTES = 256
+_SEND_BYTES = 1 << 17
+"""A size that fits the default send buffer."""
 _BUFFER_BYTES = 4 << 20
 _BATCH_MESSAGES = 256
 """Maximum requests per batch. Each pending acknowledgment takes about 800 bytes of receive buffer.
@@ -103,6 +108,20 @@ class Channel:
         ignored = frozenset(ignore)
         for start in range(0, len(messages), _BATCH_MESSAGES):
             self._batch(messages[start : start + _BATCH_MESSAGES], ignored)
+
+    def transact(self, transaction: bytes) -> None:
+        """Send an nftables transaction in which only the last request asks for an acknowledgment.
+
+        Raises:
+            OSError: If it is rejected, and so has no effect. The channel must not be used again.
+        """
+        if len(transaction) > _SEND_BYTES:
+            with contextlib.suppress(PermissionError):  # in a user namespace
+                self._socket.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, len(transaction))
+        self._socket.send(transaction)
+        # Errors, including that of the commit, precede the acknowledgment.
+        if code := next(unpack_messages(self._socket.recv(_ACKNOWLEDGMENT_BYTES))).error():
+            raise NetlinkError(code, os.strerror(code))
 
     def query(self, message: Message) -> Received:
         """Send a request that has exactly one response, and return that response.

@@ -67,7 +67,8 @@ from dataplane.kernel.rules.filter_rules import (
     TO_SANDBOX,
     TUNNEL,
 )
-from dataplane.plan import Peer, Protocol
+from dataplane.memo import Memo
+from dataplane.plan import Peer, Protocol, PublishedPort
 from dataplane.state import Base, IngressRules
 
 EGRESS_TABLE_NAME = f"netdev {TABLE}"
@@ -161,38 +162,53 @@ class Rendered:
     """The published ports of each family that has a table."""
     digest: str
     """Hash of the contents of all tables. Each `ip` and `ip6` table is labeled with it."""
+    frame: str
+    """Hash of everything except the targets."""
 
 
-def render(rules: IngressRules, kernel: KernelFeatures) -> Rendered:
-    """Compute the load-balancing targets and the content digest of the node's nftables tables."""
-    targets = {family: _targets(rules, kernel, family) for family in node_families(rules.base)}
+def render(rules: IngressRules, kernel: KernelFeatures, memo: Memo | None = None) -> Rendered:
+    """Compute the load-balancing targets and the content digest of the node's nftables tables.
+
+    `memo` holds the results of the previous call, of which the unchanged ones are reused.
+    """
+    memo = memo or Memo()
+    targets = {
+        family: tuple(filter(None, memo.map(family, _target, rules.ports, kernel, family)))
+        for family in node_families(rules.base)
+    }
+    # The packet filter refers to no other ports.
+    restricted = tuple([it for it in rules.ports if it.access.is_restricted])
+    frame = memo.call("", _frame, replace(rules, ports=restricted), kernel)
+    memo.end_round()
+    digest = nft.digest(frame, [it.description for it in chain(*targets.values())])
+    return Rendered(rules, kernel, targets, digest, frame)
+
+
+def _frame(rules: IngressRules, kernel: KernelFeatures) -> str:
     some_peer = frozenset({Peer(NODE_INDEX_MAX, rules.base.address)})
-    examples = dict.fromkeys(targets, (nft.EXAMPLE,))
+    examples = dict.fromkeys(node_families(rules.base), (nft.EXAMPLE,))
     example = _tables(replace(rules, peers=some_peer), kernel, examples, (), 0)
-    peers = sorted(f"{peer.index} {peer.address}" for peer in rules.peers)
-    digest = nft.digest(example, (*peers, *nft.describe(chain(*targets.values()))))
-    return Rendered(rules, kernel, targets, digest)
+    return nft.digest(example, sorted(f"{peer.index} {peer.address}" for peer in rules.peers))
 
 
-def _targets(rules: IngressRules, kernel: KernelFeatures, family: Family) -> tuple[nft.Target, ...]:
+def _target(port: PublishedPort, kernel: KernelFeatures, family: Family) -> nft.Target | None:
+    if family.is_ipv6 and not port.is_dual_stack:
+        return None
+    # Refusing would affect all addresses, also those at which the host's programs listen.
+    if port.access.addresses and not port.backends:
+        return None
     limits = {Protocol.TCP: f"ct timeout set {_TIMEOUT} "} if kernel.has_timeouts else {}
-    return tuple(
-        nft.Target(
-            chain=port_chain(port.protocol, port.port),
-            key=f"{port.protocol} . {port.port}",
-            match=f"meta l4proto {port.protocol} {limits.get(port.protocol, '')}",
-            backends=tuple(f"{family.pooled(b.address)} . {b.port}" for b in port.backends),
-            may_be_datagrams=port.protocol is Protocol.UDP,
-            hashed=f"{family.ip} saddr",
-            buckets=bucket_table(tuple(b.address for b in port.backends))
-            if port.balancing.is_sticky and kernel.has_hash and len(port.backends) > 1
-            else (),
-            guard=access_rules.guard(port.access, family),
-        )
-        for port in rules.ports
-        if port.is_dual_stack or not family.is_ipv6
-        # Refusing would affect all addresses, also those at which the host's programs listen.
-        if port.backends or not port.access.addresses
+    return nft.Target(
+        chain=port_chain(port.protocol, port.port),
+        key=f"{port.protocol} . {port.port}",
+        match=f"meta l4proto {port.protocol} {limits.get(port.protocol, '')}",
+        backends=tuple(f"{family.pooled(b.address)} . {b.port}" for b in port.backends),
+        may_be_datagrams=port.protocol is Protocol.UDP,
+        hashed=f"{family.ip} saddr",
+        buckets=bucket_table(tuple(b.address for b in port.backends))
+        if port.balancing.is_sticky and kernel.has_hash and len(port.backends) > 1
+        else (),
+        guard=access_rules.guard(port.access, family),
     )
 
 
@@ -284,19 +300,24 @@ def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
     commands = _generation("delete", before)
     changes: list[list[str]] = []
     for family, targets in after.targets.items():
-        for name, rules_of in (("prerouting_raw", _raw), ("transit", filter_rules.transit)):
-            if (wanted := rules_of(new, family)) != rules_of(old, family):
-                commands.extend(_rewritten(family, name, wanted))
-        if old.peers != new.peers:
-            was, will_be = _peer_elements(old, family), _peer_elements(new, family)
-            commands.extend(_changed_sets(family.table, was, will_be))
-        was, will_be = filter_rules.elements(old, family), filter_rules.elements(new, family)
-        commands.extend(_changed_sets(family.table, was, will_be))
+        if before.frame != after.frame:
+            commands.extend(_frame_changes(old, new, family))
         changes += nft.changes(_balancer(family), before.targets[family], targets, rotation)
     if old.peers != new.peers and after.kernel.has_egress_hook:
         commands.extend(_changed_sets(EGRESS_TABLE_NAME, _hop_elements(old), _hop_elements(new)))
     size = nft.batch_size(chain(*after.targets.values()))
     return nft.transactions(commands, changes, _generation("add", after), parts_max=size)
+
+
+def _frame_changes(old: IngressRules, new: IngressRules, family: Family) -> Iterator[str]:
+    for name, rules_of in (("prerouting_raw", _raw), ("transit", filter_rules.transit)):
+        if (wanted := rules_of(new, family)) != rules_of(old, family):
+            yield from _rewritten(family, name, wanted)
+    if old.peers != new.peers:
+        was, will_be = _peer_elements(old, family), _peer_elements(new, family)
+        yield from _changed_sets(family.table, was, will_be)
+    was, will_be = filter_rules.elements(old, family), filter_rules.elements(new, family)
+    yield from _changed_sets(family.table, was, will_be)
 
 
 def remove() -> str:

@@ -32,9 +32,15 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from enum import Enum
+from functools import cached_property
+from typing import TypeVar
 
 from dataplane.affinity import BUCKETS, SEED
 from dataplane.kernel.names import GENERATION
+from dataplane.memo import differing
+
+_Command = TypeVar("_Command")
 
 DATAGRAMS = "datagrams"
 """Name of the nftables set that becomes non-empty once its table has load-balanced a UDP packet.
@@ -64,7 +70,7 @@ transaction must fit the default socket buffer of 208 kB.
 """
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Target:
     """A load-balanced destination, either a VIP or a published port, with its backends."""
 
@@ -82,6 +88,7 @@ class Target:
     """
     backends: tuple[str, ...]
     may_be_datagrams: bool
+    """Whether the chain needs `NOTE_DATAGRAMS`."""
     hashed: str = ""
     """For a sticky target, the expression for the client's address, such as `ip saddr`."""
     buckets: tuple[int, ...] = ()
@@ -89,11 +96,20 @@ class Target:
     guard: tuple[str, ...] = ()
     """Rules that come first in the chain, and keep some connections from being load-balanced."""
 
+    @cached_property
+    def description(self) -> str:
+        """The target's key, backends and guard, as input for `digest`."""
+        buckets = [f"{self.hashed} {self.buckets}"] if self.buckets else []
+        return "\n".join((f"{self.key}={','.join(self.backends)}", *self.guard, *buckets))
+
+    def rotated(self, rotation: int) -> tuple[str, ...]:
+        """Return the backends in the order of a round robin that starts at `rotation`."""
+        first = rotation % len(self.backends)
+        return (*self.backends[first:], *self.backends[:first])
+
     def rules(self, rotation: int) -> list[str]:
         """Return the DNAT rules of the target's chain, with the backends rotated by `rotation`."""
-        count = len(self.backends)
-        first = rotation % count
-        rotated = (*self.backends[first:], *self.backends[:first])
+        count, rotated = len(self.backends), self.rotated(rotation)
         rules = [*self.guard, NOTE_DATAGRAMS] if self.may_be_datagrams else [*self.guard]
         if self.buckets:
             entries = ", ".join(f"{n} : {self.backends[at]}" for n, at in enumerate(self.buckets))
@@ -125,6 +141,19 @@ class Balancer:
     """Name of the nftables set of VIPs or ports that have no backends and reject connections."""
 
 
+class Step(Enum):
+    """One step in changing a target. The value is the template of its nftables command."""
+
+    REJECT = "add element {0.table} {0.rejected} {{ {1.key} }}"
+    UNREJECT = "delete element {0.table} {0.rejected} {{ {1.key} }}"
+    LINK = "add element {0.table} {0.map} {{ {1.key} : goto {1.chain} }}"
+    UNLINK = "delete element {0.table} {0.map} {{ {1.key} : goto {1.chain} }}"
+    FLUSH = "flush chain {0.table} {1.chain}"
+    DELETE = "delete chain {0.table} {1.chain}"
+    FILL = "add chain {0.table} {1.chain}"
+    """Creates the chain if it is missing, and appends the target's rules."""
+
+
 EXAMPLE = Target("example", "example", "", ("example", "another"), may_be_datagrams=True)
 """A dummy load-balanced destination, used to hash the format of a table's rules.
 
@@ -141,10 +170,7 @@ def digest(example: str, parts: Iterable[str]) -> str:
             rewritten.
         parts: All other inputs on which the table's contents depend.
     """
-    state = hashlib.sha256(example.encode())
-    for part in parts:
-        state.update(part.encode() + b"\n")
-    return state.hexdigest()[:24]
+    return hashlib.sha256((example + "\n".join((*parts, ""))).encode()).hexdigest()[:24]
 
 
 def generation_chain(name: str) -> str:
@@ -152,18 +178,9 @@ def generation_chain(name: str) -> str:
     return GENERATION + name
 
 
-def describe(targets: Iterable[Target]) -> Iterator[str]:
-    """Yield the `key=backends` line and the guard of each target, as input for `digest`."""
-    for target in targets:
-        yield f"{target.key}={','.join(target.backends)}"
-        yield from target.guard
-        if target.buckets:
-            yield f"{target.hashed} {target.buckets}"
-
-
 def batch_size(targets: Iterable[Target]) -> int:
     """Return how many of `targets` one transaction may add or change."""
-    return STICKY_TARGETS_MAX if any(target.buckets for target in targets) else TARGETS_MAX
+    return STICKY_TARGETS_MAX if [it for it in targets if it.buckets] else TARGETS_MAX
 
 
 def replace_table(table: str, body: Sequence[str]) -> str:
@@ -191,23 +208,17 @@ def set_block(name: str, kind: str, elements: Sequence[str], keyword: str = "set
     return [f" {keyword} {name} {{", f"  {kind}", *filled, " }"]
 
 
-def datagrams_block(*, is_new: bool) -> list[str]:
+def datagrams_block(name: str = DATAGRAMS, *, is_new: bool) -> list[str]:
     """Return the lines that define the nftables set that records whether UDP was load-balanced.
 
     Args:
+        name: Name of the set, if it records other UDP flows.
         is_new: Whether these are the network namespace's first load-balancing rules. If so, the set
             starts empty. Otherwise, it starts with an element, because UDP flows from the earlier
             rules may still exist.
     """
     elements = [] if is_new else ["  elements = { udp }"]
-    return [
-        f" set {DATAGRAMS} {{",
-        "  type inet_proto",
-        "  size 1",
-        "  flags dynamic",
-        *elements,
-        " }",
-    ]
+    return [f" set {name} {{", "  type inet_proto", "  size 1", "  flags dynamic", *elements, " }"]
 
 
 def chain_block(name: str, rules: Sequence[str], hook: str = "") -> list[str]:
@@ -278,13 +289,14 @@ def changes(
         after: The desired targets.
         rotation: Offset of the backend at which each rewritten round robin starts.
     """
-    old = {target.key: target for target in before}
-    new = {target.key: target for target in after}
-    return [
-        list(_change(balancer, old, new, key, rotation))
-        for key in sorted(old.keys() | new.keys())
-        if old.get(key) != new.get(key)
-    ]
+    return [list(_commands(balancer, change, rotation)) for change in steps(before, after)]
+
+
+def steps(before: Sequence[Target], after: Sequence[Target]) -> list[list[tuple[Step, Target]]]:
+    """Return one list of steps for each target that was added, changed or removed."""
+    old, new = ({it.key: it for it in targets} for targets in differing(before, after))
+    pairs = ((old.get(key), new.get(key)) for key in sorted(old.keys() | new.keys()))
+    return [list(_change(was, will_be)) for was, will_be in pairs if was != will_be]
 
 
 def transactions(
@@ -298,11 +310,21 @@ def transactions(
         last: Commands to put at the end of the last transaction.
         parts_max: Maximum number of parts per transaction.
     """
+    return tuple("\n".join(it) + "\n" for it in batches(first, parts, last, parts_max))
+
+
+def batches(
+    first: Sequence[_Command],
+    parts: Sequence[Sequence[_Command]],
+    last: Sequence[_Command],
+    parts_max: int,
+) -> list[list[_Command]]:
+    """Return the commands of each of the `transactions`, in any encoding."""
     groups = [parts[at : at + parts_max] for at in range(0, len(parts), parts_max)] or [[]]
-    batches = [[command for part in group for command in part] for group in groups]
-    batches[0][:0] = first
-    batches[-1] += last
-    return tuple("\n".join(commands) + "\n" for commands in batches)
+    found = [[command for part in group for command in part] for group in groups]
+    found[0][:0] = first
+    found[-1] += last
+    return found
 
 
 def additions(balancer: Balancer, targets: Sequence[Target], rotation: int) -> list[list[str]]:
@@ -348,30 +370,28 @@ def build_in_batches(
     return transactions([empty], parts, labels, parts_max=1)
 
 
-def _change(
-    balancer: Balancer,
-    old: Mapping[str, Target],
-    new: Mapping[str, Target],
-    key: str,
-    rotation: int,
-) -> Iterator[str]:
-    before, after = old.get(key), new.get(key)
-    table = balancer.table
+def _change(before: Target | None, after: Target | None) -> Iterator[tuple[Step, Target]]:
     was_served = before is not None and bool(before.backends)
     is_served = after is not None and bool(after.backends)
     if before is not None and not was_served and (after is None or is_served):
-        yield f"delete element {table} {balancer.rejected} {{ {key} }}"
+        yield Step.UNREJECT, before
     if after is not None and not is_served and (before is None or was_served):
-        yield f"add element {table} {balancer.rejected} {{ {key} }}"
+        yield Step.REJECT, after
     if before is not None and was_served:
-        if not is_served:
-            yield f"delete element {table} {balancer.map} {{ {key} : goto {before.chain} }}"
-        yield f"flush chain {table} {before.chain}"
-        if not is_served:
-            yield f"delete chain {table} {before.chain}"
+        removal = (Step.FLUSH,) if is_served else (Step.UNLINK, Step.FLUSH, Step.DELETE)
+        yield from ((step, before) for step in removal)
     if after is not None and is_served:
-        yield f"add chain {table} {after.chain}"
-        for rule in after.rules(rotation):
-            yield f"add rule {table} {after.chain} {rule}"
+        yield Step.FILL, after
         if not was_served:
-            yield f"add element {table} {balancer.map} {{ {key} : goto {after.chain} }}"
+            yield Step.LINK, after
+
+
+def _commands(
+    balancer: Balancer, change: Iterable[tuple[Step, Target]], rotation: int
+) -> Iterator[str]:
+    for step, target in change:
+        yield step.value.format(balancer, target)
+        if step is Step.FILL:
+            yield from (
+                f"add rule {balancer.table} {target.chain} {it}" for it in target.rules(rotation)
+            )

@@ -3,14 +3,17 @@
 Incremental updates and new tables are written in transactions of bounded size. If an update is
 rejected (for example, because another program flushed the table), or an existing table's contents
 are unknown, the table is replaced in a single transaction, so that it is never without rules.
-Sandboxes on the same networks share the rendered text, and are written concurrently.
+Sandboxes on the same networks share their transactions. VIPs are added and changed through netlink
+(`vip_messages`), except in writable sandboxes: a task's rules can make the kernel validate a
+transaction for any length of time, and only the helper of `confined_nft` can be killed.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,27 +21,29 @@ from dataplane.diff import SetRules, SetServices
 from dataplane.kernel.names import TABLE, sandbox_path
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
-from dataplane.kernel.netns import run_in_each
-from dataplane.kernel.rules import ingress_rules, vip_rules
+from dataplane.kernel.netns import channels_in, run_in_each
+from dataplane.kernel.rules import ingress_rules, vip_messages, vip_rules
+from dataplane.kernel.rules.confined_nft import ConfinedNft
 from dataplane.kernel.rules.family import IPV4, IPV6
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nft import delete_table
 from dataplane.kernel.rules.nftables import Nft, NftError, release_memory
-from dataplane.plan import VirtualService
-from dataplane.state import IngressRules
+from dataplane.memo import Memo
 
 _LARGE_TARGETS = 64
 """Number of targets from which a table counts as large, and uses fewer threads to save memory."""
 _THREADS_MAX = 8
 _THREADS_MAX_LARGE = 2
+_Transactions = tuple[str | bytes, ...]
+"""Each is either nftables commands or netlink messages."""
 
 
 @dataclass(frozen=True, slots=True)
 class _TableUpdate:
-    difference: tuple[str, ...]
+    difference: _Transactions
     """Transactions that update the table incrementally. Empty if the table is missing or unknown.
     """
-    build: tuple[str, ...]
+    build: _Transactions
     """Transactions that create the table if it does not exist."""
     replace: Callable[[], str]
     """A function that returns a single transaction to replace the table, whatever its contents."""
@@ -49,35 +54,50 @@ class _TableUpdate:
 class RuleWriter:
     """Writes nftables tables, and caches their rendered contents for incremental updates."""
 
-    def __init__(self, directory: Path, nft: Nft, kernel: KernelFeatures) -> None:
+    def __init__(self, directory: Path, nft: ConfinedNft, kernel: KernelFeatures) -> None:
         self._directory = directory
         self._nft = nft
         self._kernel = kernel
         self._rotation = 0
-        self._services: dict[int, vip_rules.Rendered] = {}
-        """Rendered sandbox tables, keyed by the `id` of the services tuple, which the value keeps
-        alive.
-        """
+        self._services: dict[str, vip_rules.Rendered] = {}
+        """The tables that were last rendered for each sandbox."""
         self._rules: ingress_rules.Rendered | None = None
+        self._memo = Memo()
 
     def set_services(self, operations: Sequence[SetServices]) -> dict[str, Exception]:
-        """Update several sandboxes' VIP rules concurrently. Return the errors by sandbox ID."""
+        """Update several sandboxes' VIP rules. Return the errors by sandbox ID."""
         self._rotation += 1
-        known: dict[tuple[int, int, bool], _TableUpdate] = {}
+        rendered = {id(it.services): it for it in self._services.values()}
+        known: dict[tuple[int, int, bool, bool], _TableUpdate] = {}
         todo: dict[Path, _TableUpdate] = {}
-        for operation in operations:
-            key = (id(operation.before), id(operation.after), operation.is_new)
+        names = {sandbox_path(self._directory, it.sandbox): it for it in operations}
+        # New sandboxes come last, to share what is rendered incrementally for the others.
+        for path, operation in sorted(names.items(), key=lambda it: it[1].before is None):
+            for services in (operation.before, operation.after):
+                if services is not None and id(services) not in rendered:
+                    previous = self._services.get(operation.sandbox)
+                    rendered[id(services)] = vip_rules.render(services, previous)
+            after = self._services[operation.sandbox] = rendered[id(operation.after)]
+            is_new, is_writable = operation.is_new, path in self._nft.writable
+            key = (id(operation.before), id(operation.after), is_new, is_writable)
             if key not in known:
-                known[key] = self._plan_update(operation)
-            todo[sandbox_path(self._directory, operation.sandbox)] = known[key]
-        is_large = any(update.is_large for update in known.values())
+                before = rendered.get(id(operation.before))
+                known[key] = self._plan_update(
+                    before, after, is_new=is_new, is_writable=is_writable
+                )
+            todo[path] = known[key]
+        _send_differences(todo)
+        is_large = any(update.is_large for update in todo.values())
         threads_max = _THREADS_MAX_LARGE if is_large else _THREADS_MAX
         errors = run_in_each(todo, lambda path: self._write(todo[path]), threads_max)
-        self._prune_cache({id(operation.after) for operation in operations})
         if is_large:
             release_memory()
-        by_path = {sandbox_path(self._directory, o.sandbox): o.sandbox for o in operations}
-        return {by_path[path]: error for path, error in errors.items()}
+        return {names[path].sandbox: error for path, error in errors.items()}
+
+    def forget(self, sandboxes: Iterable[str]) -> None:
+        """Release the rendered tables of removed sandboxes."""
+        for name in sandboxes:
+            self._services.pop(name, None)
 
     def set_rules(self, operation: SetRules) -> None:
         """Update the node's firewall rules and the load balancing of its published ports.
@@ -86,10 +106,12 @@ class RuleWriter:
             NftError: If the new rules are rejected. The old rules stay in effect.
         """
         self._rotation += 1
-        after, rotation = self._rendered_rules(operation.after), self._rotation
+        after = ingress_rules.render(operation.after, self._kernel, self._memo)
+        before, rotation = self._rules, self._rotation
         difference: tuple[str, ...] = ()
         if operation.before is not None and operation.before.base == operation.after.base:
-            before = self._rendered_rules(operation.before)
+            if before is None or before.rules != operation.before:
+                before = ingress_rules.render(operation.before, self._kernel)
             difference = ingress_rules.delta(before, after, rotation)
         self._rules = after
         update = _TableUpdate(
@@ -104,16 +126,10 @@ class RuleWriter:
             release_memory()
 
     def _write(self, update: _TableUpdate) -> None:
-        if update.difference:
-            try:
-                self._run(update.difference)
-            except NftError:
-                pass  # The table was modified externally, so replace it below.
-            else:
+        if update.difference or not _chains():
+            with contextlib.suppress(NftError):  # the table was modified externally, so replace it
+                self._run(update.difference or update.build)
                 return
-        elif not _chains():
-            self._run(update.build)
-            return
         try:
             self._nft.run(update.replace())
         except NftError as error:
@@ -124,36 +140,51 @@ class RuleWriter:
         if not update.has_ipv6:
             remove_ipv6_table(self._nft)
 
-    def _run(self, transactions: Sequence[str]) -> None:
+    def _run(self, transactions: _Transactions) -> None:
         for transaction in transactions:
-            self._nft.run(transaction)
+            if isinstance(transaction, str):
+                self._nft.run(transaction)
+                continue
+            with Channel(NETLINK_NETFILTER) as channel:
+                try:
+                    channel.transact(transaction)
+                except OSError as error:
+                    raise NftError(str(error)) from error
 
-    def _plan_update(self, operation: SetServices) -> _TableUpdate:
-        after, rotation = self._rendered(operation.after), self._rotation
-        difference: tuple[str, ...] = ()
-        if operation.before is not None:
-            difference = vip_rules.delta(self._rendered(operation.before), after, rotation)
+    def _plan_update(
+        self,
+        before: vip_rules.Rendered | None,
+        after: vip_rules.Rendered,
+        *,
+        is_new: bool,
+        is_writable: bool,
+    ) -> _TableUpdate:
+        rotation, delta = self._rotation, vip_rules.delta if is_writable else vip_messages.delta
+        difference = () if before is None else delta(before, after, rotation)
+        build: _Transactions = ()
+        if not difference and is_writable:
+            build = vip_rules.build(after, rotation, is_new=is_new)
+        elif not difference:
+            empty = vip_rules.emptied(after)
+            build = (vip_rules.full(empty, 0, is_new=is_new), *delta(empty, after, rotation))
         return _TableUpdate(
             difference,
-            () if difference else vip_rules.build(after, rotation, is_new=operation.is_new),
+            build,
             lambda: vip_rules.full(after, rotation),
             is_large=len(after.targets[IPV4]) >= _LARGE_TARGETS,
             has_ipv6=IPV6 in after.targets,
         )
 
-    def _rendered(self, services: tuple[VirtualService, ...]) -> vip_rules.Rendered:
-        known = self._services.get(id(services))
-        if known is None:
-            known = self._services[id(services)] = vip_rules.render(services)
-        return known
 
-    def _prune_cache(self, kept: set[int]) -> None:
-        self._services = {key: value for key, value in self._services.items() if key in kept}
-
-    def _rendered_rules(self, rules: IngressRules) -> ingress_rules.Rendered:
-        if self._rules is not None and self._rules.rules is rules:
-            return self._rules
-        return ingress_rules.render(rules, self._kernel)
+def _send_differences(todo: dict[Path, _TableUpdate]) -> None:
+    """Apply and remove the updates that need no thread of their own. Those that fail remain."""
+    sent = {path: [t for t in it.difference if isinstance(t, bytes)] for path, it in todo.items()}
+    with channels_in([path for path in sent if sent[path]], NETLINK_NETFILTER) as channels:
+        for path, channel in channels.items():
+            with contextlib.suppress(OSError):
+                for transaction in sent[path]:
+                    channel.transact(transaction)
+                del todo[path]
 
 
 def remove_ipv6_table(nft: Nft) -> None:

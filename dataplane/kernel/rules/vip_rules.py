@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain
 
 from dataplane.kernel.names import (
     GUEST_DEVICE,
@@ -23,8 +22,15 @@ from dataplane.kernel.names import (
 )
 from dataplane.kernel.rules import nft
 from dataplane.kernel.rules.family import IPV4, IPV6, Family
+from dataplane.memo import remap
 from dataplane.plan import VirtualService
 
+VIPS, REJECTED = "vips", "rejected"
+UNBALANCED = "unbalanced"
+"""Name of the set that becomes non-empty once a UDP flow has begun without a backend.
+
+While it is empty, a VIP's first backend needs no `diff.FlushUnbalanced`. DNS queries do not count.
+"""
 _LISTENER = f"{RESOLVER_LISTENER[0]}:{RESOLVER_LISTENER[1]}"
 _TO_RESOLVER = [
     f"ip daddr {RESOLVER[0]} {protocol} dport {RESOLVER[1]} dnat to {_LISTENER}"
@@ -33,7 +39,7 @@ _TO_RESOLVER = [
 
 
 def _balancer(family: Family) -> nft.Balancer:
-    return nft.Balancer(family.table, "vips", family.address_type, "rejected")
+    return nft.Balancer(family.table, VIPS, family.address_type, REJECTED)
 
 
 def _hooks(family: Family) -> list[str]:
@@ -42,7 +48,12 @@ def _hooks(family: Family) -> list[str]:
     if family.is_ipv6:  # it has only one loopback address
         resolver, sink = [], family.loopback
         is_unserved = f"ip6 daddr {sink} ct direction original ct original ip6 daddr @rejected"
-    balance = [f"{ip} daddr vmap @vips", f"{ip} daddr @rejected dnat to {sink}"]
+    balance = [
+        f"{ip} daddr vmap @vips",
+        f"meta l4proto udp add @{UNBALANCED} {{ meta l4proto }}",
+        f"{ip} daddr @rejected dnat to {sink}",
+    ]
+    is_balanced = f"ct status dnat {ip} daddr != {family.loopback}"
     guest = nft.chain_block(
         "guest_nat",
         [f'iifname != "{GUEST_DEVICE}" accept', *balance],
@@ -54,7 +65,8 @@ def _hooks(family: Family) -> list[str]:
         *nft.chain_block(
             "postrouting_nat",
             [
-                f"ct status dnat {ip} daddr != {family.loopback} add @{nft.BALANCED} {counted}",
+                f"{is_balanced} {nft.NOTE_DATAGRAMS}",
+                f"{is_balanced} add @{nft.BALANCED} {counted}",
                 f"{is_unserved} add @{nft.REFUSED} {counted}",
             ],
             "type nat hook postrouting priority 100",
@@ -75,33 +87,40 @@ class Rendered:
     """The input for one task's nftables tables: its VIPs with their backends, and a digest."""
 
     services: tuple[VirtualService, ...]
+    vips: tuple[nft.Target, ...]
+    """The target of each of `services`."""
     targets: Mapping[Family, tuple[nft.Target, ...]]
     """The VIPs of each family that has a table. IPv6 has one only if there is an IPv6 VIP."""
     digest: str
     """Hash of the contents of all tables, used to check whether the installed ones are current."""
 
 
-def render(services: tuple[VirtualService, ...]) -> Rendered:
-    """Compute the load-balancing targets and the content digest of a sandbox's nftables tables."""
-    targets = {IPV4: _targets(services, IPV4)}
-    if ipv6 := _targets(services, IPV6):
+def render(services: tuple[VirtualService, ...], previous: Rendered | None = None) -> Rendered:
+    """Compute the load-balancing targets and the content digest of a sandbox's nftables tables.
+
+    The targets of the services that `previous` shares are reused.
+    """
+    known, results = (previous.services, previous.vips) if previous else ((), ())
+    vips = remap(_target, services, known, results)
+    targets = {IPV4: tuple([it for it in vips if ":" not in it.key])}
+    if ipv6 := tuple([it for it in vips if ":" in it.key]):
         targets[IPV6] = ipv6
     example = _tables(dict.fromkeys(targets, (nft.EXAMPLE,)), (), 0)
-    return Rendered(services, targets, nft.digest(example, nft.describe(chain(*targets.values()))))
+    return Rendered(services, vips, targets, nft.digest(example, [it.description for it in vips]))
 
 
-def _targets(services: tuple[VirtualService, ...], family: Family) -> tuple[nft.Target, ...]:
-    return tuple(
-        nft.Target(
-            chain=vip_chain(str(service.vip)),
-            key=str(service.vip),
-            match="",
-            backends=tuple(map(str, service.backends)),
-            may_be_datagrams=True,
-        )
-        for service in services
-        if service.vip.version == family.version
-    )
+def emptied(rendered: Rendered) -> Rendered:
+    """Return the same tables without VIPs, to which a delta can add them."""
+    return Rendered((), (), dict.fromkeys(rendered.targets, ()), nft.digest("", ()))
+
+
+def _target(service: VirtualService) -> nft.Target:
+    vip, backends = str(service.vip), tuple(map(str, service.backends))
+    return nft.Target(vip_chain(vip), vip, "", backends, may_be_datagrams=False)
+
+
+def _flag_sets(*, is_new: bool) -> list[str]:
+    return [*nft.datagrams_block(is_new=is_new), *nft.datagrams_block(UNBALANCED, is_new=is_new)]
 
 
 def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
@@ -114,8 +133,7 @@ def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
             flush.
     """
     generation = nft.chain_block(nft.generation_chain(rendered.digest), [])
-    first = [*generation, *nft.datagrams_block(is_new=is_new)]
-    return _tables(rendered.targets, first, rotation)
+    return _tables(rendered.targets, [*generation, *_flag_sets(is_new=is_new)], rotation)
 
 
 def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]:
@@ -132,7 +150,7 @@ def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]
     if sum(map(len, rendered.targets.values())) <= nft.TARGETS_MAX:
         return (full(rendered, rotation, is_new=is_new),)
     no_targets = dict.fromkeys(rendered.targets, ())
-    empty = _tables(no_targets, nft.datagrams_block(is_new=is_new), rotation)
+    empty = _tables(no_targets, _flag_sets(is_new=is_new), rotation)
     targets = {_balancer(family): it for family, it in rendered.targets.items()}
     return nft.build_in_batches(empty, targets, rendered.digest, rotation)
 

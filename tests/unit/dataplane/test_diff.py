@@ -30,10 +30,10 @@ REPLICAS = tuple(Replica(f"r{number}", 1 + number % 3, 10 + number) for number i
 
 
 @st.composite
-def worlds(draw: st.DrawFn) -> NodeState:
-    """Generate the desired state of node 1 in a random cluster, or outside any cluster."""
+def plans(draw: st.DrawFn) -> NodePlan:
+    """Generate the plan of node 1 in a random cluster, or outside any cluster."""
     if draw(st.integers(0, 9)) == 0:
-        return desired_state(NodePlan())
+        return NodePlan()
     replicas = draw(st.sets(st.sampled_from(REPLICAS)))
     backends = (
         draw(st.sets(st.sampled_from(sorted(replicas, key=str)))) if replicas else set[Replica]()
@@ -51,7 +51,11 @@ def worlds(draw: st.DrawFn) -> NodeState:
     addresses = st.frozensets(st.sampled_from([it.address for it in REPLICAS]))
     policies = st.none() | st.builds(Policy, st.tuples(st.builds(Callers, addresses)))
     sandboxes = tuple(replace(it, policy=draw(policies)) for it in plan.sandboxes)
-    return desired_state(replace(plan, sandboxes=sandboxes))
+    return replace(plan, sandboxes=sandboxes)
+
+
+def worlds() -> st.SearchStrategy[NodeState]:
+    return plans().map(desired_state)
 
 
 def is_encrypted(segment: Segment | None) -> bool:

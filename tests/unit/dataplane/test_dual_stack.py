@@ -17,6 +17,7 @@ from dataplane.dns.codec import decode_query_untrusted, encode_response, reverse
 from dataplane.dns.zone import Reply
 from dataplane.dual_stack import SubnetPair, cluster_prefix, gateway_pool6
 from dataplane.guests import Guest, HostDevice
+from dataplane.memo import Memo
 from dataplane.plan import Name, NodePlan, Pointer
 from dataplane.policy import Callers, Policy, SourceCheck
 from dataplane.state import NodeState, desired_state
@@ -131,11 +132,11 @@ def test_sticky_vip_has_the_same_backend_in_both_families() -> None:
 
 @given(st.lists(st.tuples(st.sets(st.sampled_from((A, B, C))), st.booleans()), max_size=4))
 def test_diff_handles_addresses_of_both_families(steps: list[tuple[set[Replica], bool]]) -> None:
-    before = NodeState()
+    before, memo = NodeState(), Memo()
     for replicas, is_dual_stack in steps:
         world = World(2, (A, *replicas - {A}), tuple(replicas), is_dual_stack=is_dual_stack)
         avoided = frozenset(it.address for it in {B, C} - replicas)
-        after = desired_state(replace(world.plan(1), avoided=avoided), previous=before)
+        after = desired_state(replace(world.plan(1), avoided=avoided), memo=memo)
         operations(before, after)
         assert operations(after, after) == ()
         before = after
