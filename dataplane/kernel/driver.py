@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import socket
 import threading
@@ -79,6 +80,13 @@ SETTLE_S = 0.2
 """
 REPAIRS_PER_MINUTE_MAX = 20
 """Limit for the node and its networks. Each sandbox has its own (`dataplane.kernel.repairs`)."""
+REREAD_S = 60.0
+"""Interval at which the cached state is discarded.
+
+Notifications do not cover most sysctls, nor routing changes while a plan is being applied.
+"""
+REREAD_SANDBOXES = 32
+"""Average number of sandboxes that are read after each interval. More than that take turns."""
 _PENDING_POLL_S = 1.0
 _PAUSE_FACTOR = 10
 """Ratio of the pause after reading notifications to the CPU time that it took."""
@@ -124,6 +132,8 @@ class KernelDriver:
         """The node's current state, or None if it must be read from the kernel."""
         self._sandboxes: Mapping[str, SandboxState] = {}
         """The sandboxes as last configured. Unlike `_state`, this survives an external change."""
+        self._trusted: AbstractSet[str] = frozenset()
+        """The sandboxes that need not be read although `_state` is None."""
         self._memo = Memo()
         self._repairs = SandboxRepairs()
         self._shares = SandboxShares(NodeState(), (), self.sandbox_path)
@@ -160,12 +170,13 @@ class KernelDriver:
         """Run the driver's background tasks until cancelled.
 
         One task flushes stale conntrack entries at a limited rate. Another repairs changes that
-        other programs make to the node's network configuration. A third keeps room in the conntrack
-        table.
+        other programs make to the node's network configuration. A third looks for those that the
+        kernel does not report, and a fourth keeps room in the conntrack table.
         """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._flush_deferred())
             group.create_task(self._watch_for_drift())
+            group.create_task(self._reread_periodically())
             group.create_task(self._share_conntrack())
 
     async def watch_tables(self, evict: Callable[[str, str], Awaitable[None]]) -> None:
@@ -182,6 +193,11 @@ class KernelDriver:
                 with contextlib.suppress(OSError):  # the next check finds it again
                     await evict(task, reason)
             await asyncio.sleep(max(conntrack_shares.CHECK_INTERVAL_S, pause_s))
+
+    async def _reread_periodically(self) -> None:
+        for turn in count():
+            await asyncio.sleep(REREAD_S)
+            await self.invalidate(turn)
 
     async def _share_conntrack(self) -> None:
         shares, took_s = conntrack_shares.ConntrackShares(), 0.0
@@ -263,7 +279,7 @@ class KernelDriver:
                     "failed to repair network configuration, retrying: error=%s",
                     "; ".join(f"{key} {it}".strip() for key, it in errors.items()),
                 )
-        # A task that deletes its interface also deletes the outer end. Its own limit covers that.
+        # A task's change may have side effects outside its sandbox. Its own limit covers those.
         return bool(drift.tables) or (drift.is_routing and not drift.sandboxes)
 
     @property
@@ -371,10 +387,17 @@ class KernelDriver:
         with self._running:
             self._state = None
 
-    async def invalidate(self) -> None:
-        """Make the next `apply` read the state from the kernel and repair any external changes."""
+    async def invalidate(self, turn: int | None = None) -> None:
+        """Make the next `apply` read the state from the kernel and repair any external changes.
+
+        With `turn`, which counts such calls, only a share of the sandboxes is read, provided that
+        notifications work (see `REREAD_SANDBOXES`).
+        """
         async with self._lock:
-            self._state = None
+            known, self._state, self._trusted = self._state, None, frozenset()
+            if turn is not None and known is not None and self._watch is not None:
+                turns = math.ceil(len(known.sandboxes) / REREAD_SANDBOXES)
+                self._trusted = {it for it in known.sandboxes if (hash(it) - turn) % turns}
 
     def stats(self) -> DriverStats:
         """Return the driver's counters of applied plans, operations, failures and flushes."""
@@ -399,7 +422,7 @@ class KernelDriver:
             writable = self._confine(plan)
             if drift or (watch is not None and (drift := self._read_drift(watch))):
                 executor.invalidate_tables(drift.tables)
-                self._state = None
+                self._state, self._trusted = None, frozenset()
             desired, unsupported = self._desired(plan)
             self._shares = SandboxShares(desired, writable, self.sandbox_path)
             failed_before = set(self._repairs.errors)
@@ -484,7 +507,8 @@ class KernelDriver:
         last, self._sandboxes = self._sandboxes, {}
         repairs = self._repairs
         repairs.fail(executor.invalidate_tables(self.sandbox_path(it) for it in due if due[it]))
-        unread = last.keys() & repairs.pending if known is None else last.keys() - due
+        trusted, self._trusted = self._trusted, frozenset()
+        unread = ((trusted if known is None else last.keys()) - due.keys()) | repairs.pending.keys()
         skipped = {name: it for name, it in last.items() if name in unread}
         skipped |= {name: desired.sandboxes[name] for name in repairs.errors}
         if known is not None and not due:
@@ -600,6 +624,9 @@ class KernelDriver:
         started_s = time.thread_time()
         drift = watch.read_drift()
         self._reading_s = time.thread_time() - started_s
+        for name, sandbox in self._sandboxes.items() if drift.deleted_ports else ():
+            if drift.deleted_ports & names.port_names(name, sandbox.interfaces):
+                drift.sandboxes.setdefault(name, False)
         self._repairs.add(drift.sandboxes)
         base = None if self._state is None else self._state.base
         if drift.has_foreign_links and base is not None:

@@ -56,8 +56,10 @@ def create_network(directory: Path, network: str) -> None:
     """Create an overlay network's namespace and bridge, if they do not exist."""
 
     def create_bridge() -> None:
+        # Otherwise, it takes the MAC of a port, and reports a change when that port is deleted.
+        mac = "06:" + os.urandom(5).hex(":")
         with Channel() as channel:
-            channel.request(rt.create_bridge(NETWORK_BRIDGE), ignore=(errno.EEXIST,))
+            channel.request(rt.create_bridge(NETWORK_BRIDGE, mac=mac), ignore=(errno.EEXIST,))
 
     ensure_namespace(network_path(directory, network), SYSCTLS, create_bridge)
 

@@ -60,6 +60,8 @@ class Drift:
     tables: set[Path | None] = field(default_factory=set[Path | None])
     """Paths of the namespaces whose nftables table was modified. None is the node's own namespace.
     """
+    deleted_ports: set[str] = field(default_factory=set[str])
+    """Names of the deleted outer ends of sandboxes' veth pairs. The other fields exclude them."""
     has_foreign_links: bool = False
     """Whether a network interface that hivewire does not own has changed.
 
@@ -149,7 +151,7 @@ class DriftWatcher:
         drift = Drift()
         for path, listener in self._readable():
             is_firewall = listener.proto == NETLINK_NETFILTER
-            if not _has_change(listener, drift, _device_name if path is None else None):
+            if not _has_change(listener, drift, path):
                 continue
             if (sandbox := sandbox_of(path)) is not None:
                 drift.sandboxes[sandbox] = is_firewall or drift.sandboxes.get(sandbox, False)
@@ -173,13 +175,18 @@ class DriftWatcher:
         run_in_namespace(path, subscribe)
 
 
-def _has_change(listener: socket.socket, drift: Drift, names: events.DeviceNames | None) -> bool:
-    """Return whether a socket reports a change, or may have. Also set `drift.has_foreign_links`."""
+def _has_change(listener: socket.socket, drift: Drift, path: Path | None) -> bool:
+    """Return whether a socket reports a change, or may have. Also note the links in `drift`."""
     if (datagrams := _receive(listener)) is None:
         return True
     messages = (received for data in datagrams for received in unpack_messages(data))
+    names = _device_name if path is None else None
     try:
-        for received in islice(messages, EVENTS_MAX):
+        batch = list(islice(messages, EVENTS_MAX))
+        if sandbox_of(path) is None:
+            batch, ports = events.without_deleted_ports(batch)
+            drift.deleted_ports |= ports
+        for received in batch:
             if events.is_firewall_change(received) or events.is_routing_change(received, names):
                 return True
             drift.has_foreign_links |= names is not None and events.is_foreign_link(received, names)

@@ -95,11 +95,6 @@ The rate is limited because each such registration causes a Raft write.
 """
 KEEPALIVE_S = 25
 """WireGuard's recommended keepalive interval behind NAT, where mappings last at least 30 s."""
-INVALIDATE_S = 60.0
-"""Interval at which the network driver discards its cached view of the kernel's network state.
-
-It then reads the state again, which detects changes made by other programs.
-"""
 FIRST_RECORDS_S = 2.0
 """Maximum time that a restarted daemon delays gossip until it can advertise its running tasks.
 
@@ -286,7 +281,6 @@ class Agent:
             group.create_task(self.runtime.watch_disk())
             group.create_task(self.driver.run())
             group.create_task(self.driver.watch_tables(self.runtime.evict))
-            group.create_task(self._invalidate())
             group.create_task(self._register_again())
             group.create_task(self._describer.run(self.announce))
             if is_restart:
@@ -503,12 +497,6 @@ class Agent:
         except OSError as error:
             logger.warning("failed to query the HTTPS proxy: error=%s", error)
             return frozenset()
-
-    async def _invalidate(self) -> None:
-        """Periodically make the driver reread the kernel state, to detect external changes."""
-        while True:
-            await asyncio.sleep(INVALIDATE_S)
-            await self.driver.invalidate()
 
     async def _register_again(self) -> None:
         """Reconnect when the description changes; it is sent only at the start of a session."""

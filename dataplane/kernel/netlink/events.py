@@ -6,7 +6,7 @@ Source: rtnetlink(7), linux/rtnetlink.h, linux/netconf.h, linux/netfilter/nf_tab
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from dataplane.guests import HOST_DEVICE_PREFIX
 from dataplane.kernel.names import (
@@ -30,6 +30,8 @@ _RTM_NEWNETCONF = 80
 _NETCONFMSG_BYTES = 4
 _NETCONFA_IFINDEX, _NETCONFA_FORWARDING = 1, 2
 _NETCONFA_IFINDEX_ALL = struct.pack("=i", -1)
+_INDEXED = (rt.RTM_NEWLINK, rt.RTM_DELLINK, rt.RTM_NEWNEIGH, rt.RTM_DELNEIGH)
+"""Notifications whose second word is an interface index."""
 
 DeviceNames = Callable[[int], str]
 """A function that returns the name for an interface index, or "" if the interface is gone."""
@@ -70,6 +72,15 @@ def is_routing_change(received: Received, names: DeviceNames | None) -> bool:
             return _is_entry_change(received, names)
         case _:
             return received.type == _RTM_NEWNETCONF and _is_forwarding_off(received, names)
+
+
+def without_deleted_ports(batch: Sequence[Received]) -> tuple[list[Received], set[str]]:
+    """Return the notifications that do not concern deleted veth peers, and the names of those."""
+    # The family is AF_BRIDGE if a link has only left its bridge.
+    deleted = (it for it in batch if it.type == rt.RTM_DELLINK and it.body[0] != rt.AF_BRIDGE)
+    ports = {it.index: it.name for it in dumps.read_links(deleted) if is_port_name(it.name)}
+    others = [it for it in batch if it.type not in _INDEXED or number(it.body[4:8]) not in ports]
+    return others, set(ports.values())
 
 
 def is_foreign_link(received: Received, names: DeviceNames) -> bool:

@@ -1,0 +1,67 @@
+"""The driver reads a sandbox again only when it has changed, or when it is its turn."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from dataplane.kernel import observe
+from dataplane.kernel.driver import KernelDriver
+from dataplane.kernel.names import sandbox_of
+from dataplane.kernel.netns import run_in_namespace
+from tests.netns.lab import lab
+from tests.netns.test_dual_stack import shell
+from tests.netns.world import Replica, World
+
+NAMES = ("a", "b", "c", "d")
+REPLICAS = tuple(Replica(name, 1, 11 + number) for number, name in enumerate(NAMES))
+PLAN = World(1, REPLICAS).plan(1)
+
+
+@pytest.fixture
+async def driver(tmp_path: Path) -> AsyncGenerator[KernelDriver]:
+    async with lab(tmp_path, nodes=1) as made, asyncio.TaskGroup() as group:
+        node = made.nodes[1]
+        await node.kill()
+        started = KernelDriver(node.directory, node=node.namespace)
+        running = group.create_task(started.run())
+        await started.apply(PLAN)
+        yield started
+        running.cancel()
+        await started.close()
+
+
+async def read_by_next_apply(driver: KernelDriver) -> list[str]:
+    with patch.object(observe, "run_in_namespace", wraps=run_in_namespace) as entered:
+        assert not (await driver.apply(PLAN)).broken
+    return sorted(filter(None, (sandbox_of(it.args[0]) for it in entered.call_args_list)))
+
+
+async def test_deleted_interface_makes_the_driver_read_only_its_sandbox(
+    driver: KernelDriver,
+) -> None:
+    for name, device in (*((it, "eth0") for it in NAMES), ("a", "eth1")):
+        shell(driver.sandbox_path(name), f"ip link delete {device}")
+
+        assert await read_by_next_apply(driver) == [name]
+        assert "inet" in shell(driver.sandbox_path(name), f"ip address show {device}")
+
+
+async def test_sandboxes_take_turns_in_the_periodic_read(
+    driver: KernelDriver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dataplane.kernel.driver.REREAD_SANDBOXES", 2)
+    monkeypatch.setattr("dataplane.kernel.driver.hash", ord, raising=False)
+    read: list[list[str]] = []
+    for turn in range(2):
+        await driver.invalidate(turn)
+        read.append(await read_by_next_apply(driver))
+
+    assert read == [["b", "d"], ["a", "c"]]
+    await driver.invalidate(0)
+    await driver.invalidate()
+    assert await read_by_next_apply(driver) == list(NAMES)
