@@ -244,11 +244,8 @@ def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]
         chain(*rendered.targets.values())
     ):
         return (full(rendered, rotation, is_new=is_new),)
-    first = nft.datagrams_block(is_new=is_new)
-    no_targets = dict.fromkeys(rendered.targets, ())
-    empty = _tables(rendered.rules, rendered.kernel, no_targets, first, rotation)
-    targets = {_balancer(family): it for family, it in rendered.targets.items()}
-    return nft.build_in_batches(empty, targets, rendered.digest, rotation)
+    empty = replace(rendered, targets=dict.fromkeys(rendered.targets, ()), digest=nft.UNFINISHED)
+    return (full(empty, rotation, is_new=is_new), *delta(empty, rendered, rotation))
 
 
 def _generation(verb: str, rendered: Rendered) -> list[str]:

@@ -30,7 +30,7 @@ closing brace.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from functools import cached_property
@@ -173,6 +173,10 @@ def digest(example: str, parts: Iterable[str]) -> str:
     return hashlib.sha256((example + "\n".join((*parts, ""))).encode()).hexdigest()[:24]
 
 
+UNFINISHED = digest("", ())
+"""The digest of a new table before its targets are added."""
+
+
 def generation_chain(name: str) -> str:
     """Return the name of the empty nftables chain that labels a table with the hash `name`."""
     return GENERATION + name
@@ -254,28 +258,6 @@ def balancer_blocks(balancer: Balancer, targets: Sequence[Target], rotation: int
     return blocks
 
 
-def addition(balancer: Balancer, targets: Sequence[Target], rotation: int) -> list[str]:
-    """Return nftables commands that add new targets to an existing table.
-
-    Args:
-        balancer: Names of the load balancer's nftables objects.
-        targets: The targets to add, which must not be in the table yet.
-        rotation: Offset of the backend at which each round robin starts.
-    """
-    served = [target for target in targets if target.backends]
-    rejected = [target.key for target in targets if not target.backends]
-    commands = [f"table {balancer.table} {{"] if served else []
-    for target in served:
-        commands.extend(chain_block(target.chain, target.rules(rotation)))
-    if served:
-        verdicts = ", ".join(f"{target.key} : goto {target.chain}" for target in served)
-        commands += ["}", f"add element {balancer.table} {balancer.map} {{ {verdicts} }}"]
-    if rejected:
-        elements = ", ".join(rejected)
-        commands.append(f"add element {balancer.table} {balancer.rejected} {{ {elements} }}")
-    return commands
-
-
 def changes(
     balancer: Balancer, before: Sequence[Target], after: Sequence[Target], rotation: int
 ) -> list[list[str]]:
@@ -327,22 +309,6 @@ def batches(
     return found
 
 
-def additions(balancer: Balancer, targets: Sequence[Target], rotation: int) -> list[list[str]]:
-    """Return nftables commands that add VIPs or published ports to a table, in batches.
-
-    Each batch is a list of commands that adds at most `batch_size` of them.
-
-    Args:
-        balancer: Names of the load balancer's nftables objects.
-        targets: The VIPs or ports to add, which must not be in the table yet.
-        rotation: Offset of the backend at which each round robin starts.
-    """
-    size = batch_size(targets)
-    return [
-        addition(balancer, targets[at : at + size], rotation) for at in range(0, len(targets), size)
-    ]
-
-
 def generation_commands(verb: str, tables: Iterable[str], digest: str) -> list[str]:
     """Return the commands that add or delete the chain which labels each table with its digest.
 
@@ -352,22 +318,6 @@ def generation_commands(verb: str, tables: Iterable[str], digest: str) -> list[s
         digest: Hash of the tables' contents.
     """
     return [f"{verb} chain {table} {generation_chain(digest)}" for table in tables]
-
-
-def build_in_batches(
-    empty: str, targets: Mapping[Balancer, Sequence[Target]], digest: str, rotation: int
-) -> tuple[str, ...]:
-    """Return transactions that create tables, add their targets in batches, and then label them.
-
-    Args:
-        empty: Commands that create the tables without targets.
-        targets: The VIPs or ports of each table's load balancer.
-        digest: Hash of the complete tables' contents.
-        rotation: Offset of the backend at which each round robin starts.
-    """
-    parts = [part for it in targets for part in additions(it, targets[it], rotation)]
-    labels = generation_commands("add", (it.table for it in targets), digest)
-    return transactions([empty], parts, labels, parts_max=1)
 
 
 def _change(before: Target | None, after: Target | None) -> Iterator[tuple[Step, Target]]:

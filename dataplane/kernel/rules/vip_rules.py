@@ -111,16 +111,12 @@ def render(services: tuple[VirtualService, ...], previous: Rendered | None = Non
 
 def emptied(rendered: Rendered) -> Rendered:
     """Return the same tables without VIPs, to which a delta can add them."""
-    return Rendered((), (), dict.fromkeys(rendered.targets, ()), nft.digest("", ()))
+    return Rendered((), (), dict.fromkeys(rendered.targets, ()), nft.UNFINISHED)
 
 
 def _target(service: VirtualService) -> nft.Target:
     vip, backends = str(service.vip), tuple(map(str, service.backends))
     return nft.Target(vip_chain(vip), vip, "", backends, may_be_datagrams=False)
-
-
-def _flag_sets(*, is_new: bool) -> list[str]:
-    return [*nft.datagrams_block(is_new=is_new), *nft.datagrams_block(UNBALANCED, is_new=is_new)]
 
 
 def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
@@ -133,7 +129,8 @@ def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
             flush.
     """
     generation = nft.chain_block(nft.generation_chain(rendered.digest), [])
-    return _tables(rendered.targets, [*generation, *_flag_sets(is_new=is_new)], rotation)
+    flags = [*nft.datagrams_block(is_new=is_new), *nft.datagrams_block(UNBALANCED, is_new=is_new)]
+    return _tables(rendered.targets, [*generation, *flags], rotation)
 
 
 def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]:
@@ -147,12 +144,10 @@ def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]
         is_new: Whether the sandbox has never load-balanced traffic, so it has no UDP flows to
             flush.
     """
-    if sum(map(len, rendered.targets.values())) <= nft.TARGETS_MAX:
+    if len(rendered.vips) <= nft.TARGETS_MAX:
         return (full(rendered, rotation, is_new=is_new),)
-    no_targets = dict.fromkeys(rendered.targets, ())
-    empty = _tables(no_targets, _flag_sets(is_new=is_new), rotation)
-    targets = {_balancer(family): it for family, it in rendered.targets.items()}
-    return nft.build_in_batches(empty, targets, rendered.digest, rotation)
+    empty = emptied(rendered)
+    return (full(empty, rotation, is_new=is_new), *delta(empty, rendered, rotation))
 
 
 def _generation(verb: str, rendered: Rendered) -> list[str]:
