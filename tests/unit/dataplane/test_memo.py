@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from dataplane.access import OPEN, Access
@@ -24,6 +24,7 @@ from tests.unit.dataplane.test_diff import REPLICAS, plans
 
 T = TypeVar("T")
 KERNEL = KernelFeatures()
+PLAN = World(3, REPLICAS, REPLICAS).plan(1)
 
 
 @st.composite
@@ -67,6 +68,7 @@ def histories(draw: st.DrawFn) -> list[NodePlan]:
 
 
 @given(histories())
+@example([PLAN, replace(PLAN, networks=(replace(PLAN.networks[0], subnet6=SUBNET6),))])
 def test_incremental_results_equal_full_recomputation(history: list[NodePlan]) -> None:
     memo, rules_memo, found, vips = Memo(), Memo(), NodeState(), vip_rules.render(())
     for plan in history:
