@@ -19,7 +19,6 @@ from bench.growth import SIZES
 from bench.reporting.output import value
 from bench.support.growth_cluster import converged_snapshot
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
-from cluster.agent.memo import Memo
 from cluster.agent.plan import planner
 from cluster.allocation.build import build_records
 from cluster.allocation.issue import Issuer
@@ -32,6 +31,7 @@ from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot
 from cluster.store.replica import Replica
 from dataplane.addressing import gateway_subnet
+from dataplane.memo import Memo
 
 RUNS = 5
 

@@ -1,74 +1,146 @@
-"""Skips the work for the parts of a plan that have not changed (pure).
+"""Memoizes a tree of pure function calls, so that a recomputation costs only what changed (pure).
 
-Successive plans share their unchanged parts, and comparing identities is far cheaper than hashing
-or formatting addresses. Identity only saves time: a part that is equal but not identical is
-processed again, with the same result.
+A computation is written as if it started from nothing, and makes its expensive calls through
+a `Memo`. Results do not depend on the memo, provided that the functions are pure and that nobody
+mutates their arguments or results. A field that `==` ignores must never change under one key.
+
+Arguments are compared with `==`, which containers skip for identical elements.
+`functools.lru_cache` would hash thousands of records instead, which costs most of what it saves.
+
+Invariants: the memo holds only the calls of the latest computation. A result that equals the
+previous one is the identical object, and so are the unchanged values of a dict.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
-from typing import Any, TypeVar, TypeVarTuple
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
-_T = TypeVar("_T")
-_R = TypeVar("_R")
-_Arguments = TypeVarTuple("_Arguments")
+_Arguments = ParamSpec("_Arguments")
+_Item = TypeVar("_Item")
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
+_Calls = dict[tuple[Hashable, object], tuple[Any, Any, "_Calls"]]
+"""Maps (key, function) to the arguments, the result, and the calls that the function made."""
+_NOTHING: Any = MappingProxyType({})
 
 
-def differing(before: Sequence[_T], after: Sequence[_T]) -> tuple[list[_T], list[_T]]:
+class Memo:
+    """The calls of the latest computation, which starts with one outermost `call`."""
+
+    def __init__(self) -> None:
+        self._previous: _Calls = {}
+        """The calls that the running function made when it last ran."""
+        self._current: _Calls = {}
+
+    def call(
+        self,
+        key: Hashable,
+        function: Callable[_Arguments, _Value],
+        /,
+        *args: _Arguments.args,
+        **kwargs: _Arguments.kwargs,
+    ) -> _Value:
+        """Return `function(*args, **kwargs)`, reusing the latest result for equal arguments.
+
+        `function` must be pure, and may make further calls through this memo. `key` distinguishes
+        the calls of `function` that the running function makes.
+        """
+        arguments = (args, kwargs)
+        place, previous, current = (key, function), self._previous, self._current
+        known, result, inner = current.get(place) or previous.get(place) or (None, None, _NOTHING)
+        if known != arguments:
+            self._previous, self._current = inner, {}
+            try:
+                result, inner = _reuse(result, function(*args, **kwargs)), self._current
+            finally:
+                self._previous, self._current = previous, current
+        current[place] = (arguments, result, inner)
+        value: _Value = result
+        return value
+
+    def each(
+        self,
+        key: Hashable,
+        function: Callable[Concatenate[_Item, _Arguments], _Value],
+        items: Mapping[_Key, _Item],
+        /,
+        *args: _Arguments.args,
+        **kwargs: _Arguments.kwargs,
+    ) -> dict[_Key, _Value]:
+        """Return `function(item, *args, **kwargs)` for each value of `items`, under the same key.
+
+        An unchanged item costs a tenth of a `call`. `function` must not use this memo.
+        """
+        place, arguments = (key, function), (args, kwargs)
+        (known, before), old, _ = self._latest(place) or ((None, _NOTHING), _NOTHING, _NOTHING)
+        if known != arguments:
+            before = _NOTHING
+        results: dict[_Key, Any] = {
+            name: old[name]
+            if name in before and (before[name] is item or before[name] == item)
+            else _reuse(old.get(name), function(item, *args, **kwargs))
+            for name, item in items.items()
+        }
+        self._current[place] = ((arguments, items), results, _NOTHING)
+        return results
+
+    def map(
+        self,
+        key: Hashable,
+        function: Callable[Concatenate[_Item, _Arguments], _Value],
+        items: Sequence[_Item],
+        /,
+        *args: _Arguments.args,
+        **kwargs: _Arguments.kwargs,
+    ) -> tuple[_Value, ...]:
+        """Like `each`, for items without keys. Only identical objects count as unchanged."""
+        place, arguments = (key, function), (args, kwargs)
+        (known, before), results, _ = self._latest(place) or ((None, ()), (), _NOTHING)
+        if known != arguments:
+            before, results = (), ()
+        if items is not before:
+            results = remap(lambda it: function(it, *args, **kwargs), items, before, results)
+        self._current[place] = ((arguments, items), results, _NOTHING)
+        return results
+
+    def _latest(self, place: tuple[Hashable, object]) -> tuple[Any, Any, _Calls] | None:
+        return self._current.get(place) or self._previous.get(place)
+
+
+def subset(mapping: Mapping[_Key, _Value], keys: Iterable[_Key]) -> dict[_Key, _Value]:
+    """Return the entries with the given keys, so that a call does not depend on the others."""
+    return {key: mapping[key] for key in keys if key in mapping}
+
+
+def differing(before: Sequence[_Item], after: Sequence[_Item]) -> tuple[list[_Item], list[_Item]]:
     """Return both sequences without the objects that they share."""
     old, new = _by_identity(before, before), _by_identity(after, after)
     return [old[it] for it in old if it not in new], [new[it] for it in new if it not in old]
 
 
 def remap(
-    function: Callable[[_T], _R], items: Sequence[_T], known: Sequence[_T], results: Sequence[_R]
-) -> tuple[_R, ...]:
+    function: Callable[[_Item], _Value],
+    items: Sequence[_Item],
+    known: Sequence[_Item],
+    results: Sequence[_Value],
+) -> tuple[_Value, ...]:
     """Apply `function` to each item, given its `results` for the objects in `known`."""
     found = _by_identity(known, results)
     pairs = zip(map(id, items), items, strict=True)
     return tuple([found[key] if key in found else function(it) for key, it in pairs])
 
 
-def _by_identity(keys: Sequence[object], values: Sequence[_R]) -> dict[int, _R]:
+def _by_identity(keys: Sequence[object], values: Sequence[_Value]) -> dict[int, _Value]:
     return dict(zip(map(id, keys), values, strict=True))
 
 
-class Memo:
-    """The latest arguments and result of pure functions, by function and key.
-
-    The key tells the uses of one function apart. Arguments must not be modified afterward.
-    """
-
-    def __init__(self) -> None:
-        self._old: dict[Hashable, Any] = {}
-        self._new: dict[Hashable, Any] = {}
-
-    def call(
-        self, key: Hashable, function: Callable[[*_Arguments], _R], *arguments: *_Arguments
-    ) -> _R:
-        """Return `function(*arguments)`: the previous round's object if the arguments are equal."""
-        before = self._old.get((function, key))
-        result: _R = before[1] if before and before[0] == arguments else function(*arguments)
-        self._new[function, key] = arguments, result
-        return result
-
-    def map(
-        self,
-        key: Hashable,
-        function: Callable[[_T, *_Arguments], _R],
-        items: Sequence[_T],
-        *context: *_Arguments,
-    ) -> tuple[_R, ...]:
-        """Return `function(item, *context)` for each item, calling it only for new objects."""
-        before = self._old.get((function, key))
-        known, previous = before[1:] if before and before[0] == context else ((), ())
-        results: tuple[_R, ...] = previous
-        if items is not known:
-            results = remap(lambda it: function(it, *context), items, known, previous)
-        self._new[function, key] = context, items, results
-        return results
-
-    def end_round(self) -> None:
-        """Make this round's results available to the next one, and forget all others."""
-        self._old, self._new = self._new, {}
+def _reuse(old: object, new: object) -> object:
+    """Return a value that equals `new`, and shares its unchanged parts with `old`."""
+    if old == new:
+        return old
+    if old.__class__ is not dict or new.__class__ is not dict:
+        return new
+    before, after = cast("tuple[dict[object, object], dict[object, object]]", (old, new))
+    return {k: it if before.get(k, it) is it else _reuse(before[k], it) for k, it in after.items()}

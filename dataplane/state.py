@@ -306,12 +306,7 @@ def desired_state(
         host_forwarding6: The host's own IPv6 forwarding settings.
     """
     memo = memo or Memo()
-    state = NodeState()
-    if plan.underlay is not None:
-        base = memo.call("", _base, plan.underlay, uplink_mtu)
-        state = _node_state(plan, base, memo, (host_forwarding, host_forwarding6))
-    memo.end_round()
-    return state
+    return memo.call("", _node_state, memo, plan, uplink_mtu, (host_forwarding, host_forwarding6))
 
 
 def _base(underlay: Underlay, uplink_mtu: int) -> Base:
@@ -328,8 +323,11 @@ def _base(underlay: Underlay, uplink_mtu: int) -> Base:
 
 
 def _node_state(
-    plan: NodePlan, base: Base, memo: Memo, forwarding: tuple[HostForwarding, HostForwarding]
+    memo: Memo, plan: NodePlan, uplink_mtu: int, forwarding: tuple[HostForwarding, HostForwarding]
 ) -> NodeState:
+    if plan.underlay is None:
+        return NodeState()
+    base = memo.call("", _base, plan.underlay, uplink_mtu)
     settings = {it.id: it for it in memo.map("", _settings, plan.networks)}
     services = _ServicesByNetworks(plan.networks, memo)
     attached: dict[str, list[Sandbox]] = {name: [] for name in settings}

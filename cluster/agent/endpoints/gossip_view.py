@@ -19,7 +19,6 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY
-from cluster.agent.memo import subset
 from cluster.allocation.records import (
     EndpointRecord,
     MalformedRecordError,
@@ -31,6 +30,7 @@ from cluster.allocation.tokens import Verifier
 from cluster.model.ids import NodeId
 from cluster.model.labels import Balance
 from dataplane.affinity import Balancing
+from dataplane.memo import subset
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,12 +32,12 @@ from cluster.agent.endpoints.gossip_view import (
 )
 from cluster.agent.endpoints.host_probe import DeadHosts, DeadMember, HostProbe
 from cluster.agent.endpoints.publisher import Gossip
-from cluster.agent.memo import Memo
 from cluster.aio.task_group import TaskGroup
 from cluster.allocation.tokens import Verifier
 from cluster.model.assignment import ClusterInfo
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import RESTART_GRACE_S
+from dataplane.memo import Memo
 from gossip.messages import MemberState
 from gossip.views import MemberView, RecordView
 

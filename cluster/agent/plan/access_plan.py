@@ -12,7 +12,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from cluster.agent.endpoints.gossip_view import Endpoint
-from cluster.agent.memo import Memo
 from cluster.agent.plan.scope_plan import Group, Scope
 from cluster.allocation.build import ingress_ports, published_ports
 from cluster.model.access import AccessPolicy
@@ -22,6 +21,7 @@ from cluster.model.service import Endpoint as ServiceEndpoint
 from cluster.model.service import PublishMode
 from cluster.model.task import Task
 from dataplane.addressing import Address
+from dataplane.memo import Memo
 from dataplane.policy import Callers, SourceCheck
 
 

@@ -9,7 +9,6 @@ from ipaddress import IPv4Address, IPv4Network
 from itertools import chain
 
 from cluster.agent.endpoints.gossip_view import Endpoint, balancing_of
-from cluster.agent.memo import Memo, subset
 from cluster.agent.plan.traffic import TrafficStatus
 from cluster.allocation.records import PUBLISHED_BY_HOSTNAME
 from cluster.model.assignment import (
@@ -38,6 +37,7 @@ from dataplane.ingress.routes import (
     TproxyConfig,
     wildcard,
 )
+from dataplane.memo import Memo, subset
 from dataplane.plan import Protocol, PublishedPort
 
 

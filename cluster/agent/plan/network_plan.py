@@ -13,7 +13,6 @@ from typing import Any
 
 from cluster.agent.endpoints.conflicts import ResolvedEndpoints
 from cluster.agent.endpoints.gossip_view import Endpoint, balancing_of
-from cluster.agent.memo import Memo, subset
 from cluster.agent.plan.scope_plan import Group, Scope
 from cluster.allocation.records import (
     EndpointRecord,
@@ -25,6 +24,7 @@ from cluster.model.service import EndpointMode
 from cluster.model.task import short_id
 from dataplane.addressing import Address, endpoint_mac
 from dataplane.affinity import Balancing
+from dataplane.memo import Memo, subset
 from dataplane.plan import (
     Name,
     Network,

@@ -31,7 +31,6 @@ from cluster.agent.endpoints.host_probe import HostProbe
 from cluster.agent.endpoints.listener_monitor import ListenerMonitor
 from cluster.agent.endpoints.local_records import endpoint_values
 from cluster.agent.endpoints.publisher import Gossip, Publication, Publisher
-from cluster.agent.memo import Memo
 from cluster.agent.plan import planner
 from cluster.agent.plan.access_plan import restricted_networks
 from cluster.agent.plan.guest_plan import without_reservations
@@ -51,6 +50,7 @@ from dataplane.addressing import gateway_subnet
 from dataplane.driver import ApplyResult, Driver, DriverError, Listener
 from dataplane.guests import GuestStatus
 from dataplane.ingress.routes import socket_of
+from dataplane.memo import Memo
 from dataplane.plan import NodePlan, Sandbox
 from gossip.notes import NotesByNode
 

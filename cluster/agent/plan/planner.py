@@ -29,7 +29,6 @@ from cluster.agent.endpoints.dual_stack import (
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.endpoints.local_records import endpoint_records
 from cluster.agent.endpoints.start_delays import starting_tasks
-from cluster.agent.memo import Memo, subset
 from cluster.agent.plan import access_plan
 from cluster.agent.plan.guest_plan import plan_guest
 from cluster.agent.plan.https_routes import (
@@ -63,6 +62,7 @@ from cluster.runtime.capabilities import NET_ADMIN, granted_capabilities, needs_
 from dataplane.access import IPV4, IPV6
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.driver import Listener
+from dataplane.memo import Memo, subset
 from dataplane.plan import (
     EncryptedPeer,
     Interface,

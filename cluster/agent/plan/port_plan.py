@@ -12,7 +12,6 @@ from ipaddress import IPv4Network
 from itertools import chain
 
 from cluster.agent.endpoints.gossip_view import balancing_of
-from cluster.agent.memo import Memo, subset
 from cluster.agent.plan import port_access
 from cluster.agent.plan.port_access import Port, Statement
 from cluster.agent.plan.scope_plan import Group, Scope
@@ -25,6 +24,7 @@ from cluster.model.task import Task, is_standalone
 from cluster.state.containers import is_container
 from dataplane.addressing import Address
 from dataplane.affinity import ROUND_ROBIN, Balancing
+from dataplane.memo import Memo, subset
 from dataplane.plan import IngressBackend, Protocol, PublishedPort
 
 Gateway = tuple[int, IPv4Network]

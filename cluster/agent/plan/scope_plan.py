@@ -16,12 +16,12 @@ from ipaddress import IPv4Address
 
 from cluster.agent.endpoints.conflicts import ResolvedEndpoints, resolve_conflicts, supersede
 from cluster.agent.endpoints.gossip_view import Endpoint
-from cluster.agent.memo import Memo, subset
 from cluster.agent.plan.traffic import mark_avoided, prefer_local
 from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, Phase
 from cluster.model.assignment import DirectoryEntry
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.task import short_id
+from dataplane.memo import Memo, subset
 
 _TASKS_PREFIXES = re.compile(r"^(?:tasks\.)+")
 GroupKey = tuple[ServiceId, ...]

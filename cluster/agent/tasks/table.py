@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import TypeVar
 
 from cluster.agent.tasks.guest_runner import GuestRunner
 from cluster.agent.tasks.local_task import LocalTask
@@ -19,9 +18,7 @@ from cluster.model.ids import ServiceId, TaskId
 from cluster.model.standalone import ProcessHistory
 from cluster.model.task import Task, TaskStatus, is_standalone, slot_name
 from cluster.model.volume import is_at_most_one, is_node_bound, written_volumes
-
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
+from dataplane.memo import subset
 
 
 class TaskTable:
@@ -62,11 +59,11 @@ class TaskTable:
         left = networks - assignment.networks.keys()
         deleted, old = {task.id: task for task in kept}, self._kept
         self._kept = Assignment(
-            _only(old.networks, networks) | assignment.networks,
-            _only(old.services, services) | assignment.services,
+            subset(old.networks, networks) | assignment.networks,
+            subset(old.services, services) | assignment.services,
             deleted | assignment.tasks,
-            _only(old.allocations, deleted) | assignment.allocations,
-            directory=_only(old.directory, left) | assignment.directory,
+            subset(old.allocations, deleted) | assignment.allocations,
+            directory=subset(old.directory, left) | assignment.directory,
         )
         return [task for task_id, task in assignment.tasks.items() if task_id not in self.runners]
 
@@ -94,7 +91,7 @@ class TaskTable:
         """Drop a task from the table after it has been removed from the runtime."""
         del self.runners[task]
         self._reported.pop(task, None)
-        self._kept = replace(self._kept, tasks=_only(self._kept.tasks, self.runners))
+        self._kept = replace(self._kept, tasks=subset(self._kept.tasks, self.runners))
 
     def statuses(self) -> dict[TaskId, TaskStatus]:
         """Return the status of every task."""
@@ -150,10 +147,6 @@ class TaskTable:
             for key, task in assignment.tasks.items()
             if task is not checked.get(key) and (status := self.runners[key].local.missed_status)
         }
-
-
-def _only(values: Mapping[_Key, _Value], keys: Iterable[_Key]) -> dict[_Key, _Value]:
-    return {key: values[key] for key in keys if key in values}
 
 
 def may_overlap(task: Task, others: Iterable[LocalTask], *, is_uncertain: bool) -> bool:

@@ -172,6 +172,10 @@ def render(rules: IngressRules, kernel: KernelFeatures, memo: Memo | None = None
     `memo` holds the results of the previous call, of which the unchanged ones are reused.
     """
     memo = memo or Memo()
+    return memo.call("", _render, memo, rules, kernel)
+
+
+def _render(memo: Memo, rules: IngressRules, kernel: KernelFeatures) -> Rendered:
     targets = {
         family: tuple(filter(None, memo.map(family, _target, rules.ports, kernel, family)))
         for family in node_families(rules.base)
@@ -179,7 +183,6 @@ def render(rules: IngressRules, kernel: KernelFeatures, memo: Memo | None = None
     # The packet filter refers to no other ports.
     restricted = tuple([it for it in rules.ports if it.access.is_restricted])
     frame = memo.call("", _frame, replace(rules, ports=restricted), kernel)
-    memo.end_round()
     digest = nft.digest(frame, [it.description for it in chain(*targets.values())])
     return Rendered(rules, kernel, targets, digest, frame)
 

@@ -6,7 +6,6 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 from cluster.agent.endpoints.gossip_view import Endpoint
-from cluster.agent.memo import Memo
 from cluster.agent.plan.https_routes import (
     credentials,
     plan_https_routes,
@@ -28,6 +27,7 @@ from cluster.model.assignment import (
 from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId
 from cluster.model.node import NodeState, Role
 from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
+from dataplane.memo import Memo
 from dataplane.plan import Protocol
 from tests.unit.agent.objects import WEB, A, B, ingress_record
 

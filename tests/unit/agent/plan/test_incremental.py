@@ -13,7 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
-from cluster.agent.memo import Memo
 from cluster.agent.plan import scope_plan
 from cluster.agent.plan.planner import PlanInputs, PlanResult, plan
 from cluster.allocation.records import (
@@ -28,6 +27,7 @@ from cluster.model.assignment import DirectoryEntry, HttpsInfo, PathInfo, Routin
 from cluster.model.ids import FileId, NodeId, ServiceId, TaskId
 from cluster.model.service import EndpointMode, PublishMode
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
+from dataplane.memo import Memo
 from dataplane.plan import Protocol
 from tests.operations import count_calls
 from tests.unit.agent.objects import (

@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
-from cluster.agent.memo import Memo
 from cluster.agent.plan.access_plan import with_retained_policies
 from cluster.agent.plan.planner import PlanInputs, plan
 from cluster.allocation.records import INGRESS_SCOPE, Phase
@@ -23,6 +22,7 @@ from cluster.model.service import EndpointMode, PublishMode
 from cluster.model.task import short_id
 from dataplane.addressing import wireguard_address
 from dataplane.driver import Listener
+from dataplane.memo import Memo
 from dataplane.plan import (
     EncryptedPeer,
     IngressBackend,

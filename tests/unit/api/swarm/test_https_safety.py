@@ -10,7 +10,6 @@ from random import Random
 
 import pytest
 
-from cluster.agent.memo import Memo
 from cluster.agent.plan.https_routes import plan_proxy_ports
 from cluster.api.swarm.tls_keys import admission_warnings
 from cluster.cli.terminal.hostnames import format_hostnames
@@ -32,6 +31,7 @@ from cluster.model.task import TaskState, TaskStatus
 from cluster.state.apply import apply
 from cluster.state.changes import Change, PutService, ReportStatus
 from dataplane.ingress.table import RouteTable
+from dataplane.memo import Memo
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import Caller, container
 from tests.unit.api.swarm.test_hostnames import secret, version, web

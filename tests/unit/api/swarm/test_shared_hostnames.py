@@ -7,7 +7,6 @@ from ipaddress import IPv4Address
 
 import pytest
 
-from cluster.agent.memo import Memo
 from cluster.agent.plan.https_routes import Replicas, plan_sites
 from cluster.cli.stack.deploy import hostname_conflicts
 from cluster.control.certificates.acme_certificates import due
@@ -23,6 +22,7 @@ from cluster.state.changes import PutNode, PutService, RollBackService
 from cluster.state.snapshot import Snapshot
 from dataplane.haproxy.controller import HaproxyStats
 from dataplane.ingress.routes import ProxyBackend
+from dataplane.memo import Memo
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, service_spec
 from tests.unit.api.swarm.test_hostnames import secret, version, web
