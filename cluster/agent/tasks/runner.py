@@ -36,16 +36,11 @@ from cluster.runtime.base import OUT_OF_MEMORY, Exec, ExecSpec, Exit, RunSpec, T
 
 logger = logging.getLogger(__name__)
 
-DRAIN_TIMEOUT_S = 2.0
+DRAIN_TIMEOUT_S = 10.0
 """Maximum wait for other nodes to confirm that they have stopped routing to a stopping task.
 
-Docker Swarm has no such confirmation, and always waits this long.
-"""
-DRAIN_SUSPECT_S = 6.0
-"""Maximum wait for a possibly failed node to confirm that it stopped routing to a stopping task.
-
-This is longer than `DRAIN_TIMEOUT_S`, because that node's daemon may only be restarting. Its kernel
-then still forwards connections to the task.
+A node usually confirms within milliseconds. If its daemon is overloaded or restarting, its kernel
+still forwards connections to the task. Docker Swarm has no such confirmation, and always waits 2 s.
 """
 DRAIN_SHUTDOWN_S = 20.0
 """Maximum wait for other nodes to stop routing to a task while this host is shutting down.
@@ -587,9 +582,7 @@ class TaskRunner:
         pending: frozenset[ScopeMember] = frozenset()
         while local.has_process and not drains.is_drained(local.task.id, pending):
             pending |= drains.suspects(local.task.id)
-            limit_s = DRAIN_SUSPECT_S if pending else DRAIN_TIMEOUT_S
-            if self._context.is_shutdown_near():
-                limit_s = DRAIN_SHUTDOWN_S
+            limit_s = DRAIN_SHUTDOWN_S if self._context.is_shutdown_near() else DRAIN_TIMEOUT_S
             if clock() >= begun + limit_s:
                 logger.warning(
                     "drain timed out, stopping task that may still receive connections: task=%s",

@@ -219,8 +219,24 @@ async def test_drain_times_out(tmp_path: Path) -> None:
         await wait_until(lambda: phase_of(bench) is Phase.SERVING)
         task_manager.set_assignment(desire(tasks, S.SHUTDOWN, 1))
         took_s = await wait_until(lambda: S.SHUTDOWN in bench.states(ONE.id))
-        assert 2.0 <= took_s < 2.3
+        assert 10.0 <= took_s < 10.3
         assert task_manager.stats().drains_timed_out == 1
+
+
+@virtual
+async def test_drain_waits_for_an_overloaded_node(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, B)
+    bench.ether.say(B, NET, APPLIED_KEY, b"")
+    tasks = assignment(ONE)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(tasks)
+        await wait_until(lambda: phase_of(bench) is Phase.SERVING)
+        task_manager.set_assignment(desire(tasks, S.SHUTDOWN, 1))
+        await asyncio.sleep(8.0)
+        assert S.SHUTDOWN not in bench.states(ONE.id)
+        bench.ether.acknowledge(B, A, NET, ONE.id)
+        assert await wait_until(lambda: S.SHUTDOWN in bench.states(ONE.id)) < 0.2
 
 
 @virtual
@@ -294,7 +310,7 @@ async def test_drain_times_out_for_a_suspected_node(tmp_path: Path) -> None:
         await wait_until(lambda: phase_of(bench) is Phase.SERVING)
         task_manager.set_assignment(desire(tasks, S.SHUTDOWN, 1))
         took_s = await wait_until(lambda: S.SHUTDOWN in bench.states(ONE.id))
-        assert 6.0 <= took_s < 6.3
+        assert 10.0 <= took_s < 10.3
         assert task_manager.stats().drains_timed_out == 1
 
 
