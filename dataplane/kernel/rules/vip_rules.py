@@ -69,7 +69,8 @@ def _hooks(family: Family) -> list[str]:
                 f"{is_balanced} add @{nft.BALANCED} {counted}",
                 f"{is_unserved} add @{nft.REFUSED} {counted}",
             ],
-            "type nat hook postrouting priority 100",
+            # The lowest priority for NAT. After a task's own SNAT rule, the kernel would skip this.
+            "type nat hook postrouting priority -199",
         ),
         *nft.chain_block(
             "input",
