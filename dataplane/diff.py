@@ -189,10 +189,7 @@ class SetServices:
     """
     after: tuple[VirtualService, ...]
     is_new: bool
-    """True if this update installs the first load-balancing rules in the task's network namespace.
-
-    In that case there are no earlier load-balanced UDP flows to remove from conntrack.
-    """
+    """Whether the sandbox has just been created, so that it has no UDP flows to flush."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -437,8 +434,7 @@ def _services(found: NodeState, desired: NodeState) -> list[Operation]:
         current = found.sandboxes.get(name)
         before = None if current is None else current.services
         if sandbox.services is not None and before != sandbox.services:
-            is_new = current is None or (before == () and not found.is_observed)
-            made.append(SetServices(name, before, sandbox.services, is_new=is_new))
+            made.append(SetServices(name, before, sandbox.services, is_new=current is None))
     return made
 
 

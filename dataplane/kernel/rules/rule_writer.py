@@ -26,7 +26,7 @@ from dataplane.kernel.rules import ingress_rules, vip_messages, vip_rules
 from dataplane.kernel.rules.confined_nft import ConfinedNft
 from dataplane.kernel.rules.family import IPV4, IPV6
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
-from dataplane.kernel.rules.nft import delete_table
+from dataplane.kernel.rules.nft import TARGETS_MAX, delete_table
 from dataplane.kernel.rules.nftables import Nft, NftError, release_memory
 from dataplane.memo import Memo
 
@@ -162,8 +162,8 @@ class RuleWriter:
         rotation, delta = self._rotation, vip_rules.delta if is_writable else vip_messages.delta
         difference = () if before is None else delta(before, after, rotation)
         build: _Transactions = ()
-        if not difference and is_writable:
-            build = vip_rules.build(after, rotation, is_new=is_new)
+        if not difference and is_writable and len(after.vips) <= TARGETS_MAX:
+            build = (vip_rules.full(after, rotation, is_new=is_new),)  # each takes a process
         elif not difference:
             empty = vip_rules.emptied(after)
             build = (vip_rules.full(empty, 0, is_new=is_new), *delta(empty, after, rotation))

@@ -126,29 +126,11 @@ def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
     Args:
         rendered: The desired contents, from `render`.
         rotation: Offset of the backend at which each round robin starts.
-        is_new: Whether the sandbox has never load-balanced traffic, so it has no UDP flows to
-            flush.
+        is_new: Whether the sandbox has just been created, so it has no UDP flows to flush.
     """
     generation = nft.chain_block(nft.generation_chain(rendered.digest), [])
     flags = [*nft.datagrams_block(is_new=is_new), *nft.datagrams_block(UNBALANCED, is_new=is_new)]
     return _tables(rendered.targets, [*generation, *flags], rotation)
-
-
-def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]:
-    """Return the nftables transactions that create a sandbox's table when it does not exist yet.
-
-    A large table is split into several transactions.
-
-    Args:
-        rendered: The desired contents, from `render`.
-        rotation: Offset of the backend at which each round robin starts.
-        is_new: Whether the sandbox has never load-balanced traffic, so it has no UDP flows to
-            flush.
-    """
-    if len(rendered.vips) <= nft.TARGETS_MAX:
-        return (full(rendered, rotation, is_new=is_new),)
-    empty = emptied(rendered)
-    return (full(empty, rotation, is_new=is_new), *delta(empty, rendered, rotation))
 
 
 def _generation(verb: str, rendered: Rendered) -> list[str]:

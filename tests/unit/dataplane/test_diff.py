@@ -342,15 +342,15 @@ def test_endpoints_include_local_and_remote_ones() -> None:
     assert (NETWORK, WEB[1].address) not in diff.endpoints(without)
 
 
-def test_services_are_new_only_if_sandbox_had_none() -> None:
-    """An observed state never counts as new, because another program may have flushed its rules."""
+def test_services_are_new_only_in_a_new_sandbox() -> None:
+    """Even without services, a task may have sent datagrams to what becomes a VIP."""
     plan = FULL.plan(1)
     networks = tuple(replace(network, services=()) for network in plan.networks)
     nothing, empty = NodeState(), desired_state(replace(plan, networks=networks))
     full = desired_state(plan)
 
     assert is_new(nothing, full) == {True}
-    assert is_new(empty, full) == {True}
+    assert is_new(empty, full) == {False}
     assert is_new(replace(empty, is_observed=True), full) == {False}
     assert is_new(desired_state(replace(FULL, backends=()).plan(1)), full) == {False}
 

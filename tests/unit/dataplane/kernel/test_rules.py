@@ -126,9 +126,10 @@ def test_every_balancing_rule_has_a_fallback_without_map() -> None:
 def test_replacement_table_assumes_existing_udp_flows() -> None:
     noted = "elements = { udp }"
     for kind, rendered in ((vip_rules, services(WORLD)), (ingress_rules, rules(WORLD))):
-        assert noted not in only(kind.build(rendered, 0, is_new=True))
-        assert noted in only(kind.build(rendered, 0, is_new=False))
+        assert noted not in kind.full(rendered, 0, is_new=True)
         assert noted in kind.full(rendered, 0)
+    assert noted not in only(ingress_rules.build(rules(WORLD), 0, is_new=True))
+    assert noted in only(ingress_rules.build(rules(WORLD), 0, is_new=False))
 
 
 def test_dns_redirect_is_rendered_without_services() -> None:
