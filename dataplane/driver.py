@@ -305,10 +305,6 @@ class Driver(Protocol):
         """
         ...
 
-    async def invalidate(self) -> None:
-        """Make the next `apply` read the node's actual state and repair any external changes."""
-        ...
-
     def sandbox_path(self, sandbox_id: str) -> Path:
         """Return the path of the sandbox's network namespace, for use with setns(2)."""
         ...

@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import math
 import os
 import socket
 import threading
@@ -31,7 +30,10 @@ from pathlib import Path
 
 from dataplane.addressing import Address, address_order, is_wireguard_address
 from dataplane.diff import (
+    Attach,
     ConnectGuest,
+    CreateSandbox,
+    Detach,
     Flow,
     FlushRemovedBackends,
     FlushUnbalanced,
@@ -83,15 +85,19 @@ REPAIRS_PER_MINUTE_MAX = 20
 REREAD_S = 60.0
 """Interval at which the cached state is discarded.
 
-Notifications do not cover most sysctls, nor routing changes while a plan is being applied.
+Notifications do not cover most sysctls, nor some routing changes while a plan is being applied.
 """
 REREAD_SANDBOXES = 32
-"""Average number of sandboxes that are read after each interval. More than that take turns."""
+"""Number of sandboxes that are read after each interval, in turns.
+
+Those of guests are always read as well, because a guest's own namespace is not watched.
+"""
 _PENDING_POLL_S = 1.0
 _PAUSE_FACTOR = 10
 """Ratio of the pause after reading notifications to the CPU time that it took."""
 _ALL = KernelFeatures()
 _Deferred = FlushRemovedBackends | FlushUnbalanced
+_Rewiring = CreateSandbox | Attach | Detach | ConnectGuest
 
 
 class KernelDriver:
@@ -134,6 +140,8 @@ class KernelDriver:
         """The sandboxes as last configured. Unlike `_state`, this survives an external change."""
         self._trusted: AbstractSet[str] = frozenset()
         """The sandboxes that need not be read although `_state` is None."""
+        self._waiting: list[str] = []
+        """The sandboxes that the last periodic read left out, in the order of their turns."""
         self._memo = Memo()
         self._repairs = SandboxRepairs()
         self._shares = SandboxShares(NodeState(), (), self.sandbox_path)
@@ -195,9 +203,9 @@ class KernelDriver:
             await asyncio.sleep(max(conntrack_shares.CHECK_INTERVAL_S, pause_s))
 
     async def _reread_periodically(self) -> None:
-        for turn in count():
+        while True:
             await asyncio.sleep(REREAD_S)
-            await self.invalidate(turn)
+            await self.invalidate(is_partial=True)
 
     async def _share_conntrack(self) -> None:
         shares, took_s = conntrack_shares.ConntrackShares(), 0.0
@@ -387,17 +395,18 @@ class KernelDriver:
         with self._running:
             self._state = None
 
-    async def invalidate(self, turn: int | None = None) -> None:
+    async def invalidate(self, *, is_partial: bool = False) -> None:
         """Make the next `apply` read the state from the kernel and repair any external changes.
 
-        With `turn`, which counts such calls, only a share of the sandboxes is read, provided that
-        notifications work (see `REREAD_SANDBOXES`).
+        With `is_partial`, only some sandboxes are read if notifications work (`REREAD_SANDBOXES`).
         """
         async with self._lock:
             known, self._state, self._trusted = self._state, None, frozenset()
-            if turn is not None and known is not None and self._watch is not None:
-                turns = math.ceil(len(known.sandboxes) / REREAD_SANDBOXES)
-                self._trusted = {it for it in known.sandboxes if (hash(it) - turn) % turns}
+            if is_partial and known is not None and self._watch is not None:
+                tasks = {name for name, it in known.sandboxes.items() if it.guest is None}
+                queue = dict.fromkeys((*self._waiting, *known.sandboxes))
+                self._waiting = [it for it in queue if it in tasks][REREAD_SANDBOXES:]
+                self._trusted = set(self._waiting)
 
     def stats(self) -> DriverStats:
         """Return the driver's counters of applied plans, operations, failures and flushes."""
@@ -446,6 +455,7 @@ class KernelDriver:
                 raise DriverError(f"failed to disconnect a sandbox: {error}") from error
             failures.sandboxes.update(held)
             self._deferred.discard(executor.needless(deferred))
+            self._skip_own_changes(todo, is_observed=is_observed)
             # Guests are verified after every observation, whether or not they have changed.
             todo = tuple(o for o in todo if not (is_observed and isinstance(o, ConnectGuest)))
             if is_observed and plan == self._plan:
@@ -453,7 +463,6 @@ class KernelDriver:
             if any(isinstance(operation, SetEncryption | RemoveEncryption) for operation in todo):
                 self._tunnel_key = self._read_tunnel_key()
             self._remember(plan, desired, failures, writable | failed_before)
-            self._skip_own_changes(is_observed=is_observed)
             before = self._stats
             self._stats = replace(
                 before,
@@ -479,12 +488,13 @@ class KernelDriver:
         if self._plan is not None and failures.sandboxes.keys() <= suspects:
             self._state = desired
 
-    def _skip_own_changes(self, *, is_observed: bool) -> None:
+    def _skip_own_changes(self, todo: tuple[Operation, ...], *, is_observed: bool) -> None:
         """Discard the notifications that an `apply` has caused, and watch its new namespaces."""
         nft = self._prepare().nft
         if (watch := self._watch) is not None:
             watch.follow(may_be_replaced=is_observed)
-            watch.skip(nft.written, is_nft_in_process=nft.is_in_process)
+            rewired = {it.sandbox for it in todo if isinstance(it, _Rewiring)}
+            watch.skip(rewired, nft.written, is_nft_in_process=nft.is_in_process)
         nft.written.clear()
 
     def _confine(self, plan: NodePlan) -> set[str]:

@@ -3,8 +3,8 @@
 Two netlink sockets in each namespace receive routing and nftables notifications, so a flood in one
 sandbox cannot displace those of another. An nftables notification identifies its sender, so a
 socket filter drops those that this process caused. Routing notifications do not always identify the
-sender (links do since Linux 6.2, FDB entries never), so all that arrive while a plan is being
-applied are attributed to the driver (`skip`).
+sender (links do since Linux 6.2, FDB entries never), so those that arrive while a plan is being
+applied are attributed to the driver, except in sandboxes whose interfaces it left alone (`skip`).
 
 Source: netlink(7).
 """
@@ -133,17 +133,24 @@ class DriftWatcher:
                 self._subscribe(self._directory / name)
                 self._inodes[name] = found[name]
 
-    def skip(self, written: Container[Path | None], *, is_nft_in_process: bool) -> None:
+    def skip(
+        self, rewired: Container[str], written: Container[Path | None], *, is_nft_in_process: bool
+    ) -> None:
         """Discard pending netlink notifications, so that the driver's own changes are not reported.
 
         Args:
+            rewired: The sandboxes whose interfaces or routes the driver has changed.
             written: The namespaces in which the driver has run nftables commands in a helper.
             is_nft_in_process: Whether it runs the other commands in this process. If so, a socket
                 filter already drops the notifications that they cause. Any pending nftables
                 notifications then come from other programs, and are kept.
         """
         for path, listener in self._readable():
-            if listener.proto == NETLINK_ROUTE or path in written or not is_nft_in_process:
+            if listener.proto == NETLINK_ROUTE:
+                is_own = (sandbox := sandbox_of(path)) is None or sandbox in rewired
+            else:
+                is_own = path in written or not is_nft_in_process
+            if is_own:
                 _receive(listener)
 
     def read_drift(self) -> Drift:

@@ -111,9 +111,6 @@ class MemoryDriver:
         """See `Driver.run`. There is no background work."""
         await asyncio.Event().wait()
 
-    async def invalidate(self) -> None:
-        """See `Driver.invalidate`."""
-
     def sandbox_path(self, sandbox_id: str) -> Path:
         """See `Driver.sandbox_path`. The path does not exist."""
         return self._directory / f"t-{sandbox_id}"

@@ -11,8 +11,10 @@ import pytest
 
 from dataplane.kernel import observe
 from dataplane.kernel.driver import KernelDriver
+from dataplane.kernel.executor import Executor
 from dataplane.kernel.names import sandbox_of
 from dataplane.kernel.netns import run_in_namespace
+from dataplane.plan import NodePlan
 from tests.netns.lab import lab
 from tests.netns.test_dual_stack import shell
 from tests.netns.world import Replica, World
@@ -35,9 +37,9 @@ async def driver(tmp_path: Path) -> AsyncGenerator[KernelDriver]:
         await started.close()
 
 
-async def read_by_next_apply(driver: KernelDriver) -> list[str]:
+async def read_by_next_apply(driver: KernelDriver, plan: NodePlan = PLAN) -> list[str]:
     with patch.object(observe, "run_in_namespace", wraps=run_in_namespace) as entered:
-        assert not (await driver.apply(PLAN)).broken
+        assert not (await driver.apply(plan)).broken
     return sorted(filter(None, (sandbox_of(it.args[0]) for it in entered.call_args_list)))
 
 
@@ -51,17 +53,40 @@ async def test_deleted_interface_makes_the_driver_read_only_its_sandbox(
         assert "inet" in shell(driver.sandbox_path(name), f"ip address show {device}")
 
 
+async def test_change_during_an_apply_is_noticed(driver: KernelDriver) -> None:
+    def interfere(*_: object) -> list[object]:
+        shell(driver.sandbox_path("b"), "ip address flush dev eth0")
+        return []
+
+    with patch.object(Executor, "needless", interfere):
+        await driver.apply(PLAN)
+
+    assert await read_by_next_apply(driver) == ["b"]
+
+
+async def test_late_ipv6_route_of_the_kernel_is_no_change(driver: KernelDriver) -> None:
+    """The kernel adds the local route of an address in the background."""
+    plan = World(1, REPLICAS, is_dual_stack=True).plan(1)
+    await driver.apply(plan)
+    place = driver.sandbox_path("a")
+    shell(place, "ip address add fd00::1/128 dev eth0 noprefixroute")
+    shell(place, "until ip -6 route show table local | grep -q fd00::1; do sleep 0.01; done")
+
+    assert await read_by_next_apply(driver, plan) == []
+
+
 async def test_sandboxes_take_turns_in_the_periodic_read(
     driver: KernelDriver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dataplane.kernel.driver.REREAD_SANDBOXES", 2)
-    monkeypatch.setattr("dataplane.kernel.driver.hash", ord, raising=False)
     read: list[list[str]] = []
-    for turn in range(2):
-        await driver.invalidate(turn)
-        read.append(await read_by_next_apply(driver))
+    for size in (4, 4, 3, 4):  # the turns do not depend on the number of sandboxes
+        plan = World(1, REPLICAS[:size]).plan(1)
+        await driver.apply(plan)
+        await driver.invalidate(is_partial=True)
+        read.append(await read_by_next_apply(driver, plan))
 
-    assert read == [["b", "d"], ["a", "c"]]
-    await driver.invalidate(0)
+    assert read == [["a", "b"], ["c", "d"], ["a", "b"], ["a", "c"]]
+    await driver.invalidate(is_partial=True)
     await driver.invalidate()
     assert await read_by_next_apply(driver) == list(NAMES)

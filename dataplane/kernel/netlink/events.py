@@ -64,8 +64,8 @@ def is_routing_change(received: Received, names: DeviceNames | None) -> bool:
         case rt.RTM_NEWROUTE | rt.RTM_DELROUTE:
             (route,) = dumps.read_routes([received])
             is_ours = route.table == ROUTE_TABLE or _is_on_ours(route.index, names)
-            # The kernel adds the multicast route later, once an IPv6 link is ready.
-            return is_ours and not route.destination.is_multicast
+            # The kernel maintains this table, and adds its IPv6 routes after an `apply` has ended.
+            return is_ours and route.table != rt.RT_TABLE_LOCAL
         case rt.RTM_DELRULE:
             return any(rule.priority == ROUTE_TABLE for rule in dumps.read_rules([received]))
         case rt.RTM_NEWNEIGH | rt.RTM_DELNEIGH:

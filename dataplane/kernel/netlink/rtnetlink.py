@@ -51,7 +51,7 @@ _VETH_INFO_PEER = 1
 IFA_ADDRESS, IFA_LOCAL = 1, 2
 _IFA_F_NODAD = 2
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_TABLE = 1, 4, 5, 15
-RT_TABLE_MAIN, _RT_TABLE_LOCAL = 254, 255
+RT_TABLE_MAIN, RT_TABLE_LOCAL = 254, 255
 _RT_TABLE_COMPAT = 252
 _RTPROT_STATIC = 4
 _RTN_UNICAST, _RTN_LOCAL, _RTN_THROW = 1, 2, 9
@@ -333,7 +333,7 @@ def set_throw_route(destination: Prefix, *, table: int) -> Message:
 def remove_local_route(address: IPv4Network, *, index: int) -> Message:
     """Build a request that deletes the kernel's local route for an address of interface `index`."""
     header = _RTMSG.pack(
-        AF_INET, address.prefixlen, 0, 0, _RT_TABLE_LOCAL, 0, _RT_SCOPE_HOST, _RTN_LOCAL, 0
+        AF_INET, address.prefixlen, 0, 0, RT_TABLE_LOCAL, 0, _RT_SCOPE_HOST, _RTN_LOCAL, 0
     )
     target = attribute(RTA_DST, address.network_address.packed)
     return Message(RTM_DELROUTE, 0, header + target + attribute_u32(RTA_OIF, index))
