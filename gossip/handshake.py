@@ -62,7 +62,7 @@ class Handshakes:
         self._core, self._outbox, self._on_verified = core, outbox, on_verified
         self.local_hello = Hello(core.incarnation, "", 0, "", 0, 0)
         """Template of outgoing Hello messages. Its addresses are empty until gossip starts."""
-        self.send_via_relays: Callable[[Member, int, Iterable[Message]], object]
+        self.send_via_relays: Callable[[Member, int, Iterable[Iterable[Message]]], object]
         """`Prober.send_via_relays`, used for members that may be unreachable directly."""
         self._reverify_budget = TokenBucket(rate=_REVERIFY_PER_S, burst=_REVERIFY_BURST)
         self._relay_budget = TokenBucket(rate=_RELAYED_PER_S, burst=_RELAYED_BURST)
@@ -154,7 +154,7 @@ class Handshakes:
             member.retry_at = now + member.retry_s * self._core.rng.uniform(0.5, 1.5)
             self._send_hello(member, now=now)
             if member.retry_s > _RELAY_AFTER_S and self._relay_budget.take(1, now=now):
-                self.send_via_relays(member, 0, repeat(self._make_hello(member.challenge, 0)))
+                self.send_via_relays(member, 0, repeat([self._make_hello(member.challenge, 0)]))
         if missing:
             soonest = min(member.retry_at for member in missing)
             self._timer = self._core.timers.at(max(soonest, now + _TICK_S), self._send_due_hellos)

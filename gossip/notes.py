@@ -40,7 +40,7 @@ class Notes:
         self,
         core: Core,
         outbox: Outbox,
-        send_via_relays: Callable[[Member, int, Iterable[Message]], object],
+        send_via_relays: Callable[[Member, int, Iterable[Iterable[Message]]], object],
     ) -> None:
         self._core, self._outbox, self._send_via_relays = core, outbox, send_via_relays
         self._own: NotesByNode = {}
@@ -108,6 +108,6 @@ class Notes:
             notes.append(Note(self._sequence, topic, values.get(topic, b"")))
         self._outbox.send(member, *notes)
         if retry_s > _RELAY_AFTER_S:
-            self._send_via_relays(member, 0, notes)
+            self._send_via_relays(member, 0, [notes])  # one relay, which keeps them in order
         again = partial(self._transmit, node_id, min(2 * retry_s, _RETRY_S_MAX))
         member.notes.timer = self._core.timers.at(now + retry_s, again)

@@ -10,16 +10,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import accumulate
 
 from gossip.core import Core
 from gossip.keys import ENCRYPTION_OVERHEAD_BYTES, PacketCipher
 from gossip.members import Member
 from gossip.messages import Address, Message
-from gossip.packets import PACK_OVERHEAD_BYTES, encode, pack
+from gossip.packets import PACK_OVERHEAD_BYTES, RELAYED_BYTES_MAX, encode, pack
 from gossip.queues import Queues
 from gossip.scopes import Scopes
 from gossip.timers import TokenBuckets
 
+_RELAYED_CAPACITY_BYTES = RELAYED_BYTES_MAX - ENCRYPTION_OVERHEAD_BYTES - PACK_OVERHEAD_BYTES
 _RESPONSES_PER_S = 200.0
 _RESPONSES_BURST = 1000.0
 """Burst size of the per-member response budget. One unit is about 0.5 ms of CPU time or 1 KB."""
@@ -111,9 +113,11 @@ class Outbox:
             batch.is_filled = True
         return len(updates)
 
-    def encrypt_for_relay(self, member: Member, message: Message) -> bytes:
-        """Return an encrypted packet for `member`, to be forwarded by another node."""
-        return self._encrypt(member, [encode(message)])
+    def encrypt_for_relay(self, member: Member, messages: Iterable[Message]) -> bytes:
+        """Return a packet for another node to forward to `member`, with as many messages as fit."""
+        encoded = [encode(message) for message in messages]
+        fitting = sum(total <= _RELAYED_CAPACITY_BYTES for total in accumulate(map(len, encoded)))
+        return self._encrypt(member, encoded[:fitting])
 
     def push(self, member: Member, bodies: Iterable[list[bytes]]) -> None:
         """Queue messages to send to a member over a TLS connection instead of UDP.

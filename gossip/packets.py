@@ -22,7 +22,7 @@ _FIXARRAY_MAX = 15
 _SIGNATURE_BYTES_MAX = 64
 _ROOT_BYTES_MAX = 32
 _HASHES_BYTES_MAX = 64 * 8
-_RELAYED_BYTES_MAX = 1100  # including the encryption overhead
+RELAYED_BYTES_MAX = 1100  # including the encryption overhead
 _ARRAY_MAX = wire.RECORDS_PER_LOG_MAX
 """Maximum number of messages in a frame, and of records in a message."""
 _VALUES_MAX = 16 * wire.RECORDS_PER_LOG_MAX
@@ -130,7 +130,7 @@ def _decode(raw: object) -> wire.Message:  # noqa: C901, PLR0911 - one for each 
         case [2, *fields]:
             return _hello(*fields)
         case [3, sequence, target, packet]:
-            relayed = _blob(packet, _RELAYED_BYTES_MAX)
+            relayed = _blob(packet, RELAYED_BYTES_MAX)
             return wire.PingRequest(_count(sequence), _name(target), relayed)
         case [4, sequence]:
             return wire.Nack(_count(sequence))

@@ -218,14 +218,14 @@ class Prober:
         return True
 
     def send_via_relays(
-        self, target: Member, sequence: int, messages: Iterable[Message]
+        self, target: Member, sequence: int, batches: Iterable[Iterable[Message]]
     ) -> list[str]:
         """Send messages to a member through up to `indirect_probes` random live members.
 
         Args:
             target: Final receiver.
             sequence: Number that the relays echo in their Nack messages.
-            messages: One message for each relay to forward.
+            batches: The messages for each relay to forward, of which it gets one packet.
 
         Returns:
             The node IDs of the relays.
@@ -233,8 +233,8 @@ class Prober:
         others = [node_id for node_id in self._core.members.live() if node_id != target.node_id]
         count = min(self._core.config.indirect_probes, len(others))
         relay_nodes = self._core.rng.sample(others, count)
-        for node_id, message in zip(relay_nodes, messages, strict=False):
-            packet = self._outbox.encrypt_for_relay(target, message)
+        for node_id, messages in zip(relay_nodes, batches, strict=False):
+            packet = self._outbox.encrypt_for_relay(target, messages)
             request = PingRequest(sequence, target.node_id, packet)
             self._outbox.send(self._core.members.known(node_id), request)
         return relay_nodes
@@ -320,12 +320,12 @@ class Prober:
                 self.send_via_relays(target, probe.sequence, self._pings(probe))
             )
 
-    def _pings(self, probe: _Probe) -> Iterable[Ping]:
+    def _pings(self, probe: _Probe) -> Iterable[list[Ping]]:
         """Yield pings with distinct sequence numbers, so that an ack identifies its path."""
         while True:
             number = self._number()
             self._request(probe, number)
-            yield Ping(number)
+            yield [Ping(number)]
 
     def _check_host(self, held: Suspicion, accepted: int, now: float) -> None:
         """Connect to a suspect's host, which has accepted `accepted` connections so far."""

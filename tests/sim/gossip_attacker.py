@@ -21,8 +21,10 @@ from gossip.messages import (
     Hello,
     Message,
     Nack,
+    Note,
     Ping,
     PingRequest,
+    Receipt,
     Record,
     Stamp,
     Suspect,
@@ -176,6 +178,7 @@ class Attacker:
             ],
             [Suspect(node.name, node.protocol.identity[1], NAME, serial) for node in net.up],
             [Ack(rng.getrandbits(64)), Nack(rng.getrandbits(64)), Ping(1, is_suspect=True)],
+            [Note(serial, victim.name, rng.randbytes(serial % 2)), Receipt(serial, victim.name)],
             [PingRequest(1, victim.name, rng.randbytes(60))] * 20,
             [
                 Hello(

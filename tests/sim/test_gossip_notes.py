@@ -95,6 +95,30 @@ def test_largest_note_passes_through_a_relay() -> None:
     assert not delivered, "the receipt came back through the relay"
 
 
+@pytest.mark.parametrize("nodes", [3, 8])
+def test_notes_of_many_scopes_pass_through_a_relay_together(nodes: int) -> None:
+    net = SimNetwork(nodes, seed=0, skip_handshakes=True)
+    net.cut |= {("n0", "n1"), ("n1", "n0")}
+    topics = [f"applied {number:025}" for number in range(30)]
+    show(net, "n1", {"n0": dict.fromkeys(topics, bytes(6))})
+    net.run(0.5)
+    assert all(seen(net, topic) for topic in topics)
+
+
+def test_notes_reach_a_member_that_stalled_until_it_was_declared_dead() -> None:
+    net = SimNetwork(3, seed=0, skip_handshakes=True)
+    show(net, "n1", {"n0": {"a": b"1"}})
+    net.run(0.1)
+    net.pause("n0")
+    show(net, "n1", {"n0": {"a": b"1", "b": b"2"}})
+    net.run(40)
+    assert net.protocol("n1").counters.deaths == 1
+    show(net, "n1", {"n0": {"c": b"3"}})
+    net.resume("n0")
+    net.run(2)
+    assert [seen(net, topic) for topic in "abc"] == [b"", b"", b"3"]
+
+
 def test_restarted_receiver_gets_its_notes_again() -> None:
     net = SimNetwork(2, seed=0)
     show(net, "n1", {"n0": {"a": b"1"}})  # before the first handshake
