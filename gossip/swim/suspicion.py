@@ -114,7 +114,10 @@ class Suspicions:
         if held is None:
             self._start(node_id, reporter, now=now)
             return True
-        if reporter in held.reporters or len(held.reporters) > held.expected_confirmations:
+        # Others' reports can be forged, so they never silence this node about a failed host.
+        is_witness = reporter == self._core.node_id and not held.has_host_accepted
+        is_needed = is_witness or len(held.reporters) <= held.expected_confirmations
+        if reporter in held.reporters or not is_needed:
             return False
         held.reporters.add(reporter)
         self._arm(node_id, held, now=now)

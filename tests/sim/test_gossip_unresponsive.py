@@ -72,3 +72,17 @@ def test_power_cut_is_noticed_when_clocks_disagree(seed: int) -> None:
     net.kill("n1")
     # SWIM's bound is seven intervals until the next probe.
     assert net.run(9, lambda: all(unresponsive(net, node.name) == {"n1"} for node in net.up))
+
+
+def test_false_confirmations_do_not_hide_a_power_cut() -> None:
+    """The other nodes get enough reports, but only ones that the target has already seen."""
+    world = World(1, size=16)
+    net, (victim, target, *others) = world.net, world.honest
+    reports = [Suspect(victim.name, victim.protocol.identity[1], it.name, 1) for it in others[:8]]
+    world.attacker.send(target.name, *reports)
+    net.run(6)
+    net.kill(victim.name)
+    for node in others:
+        world.attacker.send(node.name, *reports[4:])
+
+    assert net.run(3, lambda: unresponsive(net, target.name) == {victim.name})
