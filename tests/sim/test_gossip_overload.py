@@ -140,7 +140,7 @@ def test_power_cut_is_noticed_within_three_seconds_after_a_stall(stall_s: float)
     net.resume("n1")
     net.run(0.1)
     net.kill("n1")
-    net.run(2.7)
+    net.run(2.5)
 
     assert all(unresponsive(net, node.name) == {"n1"} for node in net.up)
 
