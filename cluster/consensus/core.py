@@ -157,6 +157,8 @@ class RaftCore:
         self.lag = Lag()
         self._due_at = _NEVER
         """Monotonic time by which the next tick should have run."""
+        self._leaderless_at = _NEVER
+        """Monotonic time at which this manager noticed that it has no leader."""
         self._engine = Engine(config=config, wal=wal, hooks=self)
         self._election = Election(
             engine=self._engine,
@@ -331,6 +333,7 @@ class RaftCore:
             self._election.step_follower()
             self._reads.fail()
         self._due_at = max(self.next_deadline(), now)
+        self._leaderless_at = min(self._leaderless_at, now) if self.leader_id is None else _NEVER
         yield from self._flush()
         return self.is_leader and has_appended and not self._nodes
 
@@ -489,9 +492,12 @@ class RaftCore:
 
         While there is no leader, it grows with the lag, so that slow managers can finish one
         election before they begin the next. A leader's failure is detected equally fast at any lag.
+
+        The lag may stem from a stall that has ended, so the growth is also limited by the time
+        without a leader. That includes a PreVote round, which takes as long as an election.
         """
-        slack_s = self.lag.round_trip_s
-        if slack_s and self.leader_id is None:  # the lag is 0 while the engine is being created
+        slack_s = min(self.lag.round_trip_s, 2 * (engine_clock() - self._leaderless_at))
+        if slack_s > 0 and self.leader_id is None:  # no slack while the engine is being created
             return self._base_timeout_s() + self._rng.uniform(slack_s / 2, slack_s)
         return self._base_timeout_s()
 

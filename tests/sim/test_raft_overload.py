@@ -99,6 +99,19 @@ def test_dead_host_is_replaced_within_the_election_timeout(world: World, stall_s
     assert leader_of(world) is not leader
 
 
+def test_past_stall_does_not_delay_the_repetition_of_an_election(world: World) -> None:
+    survivor, *others = world.nodes.values()
+    for node in others:
+        node.cut_power()
+    world.play(0.2)  # until the last message has arrived
+
+    survivor.stall(60.0)
+    world.play(60.1)
+
+    assert survivor.core.leader_id is None
+    assert survivor.core.election_timeout() < FAILOVER_S
+
+
 def test_hung_leader_is_replaced_after_the_busy_timeout(world: World) -> None:
     leader = leader_of(world)
 
