@@ -223,11 +223,8 @@ class SessionServer:
         self._liveness.receive(manager, report.entries, self._loop.time())
 
     def reporting(self, within_s: float) -> set[NodeId]:
-        """Return the other managers that sent a liveness report in the last `within_s` seconds.
-
-        The period is longer while this manager is overloaded.
-        """
-        return self._liveness.reporters(self._loop.time() - within_s - self.overload.allowance_s)
+        """Return the other managers that sent a liveness report in the last `within_s` seconds."""
+        return self._liveness.reporters(self._loop.time() - within_s)
 
     def liveness(self) -> Mapping[NodeId, LivenessSample]:
         """Return each node's last contact with any manager, in Unix time, for the leader's use."""
