@@ -205,6 +205,11 @@ class RaftCore:
         return self._engine.term()
 
     @property
+    def leader_waits(self) -> int:
+        """Number of election timeouts that were restarted because the leader was busy."""
+        return self._election.leader_waits
+
+    @property
     def applied_index(self) -> int:
         """Index of the last applied entry."""
         return self._engine.applied_index()

@@ -121,6 +121,8 @@ class Election:
     ) -> None:
         self.elections_won = 0
         self.prevotes_started = 0
+        self.leader_waits = 0
+        """Number of election timeouts that were restarted because the leader was busy."""
         self.is_transfer_election = False
         """Whether the current election was started by a leadership transfer."""
         self._engine = engine
@@ -186,6 +188,7 @@ class Election:
             self._prevote.stop()
             return True
         if self._is_leader_busy():
+            self.leader_waits += 1
             self._engine.reset_election_timer()
         elif self._prevote.term != term or now >= self._prevote.repeat_at:
             # Non-voters also send the request, because the reply can be a leader hint.

@@ -243,6 +243,11 @@ class RaftNode:
         return self._core.lag.round_trip_s
 
     @property
+    def leader_waits(self) -> int:
+        """A counter that rises about once per second while this follower's leader is busy."""
+        return self._core.leader_waits
+
+    @property
     def was_removed(self) -> bool:
         """Whether Raft has stopped because a peer reported that this manager was removed."""
         return self._was_removed

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 
 from cluster.aio.overload import OverloadMeter
 from cluster.dispatch.requests import LivenessReport
@@ -26,7 +27,9 @@ The timeout is much longer than a leader election. It is also short enough for t
 reconnect well before the leader marks them DOWN, which happens after three heartbeat periods.
 
 The timeout restarts with each Raft term. Because of pre-votes, the term rises only while a majority
-is holding elections, and each new leader gives the nodes three more periods.
+is holding elections, and each new leader gives the nodes three more periods. It also
+restarts while Raft waits for a busy leader, which no other manager could reach either, and which
+gives the nodes its allowance when it continues.
 
 An overloaded manager adds its allowance, because elections are then slow, and reconnecting would
 add to the load. Its reports have told the leader to wait that much longer too.
@@ -37,6 +40,15 @@ SendReport = Callable[[LivenessReport], Awaitable[None]]
 
 Raises ClusterError if there is no leader, or if this manager cannot apply the leader's changes.
 """
+
+
+@dataclass(frozen=True, slots=True)
+class RaftStatus:
+    """The delays of Raft that sessions wait for. See the properties of `RaftNode`."""
+
+    term: int = 0
+    leader_waits: int = 0
+    slack_s: float = 0.0
 
 
 class LivenessReporter:
@@ -51,7 +63,7 @@ class LivenessReporter:
         table: LivenessTable,
         send: SendReport,
         overload: OverloadMeter,
-        term: Callable[[], int],
+        raft: Callable[[], RaftStatus],
         on_isolated: Callable[[], None],
     ) -> None:
         """Create the reporter.
@@ -60,14 +72,14 @@ class LivenessReporter:
             table: The table to report.
             send: Delivers one report.
             overload: Extends the timeouts, and learns the leader's response times.
-            term: Returns the current Raft term.
+            raft: Returns Raft's current status.
             on_isolated: Called after each failed report while this manager is isolated.
         """
         self.is_isolated = False
         self._table = table
         self._send = send
         self._overload = overload
-        self._term = term
+        self._raft = raft
         self._on_isolated = on_isolated
         self._is_due = asyncio.Event()
 
@@ -78,21 +90,26 @@ class LivenessReporter:
     async def run(self) -> None:
         """Send reports until canceled."""
         loop = asyncio.get_running_loop()
-        contact_at, term = loop.time(), self._term()
+        contact_at, before = loop.time(), self._raft()
         while True:
             self._is_due.clear()
             try:
                 await self._report()
             except (ClusterError, TimeoutError) as error:
                 logger.debug("failed to send liveness report: error=%r", error)
-                if term != self._term():
-                    contact_at, term = loop.time(), self._term()
+                raft = self._raft()
+                # A follower with a slow disk also finds the leader silent, but fails at once.
+                is_leader_busy = (
+                    isinstance(error, TimeoutError) and raft.leader_waits != before.leader_waits
+                )
+                if is_leader_busy or raft.term != before.term:
+                    contact_at, before = loop.time(), raft
                 if loop.time() - contact_at >= ISOLATION_TIMEOUT_S + self._overload.allowance_s:
                     self._isolate(error)
             else:
                 if self.is_isolated:
                     logger.info("contact with the leader restored")
-                contact_at, term, self.is_isolated = loop.time(), self._term(), False
+                contact_at, before, self.is_isolated = loop.time(), self._raft(), False
             await asyncio.sleep(REPORT_INTERVAL_S_MIN)
             with suppress(TimeoutError):
                 async with asyncio.timeout(REPORT_INTERVAL_S):

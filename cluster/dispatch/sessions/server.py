@@ -47,7 +47,7 @@ from cluster.dispatch.sessions.registration import (
     DESCRIPTIONS_PER_S,
     RegistrationSync,
 )
-from cluster.dispatch.sessions.reporter import LivenessReporter, SendReport
+from cluster.dispatch.sessions.reporter import LivenessReporter, RaftStatus, SendReport
 from cluster.dispatch.sessions.statuses import Propose, StatusBatcher, StatusStats
 from cluster.dispatch.sessions.write_budget import WriteBudget
 from cluster.model.errors import FailedPreconditionError, NotFoundError
@@ -67,6 +67,8 @@ CATCH_UP_S = 2.0
 """Maximum wait for this manager to reach the Raft index that a connecting node has already seen."""
 ALLOWANCE_S_MAX = 120.0
 """The most that a manager extends its timeouts under overload (see `cluster.aio.overload`)."""
+RAFT_SLACK_S = 1.0
+"""The part of `RaftStatus.slack_s` that the regular timeouts already cover."""
 CHANGES_S = 0.1
 """Minimum interval between assignment updates, as in SwarmKit's dispatcher."""
 SESSIONS_MAX = 6_000
@@ -153,7 +155,7 @@ class SessionServer:
         clock: Callable[[], float],
         rng: Random,
         sessions_max: int = SESSIONS_MAX,
-        term: Callable[[], int] = lambda: 0,
+        raft: Callable[[], RaftStatus] = RaftStatus,
     ) -> None:
         """Create the server. `run` must be running while it serves sessions.
 
@@ -164,10 +166,11 @@ class SessionServer:
             clock: Returns the Unix time in seconds.
             rng: Generates session IDs.
             sessions_max: Maximum number of concurrent sessions.
-            term: Returns the current Raft term.
+            raft: Returns Raft's current status.
         """
         self.write_budget = WriteBudget()
-        self.overload = OverloadMeter(ALLOWANCE_S_MAX)
+        self._overload = OverloadMeter(ALLOWANCE_S_MAX)
+        self._raft = raft
         self._replica = replica
         self._propose = propose
         self._clock = clock
@@ -178,7 +181,7 @@ class SessionServer:
         self._sessions: dict[NodeId, _Session] = {}
         self._liveness = LivenessTable()
         self._reporter = LivenessReporter(
-            self._liveness, forward, self.overload, term, self._wake_all
+            self._liveness, forward, self._overload, raft, self._wake_all
         )
         self._statuses = StatusBatcher(propose)
         self._descriptions = TokenBuckets(rate=DESCRIPTIONS_PER_S, burst=DESCRIPTIONS_BURST)
@@ -189,7 +192,7 @@ class SessionServer:
         """Keep all sessions up to date until canceled, and then close them."""
         try:
             async with TaskGroup() as group:
-                group.create_task(self.overload.run())
+                group.create_task(self._overload.run())
                 group.create_task(self._watch())
                 group.create_task(self._statuses.run())
                 group.create_task(self._reporter.run())
@@ -236,6 +239,15 @@ class SessionServer:
             )
             for n, s in seen.items()
         }
+
+    @property
+    def allowance_s(self) -> float:
+        """The time that this manager, as the leader, adds before it marks any node DOWN.
+
+        It includes the delay of a busy quorum, because the leader then keeps leading, but receives
+        no reports about the other managers' nodes.
+        """
+        return max(self._overload.allowance_s, self._raft().slack_s - RAFT_SLACK_S)
 
     def has_session(self, node: NodeId) -> bool:
         """Return whether the node has a session with this manager."""
@@ -295,7 +307,7 @@ class SessionServer:
         if len(self._sessions) >= self._sessions_max:
             raise SessionClosedError(CloseCode.GOING_AWAY, "this manager has too many sessions")
         self._charge(node, HELLO_BYTES)
-        async with self.overload.timeout(HELLO_S):
+        async with self._overload.timeout(HELLO_S):
             hello = self._decode(node, await channel.receive())
         if not isinstance(hello, Hello):
             raise MalformedMessageError("protocol error: the node's first message must be Hello")
@@ -362,7 +374,7 @@ class SessionServer:
     async def _catch_up(self, session: _Session) -> None:
         try:
             with self._replica.watch() as changed:
-                async with self.overload.timeout(CATCH_UP_S):
+                async with self._overload.timeout(CATCH_UP_S):
                     while self._replica.snapshot().index < session.sequence:
                         changed.clear()
                         await changed.wait()
@@ -380,7 +392,7 @@ class SessionServer:
             grace_s = HEARTBEATS_MISSED_MAX * self._shared.view.info.heartbeat_period_s
             grace_s += session.allowance_s
             try:
-                async with self.overload.timeout(grace_s):  # also covers a node that stops reading
+                async with self._overload.timeout(grace_s):  # also covers a node that stops reading
                     data = await session.channel.receive()
                     self._record_contact(session)
                     await self._receive(session, self._decode(session.node, data), group)

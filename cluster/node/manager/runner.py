@@ -31,6 +31,7 @@ from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress
 from cluster.dispatch.requests import LivenessReport
 from cluster.dispatch.reverse_tunnel import NodeConnector, TunnelBroker
+from cluster.dispatch.sessions.reporter import RaftStatus
 from cluster.dispatch.sessions.server import ServerStats, SessionServer
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.host_port import host_port, split_host_port
@@ -176,7 +177,7 @@ class Manager:
             clock=clock,
             rng=rng,
             sessions_max=fd_budget.sessions,
-            term=lambda: self.raft.term,
+            raft=lambda: RaftStatus(self.raft.term, self.raft.leader_waits, self.raft.slack_s),
         )
         self._leader_health = LeaderHealthCheck(
             others=lambda: self.raft.members().keys() - {record.node},
@@ -424,5 +425,5 @@ class Manager:
             self.sessions.liveness(),
             self._dead(),
             unseen,
-            self.sessions.overload.allowance_s,
+            self.sessions.allowance_s,
         )

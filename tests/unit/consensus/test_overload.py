@@ -106,6 +106,7 @@ async def test_leader_stays_and_write_waits_while_its_event_loop_is_blocked(
 
         after = follower.stats().core
         assert (follower.leader_id, after.term) == ("n0", before.term)
+        assert follower.leader_waits > 0
         assert after.prevotes_started == before.prevotes_started
         assert after.commit_index == before.commit_index + 1, "the write must be sent only once"
 

@@ -16,6 +16,7 @@ from cluster.control.liveness import LivenessInputs
 from cluster.dispatch.client import SessionClient
 from cluster.dispatch.messages import ManagerAddress
 from cluster.dispatch.requests import LivenessReport
+from cluster.dispatch.sessions.reporter import RaftStatus
 from cluster.dispatch.sessions.server import ALLOWANCE_S_MAX, SessionServer
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId
@@ -37,7 +38,8 @@ class Fleet:
         self.world = World(state, lambda: NOW + loop.time(), heartbeat_period_s=5.0)
         self.group = group
         self.has_leader = True
-        self.term = 1
+        self.is_leader_silent = False
+        self.raft = RaftStatus()
         self.dead: set[NodeId] = set()
         """The nodes that gossip has declared dead."""
         self.unplugged: set[NodeId] = set()
@@ -49,7 +51,7 @@ class Fleet:
             forward=self._forward,
             clock=self.world.clock,
             rng=self.world.rng,
-            term=lambda: self.term,
+            raft=lambda: self.raft,
         )
 
     async def run(self) -> None:
@@ -94,12 +96,14 @@ class Fleet:
         self.were_down |= {it.id for it in nodes if it.state is NodeState.DOWN}
         server = self.server
         return LivenessInputs(
-            started_at, server.liveness(), self.dead, allowance_s=server.overload.allowance_s
+            started_at, server.liveness(), self.dead, allowance_s=server.allowance_s
         )
 
     async def _forward(self, _: LivenessReport) -> None:
         if not self.has_leader:
             raise UnavailableError("no leader")
+        if self.is_leader_silent:
+            await asyncio.Event().wait()
 
     async def _connect(self, node: NodeId, _: ManagerAddress, _extra_s: float) -> MemoryChannel:
         if node in self.unplugged:
@@ -147,10 +151,36 @@ async def test_sessions_survive_elections_but_not_isolation(tmp_path: Path) -> N
         fleet.has_leader = False
         for _ in range(10):
             await asyncio.sleep(3)
-            fleet.term += 1
+            fleet.raft = RaftStatus(term=fleet.raft.term + 1)
         assert fleet.server.stats().sessions == fleet.server.stats().begun == len(NODES)
         await asyncio.sleep(7)
         assert fleet.server.stats().sessions == 0
+
+
+@pytest.mark.parametrize("is_own_fault", [False, True])
+@virtual
+async def test_sessions_stay_open_while_raft_waits_for_a_busy_leader(
+    tmp_path: Path, is_own_fault: bool
+) -> None:
+    async with fleet_in(tmp_path) as fleet:
+        fleet.is_leader_silent, fleet.has_leader = True, not is_own_fault
+        for waits in range(1, 13):
+            await asyncio.sleep(1)
+            fleet.raft = RaftStatus(leader_waits=waits)
+        assert fleet.server.stats().sessions == (0 if is_own_fault else len(NODES))
+        await asyncio.sleep(10)
+        assert fleet.server.stats().sessions == 0
+
+
+@virtual
+async def test_leader_marks_no_node_down_while_it_waits_for_a_busy_quorum(tmp_path: Path) -> None:
+    async with fleet_in(tmp_path) as fleet:
+        fleet.unplug(NODES[0])
+        fleet.raft = RaftStatus(slack_s=40.0)
+        await asyncio.sleep(45)
+        assert not fleet.were_down
+        await asyncio.sleep(15)
+        assert fleet.were_down == {NODES[0]}
 
 
 @virtual
