@@ -67,7 +67,7 @@ async def http_session() -> AsyncGenerator[HttpSession]:
         yield session
 
 
-def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
+def _new_socket(address: tuple[int, int, int, str, object]) -> socket.socket:
     """Return a socket on which the kernel detects a dead host, however long a timeout is."""
     tcp = socket.socket(*address[:3])
     notice_dead_peer(tcp)

@@ -60,7 +60,7 @@ def test_leader_stays_and_commits_during_overload(world: World, is_leader_slow: 
 
     world.play(6.5)
     index = leader.wal.last_index
-    leader.enter(lambda: leader.core.submit(NO_OP, lambda *_: None))
+    leader.enter(lambda: leader.core.submit(NO_OP, lambda _result, _index, _outcome: None))
     world.play(110.0)
 
     assert (leader_of(world), term_of(world)) == (leader, term)
