@@ -92,17 +92,18 @@ async def test_unhealthy_task_restarts_and_serves_only_when_healthy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bench = Bench(tmp_path)
-    execute = bench.runtime.execute
+    execute, is_failing = bench.runtime.execute, asyncio.Event()
 
-    async def fail(run_spec: RunSpec, _: ExecSpec) -> Exec:
-        return await execute(run_spec, ExecSpec(("false",)))
+    async def check(run_spec: RunSpec, spec: ExecSpec) -> Exec:
+        return await execute(run_spec, ExecSpec(("false",)) if is_failing.is_set() else spec)
 
+    monkeypatch.setattr(bench.runtime, "execute", check)
     async with bench.task_manager() as task_manager:
         health = HealthCheck(("CMD", "sleep", "2"), interval_s=1, retries=1)
         await start(bench, task_manager, replace(ONE.spec, health=health))
-        monkeypatch.setattr(bench.runtime, "execute", fail)
+        is_failing.set()
         await wait_until(lambda: bench.status(ONE.id).restarts)
-        monkeypatch.undo()
+        is_failing.clear()
         assert await wait_until(lambda: backends(bench)) > 2
 
 
