@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
@@ -45,6 +46,7 @@ async def reconcile(
     *,
     next_wakeup_s: Callable[[View], float | None] = _never,
     retry_after_s: float = RETRY_AFTER_S,
+    retry_after_s_max: float = 0.0,
     cooldown_s: Callable[[], float] = lambda: 0.0,
 ) -> None:
     """Run a control loop until canceled. Exceptions from `perform` are logged and retried.
@@ -58,8 +60,11 @@ async def reconcile(
         next_wakeup_s: Returns the delay after which the state may require an action even if it does
             not change, or None.
         retry_after_s: Delay before the next iteration if `perform` fails.
+        retry_after_s_max: Up to this limit, that delay grows to the time for which `perform` has
+            been failing, and so doubles.
         cooldown_s: Returns the minimum pause after an iteration that had actions.
     """
+    clock, failing_since = asyncio.get_running_loop().time, math.inf
     while True:
         changed.clear()
         view = observe()
@@ -67,9 +72,9 @@ async def reconcile(
         done = await _perform(name, actions, perform)
         if actions:
             await asyncio.sleep(cooldown_s())
-        wait_s = (
-            min(RESYNC_AFTER_S, next_wakeup_s(view) or RESYNC_AFTER_S) if done else retry_after_s
-        )
+        failing_since = math.inf if done else min(failing_since, clock())
+        retry_s = max(retry_after_s, min(clock() - failing_since, retry_after_s_max))
+        wait_s = min(RESYNC_AFTER_S, next_wakeup_s(view) or RESYNC_AFTER_S) if done else retry_s
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 await changed.wait()

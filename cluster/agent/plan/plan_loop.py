@@ -57,6 +57,8 @@ from gossip.notes import NotesByNode
 logger = logging.getLogger(__name__)
 
 RETRY_AFTER_S = 0.5
+RETRY_AFTER_S_MAX = 5.0
+"""Maximum backoff after a plan has failed as a whole, as when a sidecar cannot start."""
 SANDBOX_ATTEMPTS_MAX = 3
 """Consecutive failures to set up a task's network namespace after which the task fails.
 
@@ -434,6 +436,7 @@ class PlanLoop:
                     self._apply,
                     next_wakeup_s=lambda _: self._retry_s() if self._incomplete else None,
                     retry_after_s=RETRY_AFTER_S,
+                    retry_after_s_max=RETRY_AFTER_S_MAX,
                     cooldown_s=lambda: min(self._last_apply_ms / 1e3, COOLDOWN_S_MAX),
                 )
             )
@@ -549,11 +552,9 @@ class PlanLoop:
         if desired == self._applied and self._watcher.has_synced_since(self._planned_at):
             self._planned_at = now  # the new records do not change the plan
             self._on_change()
-        if (
-            desired is None
-            or desired == self._named
-            or (desired == self._applied and age_s < self._retry_s())
-        ):
+        # A plan that has failed since may have replaced parts of the applied one.
+        is_in_effect = desired == self._applied and not self._error and age_s < self._retry_s()
+        if desired is None or desired == self._named or is_in_effect:
             return []
         return [desired]
 

@@ -420,6 +420,40 @@ async def test_failing_driver_is_reported_and_tried_again(tmp_path: Path) -> Non
 
 
 @virtual
+async def test_failing_plan_is_retried_with_backoff(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    bench.driver.failure = "no such device"
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(ONE))
+        await asyncio.sleep(100.0)
+        assert task_manager.stats().plan.failures < 40
+
+        bench.driver.failure = ""
+        await asyncio.sleep(6.0)
+        assert bench.status(ONE.id).state is S.RUNNING
+
+
+@virtual
+async def test_previous_plan_is_applied_again_after_a_failed_one(tmp_path: Path) -> None:
+    """The failed plan may be in effect in part."""
+    bench = Bench(tmp_path)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(ONE))
+        await asyncio.sleep(5.0)
+        applied, bench.driver.failure = len(bench.driver.plans), "no such device"
+        task_manager.set_cluster_info(replace(info(), data_path_port=7789))
+        await asyncio.sleep(0.1)
+
+        bench.driver.failure = ""
+        task_manager.set_cluster_info(info())
+        await asyncio.sleep(1.0)
+        assert bench.driver.plans[applied:] == [bench.driver.plans[applied - 1]]
+        assert task_manager.network.last_error(ONE.id) == ""
+
+
+@virtual
 async def test_broken_sandbox_fails_its_own_task_alone(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.driver.obstacles = {ONE.id: "no room for another cable"}
