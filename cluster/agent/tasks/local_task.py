@@ -97,7 +97,8 @@ class LocalTask:
         if status.state is TaskState.ORPHANED:
             # Only managers may set this state. After a restore from a backup, they have lost it.
             status = replace(status, state=TaskState.SHUTDOWN)
-        return status if self.task.status.state < status.state and not self.is_outdated else None
+        is_ahead = _progress(self.task.status) < _progress(status)
+        return status if is_ahead and not self.is_outdated else None
 
     @property
     def is_on_host(self) -> bool:
@@ -125,6 +126,10 @@ class LocalTask:
                 return Phase.STARTING if self.status.is_opening else Phase.SERVING
             case _:
                 return None
+
+
+def _progress(status: TaskStatus) -> tuple[TaskState, int, bool]:
+    return status.state, status.restarts, not status.is_opening
 
 
 class TaskNetwork(Protocol):

@@ -454,6 +454,22 @@ async def test_previous_plan_is_applied_again_after_a_failed_one(tmp_path: Path)
 
 
 @virtual
+async def test_status_is_reported_again_to_managers_that_missed_the_open_ports(
+    tmp_path: Path,
+) -> None:
+    bench = Bench(tmp_path)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(ONE))
+        await asyncio.sleep(5.0)
+        serving = bench.status(ONE.id)
+        for known, expected in ((serving, []), (replace(serving, is_opening=True), [serving])):
+            bench.reports.clear()
+            task_manager.set_assignment(assignment(replace(ONE, status=known)))
+            assert [status for _, status in bench.reports] == expected
+
+
+@virtual
 async def test_broken_sandbox_fails_its_own_task_alone(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.driver.obstacles = {ONE.id: "no room for another cable"}
