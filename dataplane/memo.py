@@ -23,7 +23,8 @@ _Key = TypeVar("_Key")
 _Value = TypeVar("_Value")
 _Calls = dict[tuple[Hashable, object], tuple[Any, Any, "_Calls"]]
 """Maps (key, function) to the arguments, the result, and the calls that the function made."""
-_NOTHING: Any = MappingProxyType({})
+_NOTHING: Any = MappingProxyType[Any, Any]({})
+_NO_CALL: tuple[Any, Any, _Calls] = (None, None, _NOTHING)
 
 
 class Memo:
@@ -49,7 +50,7 @@ class Memo:
         """
         arguments = (args, kwargs)
         place, previous, current = (key, function), self._previous, self._current
-        known, result, inner = current.get(place) or previous.get(place) or (None, None, _NOTHING)
+        known, result, inner = current.get(place) or previous.get(place) or _NO_CALL
         if known != arguments:
             self._previous, self._current = inner, {}
             try:
@@ -136,7 +137,7 @@ def _by_identity(keys: Sequence[object], values: Sequence[_Value]) -> dict[int, 
     return dict(zip(map(id, keys), values, strict=True))
 
 
-def _reuse(old: object, new: object) -> object:
+def _reuse(old: object, new: object) -> Any:  # noqa: ANN401
     """Return a value that equals `new`, and shares its unchanged parts with `old`."""
     if old == new:
         return old
