@@ -38,7 +38,7 @@ class Fleet:
     """A cluster of three managers and any number of workers.
 
     Attributes:
-        live: The nodes that are powered on, managers first.
+        live: The nodes that are powered on and connected, managers first.
     """
 
     def __init__(self, nodes: Sequence[Node], pool: ThreadPoolExecutor) -> None:
@@ -60,6 +60,11 @@ class Fleet:
         """Boot nodes at the same time, and wait until their daemons respond."""
         list(self._pool.map(Node.power_on, nodes))
         self.live = [it for it in self.nodes if it in nodes or it in self.live]
+
+    def disconnect(self, nodes: Sequence[Node]) -> None:
+        """Cut nodes off the LAN at the same time."""
+        self.live = [it for it in self.live if it not in nodes]
+        list(self._pool.map(Node.disconnect, nodes))
 
     def power_off(self, nodes: Sequence[Node]) -> None:
         """Cut the power of nodes at the same time."""
