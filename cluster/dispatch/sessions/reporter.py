@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
 from cluster.aio.overload import OverloadMeter
@@ -119,9 +119,28 @@ class LivenessReporter:
         clock = asyncio.get_running_loop().time
         sent_at = clock()
         entries = self._table.report(sent_at, self._overload.allowance_s)
-        async with self._overload.timeout(REPORT_TIMEOUT_S):
+        async with self._overload.timeout(REPORT_TIMEOUT_S), self._until_next_term():
             await self._send(LivenessReport(entries))
         self._overload.record(clock() - sent_at)
+
+    @asynccontextmanager
+    async def _until_next_term(self) -> AsyncGenerator[None]:
+        """Raise TimeoutError after an election, so that no allowance is spent on a dead leader."""
+        loop, term = asyncio.get_running_loop(), self._raft().term
+
+        def check() -> None:
+            nonlocal timer
+            if self._raft().term == term:
+                timer = loop.call_later(REPORT_INTERVAL_S, check)
+            else:
+                scope.reschedule(loop.time())
+
+        async with asyncio.timeout(None) as scope:
+            timer = loop.call_later(REPORT_INTERVAL_S, check)
+            try:
+                yield
+            finally:
+                timer.cancel()
 
     def _isolate(self, error: Exception) -> None:
         if not self.is_isolated:

@@ -40,6 +40,7 @@ class Fleet:
         self.has_leader = True
         self.is_leader_silent = False
         self.raft = RaftStatus()
+        self.reports = 0
         self.dead: set[NodeId] = set()
         """The nodes that gossip has declared dead."""
         self.unplugged: set[NodeId] = set()
@@ -104,6 +105,7 @@ class Fleet:
             raise UnavailableError("no leader")
         if self.is_leader_silent:
             await asyncio.Event().wait()
+        self.reports += 1
 
     async def _connect(self, node: NodeId, _: ManagerAddress, _extra_s: float) -> MemoryChannel:
         if node in self.unplugged:
@@ -155,6 +157,18 @@ async def test_sessions_survive_elections_but_not_isolation(tmp_path: Path) -> N
         assert fleet.server.stats().sessions == fleet.server.stats().begun == len(NODES)
         await asyncio.sleep(7)
         assert fleet.server.stats().sessions == 0
+
+
+@virtual
+async def test_report_to_a_dead_leader_does_not_delay_the_next(tmp_path: Path) -> None:
+    """A manager takes a long gap between its reports for a loss of quorum."""
+    async with fleet_in(tmp_path) as fleet:
+        await fleet.starve(5, 1)
+        fleet.is_leader_silent = True
+        await asyncio.sleep(2)
+        fleet.is_leader_silent, fleet.raft, before = False, RaftStatus(term=1), fleet.reports
+        await asyncio.sleep(3)
+        assert fleet.reports > before
 
 
 @pytest.mark.parametrize("is_own_fault", [False, True])
