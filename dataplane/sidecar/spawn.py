@@ -20,7 +20,6 @@ from hashlib import blake2b
 from pathlib import Path
 from time import monotonic
 
-_BACKLOG = 16
 STARVED_FACTOR_MAX = 8
 """Factor by which a timeout can grow while a sidecar is waiting for a CPU."""
 _SAMPLE_S = 1.0
@@ -73,7 +72,7 @@ def start_sidecar(
     *,
     socket_type: socket.SocketKind = socket.SOCK_SEQPACKET,
 ) -> None:
-    """Start a detached sidecar process. Its control socket accepts connections immediately.
+    """Start a detached sidecar process. Its control socket accepts connections on return.
 
     Args:
         package: Dotted name of the sidecar's package, whose `process` module defines `run`.
@@ -96,7 +95,6 @@ def start_sidecar(
     ):
         os.fchmod(listening.fileno(), 0o600)  # before bind, so that no other user can ever connect
         listening.bind(str(path))
-        listening.listen(_BACKLOG)
         try:
             subprocess.run(
                 [*command, *arguments],
@@ -145,36 +143,33 @@ def wait_for_reply(connection: socket.socket, timeout_s: float) -> None:
     """Wait until a connection to a sidecar is readable.
 
     On an overloaded host, a new process would be just as slow as this one, and its start would add
-    to the load. While the sidecar is ready to run, only the CPU time that it gets therefore counts.
+    to the load. The time that the sidecar waits for a CPU therefore does not count. The kernel
+    measures it, so a compromised sidecar cannot fake it.
 
     Raises:
         TimeoutError: If the sidecar has slept or computed for `timeout_s`, and at the latest after
             `STARVED_FACTOR_MAX` times as long.
     """
-    poller, left_s = select.poll(), timeout_s
+    poller, begun = select.poll(), monotonic()
     before_s: float | None = None
     poller.register(connection, select.POLLIN)
-    deadline = monotonic() + timeout_s * STARVED_FACTOR_MAX
     while not poller.poll(min(timeout_s, _SAMPLE_S) * 1000):
-        is_runnable, used_s = _activity(_peer(connection))
-        if not is_runnable:
-            left_s -= _SAMPLE_S
-        elif before_s is not None:
-            left_s -= used_s - before_s
-        before_s = used_s
-        if left_s <= 0 or monotonic() >= deadline:
+        queued_s = _queued_s(_peer(connection))
+        before_s = queued_s if before_s is None else before_s
+        excused_s = max(0.0, queued_s - before_s)
+        if monotonic() - begun >= min(timeout_s + excused_s, timeout_s * STARVED_FACTOR_MAX):
             raise TimeoutError("timed out")
 
 
-def _activity(pid: int) -> tuple[bool, float]:
-    """Return whether a thread of a process is ready to run, and its CPU seconds (proc(5))."""
+def _queued_s(pid: int) -> float:
+    """Return the seconds that a process's main thread has waited for a CPU, or 0 if unknown.
+
+    Source: Documentation/scheduler/sched-stats.rst in Linux.
+    """
     try:
-        paths = Path(f"/proc/{pid}/task").glob("*/stat")
-        threads = [path.read_bytes().rpartition(b")")[2].split() for path in paths]
+        return int(Path(f"/proc/{pid}/schedstat").read_bytes().split()[1]) / 1e9
     except OSError:
-        return False, 0.0
-    ticks = sum(int(user) + int(system) for user, system in (it[11:13] for it in threads))
-    return any(state == b"R" for state, *_ in threads), ticks / os.sysconf("SC_CLK_TCK")
+        return 0.0
 
 
 def _peer(connection: socket.socket) -> int:

@@ -41,12 +41,12 @@ def test_code_version_covers_every_imported_module(package: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("is_runnable", "cpu_ratio", "expected_s"),
-    [(False, 0.0, 15), (True, 1.0, 16), (True, 0.25, 61), (True, 0.01, 120)],
-    ids=["sleeping", "spinning", "slowed", "starved"],
+    ("queued_ratio", "expected_s"),
+    [(0.0, 15), (0.75, 57), (0.99, 120)],
+    ids=["sleeping_or_spinning", "slowed", "starved"],
 )
 def test_only_sleep_and_cpu_time_count_toward_the_timeout(
-    monkeypatch: pytest.MonkeyPatch, is_runnable: bool, cpu_ratio: float, expected_s: int
+    monkeypatch: pytest.MonkeyPatch, queued_ratio: float, expected_s: int
 ) -> None:
     class Clock:
         now = 0.0
@@ -57,22 +57,20 @@ def test_only_sleep_and_cpu_time_count_toward_the_timeout(
         def poll(self, timeout_ms: float) -> None:
             self.now += timeout_ms / 1000
 
-        def activity(self, _pid: int) -> tuple[bool, float]:
-            return is_runnable, self.now * cpu_ratio
+        def queued_s(self, _pid: int) -> float:
+            return 1000 + self.now * queued_ratio
 
     clock = Clock()
     monkeypatch.setattr(select, "poll", lambda: clock)
     monkeypatch.setattr(spawn, "monotonic", lambda: clock.now)
-    monkeypatch.setattr(spawn, "_activity", clock.activity)
+    monkeypatch.setattr(spawn, "_queued_s", clock.queued_s)
     with socket.socket(socket.AF_UNIX) as connection, pytest.raises(TimeoutError):
         spawn.wait_for_reply(connection, 15.0)
     assert clock.now == expected_s
 
 
-def test_running_process_is_reported_as_runnable() -> None:
-    is_runnable, used_s = spawn._activity(os.getpid())  # pyright: ignore[reportPrivateUsage]
-    assert is_runnable
-    assert used_s > 0
+def test_time_in_the_run_queue_is_read() -> None:
+    assert spawn._queued_s(os.getpid()) > 0  # pyright: ignore[reportPrivateUsage]
 
 
 def test_sidecar_is_identified_while_it_starts(tmp_path: Path) -> None:
