@@ -153,7 +153,12 @@ class ProxyController(SidecarController):
         return self._reconcile()
 
     def _reconcile(self) -> bool:
-        ports, _, _, keeps_hostnames = self._desired
+        ports, credentials, transparency, keeps_hostnames = self._desired
+        # Also if no proxy is needed, so that the daemon forgets the keys that were removed.
+        credentials = self._credentials.update(dict(credentials))
+        served = self._with_digests(ports, credentials)
+        keys = {it.digest: it for it in credentials.values()}
+        self._sender.set(ProxyConfig(served, keys, transparency, keeps_hostnames))
         is_needed = any(port.is_listening for port in ports)
         self._is_served, self._configure_worker = False, None
         found = ProxyClient.find(self._directory) if keeps_hostnames or not is_needed else None
@@ -172,12 +177,7 @@ class ProxyController(SidecarController):
 
     def _serve(self) -> frozenset[int]:
         """Start or update the proxy, and return the ports that it listens on."""
-        ports, credentials, transparency, keeps_hostnames = self._desired
-        credentials = self._credentials.update(dict(credentials))
-        served, keys = self._with_digests(ports, credentials), credentials.values()
-        self._sender.set(
-            ProxyConfig(served, {it.digest: it for it in keys}, transparency, keeps_hostnames)
-        )
+        ports, _, _, keeps_hostnames = self._desired
         unavailable: dict[int, str] = {}
         is_routed = any(it.mode is ProtocolMode.ROUTED for port in ports for it in port.routes)
 

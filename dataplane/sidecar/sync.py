@@ -52,21 +52,21 @@ class Sender(Generic[_T]):
         `rng` generates the revisions, which must differ from those of earlier daemons.
         """
         self._encode, self._rng = encode, rng
-        self._empty = self._previous = self._latest = "", empty
+        self._empty = self._value = empty
+        self._update = Update()
 
     def set(self, value: _T) -> None:
-        """Make `value` the configuration that `send` delivers."""
+        """Make `value` the configuration that `send` delivers, and forget the previous one."""
         revision = hex(self._rng.getrandbits(_REVISION_BITS))
-        self._previous, self._latest = self._latest, (revision, value)
+        changes = json.dumps(self._encode(self._value, value))
+        self._update, self._value = Update(self._update.revision, revision, changes), value
 
     def send(self, request: Callable[[Update], _R]) -> _R:
         """Bring one process up to date with one or two requests, and return its last reply."""
-        reply = request(self._since(*self._previous))
-        return request(self._since(*self._empty)) if reply.is_out_of_sync else reply
-
-    def _since(self, base: str, old: _T) -> Update:
-        revision, new = self._latest
-        return Update(base, revision, json.dumps(self._encode(old, new)))
+        if not (reply := request(self._update)).is_out_of_sync:
+            return reply
+        complete = json.dumps(self._encode(self._empty, self._value))
+        return request(Update("", self._update.revision, complete))
 
 
 class Receiver(Generic[_T]):

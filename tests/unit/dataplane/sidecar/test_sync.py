@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
+import socket
+import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import partial
 from ipaddress import IPv4Address
+from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
 
@@ -18,8 +22,10 @@ from hypothesis import strategies as st
 
 from dataplane.dns.from_plan import NameBuilder
 from dataplane.dns.sidecar.messages import NO_NAMES, decode_names, encode_names
+from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.messages import NO_CONFIG, decode_config, encode_config
 from dataplane.ingress.routes import Credential, ProtocolMode, ProxyConfig, ProxyPort, ProxyRoute
+from dataplane.ingress.tls import TlsContexts
 from dataplane.plan import Name, Network, NodePlan, Pointer, VirtualService
 from dataplane.sidecar.sync import Receiver, Sender, Update
 from tests.unit.dataplane.dns.names import names_of
@@ -165,3 +171,36 @@ def test_malformed_update_raises_only_value_error(changes: object) -> None:
             receiver.receive(update, applied.append)
         except ValueError as error:
             assert "secret" not in repr(error)  # noqa: PT017  (some documents are valid)
+
+
+@pytest.mark.parametrize("has_ports", [True, False], ids=["running", "stopped"])
+async def test_removed_private_key_leaves_the_daemon(tmp_path: Path, has_ports: bool) -> None:
+    controller, credential = ProxyController(tmp_path), Credential(b"chain", b"key")
+    reference = weakref.ref(credential)
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        number = probe.getsockname()[1]
+    port = ProxyPort(number, (ProxyRoute("a", (), ProtocolMode.HTTP, "key"),), address="127.0.0.1")
+    try:
+        await controller.apply([port], {"key": credential}, None)
+        del credential
+        await controller.apply([replace(port, routes=())] if has_ports else [], {}, None)
+        gc.collect()
+        assert reference() is None
+    finally:
+        await controller.apply([], {}, None)
+
+
+def test_removed_private_key_leaves_the_proxy() -> None:
+    credential, contexts = Credential(b"chain", b"key"), TlsContexts()
+    sender = Sender(NO_CONFIG, encode_config, Random(0))
+    receiver = Receiver(NO_CONFIG, decode_config)
+    references: list[weakref.ref[Credential]] = []
+
+    def apply(config: ProxyConfig) -> None:
+        references.extend(map(weakref.ref, config.credentials.values()))
+        contexts.set_credentials(list(config.credentials.values()))
+
+    for config in (ProxyConfig({}, {credential.digest: credential}), NO_CONFIG):
+        sender.set(config)
+        sender.send(lambda update: Reply(not receiver.receive(update, apply)))
+    assert [reference() for reference in references] == [None]
