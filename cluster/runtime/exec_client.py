@@ -2,6 +2,10 @@
 
 The command is not a child of the daemon. A separate process (`shim.exec_process`) starts it, and
 kills it when the daemon disconnects.
+
+Descriptors are read without asyncio's transports, which would cost more than the rest of a health
+check's work in the daemon. Invariant: `ExecProcess.close` closes all of them, wherever `start` was
+canceled.
 """
 
 from __future__ import annotations
@@ -11,8 +15,6 @@ import contextlib
 import os
 import socket
 from collections.abc import AsyncGenerator, Callable
-from functools import partial
-from typing import cast
 
 from cluster.model.task import LogStream
 from cluster.runtime.base import TaskRuntimeError
@@ -20,6 +22,7 @@ from cluster.runtime.shim import terminal
 
 START_TIMEOUT_S = 30.0
 """Time allowed for a `docker exec` command to start, which normally takes milliseconds."""
+_READ_BYTES_MAX = 64 * 1024
 
 
 class ExecStreams:
@@ -79,60 +82,49 @@ def _close(descriptors: list[int]) -> None:
     descriptors.clear()
 
 
-_Chunk = tuple[LogStream, bytes, asyncio.ReadTransport]
-
-
-class _Output(asyncio.Protocol):
-    """Reads one output stream, pausing after each chunk until that chunk has been consumed."""
-
-    def __init__(self, stream: LogStream, written: asyncio.Queue[_Chunk | None]) -> None:
-        self._stream = stream
-        self._written = written
-        self._transport: asyncio.ReadTransport
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.ReadTransport", transport)
-
-    def data_received(self, data: bytes) -> None:
-        self._transport.pause_reading()
-        self._written.put_nowait((self._stream, data, self._transport))
-
-    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        self._written.put_nowait(None)
+def _read(descriptor: int) -> bytes | None:
+    """Return the available data, b"" at the end, or None if the task has read the data itself."""
+    try:
+        return os.read(descriptor, _READ_BYTES_MAX)
+    except BlockingIOError:
+        return None
+    except OSError:  # a terminal ends with EIO, and a socket can end with ECONNRESET
+        return b""
 
 
 class ExecProcess:
     """Handle of an exec process in the daemon. Implements `base.Exec`."""
 
     def __init__(
-        self,
-        streams: ExecStreams,
-        control: tuple[asyncio.StreamReader, asyncio.StreamWriter],
-        release: Callable[[bool], None],
+        self, streams: ExecStreams, control: socket.socket, release: Callable[[bool], None]
     ) -> None:
         """Take ownership of the streams and of the connection to the command's parent.
 
         The first `close` calls `release` with whether the parent has reported the exit code.
         """
-        self._release = release
         self.pid = 0
-        self._streams = streams
-        self._answers, self._control = control
-        self._written: asyncio.Queue[_Chunk | None] = asyncio.Queue()
-        """Queue with at most one chunk per output stream, and None for each stream at EOF."""
-        self._outputs: list[asyncio.ReadTransport] = []
+        self._streams, self._control, self._release = streams, control, release
+        self._loop = asyncio.get_running_loop()
+        self._answers = asyncio.StreamReader()
+        self._written = asyncio.Queue[tuple[LogStream, bytes]]()
+        """Queue with at most one chunk per output stream. An empty chunk is the stream's last."""
+        self._outputs: dict[LogStream, int] = {}
+        """Descriptors of the streams whose end `output` has not reached."""
         self._input: asyncio.StreamWriter | None = None
-        self._exit: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._exit_code: int | None = None
+        self._loop.add_reader(control.fileno(), self._read_answers)
 
-    async def start(self) -> None:
-        """Wait until the command is running, then connect its streams.
+    async def start(self, request: bytes) -> None:
+        """Send the request, wait until the command is running, then connect its streams.
 
         Raises:
             TaskRuntimeError: If the command fails to start.
         """
         answer = b""
-        with contextlib.suppress(TimeoutError, OSError):
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(START_TIMEOUT_S):
+                with contextlib.suppress(OSError):  # the answer gives the reason
+                    await self._loop.sock_sendall(self._control, request)
                 answer = await self._answers.readline()
         if not answer.strip().isdigit():
             text = answer.decode(errors="replace").strip()
@@ -141,35 +133,46 @@ class ExecProcess:
         await self._open()
 
     async def _open(self) -> None:
-        loop = asyncio.get_running_loop()
         self._streams.receive_terminal()
-        (stdin_fd, *outputs), self._streams.ours = self._streams.ours, []
-        for stream, descriptor in zip((LogStream.STDOUT, LogStream.STDERR), outputs, strict=False):
-            transport, _ = await loop.connect_read_pipe(
-                partial(_Output, stream, self._written), os.fdopen(descriptor, "rb", buffering=0)
-            )
-            self._outputs.append(transport)
+        stdin_fd, *outputs = self._streams.ours
+        self._outputs = dict(zip((LogStream.STDOUT, LogStream.STDERR), outputs, strict=False))
+        for stream, descriptor in self._outputs.items():
+            os.set_blocking(descriptor, False)
+            self._loop.add_reader(descriptor, self._read_output, stream)
         if stdin_fd >= 0:
-            pipe, protocol = await loop.connect_write_pipe(
+            self._streams.ours[0] = -1  # the transport closes it
+            pipe, protocol = await self._loop.connect_write_pipe(
                 lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader()),
                 os.fdopen(stdin_fd, "wb", buffering=0),
             )
-            self._input = asyncio.StreamWriter(pipe, protocol, None, loop)
+            self._input = asyncio.StreamWriter(pipe, protocol, None, self._loop)
+
+    def _read_answers(self) -> None:
+        if data := _read(self._control.fileno()):
+            self._answers.feed_data(data)
+        elif data is not None:
+            self._loop.remove_reader(self._control.fileno())
+            self._answers.feed_eof()
+
+    def _read_output(self, stream: LogStream) -> None:
+        """Read one chunk, and pause until it has been consumed."""
+        if (data := _read(self._outputs[stream])) is not None:
+            self._loop.remove_reader(self._outputs[stream])
+            self._written.put_nowait((stream, data))
 
     async def output(self) -> AsyncGenerator[tuple[LogStream, bytes]]:
         """Yield output chunks with their stream until EOF.
 
         With a terminal, all output is STDOUT.
         """
-        open_outputs = len(self._outputs)
-        while open_outputs:
-            chunk = await self._written.get()
-            if chunk is None:
-                open_outputs -= 1
-            else:
-                stream, data, transport = chunk
+        while self._outputs:
+            stream, data = await self._written.get()
+            if data:
                 yield stream, data
-                transport.resume_reading()
+            else:
+                self._outputs.pop(stream, None)
+            if stream in self._outputs:
+                self._loop.add_reader(self._outputs[stream], self._read_output, stream)
 
     async def write(self, data: bytes) -> None:
         """Write to the command's standard input. Data is discarded if the input is closed."""
@@ -197,19 +200,23 @@ class ExecProcess:
         Returns -1 if the process that supervises the command was killed before it reported the
         code.
         """
-        if not self._exit.done():
+        if self._exit_code is None:
             answer = await self._answers.readline()
-            if not self._exit.done():
-                self._exit.set_result(int(answer or -1))
-        return self._exit.result()
+            if self._exit_code is None:
+                self._exit_code = int(answer or -1)
+        return self._exit_code
 
     async def close(self) -> None:
         """Close the streams and the control connection, which kills a running command."""
-        release, self._release = self._release, lambda _: None
-        release(self._exit.done() and self._exit.result() >= 0)
+        if self._control.fileno() < 0:
+            return
+        self._release(self._exit_code not in (None, -1))
+        for descriptor in (self._control.fileno(), *self._outputs.values()):
+            self._loop.remove_reader(descriptor)
         self._control.close()
-        for transport in self._outputs:
-            transport.close()
+        self._answers.feed_eof()
+        self._outputs.clear()
+        self._written.put_nowait((LogStream.STDOUT, b""))  # wakes `output`
         if self._input is not None:
             self._input.close()
         self._streams.close()

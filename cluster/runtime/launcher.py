@@ -98,11 +98,9 @@ class Launcher:
                 server.close()
                 raise
         streams.close_child_ends()
-        connection = await asyncio.open_connection(sock=ours)
-        command = ExecProcess(streams, connection, partial(self._release, server))
+        command = ExecProcess(streams, ours, partial(self._release, server))
         try:
-            connection[1].write(encode_exec(launch))
-            await command.start()
+            await command.start(encode_exec(launch))
         except BaseException:
             await command.close()
             raise

@@ -9,7 +9,7 @@ one line that contains the command's PID or an error message, and later with one
 the exit code.
 
 Invariants:
-- The command is killed when the daemon disconnects.
+- The command is killed when the daemon disconnects, even if the task has stopped it before execve.
 - The command has no more privileges than the task.
 - The child is in the task's mount and network namespaces before the task can see it.
 - The server never holds a command's environment, so that no task inherits the secrets of another.
@@ -92,7 +92,7 @@ def _start(channel: socket.socket, daemon: socket.socket, shim: int, streams: Se
         isolation.adjust_oom_score(config)
         groups = [os.open(path, os.O_WRONLY | os.O_CLOEXEC) for path in config.cgroups]
         pid = int(_read(f"{config.directory}/{ALIVE}"))
-        task = _open_first_child(shim, pid) or _open_through_helper(config, shim, pid)
+        task = _open_first_child(shim, pid) or _open_through_helper(config, daemon, shim, pid)
         os.close(shim)
         syscalls.setns(task, _VISIBLE_NAMESPACES | CLONE_NEWPID)
         failure, failed = os.pipe2(os.O_CLOEXEC)
@@ -108,6 +108,7 @@ def _start(channel: socket.socket, daemon: socket.socket, shim: int, streams: Se
             os._exit(127)
     for descriptor in (task, *groups, *streams, failed):
         os.close(descriptor)
+    _wait_or_kill(failure, command, daemon)
     reason = os.read(failure, _READ_BYTES_MAX)  # EOF arrives when execve closes the write end
     os.close(failure)
     if reason:
@@ -127,17 +128,22 @@ def _return_to(zygote: int) -> None:
 
 def _supervise(command: int, daemon: socket.socket) -> None:
     """Report a command's PID and its exit code, and kill it if the daemon disconnects."""
-    with contextlib.suppress(ConnectionError):  # `poll` notices it too
+    with contextlib.suppress(ConnectionError):  # `_wait_or_kill` notices it too
         daemon.sendall(b"%d\n" % command)
     ended = syscalls.pidfd_open(command)
-    poll = select.poll()
-    poll.register(ended, select.POLLIN)
-    poll.register(daemon, select.POLLIN | select.POLLHUP)
-    if ended not in dict(poll.poll()):
-        os.kill(command, signal.SIGKILL)
+    _wait_or_kill(ended, command, daemon)
     os.close(ended)
     _, status = os.waitpid(command, 0)
     daemon.sendall(b"%d\n" % exit_code(status))
+
+
+def _wait_or_kill(descriptor: int, child: int, daemon: socket.socket) -> None:
+    """Wait until `descriptor` is readable. Kill `child` if the daemon disconnects first."""
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    poll.register(daemon, select.POLLHUP)
+    if descriptor not in dict(poll.poll()):
+        os.kill(child, signal.SIGKILL)
 
 
 def _read(path: str) -> bytes:
@@ -174,7 +180,7 @@ def _open_first_child(shim: int, pid: int) -> int | None:
     return None
 
 
-def _open_through_helper(config: ShimConfig, shim: int, pid: int) -> int:
+def _open_through_helper(config: ShimConfig, daemon: socket.socket, shim: int, pid: int) -> int:
     """Return a pidfd of the process with `pid` in the shim's PID namespace, opened by a child."""
     # The task may see the child, which therefore must not be in the node's network namespace.
     syscalls.setns(shim, CLONE_NEWPID | (CLONE_NEWNET if config.has_user_namespace else 0))
@@ -186,7 +192,9 @@ def _open_through_helper(config: ShimConfig, shim: int, pid: int) -> int:
         finally:
             os._exit(0)
     theirs.close()
+    _wait_or_kill(ours.fileno(), helper, daemon)
     _, descriptors, _, _ = socket.recv_fds(ours, 1, 1)
+    os.kill(helper, signal.SIGKILL)  # the task may have stopped it
     os.waitpid(helper, 0)
     ours.close()
     if not descriptors:

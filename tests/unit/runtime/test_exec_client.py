@@ -17,8 +17,10 @@ from cluster.images.image import ImageConfig
 from cluster.linux import syscalls
 from cluster.model.container import ContainerOptions, Ulimit
 from cluster.model.task import LogStream
+from cluster.runtime import launcher
 from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError
 from cluster.runtime.launcher import wait_for_exit
+from cluster.runtime.shim.config import ShimConfig, encode_exec
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.images import DirectoryImages, copy_programs, directory_image
 from tests.prerequisites import OTHER_USERS, requires
@@ -161,6 +163,60 @@ async def test_exec_is_killed_when_client_disconnects(task: Task) -> None:
     await asyncio.wait_for(ended.wait(), 5)
     asyncio.get_running_loop().remove_reader(pidfd)
     os.close(pidfd)
+
+
+only_host = pytest.mark.parametrize("task", ["host"], indirect=True)
+
+
+@only_host
+async def test_exec_that_the_task_stops_before_execve_is_killed(
+    task: Task, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = psutil.Process(await server_of(task, ExecSpec(("cat",))))
+
+    def incomplete(config: ShimConfig) -> bytes:
+        return encode_exec(config)[:-1]  # the child waits for the rest
+
+    monkeypatch.setattr(launcher, "encode_exec", incomplete)
+    async with asyncio.TaskGroup() as group:
+        starting = group.create_task(task.run("true"))
+        await wait_until(lambda: bool(server.children()))
+        (child,) = server.children()
+        child.suspend()
+        starting.cancel()
+    await wait_until(lambda: not child.is_running() and not server.is_running(), timeout_s=10)
+
+
+@only_host
+async def test_exit_code_arrives_although_the_request_was_not_read_completely(
+    task: Task, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A task can kill the child before that has read its command, which resets the connection."""
+    server = psutil.Process(await server_of(task, ExecSpec(("cat",))))
+
+    def extended(config: ShimConfig) -> bytes:
+        return encode_exec(config) + b"unread"
+
+    monkeypatch.setattr(launcher, "encode_exec", extended)
+    command = await task.runtime.execute(task.run_spec, ExecSpec((*SHELL, "kill -9 $$")))
+    await wait_until(lambda: server.num_fds() == 4)
+    await asyncio.sleep(0.01)
+    assert await command.wait() == 137
+    await command.close()
+
+
+@only_host
+async def test_canceled_exec_leaks_no_descriptor(task: Task) -> None:
+    """An image can give its health check a timeout of one millisecond."""
+    await task.run("true")
+    before = psutil.Process().num_fds()
+    for turns in range(1, 4):
+        async with asyncio.TaskGroup() as group:
+            starting = group.create_task(task.run("cat", b"input"))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            starting.cancel()
+    await wait_until(lambda: psutil.Process().num_fds() <= before, timeout_s=10)
 
 
 async def test_exec_fails_when_command_is_missing_or_task_is_stopped(task: Task) -> None:
