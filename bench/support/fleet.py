@@ -19,7 +19,8 @@ from typing import Any, TypeVar
 
 from bench.reporting.output import print_line
 from bench.support.processes import cpu_by_namespace_s, pid_namespace
-from cluster.model.errors import ClusterError
+from cluster.client.api import Client
+from cluster.client.errors import ApiError
 from tests.applications.lab import Node, powered_off_lab
 from tests.e2e.lab import wait_until
 
@@ -77,10 +78,11 @@ class Fleet:
         body = {"RemoteAddrs": [f"{self.manager.address}:2377"], "JoinToken": token}
 
         def join_one(node: Node) -> None:
+            client = Client(node.api.address, timeout_s=TIMEOUT_S, prefix="")
             try:
-                node.api.call("POST", "/swarm/join", {**body, "AdvertiseAddr": node.address})
-            except ClusterError as error:
-                if "in the background" not in str(error):
+                client.request("POST", "/swarm/join", body={**body, "AdvertiseAddr": node.address})
+            except ApiError as error:
+                if "in the background" not in error.reason:
                     raise
                 print_line(f"{node.name} continues to join in the background")
 
