@@ -28,7 +28,7 @@ from tests.e2e.lab import leader, wait_until
 IDLE_S = 10.0
 SETTLE_S = 2.0
 """Time for the rest of a change's work, after its effect has become visible."""
-UPDATES, CREATES, STARTS, CALLS = 3, 7, 20, 200
+UPDATES, CREATES, STARTS, CALLS = 7, 7, 20, 200
 """Numbers of samples."""
 STARVATION_S = 60
 BURST_TASKS = (100, 150)
@@ -159,8 +159,10 @@ def deploy(fleet: Fleet) -> None:
 def update_cost_ms(fleet: Fleet) -> float:
     """Return the median cost of a rolling update of two replicas, during which no request fails."""
     time.sleep(IDLE_S)
-    meter = CpuMeter(fleet.workers, IDLE_S)
+    meter = CpuMeter(fleet.workers, 2 * IDLE_S)
     print_line(f"an idle worker uses {100 * meter.idle_cores:.2f} % of a core")
+    # A short monitor period keeps the idle usage, and so its error, small next to the cost.
+    fleet.manager.api.update("services", "app", UpdateConfig={"Parallelism": 1, "Monitor": 10**9})
 
     def update(number: int) -> None:
         before = fleet.running_tasks().keys()
