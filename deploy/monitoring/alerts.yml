@@ -36,6 +36,17 @@ groups:
             On that host, check `journalctl -u hivewire` for the cause, check for a full disk with
             `df /var/lib/hivewire`, and run `hivewire doctor`.
 
+      - alert: HivewireDaemonOverloaded
+        expr: hivewire_event_loop_lag_seconds > 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The daemon at {{ $labels.instance }} is overloaded
+          description: >-
+            Traffic is unaffected, but changes and failure detection are slower. On that host, check
+            the CPU and disk load with `top`. Limit the CPU usage of its tasks with `hivewire
+            service update --limit-cpu`, or move some to other nodes.
+
       - alert: HivewireNoLeader
         expr: max by (job) (hivewire_raft_leader_known or hivewire_build_info * 0) == 0
         for: 1m

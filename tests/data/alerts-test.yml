@@ -16,6 +16,13 @@ tests:
       - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireDaemonDown", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
   - interval: 1m
     input_series:
+      - {series: 'hivewire_event_loop_lag_seconds{job="hivewire-ok", instance="a"}', values: '0x31 5x1 0x26'}
+      - {series: 'hivewire_event_loop_lag_seconds{job="hivewire", instance="a"}', values: '0x19 2x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireDaemonOverloaded", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireDaemonOverloaded", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
       - {series: 'process_start_time_seconds{job="hivewire-ok", instance="a"}', values: '1x30 2x29'}
       - {series: 'process_start_time_seconds{job="hivewire", instance="a"}', values: '1x19 2+1x40'}
     promql_expr_test:
