@@ -383,6 +383,8 @@ class Handlers:
             )
         except CertificateError as error:
             raise ForbiddenError(str(error)) from error
+        if identity is None and (request.transport is None or request.transport.is_closing()):
+            raise UnavailableError("the client has closed the connection")
         if identity is None:
             raise ForbiddenError(
                 "a client certificate of this cluster is required: join the cluster first"
