@@ -83,10 +83,7 @@ def _scale_table(results: Sequence[MetricResult]) -> str:
 
 
 def _value_cell(result: MetricResult) -> str:
-    if result.value is None:
-        text = "not recorded" if result.run else "not measured"
-    else:
-        text = _quantity(result.value, result.unit)
+    text = "not measured" if result.value is None else _quantity(result.value, result.unit)
     if result.budget is None:
         return text
     is_exceeded = result.value is not None and result.value > result.budget

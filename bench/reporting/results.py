@@ -56,7 +56,7 @@ class MetricResult(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     value: float | None = None
     peer_value: float | None = None
     ratio: float | None = None
-    """`value` divided by `peer_value`. Some entries record only this ratio."""
+    """`value` divided by `peer_value`."""
     run: RunInfo | None = None
     """None if the metric has not been measured."""
     note: str = ""
