@@ -167,6 +167,9 @@ class DnsController(SidecarController):
             try:
                 udp, tcp = self._open_sockets(sandbox_id)
             except OSError as error:
+                _, is_early = self._desired
+                if is_early and isinstance(error, FileNotFoundError):
+                    continue  # lost in a reboot; the first applied plan creates or omits it
                 if sandbox_id not in self._unserved:
                     logger.warning(
                         "failed to open DNS sockets, retrying: sandbox=%s error=%r",

@@ -155,6 +155,17 @@ async def test_restored_plan_does_not_replace_records_of_running_sidecar(node: N
             assert await node.ask("in-red") == "10.0.0.2"
 
 
+async def test_sandbox_lost_in_a_reboot_causes_no_warning(
+    node: Node, caplog: pytest.LogCaptureFixture
+) -> None:
+    node.gone = {"alone"}
+    async with node.daemon() as controller:
+        await controller.apply(PLAN, is_early=True)
+        assert "failed to open DNS sockets" not in caplog.text
+        await apply(controller, PLAN)
+        assert "failed to open DNS sockets" in caplog.text
+
+
 async def test_killed_sidecar_is_restarted(node: Node) -> None:
     async with node.daemon() as controller:
         node.gone = {"alone"}
