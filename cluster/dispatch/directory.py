@@ -67,6 +67,16 @@ def difference(old: Directory, new: Directory) -> tuple[Directory, tuple[EntryKe
     return changed, tuple(removed)
 
 
+def awaits_allocation(old: Directory, new: Directory) -> bool:
+    """Return whether the only changes are new, unrestricted services without an allocation."""
+    changed, removed = difference(old, new)
+    return not removed and all(
+        service not in old.get(network, ()) and not entry.allocation and not entry.is_restricted
+        for network, entries in changed.items()
+        for service, entry in entries.items()
+    )
+
+
 def patch(old: Directory, changed: Directory, removed: tuple[EntryKey, ...]) -> Directory:
     """Return the per-network tables of service DNS names and VIPs, with changes applied.
 

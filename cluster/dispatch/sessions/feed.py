@@ -6,16 +6,21 @@ Assignments carry the Raft index of the snapshot that they were computed from.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.allocation.issue import Issuer
-from cluster.dispatch import assignments, cluster_info
+from cluster.dispatch import assignments, cluster_info, directory
 from cluster.dispatch.assignments import SnapshotView, Sources
 from cluster.dispatch.messages import AssignmentDiff, ClusterInfoDiff, FullAssignment
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import NodeId
 from cluster.store.replica import Replica
+
+ALLOCATION_WAIT_S = 0.5
+"""Maximum delay of a new service's names, so that nodes receive them together with its VIPs."""
 
 
 class SharedView:
@@ -35,7 +40,13 @@ class SharedView:
         snapshot = self._replica.snapshot()
         if snapshot is not self.view.snapshot:
             before, self.view = self.view, assignments.view_of(snapshot, self.view)
-            for node in assignments.affected_nodes(self.view, before):
+            urgent = affected = set(assignments.affected_nodes(self.view, before))
+            old, new = before.directory, self.view.directory
+            if old is not new and directory.awaits_allocation(old, new):
+                urgent = set(assignments.affected_nodes(replace(self.view, directory=old), before))
+            for node in sorted(affected - urgent):
+                asyncio.get_running_loop().call_later(ALLOCATION_WAIT_S, self._on_change, node)
+            for node in sorted(urgent):
                 self._on_change(node)
         return self.view
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -12,8 +13,9 @@ from cluster.allocation.issue import Issuer
 from cluster.dispatch import assignments
 from cluster.dispatch.inbox import AssignmentInbox
 from cluster.dispatch.messages import AssignmentDiff, decode_from_manager_untrusted, encode
+from cluster.dispatch.sessions.feed import SharedView
 from cluster.model.assignment import Assignment, DirectoryEntry
-from cluster.model.ids import NetworkId, ServiceId
+from cluster.model.ids import NetworkId, NodeId, ServiceId
 from cluster.model.service import (
     Endpoint,
     NetworkAttachmentSpec,
@@ -23,7 +25,9 @@ from cluster.model.service import (
     VirtualAddress,
 )
 from cluster.model.templates import slot_hostnames
+from cluster.store.replica import Replica
 from tests.unit.dispatch.test_assignments import N1, N2, snapshot_of, task
+from tests.unit.virtual_time import virtual
 
 W1, W2 = NetworkId("w1"), NetworkId("w2")
 EMPTY = assignments.view_of(snapshot_of([task(1), task(2, N2)]))
@@ -66,6 +70,23 @@ def test_new_service_sends_one_entry_to_the_nodes_of_its_network() -> None:
     change = assignments.difference(assigned(before), assigned(view))
     assert change
     assert list(change.changed.directory[W1]) == ["cache"]
+
+
+@virtual
+async def test_new_service_waits_briefly_for_its_vip(monkeypatch: pytest.MonkeyPatch) -> None:
+    replica, woken, snapshot = Replica(), list[NodeId](), EMPTY.snapshot
+    monkeypatch.setattr(replica, "snapshot", lambda: snapshot)
+    shared, db = SharedView(replica, woken.append), service("db")
+
+    snapshot = with_services(EMPTY, replace(db, endpoint=None)).snapshot
+    shared.refresh()
+    assert not woken
+    await asyncio.sleep(1)
+    assert woken == [N1], "its names are reserved even if the allocation fails"
+
+    snapshot = with_services(EMPTY, db).snapshot
+    shared.refresh()
+    assert woken == [N1, N1]
 
 
 def test_scaling_leaves_the_directory_unchanged() -> None:
