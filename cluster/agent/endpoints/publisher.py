@@ -154,6 +154,8 @@ class Publisher:
 
     def sync(self, desired: Publication) -> None:
         """Publish the records in `desired`, and withdraw all others of this node."""
+        if desired == self._published:
+            return
         todo = difference(self._published, desired)
         self._published = desired
         for scope in todo.attach:

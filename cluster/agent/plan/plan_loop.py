@@ -18,7 +18,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Protocol
 
@@ -289,7 +289,7 @@ class PlanLoop:
         self._planned_at = 0.0
         """Gossip records received before this monotonic time are in the applied plan."""
         self._last_apply_ms = 0.0
-        self._memo = Memo()
+        self._memo, self._publication_memo = Memo(), Memo()
         self._planned_gossip: object = None  # `_gossip_inputs` at the last computation
         self._gate = StartGate(node, driver, self._watcher, gossip.note, on_change)
         self.drains = DrainTracker(
@@ -499,7 +499,9 @@ class PlanLoop:
         if local is None or all(node.id != self._node for node in local.info.nodes):
             return
         has_plan = self._applied is not None or self._has_predecessor
-        desired = _publication(local, self._listeners.ports, has_plan=has_plan)
+        own = replace(local, assignment=replace(local.assignment, directory={}))
+        ports = {**self._listeners.ports}
+        desired = self._publication_memo.call("", _publication, own, ports, has_plan=has_plan)
         self._publisher.sync(desired)
         self._watcher.listen(desired.scopes)
 

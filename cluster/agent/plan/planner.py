@@ -177,11 +177,14 @@ def _plan(memo: Memo, view: PlanInputs) -> PlanResult | None:
     nodes = memo.call("", _nodes, view.node, replace(info, https=()), liveness)
     if nodes is None:
         return None
-    scopes = _scopes(memo, view, nodes)
+    # Changes to other nodes' services leave these inputs equal, which skips the local tasks.
+    own = replace(view, assignment=replace(view.assignment, directory={}), reading=DecodedRecords())
+    scopes = _scopes(memo, view, nodes, memo.call("", _local_records, own))
     ingress = scopes[INGRESS_SCOPE]
-    sandboxes = tuple(_sandboxes(memo, view, nodes, scopes))
+    checks, policies = access_plan.network_checks(view.assignment), _policies(memo, view, scopes)
+    sandboxes = memo.call("", _sandboxes, memo, own, nodes, checks, policies)
     networks = tuple(_networks(memo, view, nodes, sandboxes, scopes))
-    ports = _ports(memo, view, nodes, ingress)
+    ports = _ports(memo, own, nodes, ingress)
     yielded = _yielded(ports, view.taken)
     made = NodePlan(
         underlay=replace(nodes.underlay, pool6=pool6(info, networks)),
@@ -216,8 +219,8 @@ def _plan(memo: Memo, view: PlanInputs) -> PlanResult | None:
         for key in access_plan.restricted_networks(view.assignment, view.sandboxes)
         for task in starting_tasks(scopes[key].endpoints)
     )
-    reachable = reachable_services(
-        view.node, ingress.endpoints, view.assignment, view.phases, yielded
+    reachable = memo.call(
+        "", reachable_services, view.node, ingress.endpoints, own.assignment, view.phases, yielded
     )
     return PlanResult(made, draining, conflicts, yielded, served, known=known, reachable=reachable)
 
@@ -278,14 +281,20 @@ def _wireguard_config(
     return WireGuardConfig(port, tuple(peers)) if port else None
 
 
-def _scopes(memo: Memo, view: PlanInputs, nodes: _Nodes) -> Mapping[str, Scope]:
-    """Return every scope. Those without endpoints or services are empty."""
-    assignment, reading, attaching = view.assignment, view.reading, dict(view.info.attaching_nodes)
+def _local_records(view: PlanInputs) -> dict[str, list[EndpointRecord]]:
     local = defaultdict[str, list[EndpointRecord]](list)
     # A task's names are in the same plan as its sandbox, so that it resolves itself from the start.
     phases = {**dict.fromkeys(view.sandboxes, Phase.STARTING), **view.phases}
-    for place, record in endpoint_records(assignment, phases, view.listening).items():
+    for place, record in endpoint_records(view.assignment, phases, view.listening).items():
         local[place.scope].append(record)
+    return dict(local)
+
+
+def _scopes(
+    memo: Memo, view: PlanInputs, nodes: _Nodes, local: Mapping[str, Sequence[EndpointRecord]]
+) -> Mapping[str, Scope]:
+    """Return every scope. Those without endpoints or services are empty."""
+    assignment, reading, attaching = view.assignment, view.reading, dict(view.info.attaching_nodes)
     scopes = defaultdict[str, Scope](Scope)
     keys = {*local, *assignment.directory, *reading.endpoints, *reading.stranded_endpoints}
     for key in map(NetworkId, keys):
@@ -295,7 +304,7 @@ def _scopes(memo: Memo, view: PlanInputs, nodes: _Nodes) -> Mapping[str, Scope]:
             memo,
             nodes,
             assignment.networks[key].spec.name if key in assignment.networks else "",
-            local[key],
+            local.get(key, ()),
             reading.endpoints.get(key, ()),
             stranded=reading.stranded_endpoints.get(key, ()),
             attaching=attaching.get(key),
@@ -337,10 +346,14 @@ def _scope(
 
 
 def _sandboxes(
-    memo: Memo, view: PlanInputs, nodes: _Nodes, scopes: Mapping[str, Scope]
-) -> Iterator[Sandbox]:
+    memo: Memo,
+    view: PlanInputs,
+    nodes: _Nodes,
+    checks: Mapping[NetworkId, SourceCheck],
+    policies: Mapping[TaskId, Policy | None],
+) -> tuple[Sandbox, ...]:
     assignment, (_, subnet) = view.assignment, nodes.gateways[view.node]
-    checks = access_plan.network_checks(assignment)
+    sandboxes: list[Sandbox] = []
     served_by_all = {it.service for it in view.info.https if not it.needs_tls_node}
     for task in filter(None, map(assignment.tasks.get, sorted(view.sandboxes))):
         service = assignment.services.get(task.service)
@@ -354,10 +367,11 @@ def _sandboxes(
             subset(checks, keys),
             subnet,
             is_served_by_all=task.service in served_by_all,
-            policy=_policy(memo, task, service, scopes),
+            policy=policies.get(task.id),
         )
         if sandbox is not None:
-            yield sandbox
+            sandboxes.append(sandbox)
+    return tuple(sandboxes)
 
 
 def _sandbox(
@@ -396,6 +410,14 @@ def _sandbox(
         has_user_namespace=needs_user_namespace(task.spec.options),
         is_writable=NET_ADMIN in granted_capabilities(task.spec.options),
     )
+
+
+def _policies(
+    memo: Memo, view: PlanInputs, scopes: Mapping[str, Scope]
+) -> dict[TaskId, Policy | None]:
+    services, restricted = view.assignment.services, access_plan.policies(view.assignment)
+    tasks = filter(None, map(view.assignment.tasks.get, view.sandboxes if restricted else ()))
+    return {it.id: _policy(memo, it, services.get(it.service), scopes) for it in tasks}
 
 
 def _policy(
@@ -475,7 +497,7 @@ def _ports(
     memo: Memo, view: PlanInputs, nodes: _Nodes, ingress: Scope
 ) -> Mapping[Port, PublishedPort]:
     _, subnet = gateway = nodes.gateways[view.node]
-    local = local_claims(memo, view.assignment, view.phases, gateway)
+    local = memo.call("", local_claims, memo, view.assignment, view.phases, gateway)
     ports = memo.call("", plan_ports, memo, ingress, local, nodes.gateways)
     if not (view.info.serves_ipv6 and view.info.has_dual_stack):
         return ports
