@@ -23,7 +23,7 @@ from typing import Annotated
 
 from cluster.agent.endpoints.host_probe import HostProbe
 from cluster.agent.endpoints.publisher import Gossip
-from cluster.agent.plan.access_plan import policies, with_retained_policies
+from cluster.agent.plan.access_plan import network_checks, policies, with_retained_policies
 from cluster.agent.plan.https_routes import HttpsRoutes
 from cluster.agent.plan.plan_loop import ApplyNames, LocalState, PlanLoop, PlanStats
 from cluster.agent.plan.port_conflicts import ProxySocket
@@ -72,6 +72,11 @@ CHECKS_MAX = 4
 """
 SAVE_AFTER_S = 1.0
 """Minimum interval between writes of the state file, unless a task is waiting for one."""
+SAVE_REMOTE_AFTER_S = 5.0
+"""Delay before saving changes that concern only other nodes' tasks (see `_essentials`).
+
+Every node sees each such change, in several steps. A daemon that stops in order saves them at once.
+"""
 UNKNOWN_GRACE_S = 10.0
 """Time between the stop signal and SIGKILL for a running task that is not assigned to this node."""
 UNKNOWN_RETRY_S = 5.0
@@ -547,12 +552,20 @@ class TaskManager:
             self._emptied.set()
 
     async def _save_changes(self) -> None:
+        clock = asyncio.get_running_loop().time
+        due_at: float | None = None
         while True:
-            await self._unsaved.wait()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(due_at):
+                    await self._unsaved.wait()
             self._unsaved.clear()
             self._awaited.clear()
-            if (state := self._unsaved_state()) is not None:
+            state = self._unsaved_state()
+            due_at = None if state is None else due_at or clock() + SAVE_REMOTE_AFTER_S
+            is_due = due_at is not None and clock() >= due_at
+            if state is not None and (is_due or _essentials(state) != _essentials(self.saved)):
                 await self._save(state)
+                due_at = due_at if self.save_error else None
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SAVE_AFTER_S):
                     await self._awaited.wait()
@@ -582,3 +595,18 @@ class TaskManager:
             histories=self._tasks.histories(),
         )
         return None if state == self.saved else state
+
+
+def _essentials(state: AgentState) -> object:
+    """Return the parts of the state whose changes must be saved promptly, for comparison.
+
+    The other nodes' records and the directory are omitted: a restarted daemon relies on them only
+    while their sources are unreachable. It must know whose records to wait for, though, and which
+    networks require source checks.
+    """
+    assignment, view = state.assignment, state.gossip_view
+    return (
+        replace(state, assignment=None, gossip_view=replace(view, records={})),
+        assignment and (replace(assignment, directory={}), network_checks(assignment)),
+        {scope: {it.owner for it in records} for scope, records in view.records.items()},
+    )

@@ -13,14 +13,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.agent.plan.plan_loop import LocalState, PlanLoop
+from cluster.agent.state_file import AgentState, StateFile
 from cluster.agent.tasks import state_machine
 from cluster.agent.tasks.local_task import LocalTask
-from cluster.model.assignment import Assignment
+from cluster.allocation.records import Phase
+from cluster.model.assignment import Assignment, DirectoryEntry
+from cluster.model.ids import ServiceId
 from cluster.model.task import NODE_SHUT_DOWN, TaskState, TaskStatus
 from cluster.runtime.base import Exit
 from tests.operations import count_calls
 from tests.unit.agent.bench import Bench
-from tests.unit.agent.objects import assignment, desire, info, task
+from tests.unit.agent.objects import NET, B, assignment, desire, info, record, signed, task
 from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
@@ -106,6 +109,68 @@ async def test_one_more_task_costs_the_others_no_step_and_no_report(
     (steps, *others), (more_steps, *more_others) = costs
     assert more_steps < steps + 10  # the thread that saves the state varies the number of wakeups
     assert more_others == others
+
+
+@virtual
+async def test_remote_service_costs_the_local_tasks_only_a_scan(tmp_path: Path) -> None:
+    costs = list[int]()
+    for size in (2, 22):
+        bench, told = Bench(tmp_path / str(size)), replicas(size)
+        async with bench.task_manager() as task_manager:
+            task_manager.set_cluster_info(info())
+            task_manager.set_assignment(told)
+            await reach(bench, told, TaskState.RUNNING)
+            with count_calls() as calls:
+                task_manager.set_assignment(with_entry(told, DirectoryEntry("db")))
+                await asyncio.sleep(0)
+                await asyncio.sleep(0)
+            costs.append(calls.total)
+            await asyncio.sleep(0.1)
+            assert "db" in {it.name for it in bench.driver.plan.networks[0].names}
+    assert costs[1] - costs[0] < 20 * 45
+
+
+def with_entry(told: Assignment, entry: DirectoryEntry) -> Assignment:
+    return replace(told, directory={NET: {ServiceId(entry.name): entry}})
+
+
+@virtual
+async def test_remote_changes_are_saved_together(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    saves = list[AgentState]()
+
+    def save(_: StateFile, state: AgentState) -> None:
+        saves.append(state)
+
+    monkeypatch.setattr(StateFile, "save", save)
+    bench, told = Bench(tmp_path, B), replicas(1)
+
+    async def publish(number: int, phase: Phase) -> None:
+        bench.ether.say(B, NET, task(number).id, signed(B, record(number, phase)))
+        await asyncio.sleep(1.2)
+
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(told)
+        await reach(bench, told, TaskState.RUNNING)
+        await asyncio.sleep(10)
+        saves.clear()
+        await publish(2, Phase.SERVING)
+        assert len(saves) == 1, "a restarted daemon must wait for this node's records"
+
+        task_manager.set_assignment(with_entry(told, DirectoryEntry("db")))
+        await publish(3, Phase.STARTING)
+        await publish(3, Phase.SERVING)
+        await asyncio.sleep(5)
+        assert len(saves) == 2
+        assert saves[-1].gossip_view == task_manager.network.gossip_view
+
+        task_manager.set_assignment(with_entry(told, DirectoryEntry("db", is_restricted=True)))
+        await asyncio.sleep(1.2)
+        assert len(saves) == 3, "source checks must survive a crash"
+        await publish(3, Phase.DRAINING)
+    assert saves[-1].gossip_view == task_manager.network.gossip_view
 
 
 @given(st.fixed_dictionaries(dict.fromkeys(SHARED_FACTS, st.booleans())), st.data())
