@@ -127,6 +127,7 @@ class LivenessReporter:
     async def _until_next_term(self) -> AsyncGenerator[None]:
         """Raise TimeoutError after an election, so that no allowance is spent on a dead leader."""
         loop, term = asyncio.get_running_loop(), self._raft().term
+        timer: asyncio.TimerHandle
 
         def check() -> None:
             nonlocal timer
