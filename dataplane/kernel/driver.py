@@ -525,8 +525,9 @@ class KernelDriver:
             return replace(known, sandboxes=skipped), []
         if self._watch is not None:
             self._watch.follow()  # release the namespaces that another program has unpinned
+        expected = _with_last_rules(desired, last, self._enforced)
         try:
-            found, corrected, errors = observe(self._directory, desired, executor.kernel, skipped)
+            found, corrected, errors = observe(self._directory, expected, executor.kernel, skipped)
         except OSError as error:
             raise DriverError(
                 f"failed to read the node's network configuration: {error}"
@@ -670,6 +671,22 @@ class _HostThread:
 
     def open_udp_socket(self, port: int) -> socket.socket:
         return self._thread.submit(encryption.open_udp_socket, port).result()
+
+
+def _with_last_rules(
+    desired: NodeState, last: Mapping[str, SandboxState], rules: IngressRules | None
+) -> NodeState:
+    """Return `desired` with the load-balancing rules that were last installed, where known.
+
+    Only a table's digest is read. If it were compared with that of a new plan, the whole table
+    would be replaced, which restarts every round robin and loses the record of UDP flows.
+    """
+    expected = {
+        name: replace(it, services=last[name].services) if name in last else it
+        for name, it in desired.sandboxes.items()
+    }
+    is_same_base = rules is not None and rules.base == desired.base
+    return replace(desired, sandboxes=expected, rules=rules if is_same_base else desired.rules)
 
 
 def _kept_interfaces(

@@ -14,10 +14,11 @@ from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.executor import Executor
 from dataplane.kernel.names import sandbox_of
 from dataplane.kernel.netns import run_in_namespace
+from dataplane.kernel.rules import ingress_rules, vip_rules
 from dataplane.plan import NodePlan
 from tests.netns.lab import lab
 from tests.netns.test_dual_stack import shell
-from tests.netns.world import Replica, World
+from tests.netns.world import Replica, World, with_service
 
 NAMES = ("a", "b", "c", "d")
 REPLICAS = tuple(Replica(name, 1, 11 + number) for number, name in enumerate(NAMES))
@@ -62,6 +63,22 @@ async def test_change_during_an_apply_is_noticed(driver: KernelDriver) -> None:
         await driver.apply(PLAN)
 
     assert await read_by_next_apply(driver) == ["b"]
+
+
+async def test_change_that_coincides_with_a_read_replaces_no_table(driver: KernelDriver) -> None:
+    plan = with_service(World(5, ports=()).plan(1), 0)
+    await driver.apply(plan)
+    await driver.invalidate()
+    plan = with_service(plan, 1)
+    with (
+        patch.object(vip_rules, "full", wraps=vip_rules.full) as of_sandbox,
+        patch.object(ingress_rules, "full", wraps=ingress_rules.full) as of_node,
+    ):
+        assert await read_by_next_apply(driver, plan) == ["task0"]
+
+    assert (of_sandbox.call_count, of_node.call_count) == (0, 0)
+    added = plan.networks[0].services[-1].vip
+    assert f"{added} : goto" in shell(driver.sandbox_path("task0"), "nft list ruleset")
 
 
 async def test_late_ipv6_route_of_the_kernel_is_no_change(driver: KernelDriver) -> None:
