@@ -219,6 +219,24 @@ def run_in_each(
     return errors
 
 
+def run_in_turn(paths: Collection[Path], function: Callable[[Path], T]) -> dict[Path, T]:
+    """Run a function in one namespace after another, on a single thread, and return its results.
+
+    A namespace has no result if it cannot be entered, or if the function raises OSError there.
+    """
+    results: dict[Path, T] = {}
+
+    def visit_all() -> None:
+        for path in paths:
+            with suppress(OSError):
+                _enter(path)
+                results[path] = function(path)
+
+    if paths:
+        run_in_thread(visit_all)
+    return results
+
+
 @contextmanager
 def channels_in(paths: Collection[Path], family: int) -> Generator[dict[Path, Channel]]:
     """Open a netlink channel in each namespace that can be entered. Its dumps have no budget.
@@ -226,18 +244,8 @@ def channels_in(paths: Collection[Path], family: int) -> Generator[dict[Path, Ch
     One thread opens them all. They are also closed together, because closing a netfilter socket
     waits for the RCU grace period of its transactions.
     """
-    channels: dict[Path, Channel] = {}
-
-    def open_all() -> None:
-        for path in paths:
-            with suppress(OSError):
-                _enter(path)
-                channels[path] = stack.enter_context(Channel(family))
-
     with ExitStack() as stack:
-        if paths:
-            run_in_thread(open_all)
-        yield channels
+        yield run_in_turn(paths, lambda _: stack.enter_context(Channel(family)))
 
 
 def open_socket_in(path: Path | None, family: int, kind: int, protocol: int = 0) -> socket.socket:

@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -148,6 +149,15 @@ async def test_caller_is_evicted_for_its_connections_and_not_the_server(
     monkeypatch.setattr(sandbox_shares, "FULL_TABLES_MAX", 1)
     netns.delete_namespace(host.lab.sandbox(GREEDY))  # as if the caller were on another node
     assert host.check() == {}
+
+
+async def test_one_thread_counts_the_connections_of_all_sandboxes(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sandbox_shares, "NEIGHBOR_SHARE", 1 << 30)
+    with patch.object(netns, "run_in_thread", wraps=netns.run_in_thread) as thread:
+        assert host.check() == {}
+    assert thread.call_count == 1
 
 
 async def test_driver_evicts_a_task_of_its_plan(host: Host) -> None:

@@ -26,7 +26,7 @@ from dataplane.kernel.names import interface_name
 from dataplane.kernel.netlink import conntrack, dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
-from dataplane.kernel.netns import correct_sysctls, run_in_namespace
+from dataplane.kernel.netns import correct_sysctls, run_in_turn
 from dataplane.state import NodeState
 
 logger = logging.getLogger(__name__)
@@ -130,11 +130,10 @@ class SandboxShares:
         return {a for it in self.state.sandboxes[name].interfaces.values() for a in it.addresses}
 
     def _in_each(self, names: Iterable[str], function: Callable[[str], T]) -> dict[str, T]:
-        results: dict[str, T] = {}
-        for name in names:
-            with suppress(OSError):  # the sandbox was just removed
-                results[name] = run_in_namespace(self.path_of(name), partial(function, name))
-        return results
+        """Return the result in each sandbox, except in those that were just removed."""
+        paths = {self.path_of(name): name for name in names}
+        results = run_in_turn(paths, lambda path: function(paths[path]))
+        return {paths[path]: result for path, result in results.items()}
 
 
 def _flush_unassured(_name: str) -> None:
