@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from dataplane.diff import Flow, FlushRemovedBackends, FlushUnbalanced, endpoints
+from dataplane.diff import Flow, FlushRemovedBackends, FlushUnbalanced, Operation, endpoints
 from dataplane.state import NodeState
 
 DEFERRED_MAX = 4096
@@ -59,11 +59,17 @@ class DeferredFlows:
             del self._flows[next(iter(self._flows))]
             self.dropped += 1
 
-    def discard(self, operations: Iterable[FlushUnbalanced]) -> None:
+    def discard(self, operations: Iterable[Operation]) -> None:
         """Discard queued flushes, except those that have been merged with others."""
         for operation in operations:
-            if self._unbalanced.get(operation.sandbox) == operation:
-                del self._unbalanced[operation.sandbox]
+            match operation:
+                case FlushRemovedBackends(sandbox, flows):
+                    for flow in flows:
+                        self._flows.pop((sandbox, flow), None)
+                case FlushUnbalanced(sandbox) if self._unbalanced.get(sandbox) == operation:
+                    del self._unbalanced[sandbox]
+                case _:
+                    pass
 
     def _add_unbalanced(self, operation: FlushUnbalanced) -> None:
         name = operation.sandbox

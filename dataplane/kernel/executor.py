@@ -39,11 +39,10 @@ _OnNetwork = (
 _OnSandbox = (
     diff.CreateSandbox | diff.Attach | diff.Detach | diff.ConnectGuest | diff.RemoveSandboxes
 )
+_Flush = diff.FlushFlows | diff.FlushRemovedBackends | diff.FlushUnbalanced
 _GONE = (errno.ENOENT,)
 _UNSUPPORTED = (errno.EINVAL, errno.EOPNOTSUPP)
 """Error numbers from kernels that can list conntrack entries by filter but not delete by filter."""
-_TRACKED = Path("/proc/sys/net/netfilter/nf_conntrack_count")
-"""File with the number of conntrack entries in the reading thread's network namespace."""
 SUBJECTS: dict[type[diff.Operation], str] = {
     diff.CreateBase: "gateway and ingress devices",
     diff.RemoveBase: "gateway and ingress devices",
@@ -180,6 +179,10 @@ class Executor:
             if kind in (diff.SetServices, diff.SetPolicy):
                 self._set_concurrently(list(todo), failures)
                 continue
+            if kind is diff.FlushFlows:
+                flushes = list(todo)
+                needless = set(map(id, self.needless(flushes)))
+                todo = (operation for operation in flushes if id(operation) not in needless)
             for operation in todo:
                 try:
                     self._execute(operation)
@@ -205,21 +208,16 @@ class Executor:
                     errors[sandbox] = f"{UNREADABLE}: {error}"
         return errors
 
-    def needless(self, operations: Iterable[diff.Operation]) -> list[diff.FlushUnbalanced]:
-        """Return the flushes that would find nothing. The new rules must be in effect."""
-        todo = {
-            names.sandbox_path(self._directory, it.sandbox): it
+    def needless(self, operations: Iterable[diff.Operation]) -> list[diff.Operation]:
+        """Return the flushes that would find nothing in a sandbox. Its rules must be current."""
+        todo = [
+            (names.sandbox_path(self._directory, it.sandbox), it)
             for it in operations
-            if isinstance(it, diff.FlushUnbalanced) and it.sandbox is not None
-        }
-        found: list[diff.FlushUnbalanced] = []
-        with channels_in(todo.keys() - self.nft.writable, NETLINK_NETFILTER) as channels:
-            for path, channel in channels.items():
-                families = set(map(family_of, todo[path].vips))
-                with contextlib.suppress(OSError):
-                    if all(_is_empty(channel, vip_rules.UNBALANCED, it) for it in families):
-                        found.append(todo[path])
-        return found
+            if isinstance(it, _Flush) and it.sandbox is not None
+        ]
+        paths = {path for path, _ in todo}.difference(self.nft.writable)
+        with channels_in(paths, NETLINK_NETFILTER) as opened:
+            return [it for path, it in todo if path in opened and _is_needless(opened[path], it)]
 
     def _set_concurrently(
         self, operations: list[diff.Operation], failures: OperationFailures
@@ -357,9 +355,9 @@ class Executor:
 
     def _flush_unbalanced(self, operation: diff.FlushUnbalanced) -> None:
         def flush() -> None:
-            if _TRACKED.read_text().strip() == "0":
-                return
             with Channel(NETLINK_NETFILTER) as channel:
+                if _tracks_nothing(channel):
+                    return
                 # The proxy keeps serving IPv6 flows to a published port that began without DNAT.
                 for family in {AF_INET, *map(family_of, operation.vips)}:
                     entries = channel.dump(conntrack.list_datagrams(family))
@@ -381,6 +379,22 @@ def _flush_flow(channel: Channel, flow: diff.Flow) -> None:
             raise
         entries = channel.dump(conntrack.list_entries(flow))
         channel.request(*map(conntrack.delete, entries), ignore=_GONE)
+
+
+def _is_needless(channel: Channel, operation: _Flush) -> bool:
+    with contextlib.suppress(OSError):
+        return _tracks_nothing(channel) or (
+            isinstance(operation, diff.FlushUnbalanced)
+            and all(
+                _is_empty(channel, vip_rules.UNBALANCED, family)
+                for family in set(map(family_of, operation.vips))
+            )
+        )
+    return False
+
+
+def _tracks_nothing(channel: Channel) -> bool:
+    return not conntrack.read_count(channel.query(conntrack.get_count()))
 
 
 def _is_empty(channel: Channel, name: str, family: int) -> bool:

@@ -6,6 +6,7 @@ import re
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
+from socket import AF_INET, SOCK_DGRAM
 from threading import Thread
 from unittest.mock import patch
 
@@ -14,6 +15,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from dataplane.addressing import Address
+from dataplane.diff import FlushRemovedBackends, FlushUnbalanced
 from dataplane.kernel import netns
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
@@ -133,3 +135,27 @@ async def test_one_more_service_takes_no_thread_or_flush_for_each_sandbox(tmp_pa
         assert not driver._deferred  # pyright: ignore[reportPrivateUsage]
 
     assert threads[0] == threads[1]
+
+
+async def test_only_sandboxes_with_connections_are_scanned(tmp_path: Path) -> None:
+    plan = World(5, ports=()).plan(1)
+    for number in range(16):
+        plan = with_service(plan, number)
+    async with lab(tmp_path, nodes=1) as made:
+        node = made.nodes[1]
+        await node.kill()
+        await KernelDriver(node.directory, node=node.namespace).apply(plan)
+        # A new driver replaces the tables, so they no longer show that there was no UDP flow.
+        driver = KernelDriver(node.directory, node=node.namespace)
+        with netns.open_socket_in(driver.sandbox_path("task5"), AF_INET, SOCK_DGRAM) as client:
+            client.sendto(b"?", (str(plan.networks[0].services[1].vip), TCP_PORT))
+        await driver.apply(with_service(plan, 16))
+        await driver.apply(plan)
+
+        deferred = driver._deferred  # pyright: ignore[reportPrivateUsage]
+        queued = [deferred.take() for _ in range(len(deferred))]
+        assert [(type(it), it.sandbox) for it in queued if it] == [
+            (FlushUnbalanced, "task5"),
+            (FlushRemovedBackends, "task5"),
+        ]
+        assert driver.stats().flushed_flows == 1

@@ -36,7 +36,8 @@ SCANS_MAX = 32
 
 Each request scans the host's whole table, and a published port range would need thousands.
 """
-_LIST, _DELETE = (1 << 8) | 1, (1 << 8) | 2
+_LIST, _DELETE, _GET_STATS = (1 << 8) | 1, (1 << 8) | 2, (1 << 8) | 5
+_CTA_STATS_GLOBAL_ENTRIES = 1
 _CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_ID, _CTA_ZONE, _CTA_FILTER = 1, 2, 12, 18, 25
 _CTA_TUPLE_IP, _CTA_TUPLE_PROTO = 1, 2
 _CTA_IP = {AF_INET: (1, 2), AF_INET6: (3, 4)}
@@ -72,6 +73,17 @@ class Connection:
     is_open_tcp: bool
     """Whether it is a TCP connection that is open in at least one direction."""
     backend_port: int = 0
+
+
+def get_count() -> Message:
+    """Build a query for the number of entries in a namespace, which takes no scan."""
+    return Message(_GET_STATS, 0, _HEADER.pack(0, 0))
+
+
+def read_count(response: Received) -> int:
+    """Parse the response to `get_count`."""
+    found = unpack_attributes(response.body[_HEADER.size :])
+    return int.from_bytes(found[_CTA_STATS_GLOBAL_ENTRIES], "big")
 
 
 def flush(flow: Flow) -> Message:
