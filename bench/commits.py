@@ -50,16 +50,18 @@ async def _main() -> None:
         etcd_port = await _etcd_leader(etcd_ports)
         our_url = f"http://127.0.0.1:{our_port}/put"
         etcd_url = f"http://127.0.0.1:{etcd_port}/etcdserverpb.KV/Put"
+        etcd_writes = 0.0
         for clients in CLIENTS:
             ours, theirs = list[float](), list[float]()
             for _ in range(ROUNDS):
                 ours.append(await _rate(our_url, VALUE, clients, "--h1"))
                 theirs.append(await _rate(etcd_url, _GRPC_MESSAGE, clients, *_GRPC_HEADERS))
+            etcd_writes += sum(theirs) * SECONDS
             suffix = "" if clients == max(CLIENTS) else f"_{clients}_client"
             ratio(f"commits{suffix}", statistics.median(ours), statistics.median(theirs))
         # gRPC reports errors in trailers, which h2load ignores.
         revision = int((await _etcd_status(etcd_port))["header"]["revision"])
-        if revision < sum(theirs) * SECONDS:
+        if revision < etcd_writes:
             raise RuntimeError(f"etcd rejected writes: its revision is only {revision}")
 
 

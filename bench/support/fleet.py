@@ -120,7 +120,7 @@ class Fleet:
             **container: Additional fields of the Engine API's `ContainerSpec`.
         """
         container |= {"Image": "busybox", "Command": SERVER, "StopSignal": "SIGKILL"}
-        body = {
+        body: dict[str, object] = {
             "Name": name,
             "TaskTemplate": {
                 "ContainerSpec": {**container, "Env": ["NODE={{.Node.Hostname}}"]},
