@@ -23,6 +23,7 @@ from pathlib import Path
 from dataplane.addressing import GATEWAY_POOL, Address, endpoint_mac, gateway_subnet
 from dataplane.dual_stack import SubnetPair, gateway_pool6
 from dataplane.kernel.driver import KernelDriver
+from dataplane.kernel.names import TABLE
 from dataplane.kernel.netns import (
     create_namespace,
     delete_namespace,
@@ -275,6 +276,9 @@ async def _node(testbed: Lab, index: int, *, is_dual_stack: bool) -> AsyncGenera
 async def _run_node(directory: Path, index: int, *, is_dual_stack: bool) -> None:
     driver = KernelDriver(directory / f"run{index}")
     await driver.apply(_dual_stack_plan(index) if is_dual_stack else lab_plan(index))
+    # The firewall lets only hivewire's proxies reach other nodes' tasks. Admit their peers too.
+    admit_root = f"insert rule ip {TABLE} proxies_only meta skuid 0 accept"
+    await asyncio.to_thread(subprocess.run, ["nft", admit_root], check=True)
     sys.stdout.write("ready\n")
     sys.stdout.flush()
     await asyncio.to_thread(sys.stdin.read)
