@@ -28,7 +28,10 @@ _NO_CALL: tuple[Any, Any, _Calls] = (None, None, _NOTHING)
 
 
 class Memo:
-    """The calls of the latest computation, which starts with one outermost `call`."""
+    """The calls of the latest computation, which starts with one outermost `call`.
+
+    A memo may also make several outermost calls, if their keys and functions are always the same.
+    """
 
     def __init__(self) -> None:
         self._previous: _Calls = {}

@@ -12,8 +12,8 @@ from ipaddress import IPv4Address, IPv4Interface
 from dataplane.dns.dhcp.codec import Lease
 from dataplane.dns.zone import SEARCH_DOMAIN, Names, NetworkNames, View
 from dataplane.guests import HostDevice, TapDevice
+from dataplane.memo import Memo
 from dataplane.plan import Network, NodePlan, Sandbox
-from dataplane.sidecar.sync import Derived
 
 _PORT = 53
 
@@ -22,14 +22,13 @@ class NameBuilder:
     """Derives the DNS records from successive plans, and reuses those of unchanged parts."""
 
     def __init__(self) -> None:
-        self._networks = Derived[str, Network, NetworkNames](names_in)
-        self._views = Derived[str, Sandbox, View](_view)
+        self._memo = Memo()
 
     def names_of(self, plan: NodePlan) -> Names:
         """Return the records of a node's networks, and the networks that each task may look up."""
         return Names(
-            self._networks.update({network.id: network for network in plan.networks}),
-            self._views.update({sandbox.id: sandbox for sandbox in plan.sandboxes}),
+            self._memo.each("", names_in, {network.id: network for network in plan.networks}),
+            self._memo.each("", _view, {sandbox.id: sandbox for sandbox in plan.sandboxes}),
         )
 
 

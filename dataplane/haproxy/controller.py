@@ -40,9 +40,9 @@ from dataplane.haproxy.sites import (
     upstreams_of,
 )
 from dataplane.haproxy.traffic import AccessPage, ServiceTraffic
+from dataplane.memo import Memo
 from dataplane.sidecar.controller import SidecarController
 from dataplane.sidecar.spawn import code_version, connect
-from dataplane.sidecar.sync import Derived
 
 logger = logging.getLogger(__name__)
 
@@ -109,7 +109,7 @@ class HaproxyController(SidecarController):
         self._sites: tuple[Site, ...] = ()
         self._served: tuple[Site, ...] | None = None
         """The sites of the latest reconciliation, or None unless it has succeeded."""
-        self._digests = Derived[str, Site, str](lambda site: structure_digest([site], ""))
+        self._memo = Memo()
         self._admitted: dict[str, Admitted] = {}
         """By hostname. A file keeps it, because restrictions can change while no daemon runs."""
         self._admitted_path = self._directory / "admitted.json"
@@ -260,7 +260,7 @@ class HaproxyController(SidecarController):
         threads = max(1, min(THREADS_MAX, len(os.sched_getaffinity(0)) // 2))
         channel_id = os.fstat(channel.accept.fileno()).st_ino
         environment = f"{program} {threads} {channel_id} {code_version(CollectorClient.package)}"
-        digests = self._digests.update({site.hostname: site for site in sites})
+        digests = self._memo.each("", _site_digest, {site.hostname: site for site in sites})
         digest = structure_digest((), " ".join([environment, *sorted(digests.values())]))
         if self._current is not None and self._current.process_id() is None:
             self._count_failure(f"exited with output {self._current.last_output()!r}")
@@ -380,3 +380,7 @@ class HaproxyController(SidecarController):
                     loop.add_reader(idle, self._wake.set)
                     stack.callback(loop.remove_reader, idle)
             yield
+
+
+def _site_digest(site: Site) -> str:
+    return structure_digest([site], "")

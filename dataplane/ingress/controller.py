@@ -34,8 +34,9 @@ from dataplane.ingress.routes import (
 )
 from dataplane.ingress.sockets import has_ipv6, listen
 from dataplane.ingress.workers.launcher import Configure, InNamespace, Launcher
+from dataplane.memo import Memo
 from dataplane.sidecar.controller import SidecarController
-from dataplane.sidecar.sync import Derived, Sender
+from dataplane.sidecar.sync import Sender
 
 logger = logging.getLogger(__name__)
 
@@ -74,11 +75,7 @@ class ProxyController(SidecarController):
         """Ports that the proxy listens on."""
         self._desired: _DesiredState = ((), {}, None, False)
         self._sender = Sender(NO_CONFIG, encode_config, SystemRandom())
-        self._credentials = Derived[str, Credential, Credential](lambda it: it)
-        """Keeps the first of equal credentials, whose digest is already computed."""
-        self._tls_routes = Derived[tuple[int, str], tuple[ProxyRoute, str], ProxyRoute](
-            lambda it: replace(it[0], credential=it[1])
-        )
+        self._memo = Memo()
         self._handover: socket.socket | None = None
 
     async def apply(
@@ -155,7 +152,7 @@ class ProxyController(SidecarController):
     def _reconcile(self) -> bool:
         ports, credentials, transparency, keeps_hostnames = self._desired
         # Also if no proxy is needed, so that the daemon forgets the keys that were removed.
-        credentials = self._credentials.update(dict(credentials))
+        credentials = self._memo.each("", _unchanged, dict(credentials))
         served = self._with_digests(ports, credentials)
         keys = {it.digest: it for it in credentials.values()}
         self._sender.set(ProxyConfig(served, keys, transparency, keeps_hostnames))
@@ -228,7 +225,10 @@ class ProxyController(SidecarController):
             for route in port.routes
             if route.credential in credentials
         }
-        routes, served = self._tls_routes.update(named), {port.port: port for port in ports}
+        routes, served = (
+            self._memo.each("", _with_credential, named),
+            {port.port: port for port in ports},
+        )
         for port in (served[number] for number in {number for number, _ in named}):
             updated = [routes.get((port.port, it.name), it) for it in port.routes]
             served[port.port] = replace(port, routes=tuple(updated))
@@ -260,3 +260,13 @@ class ProxyController(SidecarController):
 def _name(port: int) -> str:
     protocol, number, version = socket_of(port)
     return f"{number}/{protocol} (IPv{version})"
+
+
+def _unchanged(credential: Credential) -> Credential:
+    """Make a memo keep the first of equal credentials, whose digest is already computed."""
+    return credential
+
+
+def _with_credential(pair: tuple[ProxyRoute, str]) -> ProxyRoute:
+    route, digest = pair
+    return replace(route, credential=digest)

@@ -121,24 +121,3 @@ def decode_mapping(
     for key in removed:
         del new[key]
     return new | {key: decode(old.get(key), value) for key, value in changed}
-
-
-class Derived(Generic[_K, _V, _T]):
-    """Applies a pure function to a mapping's values, but only to those that have changed."""
-
-    def __init__(self, function: Callable[[_V], _T]) -> None:
-        self._function = function
-        self._sources: Mapping[_K, _V] = {}
-        self._results: Mapping[_K, _T] = {}
-
-    def update(self, sources: Mapping[_K, _V]) -> Mapping[_K, _T]:
-        """Return the result for each key. The caller must not modify `sources` afterward."""
-        old = self._sources
-        self._results = {
-            key: self._results[key]
-            if key in old and (old[key] is source or old[key] == source)
-            else self._function(source)
-            for key, source in sources.items()
-        }
-        self._sources = sources
-        return self._results

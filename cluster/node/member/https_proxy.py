@@ -37,7 +37,7 @@ from dataplane.ingress.routes import (
 )
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.node import prepare_for_proxy
-from dataplane.sidecar.sync import Derived
+from dataplane.memo import Memo
 
 logger = logging.getLogger(__name__)
 
@@ -99,7 +99,7 @@ class HttpsProxy:
         self.traffic: tuple[ServiceTraffic, ...] = ()
         """HAProxy's counters from the last poll."""
         self._expiries: dict[str, float] = {}
-        self._ends = Derived[str, Credential, float | None](expiry)
+        self._memo = Memo()
         self._ports: tuple[ProxyPort, ...] = ()
         self._warned: dict[tuple[str, Failure], float] = {}
         """Monotonic time of the last warning, by hostname and reason."""
@@ -132,7 +132,7 @@ class HttpsProxy:
                 keeps_hostnames=routes.keeps_hostnames,
                 handover=self.haproxy.handover,
             )
-            ends = self._ends.update(found)
+            ends = self._memo.each("", expiry, found)
             self._ports, self._expiries = routes.ports, expiries(routes.ports, ends)
         return held
 
