@@ -120,10 +120,11 @@ class Fleet:
             **container: Additional fields of the Engine API's `ContainerSpec`.
         """
         container |= {"Image": "busybox", "Command": SERVER, "StopSignal": "SIGKILL"}
+        container["Env"] = ["NODE={{.Node.Hostname}}"]
         body: dict[str, object] = {
             "Name": name,
             "TaskTemplate": {
-                "ContainerSpec": {**container, "Env": ["NODE={{.Node.Hostname}}"]},
+                "ContainerSpec": container,
                 "Networks": [{"Target": network}],
                 "Placement": {"Constraints": constraints},
             },
