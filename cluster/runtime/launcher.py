@@ -155,7 +155,8 @@ class Launcher:
                     {},
                     file_actions=[(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)],
                     setsigmask=[],
-                    setsigdef=[signal.SIGPIPE, signal.SIGXFSZ],
+                    # Tasks must not inherit ignored signals, such as SIGHUP under nohup(1).
+                    setsigdef=signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP},
                 )
         return self._control
 
