@@ -308,7 +308,7 @@ async def test_managers_reconnect_after_all_addresses_change(tmp_path: Path) -> 
         await cluster.running["n0"].node.propose(b"x")
         for name in ("n0", "n1"):
             await cluster.stop(name)
-        elsewhere = "127.0.0.2"
+        elsewhere = "127.77.0.2"  # other tests take random ports on 127.0.0.2
         for name in ("n0", "n1"):
             port = cluster.addresses[name][1]
             await cluster.start(
