@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import math
 import socket
-import struct
 import threading
 from collections.abc import AsyncGenerator
 from concurrent.futures import Future
@@ -23,8 +21,8 @@ from tests.unit.consensus.managers import Cluster, running
 from tests.unit.polling import wait_until
 from tests.unit.steady_time import SteadyLoop
 
-_SO_ATTACH_FILTER = 26
-_BPF_RETURN = 6
+_IP_MINTTL = 21
+"""Drops packets with a lower TTL. Unlike a socket filter, it needs no privilege on any kernel."""
 
 
 @asynccontextmanager
@@ -68,11 +66,9 @@ def private(value: object, *names: str) -> Any:  # noqa: ANN401
 
 def drop_packets(cluster: Cluster, node_id: str) -> None:
     """Make the kernel ignore all packets on a manager's incoming connections, like a dead host."""
-    program = ctypes.create_string_buffer(struct.pack("HBBI", _BPF_RETURN, 0, 0, 0))
     for connection in private(cluster.running[node_id].node, "_mesh", "_in").values():
-        private(connection, "_transport").get_extra_info("socket").setsockopt(
-            socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(program))
-        )
+        sock = private(connection, "_transport").get_extra_info("socket")
+        sock.setsockopt(socket.IPPROTO_IP, _IP_MINTTL, 255)
 
 
 @pytest.mark.parametrize(
