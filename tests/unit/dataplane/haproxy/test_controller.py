@@ -50,6 +50,7 @@ from tests.unit.dataplane.haproxy.node import (
     site_of,
 )
 from tests.unit.dataplane.ingress.site import LOOPBACK, Streams, answering, replica
+from tests.unit.free_port import free_port
 from tests.unit.polling import wait_until
 
 pytestmark = requires(HAPROXY)
@@ -133,8 +134,7 @@ async def reconfigure_under_load(node: Node, reload_every: int) -> None:
     """Replace the only replica 100 times, and assert that all concurrent POST requests succeed."""
     (node.directory / "front").mkdir()
     proxy = ProxyController(node.directory / "front", limits=ProcessLimits(2, 2))
-    with socket.create_server((LOOPBACK, 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     route = ProxyRoute("app.test", (), ProtocolMode.ROUTED, "key")
     results, is_done = Counter[str](), False
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 import ssl
 from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
@@ -32,6 +31,7 @@ from tests.unit.dataplane.ingress.site import (
     replica,
     running_site,
 )
+from tests.unit.free_port import free_port
 
 APP = authority().issue("app.test")
 GET = b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n"
@@ -143,9 +143,7 @@ async def test_redirect_requires_proxy_header_behind_balancer(site: Site) -> Non
 async def test_proxy_protocol_interoperates_with_haproxy(
     site: Site, tmp_path: Path, version: int, option: str
 ) -> None:
-    with ExitStack() as free:
-        sockets = [free.enter_context(socket.create_server((LOOPBACK, 0))) for _ in range(2)]
-        before, behind = (int(one.getsockname()[1]) for one in sockets)
+    before, behind = free_port(), free_port()
     backend = ProxyBackend(IPv4Address(LOOPBACK), behind)
     site.apply(
         ProxyRoute("app.test", (backend,), ProtocolMode.BYTES, APP.digest, version),

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import gc
 import json
-import socket
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -31,6 +30,7 @@ from dataplane.sidecar.sync import Receiver, Sender, Update
 from tests.unit.dataplane.dns.names import names_of
 from tests.unit.dataplane.dns.test_zone import BLUE, PLAN, RED
 from tests.unit.dataplane.ingress.test_messages import ROUTE, TPROXY
+from tests.unit.free_port import free_port
 
 T = TypeVar("T")
 
@@ -177,8 +177,7 @@ def test_malformed_update_raises_only_value_error(changes: object) -> None:
 async def test_removed_private_key_leaves_the_daemon(tmp_path: Path, has_ports: bool) -> None:
     controller, credential = ProxyController(tmp_path), Credential(b"chain", b"key")
     reference = weakref.ref(credential)
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        number = probe.getsockname()[1]
+    number = free_port()
     port = ProxyPort(number, (ProxyRoute("a", (), ProtocolMode.HTTP, "key"),), address="127.0.0.1")
     try:
         await controller.apply([port], {"key": credential}, None)
