@@ -145,6 +145,7 @@ class LivenessReporter:
 
     def _isolate(self, error: Exception) -> None:
         if not self.is_isolated:
-            logger.warning("lost contact with the leader, closing node sessions: error=%r", error)
+            reason = str(error) or "timed out"
+            logger.warning("lost contact with the leader, closing node sessions: error=%s", reason)
         self.is_isolated = True
         self._on_isolated()
