@@ -21,6 +21,16 @@ class LocalState(StrEnum):
     ACTIVE = "active"
     LOCKED = "locked"
     ERROR = "error"
+    DAMAGED = "damaged"
+    """The node is a member, possibly a manager, but a file of its identity is damaged.
+
+    None of its cluster components runs. Its tasks keep running.
+    """
+
+    @property
+    def docker_name(self) -> str:
+        """The closest of the states that Docker clients know."""
+        return (LocalState.ERROR if self is LocalState.DAMAGED else self).value
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +56,8 @@ class Membership:
     error: str = ""
     """An error message for users, or an empty string.
 
-    In the ERROR state, it gives the cause. It is also set if the node's manager component has
-    stopped while the rest of the node keeps running.
+    In the ERROR and DAMAGED states, it gives the cause. It is also set if the node's manager
+    component has stopped while the rest of the node keeps running.
     """
 
 

@@ -364,7 +364,7 @@ def membership_view(membership: Membership) -> Json:
     return {
         "NodeID": membership.node or "",
         "NodeAddr": membership.address,
-        "LocalNodeState": membership.state.value,
+        "LocalNodeState": membership.state.docker_name,
         "ControlAvailable": membership.is_manager and membership.state is LocalState.ACTIVE,
         "Error": membership.error,
         "RemoteManagers": managers or None,

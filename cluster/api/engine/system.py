@@ -68,7 +68,7 @@ def _swarm_header(backend: StoreAndLocal) -> str:
     membership = backend.membership()
     if membership.state is LocalState.ACTIVE:
         return f"active/{'manager' if membership.is_manager else 'worker'}"
-    return membership.state.value
+    return membership.state.docker_name
 
 
 @routes.get("/version")

@@ -169,7 +169,7 @@ def require_manager(membership: Membership) -> None:
     match membership.state:
         case LocalState.ACTIVE if membership.is_manager:
             return
-        case LocalState.ACTIVE:
+        case LocalState.ACTIVE | LocalState.DAMAGED:
             raise NodeRoleError(membership.error or _not_a_manager(membership))
         case LocalState.LOCKED:
             raise NodeRoleError(LOCKED)
