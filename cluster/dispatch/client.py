@@ -38,6 +38,7 @@ from cluster.dispatch.messages import NODE_ALLOWANCE_S_MAX, DialBack, ManagerAdd
 from cluster.dispatch.outbox import StatusOutbox
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import ClusterError
+from cluster.model.health import Fault
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import Condition
 from cluster.model.task import TaskStatus
@@ -186,14 +187,16 @@ class SessionClient:
         """Queue task statuses, to be sent as soon as a manager is connected."""
         self._outbox.put(statuses)
 
-    def report_conditions(self, conditions: frozenset[Condition]) -> None:
-        """Send this node's current resource shortages, such as disk pressure, to its manager.
+    def report_conditions(
+        self, conditions: frozenset[Condition], faults: tuple[Fault, ...]
+    ) -> None:
+        """Send this node's current resource shortages and faults to its manager.
 
         This does nothing while no manager is connected. The next connection reports them in its
         handshake.
         """
         if self._current is not None:
-            self._current.report_conditions(conditions)
+            self._current.report_conditions(conditions, faults)
 
     async def announce_restart(self, node: NodeId) -> None:
         """Announce that this node's daemon is restarting, and wait until that is committed."""

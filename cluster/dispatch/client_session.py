@@ -40,6 +40,7 @@ from cluster.dispatch.messages import (
 )
 from cluster.dispatch.outbox import StatusOutbox
 from cluster.model.assignment import ClusterInfo
+from cluster.model.health import Fault
 from cluster.model.node import Condition
 
 logger = logging.getLogger(__name__)
@@ -99,6 +100,7 @@ class ClientSession:
         self._period_s = 5.0
         self._beat_now = asyncio.Event()
         self._conditions = context.registration.description.conditions
+        self._faults = context.registration.description.faults
         self._acks: asyncio.Queue[int] = asyncio.Queue()
 
     async def run(self, extra_s: float) -> SessionLostError:
@@ -122,13 +124,15 @@ class ClientSession:
             await self._channel.close(CloseCode.NORMAL, "")
         return lost
 
-    def report_conditions(self, conditions: frozenset[Condition]) -> None:
-        """Set the resource shortages, such as disk pressure, that this node reports in heartbeats.
+    def report_conditions(
+        self, conditions: frozenset[Condition], faults: tuple[Fault, ...]
+    ) -> None:
+        """Set the resource shortages and faults that this node reports in heartbeats.
 
         If they have changed, a heartbeat is sent immediately.
         """
-        if conditions != self._conditions:
-            self._conditions = conditions
+        if (conditions, faults) != (self._conditions, self._faults):
+            self._conditions, self._faults = conditions, faults
             self._beat_now.set()
 
     async def _handshake(self, timeout_s: float) -> None:
@@ -195,7 +199,9 @@ class ClientSession:
             try:
                 async with self._await_response(self._timing.ack_s):
                     await self._send(
-                        Heartbeat(number, is_restarting, self._conditions, allowance_s)
+                        Heartbeat(
+                            number, is_restarting, self._conditions, allowance_s, self._faults
+                        )
                     )
                     await self._has_received.wait()
             except TimeoutError:

@@ -18,6 +18,7 @@ import msgspec
 from cluster.model.assignment import Assignment, ClusterInfo, HttpsInfo, NodeInfo
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.generic_resources import check_resources
+from cluster.model.health import FAULTS_MAX, Fault, bounded_faults
 from cluster.model.ids import ID_LENGTH, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.node import Condition, NodeDescription, sanitized_description
 from cluster.model.protocol_level import LEVEL_MAX
@@ -85,7 +86,7 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A node's periodic liveness message, with its resource shortages, such as disk pressure."""
+    """A node's periodic liveness message, with its resource shortages and its faults."""
 
     number: int
     is_restarting: bool = False
@@ -96,6 +97,7 @@ class Heartbeat:
     conditions: frozenset[Condition] = frozenset()
     allowance_s: Annotated[float, msgspec.Meta(ge=0, le=NODE_ALLOWANCE_S_MAX)] = 0.0
     """How much longer than usual the node may take to send a heartbeat, or to change managers."""
+    faults: Annotated[tuple[Fault, ...], msgspec.Meta(max_length=FAULTS_MAX)] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,6 +249,8 @@ def decode_from_node_untrusted(data: bytes) -> NodeMessage:
     match message:
         case Hello():
             return replace(message, registration=validated_registration(message.registration))
+        case Heartbeat():
+            return replace(message, faults=bounded_faults(message.faults))
         case StatusBatch():
             if not 1 <= len(message.statuses) <= STATUSES_MAX:
                 raise MalformedMessageError(

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from cluster.model.generic_resources import GenericResource
+from cluster.model.health import Fault, bounded_faults
 from cluster.model.ids import Meta, NodeId
 from cluster.model.text import printable
 
@@ -273,6 +274,8 @@ class NodeDescription:
     """Whether HAProxy is installed, so that the node can route HTTP requests."""
     protocol_level: int = 1
     """The level of the node's release (see `cluster.model.protocol_level`)."""
+    faults: tuple[Fault, ...] = ()
+    """The faults that the node observes. Heartbeats update them between registrations."""
 
 
 def sanitized_description(description: NodeDescription) -> NodeDescription:
@@ -285,19 +288,21 @@ def sanitized_description(description: NodeDescription) -> NodeDescription:
         engine_version=printable(description.engine_version),
         engine_labels={printable(k): printable(v) for k, v in description.engine_labels.items()},
         listening=tuple(replace(p, program=printable(p.program)) for p in description.listening),
+        faults=bounded_faults(description.faults),
     )
 
 
 def with_status(description: NodeDescription, source: NodeDescription) -> NodeDescription:
     """Return `description` with those fields of `source` that do not affect the node's version.
 
-    These are the temporary status: the shutdown flag, the reboot flag, and resource shortages.
+    These are the temporary status: the shutdown flag, the reboot flag, shortages and faults.
     """
     return replace(
         description,
         is_shutting_down=source.is_shutting_down,
         has_just_rebooted=source.has_just_rebooted,
         conditions=source.conditions,
+        faults=source.faults,
     )
 
 

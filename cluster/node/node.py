@@ -32,8 +32,10 @@ from cluster.images.relay import Relay
 from cluster.images.store import ImageStore
 from cluster.model.cluster import Cluster
 from cluster.model.errors import UnavailableError
+from cluster.model.health import FaultBoard
 from cluster.model.ids import NodeId
 from cluster.model.node import Condition, Finding, describe_conditions
+from cluster.model.problems import problem
 from cluster.model.protocol_level import check_features
 from cluster.node.doctor.connectivity_checks import check_cluster
 from cluster.node.doctor.host_checks import check_before_joining, check_host
@@ -70,6 +72,7 @@ class Node:
             files_max: Number of file descriptors that the node may use.
         """
         self._config = config
+        self.board = FaultBoard()
         self._files_max = files_max
         self._cgroups = Cgroups.detect()
         features = find_features(self._cgroups, is_rootless=config.node_namespace is not None)
@@ -234,6 +237,11 @@ class Node:
             conditions.measure, self._config.data_root, self._config.node_namespace
         )
         found += conditions.diagnose_samples(self._engine_info.hostname, samples, self._conditions)
+        name = self._engine_info.hostname
+        for fault in self.board.current():
+            it = problem(fault.kind, f"node {name}", node=name, subject=fault.subject)
+            text = f"{it.subject} {it.cause}. {it.remedy}"
+            found.append(Finding(name, it.kind, it.severity, text))
         member = self._member
         if member is not None:
             nodes = self.snapshot().nodes.values()
@@ -370,6 +378,7 @@ class Node:
             images=self.images,
             volumes=self.volumes,
             events=self.local_events,
+            board=self.board,
             clock=self.now,
             rng=self._rng,
             backend=self,

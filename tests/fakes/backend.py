@@ -45,6 +45,7 @@ from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo, ServiceInfo
 from cluster.model.cluster import Cluster, FloatingAddress, JoinTokens
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnavailableError
+from cluster.model.health import FaultBoard
 from cluster.model.ids import ClusterId, Meta, NetworkId, NodeId, TaskId, new_id
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Feature, Finding, Node, NodeDescription, NodeSpec, NodeState, Role
@@ -197,6 +198,7 @@ class MemoryBackend:
     def __init__(self, hostname: str = "n1") -> None:
         self.replica = Replica()
         self.local_events = LocalEvents()
+        self.board = FaultBoard()
         self.images = ImageStore(_unused_directory())
         self.has_leader = True
         self.concurrent_changes: Sequence[Change] = ()

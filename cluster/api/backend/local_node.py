@@ -18,6 +18,7 @@ from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import FloatingAddress
 from cluster.model.errors import UnavailableError
+from cluster.model.health import FaultBoard
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import Finding
 from cluster.model.standalone import ProcessHistory
@@ -292,6 +293,11 @@ class LocalNode(NodeContext, Protocol):
     @property
     def local_events(self) -> LocalEvents:
         """The channel through which this node's components report to `docker events`."""
+        ...
+
+    @property
+    def board(self) -> FaultBoard:
+        """The faults that this node observes, which are available even outside a cluster."""
         ...
 
     def agent(self) -> LocalAgent | None:

@@ -186,6 +186,7 @@ class _Model:
                 agent.view().info if agent else None, known.nodes, self.collector.reports
             ),
             "source": {"self": self._source(now)},
+            "problems": {},
             "nodes": known.nodes,
             "networks": self._networks,
             "services": rows.services,

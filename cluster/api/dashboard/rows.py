@@ -3,6 +3,9 @@
 `page/src/model.ts` declares the same types. Times are Unix time in seconds, and rates are per
 second. Rows are msgspec structs instead of dataclasses because thousands are compared every second.
 
+The `problems` table has a `cluster.model.problems.Problem` for everything that is wrong, under an
+opaque key. A node, task or service without a row in a table of measurements was not measured.
+
 Invariant: no row contains a service's environment variables, command, secrets or configs.
 """
 

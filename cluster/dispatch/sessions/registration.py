@@ -10,6 +10,7 @@ from cluster.dispatch.admission import describe_change
 from cluster.dispatch.messages import Registration
 from cluster.dispatch.sessions.statuses import RETRY_S, Propose
 from cluster.model.errors import ClusterError
+from cluster.model.health import Fault
 from cluster.model.ids import NodeId
 from cluster.model.node import Condition, with_status
 from cluster.model.protocol_level import without_newer_fields
@@ -62,10 +63,11 @@ class RegistrationSync:
             await self._is_outdated.wait()
             self._is_outdated.clear()
 
-    def set_conditions(self, conditions: frozenset[Condition]) -> None:
-        """Store a node's reported resource shortages, such as disk pressure, if they changed."""
-        if conditions != self._registration.description.conditions:
-            description = replace(self._registration.description, conditions=conditions)
+    def set_conditions(self, conditions: frozenset[Condition], faults: tuple[Fault, ...]) -> None:
+        """Store a node's reported resource shortages and faults, if they changed."""
+        known = self._registration.description
+        if (conditions, faults) != (known.conditions, known.faults):
+            description = replace(known, conditions=conditions, faults=faults)
             self._registration = replace(self._registration, description=description)
             self._is_outdated.set()
 

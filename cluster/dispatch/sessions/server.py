@@ -433,7 +433,7 @@ class SessionServer:
                     self._reporter.report_soon()
                 session.allowance_s = message.allowance_s
                 self._record_contact(session)
-                session.registration.set_conditions(message.conditions)
+                session.registration.set_conditions(message.conditions, message.faults)
                 session.registration.repair_status()
                 await session.send(HeartbeatAck(number))
             case StatusBatch():

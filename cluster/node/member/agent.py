@@ -41,8 +41,9 @@ from cluster.images.peers.provider import ClusterImages
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import UnavailableError
+from cluster.model.health import FaultBoard
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.node import NodeDescription, go_architecture
+from cluster.model.node import Condition, NodeDescription, go_architecture
 from cluster.model.task import Task
 from cluster.node.member.addresses import gossip_host, is_behind_nat
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
@@ -129,7 +130,7 @@ class AgentStats:
 class Agent:
     """Runs a member's manager session, gossip peer, tasks and data plane."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0915  (it wires all components)
         self,
         *,
         config: NodeConfig,
@@ -140,6 +141,7 @@ class Agent:
         images: ImageStore,
         volumes: VolumeStore,
         events: LocalEvents,
+        board: FaultBoard,
         contexts: TlsContexts,
         peers: ManagerClient,
         on_cluster_info: Callable[[ClusterInfo], None],
@@ -157,6 +159,7 @@ class Agent:
             images: This node's image store.
             volumes: This node's volume store.
             events: Receives the events of this node's containers.
+            board: This node's faults, which are sent to the managers.
             contexts: This node's TLS contexts.
             peers: Client for the managers.
             on_cluster_info: Called with each update of the cluster information.
@@ -166,6 +169,7 @@ class Agent:
         self._config = config
         self._volumes, self._events, self._barrier = volumes, events, FaultBarrier("events")
         self._record = record
+        self.board = board
         self.managers = ManagerConnections(peers, record, self._gossip_address, rng)
         self._needs_registration = asyncio.Event()
         """Set when the node's description has changed since it last registered."""
@@ -209,6 +213,7 @@ class Agent:
                     tunnel_key=self.driver.tunnel_key,
                     gossip_key=keys.public,
                     conditions=self.monitor.stats.conditions,
+                    faults=board.current(),
                 ),
                 address=record.address,
                 gossip_port=config.gossip_port,
@@ -265,7 +270,7 @@ class Agent:
         """Run the agent until canceled. Cancellation leaves the tasks running."""
         async with TaskGroup() as group:
             self._session = group.create_task(self.client.run())
-            group.create_task(self.monitor.run(self.client.report_conditions))
+            group.create_task(self.monitor.run(self._report_health))
             await self._informed.wait()
             is_restart = self.tasks.saved.assignment is not None
             self._apply_cluster_info(self.info)
@@ -344,6 +349,9 @@ class Agent:
         """Return the nodes that gossip has declared dead."""
         gone = (MemberState.DEAD, MemberState.LEFT)
         return frozenset(NodeId(m.node_id) for m in self.peer.members() if m.state in gone)
+
+    def _report_health(self, conditions: frozenset[Condition]) -> None:
+        self.client.report_conditions(conditions, self.board.current())
 
     def _serving(self) -> Serving | None:
         serving = self.tasks.network.serving

@@ -22,6 +22,7 @@ from cluster.dispatch.messages import ManagerAddress
 from cluster.images.store import ImageStore
 from cluster.model.assignment import ClusterInfo
 from cluster.model.errors import ClusterError, UnavailableError
+from cluster.model.health import FaultBoard
 from cluster.model.node import NodeDescription, Role
 from cluster.node.manager.backup_schedule import keep_backups
 from cluster.node.manager.runner import Manager
@@ -69,6 +70,7 @@ class ClusterMember:
         images: ImageStore,
         volumes: VolumeStore,
         events: LocalEvents,
+        board: FaultBoard,
         clock: Callable[[], float],
         rng: Random,
         backend: Backend,
@@ -86,6 +88,7 @@ class ClusterMember:
             images: This node's image store.
             volumes: This node's volume store.
             events: Receives the events of this node's containers.
+            board: This node's faults.
             clock: Returns the Unix time in seconds.
             rng: Cryptographically secure random number generator.
             backend: On a manager, serves the API requests that workers forward.
@@ -106,6 +109,7 @@ class ClusterMember:
         self._images = images
         self._volumes = volumes
         self._events = events
+        self.board = board
         self._clock = clock
         self._rng = rng
         self._backend = backend
@@ -152,6 +156,7 @@ class ClusterMember:
                 images=self._images,
                 volumes=self._volumes,
                 events=self._events,
+                board=self.board,
                 contexts=contexts,
                 peers=peers,
                 on_cluster_info=partial(self._update_cluster_info, trust),

@@ -1,0 +1,69 @@
+"""The kinds of problems, each with its severity, cause and remedy (pure).
+
+`KINDS` is the only place that words a problem. Everything that reports health shows these texts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from cluster.model.health import FaultKind
+from cluster.model.node import Severity
+
+WARNING, ERROR = Severity.WARNING, Severity.ERROR
+
+KINDS: Mapping[str, tuple[Severity, str, str]] = {
+    # The data plane and its sidecars.
+    FaultKind.DATA_PLANE_FAILED: (
+        ERROR,
+        "cannot apply its network configuration, so its tasks may not start or be reachable",
+        "Read the error in the daemon's log on {node}, and run `hivewire doctor` there",
+    ),
+    # Traffic between nodes and to replicas.
+    #
+    # HTTP and certificates.
+    #
+    # State files.
+    #
+    # The node's identity.
+    #
+    # The node's addresses and membership.
+    #
+    # The host.
+    #
+    # Problems that follow from the cluster state.
+}
+"""The severity, cause and remedy of each kind of problem.
+
+The cause continues a sentence that begins with the problem's subject, which for a fault is the node
+that reports it. In both texts, `{node}` is that node's name and `{subject}` is `Fault.subject`.
+Neither text ends with a period.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """Something that is wrong now. It is also a row of the dashboard's `problems` table."""
+
+    kind: str
+    """A key of `KINDS`."""
+    severity: Severity
+    subject: str
+    """What has the problem, such as `node w1`, `service web`, `address 192.0.2.9` or `cluster`."""
+    cause: str
+    """The rest of a sentence that begins with `subject`."""
+    remedy: str
+    node: str = ""
+    """The ID of the node that is the subject, if any."""
+    services: tuple[str, ...] = ()
+    """The IDs of the services that are affected."""
+
+
+def problem(
+    kind: str, about: str, node_id: str = "", services: tuple[str, ...] = (), /, **values: object
+) -> Problem:
+    """Return a problem whose subject is `about`, with `values` inserted into the kind's texts."""
+    severity, cause, remedy = KINDS[kind]
+    cause, remedy = cause.format_map(values), remedy.format_map(values)
+    return Problem(str(kind), severity, about, cause, remedy, node_id, services)
