@@ -373,7 +373,9 @@ class Node:
             fd_budget=divide_fd_limit(self._files_max),
             record=record,
             keystore=keystore,
-            describe=partial(description.describe_node, self._engine_info, record.address),
+            describe=partial(
+                description.describe_node, self._engine_info, is_behind_nat=record.is_behind_nat
+            ),
             cgroups=self._cgroups,
             images=self.images,
             volumes=self.volumes,

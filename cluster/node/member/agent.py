@@ -45,7 +45,7 @@ from cluster.model.health import FaultBoard
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import Condition, NodeDescription, go_architecture
 from cluster.model.task import Task
-from cluster.node.member.addresses import gossip_host, is_behind_nat
+from cluster.node.member.addresses import gossip_host
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
 from cluster.node.member.description import Describer
 from cluster.node.member.floating import FloatingAddresses, FloatingStats
@@ -79,7 +79,6 @@ from dataplane.kernel.counters import KernelMeter
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.guests.devices import open_dhcp_socket
 from dataplane.kernel.guests.tunnels import GuestTunnels
-from dataplane.kernel.host.uplink import node_addresses
 from dataplane.kernel.names import RESOLVER_LISTENER
 from dataplane.plan import NodePlan
 from gossip.peer import MemberState, PeerStats
@@ -194,7 +193,7 @@ class Agent:
         self.driver = KernelDriver(
             config.run_root,
             node=config.node_namespace,
-            keepalive_s=KEEPALIVE_S if is_behind_nat(record.address, node_addresses()) else 0,
+            keepalive_s=KEEPALIVE_S if record.is_behind_nat else 0,
             on_new_key=self._needs_registration.set,
         )
         keys = gossip_keys.load(keystore)

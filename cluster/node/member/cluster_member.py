@@ -229,7 +229,11 @@ class ClusterMember:
         """
         if record != self.record:
             self.record = record
-            self._unsaved.set()
+            self.save_record()
+
+    def save_record(self) -> None:
+        """Write `record` to disk in the background."""
+        self._unsaved.set()
 
     async def backup(self) -> bytes:
         """Return an encrypted backup of this manager that includes all committed changes.

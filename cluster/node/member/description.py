@@ -15,12 +15,11 @@ from cluster.dispatch.messages import MACHINE_FACTS_MAX
 from cluster.model.node import Feature, ListeningPort, NodeDescription
 from cluster.model.protocol_level import LEVEL
 from cluster.model.version import VERSION
-from cluster.node.member.addresses import is_behind_nat
 from cluster.node.storage.config import NodeConfig
 from dataplane.haproxy.program import find_haproxy
 from dataplane.ingress.client import proxy_ports
 from dataplane.kernel import ipv6
-from dataplane.kernel.host.uplink import node_addresses, own_addresses, own_networks
+from dataplane.kernel.host.uplink import own_addresses, own_networks
 from dataplane.kernel.listeners import has_sctp, listening_programs
 
 HAPROXY_CHECK_S = 5.0
@@ -57,19 +56,19 @@ def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineInfo:
     )
 
 
-def describe_node(engine: EngineInfo, address: str = "") -> NodeDescription:
+def describe_node(engine: EngineInfo, *, is_behind_nat: bool) -> NodeDescription:
     """Return the description of this node for the managers, with its current networks.
 
     The caller adds `listening_ports`, which can take long.
 
     Args:
         engine: The constant host information from `describe`.
-        address: The advertised address, or "" if the manager determines it. If it is a NAT
-            address, the description states that the node supports only encrypted networks.
+        is_behind_nat: Whether the node advertises a NAT address, and therefore supports only
+            encrypted networks.
     """
     interfaces = own_addresses()
     features = engine.features
-    if address and is_behind_nat(address, node_addresses()):
+    if is_behind_nat:
         features -= {Feature.CLEAR_NETWORKS}
     widest = sorted(own_networks(), key=lambda network: network.prefixlen)[:MACHINE_FACTS_MAX]
     return NodeDescription(

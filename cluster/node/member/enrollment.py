@@ -263,7 +263,8 @@ class Enrollment:
         bootstrap.delete_manager_state(self._config.data_root)
 
     def _describe(self, address: str) -> NodeDescription:
-        described = facts.describe_node(self._engine, address)
+        is_behind_nat = bool(address) and addresses.is_behind_nat(address, node_addresses())
+        described = facts.describe_node(self._engine, is_behind_nat=is_behind_nat)
         listening = facts.listening_ports(self._config.run_root)
         return replace(
             described, listening=listening, gossip_key=gossip_keys.load(self._keystore).public

@@ -126,7 +126,7 @@ class MembershipLifecycle:
                 await self._changed.wait()
                 continue
             self._locked = None
-            await self._run_member(self._new_member(record, self._keystore, self._changed.set))
+            await self._run_member(record)
 
     def membership(self) -> Membership:
         """Return this node's swarm state, as shown by `docker info`."""
@@ -236,10 +236,14 @@ class MembershipLifecycle:
         except (ClusterError, OSError) as error:
             done.set_exception(error)
 
-    async def _run_member(self, member: ClusterMember) -> None:
-        """Run a member until it must stop or restart."""
+    async def _run_member(self, stored: MembershipRecord) -> None:
+        """Run a member with the host's current addresses, until it must stop or restart."""
+        record = stored
         with contextlib.suppress(InvalidArgumentError):  # `_follow_addresses` reports it
-            member.update_record(addresses.follow(member.record, node_addresses()))
+            record = addresses.follow(stored, node_addresses())
+        member = self._new_member(record, self._keystore, self._changed.set)
+        if record != stored:
+            member.save_record()
         self.member, self._restarting = member, None
         self._absent.clear()
         self.present.set()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from ipaddress import ip_address
 from pathlib import Path
 
 import msgspec
@@ -40,6 +41,14 @@ class MembershipRecord:
     """The last known managers, as (node ID, `host:port`) pairs."""
     names: tuple[str, ...] = ()
     """The `name:port` addresses given to `swarm join`, used to find managers that have moved."""
+
+    @property
+    def is_behind_nat(self) -> bool:
+        """Whether the advertised address was on no interface when it was chosen.
+
+        The current interfaces cannot tell, because an address is also missing while it changes.
+        """
+        return not (self.device or ip_address(self.address).is_loopback)
 
 
 def load(data_root: Path) -> MembershipRecord | None:

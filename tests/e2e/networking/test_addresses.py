@@ -27,6 +27,7 @@ from tests.e2e.lab import (
 )
 from tests.e2e.test_backup import serves
 from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
 
@@ -77,6 +78,7 @@ def test_cluster_recovers_when_all_managers_change_address() -> None:
     with local_cluster(short_directory(), managers=3, workers=1) as layout:
         move(layout, [node for node in layout.nodes if node.name != "w1"])
         wait_until("all replicas answer", lambda: serves(layout, api_of(layout, "m1")))
+        assert_recovered(layout)
 
 
 def test_cluster_recovers_through_dns_name_when_all_nodes_change_address(tmp_path: Path) -> None:
@@ -93,3 +95,4 @@ def test_cluster_recovers_through_dns_name_when_all_nodes_change_address(tmp_pat
             api_of(layout, name).call("POST", "/swarm/join", join_request)
         hosts.write_text("198.18.0.41 hive.test\n")
         move(layout, layout.nodes)
+        assert_recovered(layout)

@@ -128,6 +128,12 @@ def test_node_adopts_new_address_of_its_interface() -> None:
     assert addresses.follow(moved, {"eth0": ("10.0.0.77",), "eth1": ("172.16.0.1",)}) == moved
 
 
+def test_nat_follows_from_the_stored_device_and_not_from_the_interfaces() -> None:
+    assert not RECORD.is_behind_nat
+    assert not replace(RECORD, address="127.0.0.9", device="").is_behind_nat
+    assert addresses.follow(replace(RECORD, address=ELSEWHERE, device=""), INTERFACES).is_behind_nat
+
+
 def test_node_does_not_adopt_address_of_another_interface() -> None:
     with pytest.raises(
         InvalidArgumentError,
