@@ -167,6 +167,13 @@ def gossip_host(advertised: str) -> str:
     return advertised if is_ipv6(advertised) else _ANY_IPV4
 
 
+def local_address(record: MembershipRecord) -> str:
+    """Return the `host:port` at which a manager's control port is reachable from its own host."""
+    host, port = split_host_port(record.listen)
+    # An advertised IPv6 address is always local, whereas the loopback device may have no IPv6.
+    return host_port({_ANY_IPV4: "127.0.0.1", _ANY_IPV6: record.address}.get(host, host), port)
+
+
 def stable_address(seen: str, interfaces: Interfaces) -> str:
     """Return the address to advertise for a node whose connection to a manager came from `seen`.
 

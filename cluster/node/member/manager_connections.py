@@ -4,12 +4,15 @@ The stored address of a manager can be outdated, and a node needs a working conn
 the new one. A manager that has moved still takes part in gossip, however, so the address that it
 gossips from is tried first. If all managers have moved, the DNS names that were given to `swarm
 join` are the fallback.
+
+Invariant: a node reaches its own manager at the listen address. The advertised address is only for
+other nodes, because NAT may not forward the node's own connections back to it.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from random import Random
@@ -25,6 +28,7 @@ from cluster.model.assignment import ClusterInfo
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.host_port import host_port, split_host_port
 from cluster.model.ids import NodeId
+from cluster.node.member.addresses import local_address
 from cluster.node.storage.state_file import MembershipRecord
 
 logger = logging.getLogger(__name__)
@@ -50,14 +54,15 @@ class ManagerConnections:
         """
         self._client = client
         self._join_names = record.names
+        self._own = ManagerAddress(record.node, local_address(record))
         self._gossip_address = gossip_address
         self._rng = rng
-        self._managers = [ManagerAddress(node, address) for node, address in record.managers]
+        self._managers = self._with_own(ManagerAddress(*it) for it in record.managers)
         self._session_manager: ManagerAddress | None = None
 
     def update(self, info: ClusterInfo) -> None:
         """Replace the known managers with those in `info`, unless it lists none."""
-        self._managers = list(managers_in(info)) or self._managers
+        self._managers = self._with_own(managers_in(info)) or self._managers
 
     def locate(self, manager: str) -> str:
         """Return an alternative host for the manager with this node ID, in case it has moved.
@@ -77,6 +82,10 @@ class ManagerConnections:
         Raises:
             UnavailableError: If the manager is unreachable at both.
         """
+        if manager.node == self._own.node:
+            return await self._open_session_at(
+                manager.node, *split_host_port(self._own.address), extra_s
+            )
         known, port = split_host_port(manager.address)
         first = self._gossip_address(manager.node) or known
         second = self.locate(manager.node) or known
@@ -126,6 +135,9 @@ class ManagerConnections:
         # A manager serves its own blobs without a relay.
         managers = sorted(self._by_preference(), key=lambda it: it.node != source)
         return self._client.read_blob(managers, source, image, blob)
+
+    def _with_own(self, managers: Iterable[ManagerAddress]) -> list[ManagerAddress]:
+        return [self._own if it.node == self._own.node else it for it in managers]
 
     def _by_preference(self) -> list[ManagerAddress]:
         """Return the managers, starting with the session's, which is most likely to be up."""

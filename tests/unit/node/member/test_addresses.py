@@ -134,6 +134,20 @@ def test_nat_follows_from_the_stored_device_and_not_from_the_interfaces() -> Non
     assert addresses.follow(replace(RECORD, address=ELSEWHERE, device=""), INTERFACES).is_behind_nat
 
 
+@pytest.mark.parametrize(
+    ("listen", "advertised", "expected"),
+    [
+        ("0.0.0.0:2477", ELSEWHERE, "127.0.0.1:2477"),
+        ("10.0.0.1:2377", ELSEWHERE, "10.0.0.1:2377"),
+        ("[::]:2377", "2001:db8::1", "[2001:db8::1]:2377"),
+    ],
+)
+def test_local_address_is_one_that_the_manager_listens_on(
+    listen: str, advertised: str, expected: str
+) -> None:
+    assert addresses.local_address(replace(RECORD, listen=listen, address=advertised)) == expected
+
+
 def test_node_does_not_adopt_address_of_another_interface() -> None:
     with pytest.raises(
         InvalidArgumentError,
