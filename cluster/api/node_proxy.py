@@ -29,7 +29,6 @@ from cluster.api.http.access import NODE_PATH, ROLE_HEADER, USER_HEADER, is_read
 from cluster.api.http.lookup import find_node
 from cluster.api.http.node_client import NodeCall, open_node_call
 from cluster.api.http.reader_slots import ReaderSlots
-from cluster.api.http.request import require_manager
 from cluster.api.http.routes import Route, RouteTable
 from cluster.api.http.streaming import abort_on_error, stream, while_connected
 from cluster.model.errors import InvalidArgumentError, NotFoundError, UnavailableError
@@ -79,7 +78,6 @@ async def forward_to_named_node(
         InvalidArgumentError: If the request has already been forwarded once.
         UnavailableError: If the node is down or unreachable.
     """
-    require_manager(backend.membership())
     node = find_node(backend.snapshot(), request.match_info["node"])
     if PROXIED_HEADER in request.headers:
         raise InvalidArgumentError(

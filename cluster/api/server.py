@@ -65,7 +65,7 @@ from cluster.api.engine.containers import networks as container_networks
 from cluster.api.engine.containers import routes as containers
 from cluster.api.engine.events import EventHistory
 from cluster.api.engine.system import OS_TYPE
-from cluster.api.http.access import USER_HEADER, authorized, is_read_only
+from cluster.api.http.access import USER_HEADER, admitted, authorized, is_read_only
 from cluster.api.http.errors import PAGE_NOT_FOUND, message_of, status_of
 from cluster.api.http.forwarding import Forwarder, worker_readable_routes
 from cluster.api.http.request import (
@@ -151,7 +151,7 @@ def make_app(backend: Backend, history: EventHistory, requests: RequestStats) ->
     app[networks.SHOWS_CONTAINERS] = True
     forwarder, proxy = Forwarder(backend), NodeProxy(backend)
     routes = [route for module in ROUTE_MODULES for route in module.routes.bind(backend)]
-    routed = (proxy.routed(forwarder.forwarded(it)) for it in routes)
+    routed = (proxy.routed(forwarder.forwarded(admitted(backend, it))) for it in routes)
     _add_routes(app, (authorized(proxy.limited(it)) for it in routed))
     return app
 

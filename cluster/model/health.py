@@ -38,6 +38,7 @@ class FaultKind(StrEnum):
     # The node's identity.
 
     # The node's addresses and membership.
+    MANAGER_LOCKED = "manager-locked"
 
     # The host.
 

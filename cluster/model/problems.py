@@ -29,7 +29,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     # The node's identity.
     #
     # The node's addresses and membership.
-    #
+    FaultKind.MANAGER_LOCKED: (
+        ERROR,
+        "is a locked manager, so it does not vote and starts no tasks",
+        "Run `hivewire swarm unlock` on {node}. `hivewire swarm unlock-key` prints the key",
+    ),
     # The host.
     #
     # Problems that follow from the cluster state.

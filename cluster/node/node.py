@@ -82,7 +82,7 @@ class Node:
         self._rng = secrets.SystemRandom()
         self.volumes = VolumeStore(config.data_root, self.now, self.local_events)
         self._lifecycle = MembershipLifecycle(
-            config, self._engine_info, self._new_member, self.now, self._rng
+            config, self._engine_info, self._new_member, self.now, self._rng, board=self.board
         )
 
     async def run(self) -> None:
@@ -287,13 +287,8 @@ class Node:
         """Join an existing cluster and wait until this node is ready."""
         await self._lifecycle.join(request)
 
-    async def swarm_leave(self, *, force: bool) -> None:
-        """Stop all tasks and leave the cluster.
-
-        `force` is ignored here, because the API handler has already rejected requests that need it
-        and lack it.
-        """
-        del force
+    async def swarm_leave(self) -> None:
+        """Stop all tasks and leave the cluster."""
         await self._lifecycle.leave()
 
     async def swarm_unlock(self, key: str) -> None:

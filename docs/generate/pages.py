@@ -5,7 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
-from docs.generate import cli, compose, configuration, engine_api, labels, metrics, read_only
+from docs.generate import (
+    cli,
+    compose,
+    configuration,
+    engine_api,
+    labels,
+    metrics,
+    node_states,
+    read_only,
+)
 
 PAGES: Mapping[str, Callable[[], Iterable[str]]] = {
     "cli": cli.blocks,
@@ -14,6 +23,7 @@ PAGES: Mapping[str, Callable[[], Iterable[str]]] = {
     "engine-api": engine_api.blocks,
     "labels": labels.blocks,
     "metrics": metrics.blocks,
+    "node-states": node_states.blocks,
     "read-only": read_only.blocks,
 }
 """The function that yields the Markdown blocks of each page, by the name of the page."""

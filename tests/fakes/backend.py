@@ -404,8 +404,7 @@ class MemoryBackend:
             raise InvalidArgumentError("this backup cannot be used")
         return await self.swarm_init(InitRequest(advertise_address=request.advertise_address))
 
-    async def swarm_leave(self, *, force: bool) -> None:
-        assert force or not self._membership.is_manager
+    async def swarm_leave(self) -> None:
         self._membership = Membership()
 
     async def swarm_unlock(self, key: str) -> None:

@@ -8,9 +8,8 @@ from aiohttp import web
 
 from cluster.api.backend.interfaces import StoreAndMembership
 from cluster.api.backend.membership import RestoreRequest
-from cluster.api.backend.node_context import LocalState
-from cluster.api.http.errors import ALREADY_IN_SWARM, BodyTooLargeError, NodeRoleError
-from cluster.api.http.request import fresh_snapshot, json_response, require_cluster, require_manager
+from cluster.api.http.errors import BodyTooLargeError
+from cluster.api.http.request import fresh_snapshot, json_response, require_cluster
 from cluster.api.http.routes import RouteTable
 from cluster.model.cluster import BACKUP_KEY_BYTES
 from cluster.state.changes import PutCluster
@@ -25,7 +24,6 @@ routes = RouteTable()
 @routes.get("/hivewire/backup")
 async def make(backend: StoreAndMembership, _request: web.Request) -> web.Response:
     """Download an encrypted backup of the cluster."""
-    require_manager(backend.membership())
     encrypted = await backend.backup()
     return web.Response(body=encrypted, content_type="application/octet-stream")
 
@@ -33,7 +31,6 @@ async def make(backend: StoreAndMembership, _request: web.Request) -> web.Respon
 @routes.get("/hivewire/backup/key")
 async def get_key(backend: StoreAndMembership, _request: web.Request) -> web.Response:
     """Get the key that decrypts backups."""
-    require_manager(backend.membership())
     return json_response({"Key": backend.backup_key()})
 
 
@@ -57,8 +54,6 @@ async def restore(backend: StoreAndMembership, request: web.Request) -> web.Resp
         BodyTooLargeError: If the backup exceeds `BACKUP_BYTES_MAX`.
         InvalidArgumentError: If the key is wrong or the backup is corrupt.
     """
-    if backend.membership().state is not LocalState.INACTIVE:
-        raise NodeRoleError(ALREADY_IN_SWARM)
     data = bytearray()
     async for chunk in request.content.iter_any():
         data += chunk

@@ -92,11 +92,13 @@ class MembershipControl(NodeContext, Protocol):
         """
         ...
 
-    async def swarm_leave(self, *, force: bool) -> None:
+    async def swarm_leave(self) -> None:
         """Leave the cluster: stop this node's tasks and delete its membership state.
 
-        The caller has already checked that the node is a member, and that `force` is set if it is a
-        manager.
+        The caller has already checked that the node's state allows it.
+
+        Raises:
+            NodeRoleError: If another change of the membership is in progress.
         """
         ...
 

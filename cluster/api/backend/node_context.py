@@ -13,14 +13,23 @@ from cluster.model.node import Feature
 
 
 class LocalState(StrEnum):
-    """The node's membership state, reported as Docker's `LocalNodeState`."""
+    """The node's membership state, reported as Docker's `LocalNodeState`.
+
+    `cluster.api.http.node_states` decides which routes each state allows.
+    """
 
     INACTIVE = "inactive"
+    JOINING = "joining"
+    """`swarm init`, `join` or `restore` is running, and has stored no membership yet."""
     PENDING = "pending"
-    """The node is joining a cluster, or is restarting its cluster components."""
+    """The node is a member, and is starting or restarting its cluster components."""
     ACTIVE = "active"
     LOCKED = "locked"
+    LEAVING = "leaving"
     ERROR = "error"
+    """The node was removed from the cluster."""
+    HELD = "held"
+    """The host may be a clone of its node, and starts none of its cluster components."""
     DAMAGED = "damaged"
     """The node is a member, possibly a manager, but a file of its identity is damaged.
 
@@ -30,7 +39,22 @@ class LocalState(StrEnum):
     @property
     def docker_name(self) -> str:
         """The closest of the states that Docker clients know."""
-        return (LocalState.ERROR if self is LocalState.DAMAGED else self).value
+        if self in (LocalState.JOINING, LocalState.LEAVING):
+            return LocalState.PENDING.value
+        return (LocalState.ERROR if self in (LocalState.DAMAGED, LocalState.HELD) else self).value
+
+
+class ActiveState(StrEnum):
+    """The subdivisions of `LocalState.ACTIVE`."""
+
+    WORKER = "worker"
+    DISCONNECTED = "disconnected"
+    """A worker without a current assignment from a manager."""
+    MANAGER = "manager"
+    NO_QUORUM = "without quorum"
+    """A manager without a leader, or without a current assignment."""
+    MANAGER_STOPPED = "manager stopped"
+    """A manager whose manager component has failed. It still has the cluster state on disk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +80,23 @@ class Membership:
     error: str = ""
     """An error message for users, or an empty string.
 
-    In the ERROR and DAMAGED states, it gives the cause. It is also set if the node's manager
+    In the ERROR, HELD and DAMAGED states, it gives the cause. It is also set if the node's manager
     component has stopped while the rest of the node keeps running.
     """
+    connection_error: str = ""
+    """Why a member has no current assignment or, if it is a manager, no Raft leader, or ""."""
+    is_manager_stopped: bool = False
+
+    @property
+    def exact_state(self) -> LocalState | ActiveState:
+        """`state`, or its subdivision if it is ACTIVE."""
+        if self.state is not LocalState.ACTIVE:
+            return self.state
+        if self.is_manager_stopped:
+            return ActiveState.MANAGER_STOPPED
+        if self.is_manager:
+            return ActiveState.NO_QUORUM if self.connection_error else ActiveState.MANAGER
+        return ActiveState.DISCONNECTED if self.connection_error else ActiveState.WORKER
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from cluster.api.diagnose.evidence import Evidence, needs_doctor, suspects
 from cluster.api.diagnose.messages import DoctorFinding, ProbeRequest, ProbeResult, Step, StepResult
 from cluster.api.diagnose.probes import run_probes
 from cluster.api.http.node_client import NodeApi
-from cluster.api.http.request import json_response, read_body_untrusted, require_manager
+from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.model.errors import (
     ClusterError,
@@ -73,7 +73,6 @@ async def diagnose(backend: StoreLocalAndRemote, request: web.Request) -> web.Re
             probed.
     """
     question = await _read_untrusted(request, _Question)
-    require_manager(backend.membership())
     target = parse_target_untrusted(question.destination)
     case = resolve_case(backend.snapshot(), question.source, target)
     report = {

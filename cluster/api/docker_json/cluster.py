@@ -366,7 +366,7 @@ def membership_view(membership: Membership) -> Json:
         "NodeAddr": membership.address,
         "LocalNodeState": membership.state.docker_name,
         "ControlAvailable": membership.is_manager and membership.state is LocalState.ACTIVE,
-        "Error": membership.error,
+        "Error": membership.error or membership.connection_error,
         "RemoteManagers": managers or None,
     }
 

@@ -1,4 +1,4 @@
-"""Role-based authorization of API requests: admin or read-only.
+"""Admits API requests by the caller's role, admin or read-only, and by the node's state.
 
 A request carries its role in the header `ROLE_HEADER`, and counts as admin without it. On the TCP
 port, the server overwrites this header with the authenticated user's role. The header is kept when
@@ -19,8 +19,11 @@ from dataclasses import replace
 import msgspec
 from aiohttp import web
 
+from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.allowlist import VISIBLE, visible
 from cluster.api.http.forwarding import with_visible_fields
+from cluster.api.http.node_states import ALWAYS, require, rule_of
+from cluster.api.http.request import query_flag
 from cluster.api.http.routes import Route
 from cluster.api.http.streaming import stream
 from cluster.model.cluster import UserRole
@@ -33,6 +36,8 @@ USER_HEADER = "Hivewire-User"
 NODE_PATH = "/hivewire/nodes/{node}/{path:.+}"
 READ_ONLY = frozenset({*VISIBLE, NODE_PATH})
 """Paths that a read-only user may GET. For `NODE_PATH`, the other node applies the allowlist."""
+_CHECKED_BY_HANDLER = ("/swarm/init", "/networks/create")
+"""The routes whose rule or refusal depends on the request's body."""
 
 
 def is_read_only(request: web.Request) -> bool:
@@ -89,5 +94,19 @@ def authorized(route: Route) -> Route:
                 f"user {user} is read-only: this operation requires the admin role"
             )
         return await redacted(request)
+
+    return replace(route, handler=handler)
+
+
+def admitted(backend: ClusterStore, route: Route) -> Route:
+    """Wrap a route so that it is refused in the node states that `node_states` does not allow."""
+    rule = rule_of(route.method, route.path)
+    if rule is ALWAYS or route.path in _CHECKED_BY_HANDLER:
+        return route
+
+    async def handler(request: web.Request) -> web.StreamResponse:
+        is_overridden = bool(rule.override) and query_flag(request, rule.override)
+        await require(rule, backend, is_overridden=is_overridden)
+        return await route.handler(request)
 
     return replace(route, handler=handler)

@@ -28,6 +28,13 @@ ALREADY_IN_SWARM = (
     'This node is already part of a swarm. Use "docker swarm leave" to leave this swarm and join '
     "another one."
 )
+LEAVING_WHILE_LOCKED = (
+    "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message."
+)
+NOTHING_TO_RECOVER = (
+    "--force-new-cluster requires a manager that has lost quorum, and this node is not a manager"
+)
+BUSY = "This node is joining, leaving or recovering a swarm. Try again when that has finished."
 NOT_PART_OF_SWARM = "This node is not part of a swarm"
 PAGE_NOT_FOUND = "page not found"
 

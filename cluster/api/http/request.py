@@ -10,25 +10,20 @@ import msgspec
 from aiohttp import http_exceptions, web
 
 from cluster.api.backend.cluster_store import ClusterStore
-from cluster.api.backend.node_context import LocalState, Membership
+from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.fields import UINT64_MAX, Json, decode_object_untrusted
 from cluster.api.docker_json.formats import parse_bounded_int
 from cluster.api.http.errors import (
-    LOCKED,
     NO_LEADER,
-    NOT_A_MANAGER,
-    NOT_IN_SWARM,
-    PREPARING,
     BodyTooLargeError,
-    NodeRoleError,
 )
+from cluster.api.http.node_states import CLUSTER, require
 from cluster.model.cluster import Cluster
 from cluster.model.errors import (
     InvalidArgumentError,
     OutOfSequenceError,
     UnavailableError,
 )
-from cluster.model.host_port import split_host_port
 from cluster.model.ids import Meta
 from cluster.state.snapshot import Snapshot
 
@@ -160,30 +155,6 @@ def check_version(meta: Meta, version: int) -> None:
         raise OutOfSequenceError
 
 
-def require_manager(membership: Membership) -> None:
-    """Check that this node is an active manager.
-
-    Raises:
-        NodeRoleError: If it is not. The message is Docker's for the node's state.
-    """
-    match membership.state:
-        case LocalState.ACTIVE if membership.is_manager:
-            return
-        case LocalState.ACTIVE | LocalState.DAMAGED:
-            raise NodeRoleError(membership.error or _not_a_manager(membership))
-        case LocalState.LOCKED:
-            raise NodeRoleError(LOCKED)
-        case LocalState.PENDING if membership.node is not None:
-            raise NodeRoleError(PREPARING)
-        case LocalState.INACTIVE | LocalState.PENDING | LocalState.ERROR:
-            raise NodeRoleError(NOT_IN_SWARM)
-
-
-def _not_a_manager(membership: Membership) -> str:
-    managers = ", ".join(split_host_port(it.address)[0] for it in membership.managers)
-    return f"{NOT_A_MANAGER} Managers: {managers}." if managers else NOT_A_MANAGER
-
-
 async def fresh_snapshot(backend: ClusterStore) -> Snapshot:
     """Return a snapshot of the cluster state that includes every change committed so far.
 
@@ -193,9 +164,7 @@ async def fresh_snapshot(backend: ClusterStore) -> Snapshot:
         NodeRoleError: If this node is not a manager.
         UnavailableError: If the cluster has no leader.
     """
-    if backend.membership().state is LocalState.PENDING:
-        await backend.wait_until_ready()
-    require_manager(backend.membership())
+    await require(CLUSTER, backend)
     try:
         return await backend.fresh_snapshot()
     except UnavailableError as error:

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from aiohttp import web
 
-from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.interfaces import StoreAndMembership
 from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.cluster import (
@@ -22,7 +21,8 @@ from cluster.api.docker_json.cluster import (
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.ignored_settings import ignored_cluster_warnings
 from cluster.api.docker_json.request_keys import SWARM_SPEC, SWARM_UNLOCK, canonical, warnings_field
-from cluster.api.http.errors import ALREADY_IN_SWARM, NOT_PART_OF_SWARM, NodeRoleError
+from cluster.api.http.errors import NodeRoleError
+from cluster.api.http.node_states import CREATE, RECOVER, require
 from cluster.api.http.request import (
     check_version,
     fresh_snapshot,
@@ -31,7 +31,6 @@ from cluster.api.http.request import (
     query_version,
     read_body_untrusted,
     require_cluster,
-    require_manager,
 )
 from cluster.api.http.routes import RouteTable
 from cluster.api.swarm.hostnames import check_acme
@@ -40,7 +39,7 @@ from cluster.api.swarm.tls_keys import admission_warnings, check_tls_node_remain
 from cluster.ca.rotation import next_root
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.cluster import JoinTokens
-from cluster.model.errors import ConflictError, FailedPreconditionError
+from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId
 from cluster.model.node import Role, node_name
 from cluster.model.text import printable
@@ -49,11 +48,6 @@ from cluster.state.guests import guests
 from cluster.state.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
-
-LEAVE_WARNING = (
-    "The only way to restore a swarm that has lost consensus is to reinitialize it with "
-    "`--force-new-cluster`. Use `--force` to suppress this message."
-)
 
 routes = RouteTable()
 
@@ -80,14 +74,13 @@ async def init(backend: StoreAndMembership, request: web.Request) -> web.Respons
     """
     body = await read_body_untrusted(request)
     parsed = read_init(body)
+    await require(RECOVER if parsed.is_forced else CREATE, backend)
     if parsed.is_forced and backend.membership().state is LocalState.INACTIVE:
         # As in Docker. Ansible's `force` sends the option regardless of the node's state.
         logger.warning("no cluster state to recover, creating an empty cluster")
         parsed = replace(parsed, is_forced=False)
     if parsed.is_forced:
         _check_forced(backend, body)
-    else:
-        _require_inactive(backend)
     try:
         node = await backend.swarm_init(parsed)
     except FailedPreconditionError as error:
@@ -129,7 +122,6 @@ async def join(backend: StoreAndMembership, request: web.Request) -> web.Respons
         NodeRoleError: If the node is already in a cluster or cannot join in its current state.
     """
     parsed = read_join(await read_body_untrusted(request))
-    _require_inactive(backend)
     try:
         await backend.swarm_join(parsed)
     except FailedPreconditionError as error:
@@ -138,19 +130,12 @@ async def join(backend: StoreAndMembership, request: web.Request) -> web.Respons
 
 
 @routes.post("/swarm/leave")
-async def leave(backend: StoreAndMembership, request: web.Request) -> web.Response:
+async def leave(backend: StoreAndMembership, _request: web.Request) -> web.Response:
     """Handle `POST /swarm/leave`: remove this node from its cluster.
 
-    Raises:
-        NodeRoleError: If the node is not in a cluster, or is a manager and `force` is not set.
+    `node_states.LEAVE` decides whether the parameter `force` is required.
     """
-    force = query_flag(request, "force")
-    membership = backend.membership()
-    if membership.state is LocalState.INACTIVE:
-        raise NodeRoleError(NOT_PART_OF_SWARM)
-    if membership.is_manager and not force:
-        raise NodeRoleError(leave_warning(backend.raft_view()))
-    await backend.swarm_leave(force=force)
+    await backend.swarm_leave()
     return web.Response()
 
 
@@ -162,7 +147,6 @@ async def update(backend: StoreAndMembership, request: web.Request) -> web.Respo
         FailedPreconditionError: If a CA rotation is already in progress, or the new settings
             would break HTTPS services.
     """
-    require_manager(backend.membership())
     version = query_version(request, "swarm")
     body = await read_body_untrusted(request)
     snapshot = await fresh_snapshot(backend)
@@ -215,44 +199,10 @@ async def get_unlock_key(backend: StoreAndMembership, _request: web.Request) -> 
 
 @routes.post("/swarm/unlock")
 async def unlock(backend: StoreAndMembership, request: web.Request) -> web.Response:
-    """Handle `POST /swarm/unlock`: unlock a manager that started with autolock enabled.
-
-    Raises:
-        NodeRoleError: If the node is not in a cluster.
-        ConflictError: If the node is not locked.
-    """
+    """Handle `POST /swarm/unlock`: unlock a manager that started with autolock enabled."""
     key = Fields(canonical(await read_body_untrusted(request), SWARM_UNLOCK)).text("UnlockKey")
-    match backend.membership().state:
-        case LocalState.INACTIVE:
-            raise NodeRoleError(NOT_PART_OF_SWARM)
-        case LocalState.LOCKED:
-            await backend.swarm_unlock(key)
-            return web.Response()
-        case _:
-            raise ConflictError("swarm is not locked")
-
-
-def _require_inactive(backend: StoreAndMembership) -> None:
-    if backend.membership().state is not LocalState.INACTIVE:
-        raise NodeRoleError(ALREADY_IN_SWARM)
-
-
-def leave_warning(raft: RaftView) -> str:
-    """Return Swarm's error message for a manager that tries to leave without `--force`."""
-    text = "You are attempting to leave the swarm on a node that is participating as a manager. "
-    members = len(raft.reachability)
-    reachable = sum(r is Reachability.REACHABLE for r in raft.reachability.values())
-    if members <= 1:
-        return (
-            f"{text}Removing the last manager erases all current state of the swarm. Use "
-            "`--force` to ignore this message. "
-        )
-    if reachable - 1 < members // 2 + 1:
-        text += (
-            f"Removing this node leaves {reachable - 1} managers out of {members}. Without a Raft "
-            "quorum your swarm will be inaccessible. "
-        )
-    return text + LEAVE_WARNING
+    await backend.swarm_unlock(key)
+    return web.Response()
 
 
 @routes.get("/hivewire/revocations")

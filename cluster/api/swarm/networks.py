@@ -37,13 +37,13 @@ from cluster.api.docker_json.node_network import (
 from cluster.api.http.errors import NodeRoleError
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_network
+from cluster.api.http.node_states import CLUSTER, require
 from cluster.api.http.request import (
     DRY_RUN,
     fresh_snapshot,
     json_response,
     query_flag,
     read_body_untrusted,
-    require_manager,
 )
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.control.admission import validate_network
@@ -196,7 +196,7 @@ async def create(backend: StoreAndLocal, request: web.Request) -> web.Response:
     if not backend.membership().is_manager:
         check_network_driver(body, is_manager=False)
     try:
-        require_manager(backend.membership())
+        await require(CLUSTER, backend)
     except NodeRoleError as error:
         raise ForbiddenError(str(error)) from None  # Docker responds with 403 here
     snapshot = await fresh_snapshot(backend)

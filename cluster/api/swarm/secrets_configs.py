@@ -31,7 +31,6 @@ from cluster.api.http.request import (
     query_flag,
     query_version,
     read_body_untrusted,
-    require_manager,
 )
 from cluster.api.http.routes import RouteTable
 from cluster.api.swarm import rotation
@@ -73,7 +72,6 @@ async def inspect(backend: ClusterStore, request: web.Request) -> web.Response:
 async def create(backend: ClusterStore, request: web.Request) -> web.Response:
     """Create a secret or config, or only validate the request in a dry run."""
     kind = _kind(request)
-    require_manager(backend.membership())
     body = await read_body_untrusted(request)
     spec = read_file_spec(kind, body)
     check_file_name(spec.name)

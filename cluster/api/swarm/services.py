@@ -27,7 +27,6 @@ from cluster.api.http.request import (
     query_flag,
     query_version,
     read_body_untrusted,
-    require_manager,
 )
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.local_images.pinning import local_image_warnings, with_local_image
@@ -108,7 +107,6 @@ async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
 @routes.post("/services/create")
 async def create(backend: StoreAndLocal, request: web.Request) -> web.Response:
     """Handle `POST /services/create`: create a service, or only validate it in a dry run."""
-    require_manager(backend.membership())
     body = await read_body_untrusted(request)
     service_id = ServiceId(new_id(backend.rng))
     name = next((key for key in body if key.lower() == "name"), "Name")
@@ -137,7 +135,6 @@ async def update(backend: StoreAndLocal, request: web.Request) -> web.Response:
     Raises:
         InvalidArgumentError: If the spec or the `rollback` parameter is invalid.
     """
-    require_manager(backend.membership())
     version = query_version(request, "service")
     rollback = request.query.get("rollback", "")
     if rollback not in ("", "none", "previous"):  # Docker 29 sends "none" for an update

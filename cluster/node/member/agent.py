@@ -93,6 +93,8 @@ REGISTER_AGAIN_S = 10.0
 
 The rate is limited because each such registration causes a Raft write.
 """
+RECONNECT_S = 10.0
+"""Time for which a node that has lost its session still counts as connected."""
 KEEPALIVE_S = 25
 """WireGuard's recommended keepalive interval behind NAT, where mappings last at least 30 s."""
 FIRST_RECORDS_S = 2.0
@@ -264,6 +266,12 @@ class Agent:
     def is_started(self) -> bool:
         """Whether the node has the cluster information, without which only the session runs."""
         return self._informed.is_set()
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the node has a current assignment from a manager, apart from brief gaps."""
+        since = self._disconnected_at
+        return self.has_session.is_set() and (since is None or self._clock() - since < RECONNECT_S)
 
     async def run(self) -> None:
         """Run the agent until canceled. Cancellation leaves the tasks running."""

@@ -13,6 +13,7 @@ from random import Random
 from cluster.aio.local_events import LocalEvents
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import Backend
+from cluster.api.http.errors import NO_LEADER
 from cluster.ca.certificates import PeerIdentity
 from cluster.ca.tls import TlsContexts, tls_contexts
 from cluster.dispatch.assignments import managers_in
@@ -201,6 +202,15 @@ class ClusterMember:
     def manager_error(self) -> str:
         """The reason why the manager has stopped while the agent keeps running, or ""."""
         return "" if self._supervisor is None else self._supervisor.error
+
+    @property
+    def connection_error(self) -> str:
+        """The reason why this node lacks a Raft leader or a current assignment, or ""."""
+        if self.manager is not None and not self.manager.raft.leader_id:
+            return NO_LEADER
+        if self.agent is None or self.agent.is_connected:
+            return ""
+        return self.agent.client.stats().last_error or "connecting to a manager"
 
     @property
     def is_ready(self) -> bool:

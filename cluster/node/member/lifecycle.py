@@ -3,6 +3,9 @@
 The member restarts when the node's role, address, trusted CAs or voter status changes. Tasks keep
 running meanwhile. `init`, `join` and `restore` create a membership through `enrollment`, and
 `leave` deletes it.
+
+Invariant: at most one of these operations changes the membership at a time, and the member does not
+restart while it leaves.
 """
 
 from __future__ import annotations
@@ -11,13 +14,14 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, Callable
+from dataclasses import replace
 from functools import partial
 from random import Random
 
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
-from cluster.api.http.errors import LOCKED
+from cluster.api.http.errors import ALREADY_IN_SWARM, BUSY, NOTHING_TO_RECOVER, NodeRoleError
 from cluster.dispatch.admission import check_networks
 from cluster.model.errors import (
     ClusterError,
@@ -25,6 +29,7 @@ from cluster.model.errors import (
     InvalidArgumentError,
     UnavailableError,
 )
+from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.model.ids import NodeId
 from cluster.node.member import addresses
 from cluster.node.member.cluster_member import ClusterMember
@@ -52,10 +57,6 @@ ADDRESSES_SETTLE_S = 0.5
 While an address is being replaced, the interface briefly has none, which must not count as an
 error.
 """
-ALREADY_IN_SWARM = (
-    'This node is already part of a swarm. Use "docker swarm leave" to leave this swarm '
-    "and join another one."
-)
 
 NewMember = Callable[[MembershipRecord, KeyStore, Callable[[], None]], ClusterMember]
 """Factory for a `ClusterMember`, the components that run while this node is in a cluster.
@@ -74,6 +75,8 @@ class MembershipLifecycle:
         new_member: NewMember,
         clock: Callable[[], float],
         rng: Random,
+        *,
+        board: FaultBoard,
     ) -> None:
         """Initialize the lifecycle without accessing the disk.
 
@@ -83,6 +86,7 @@ class MembershipLifecycle:
             new_member: Creates the member for each start or restart.
             clock: Returns the Unix time in seconds.
             rng: Generates the IDs of a new cluster.
+            board: Receives the fault of a locked manager.
         """
         self.member: ClusterMember | None = None
         self.present = asyncio.Event()
@@ -92,6 +96,7 @@ class MembershipLifecycle:
         self._clock = clock
         self._keystore = KeyStore(config.data_root)
         self._enrollment = Enrollment(config, self._keystore, engine, clock, rng)
+        self._board = board
         self._locked: MembershipRecord | None = None
         """The membership of a manager that is waiting for `swarm unlock`."""
         self._restarting: MembershipRecord | None = None
@@ -101,7 +106,9 @@ class MembershipLifecycle:
         self._absent = asyncio.Event()
         """Set while there is no membership, or it is locked."""
         self._absent.set()
-        self._joining = asyncio.Lock()
+        self._changing = asyncio.Lock()
+        """Held by the operation that is changing the membership."""
+        self._is_leaving = False
         self._pending_work: tuple[Callable[[], None], asyncio.Future[None]] | None = None
         """Work to run before the next member starts, and the future that receives its result."""
 
@@ -121,25 +128,35 @@ class MembershipLifecycle:
             if record is None or self._keystore.is_locked:
                 if record is not None:
                     logger.warning("this manager is locked: run `docker swarm unlock`")
+                    self._board.set("lock", [Fault(FaultKind.MANAGER_LOCKED)])
                 self._locked, self._restarting = record, None
                 self._absent.set()
                 await self._changed.wait()
+                self._board.set("lock", [])
                 continue
             self._locked = None
             await self._run_member(record)
 
     def membership(self) -> Membership:
         """Return this node's swarm state, as shown by `docker info`."""
+        current = self._membership()
+        if self._is_leaving:
+            return replace(current, state=LocalState.LEAVING, is_manager=False, error="")
+        return current
+
+    def _membership(self) -> Membership:
         member = self.member
         if self._locked is not None:
             return Membership(LocalState.LOCKED, self._locked.node, address=self._locked.address)
-        if member is None:
+        if member is None and (self._config.data_root / state_file.FILE_NAME).exists():
             following = self._restarting
-            return Membership(LocalState.PENDING, following.node) if following else Membership()
+            return Membership(LocalState.PENDING, following.node if following else None)
+        if member is None:
+            return Membership(LocalState.JOINING) if self._changing.locked() else Membership()
         record = member.record
         state = LocalState.ACTIVE if member.is_ready else LocalState.PENDING
         if member.error:
-            state = LocalState.ERROR
+            state = LocalState.HELD if member.agent is None else LocalState.ERROR
         return Membership(
             state=state,
             node=record.node,
@@ -147,6 +164,8 @@ class MembershipLifecycle:
             address=record.address,
             managers=tuple(ManagerPeer(node, address) for node, address in record.managers),
             error=member.error or member.manager_error or member.address_error,
+            connection_error=member.connection_error,
+            is_manager_stopped=member.is_manager and member.manager is None,
         )
 
     async def wait_for_restart(self) -> None:
@@ -159,16 +178,17 @@ class MembershipLifecycle:
 
         Raises:
             FailedPreconditionError: If the node is already in a cluster, or cannot force a new one.
-            UnavailableError: If the node is locked or does not become ready in time.
+            UnavailableError: If the node does not become ready in time.
             ClusterError: See `Enrollment.create_cluster`.
         """
         if request.is_forced:
-            return await self._force_new_cluster(request)
-        async with self._enrolling():
-            node = self._enrollment.create_cluster(request)
-            self._changed.set()
-            await self._wait_until_ready(INIT_TIMEOUT_S)
-            return node
+            async with self._exclusively():
+                node = await self._force_new_cluster(request)
+        else:
+            async with self._enrolling():
+                node = self._enrollment.create_cluster(request)
+        await self._wait_until_ready(INIT_TIMEOUT_S)
+        return node
 
     async def join(self, request: JoinRequest) -> None:
         """Join an existing cluster and wait until this node is ready.
@@ -181,8 +201,7 @@ class MembershipLifecycle:
         """
         async with self._enrolling():
             await self._enrollment.join_cluster(request)
-            self._changed.set()
-            await self._wait_until_ready(JOIN_TIMEOUT_S)
+        await self._wait_until_ready(JOIN_TIMEOUT_S)
 
     async def restore(self, request: RestoreRequest) -> NodeId:
         """Restore a manager from a backup, wait until it is ready, and return its node ID.
@@ -193,16 +212,28 @@ class MembershipLifecycle:
         """
         async with self._enrolling():
             node = await asyncio.to_thread(self._enrollment.restore, request)
-            self._changed.set()
-            await self._wait_until_ready(INIT_TIMEOUT_S)
-            return node
+        await self._wait_until_ready(INIT_TIMEOUT_S)
+        return node
 
     async def leave(self) -> None:
-        """Stop all tasks and delete the membership. Also works on a locked manager."""
+        """Stop all tasks and delete the membership. Also works on a locked manager.
+
+        Raises:
+            NodeRoleError: If another change of the membership is in progress.
+        """
+        async with self._exclusively():
+            self._is_leaving = True
+            try:
+                await self._leave()
+            finally:
+                self._is_leaving = False
+                self._changed.set()  # after a failure, the member is only partly running
+
+    async def _leave(self) -> None:
         if self._locked is not None:
             self._enrollment.discard_identity(self._locked)
             self._changed.set()
-        if self._locked is not None or self._restarting is not None:
+        if (self._config.data_root / state_file.FILE_NAME).exists():
             await self.present.wait()
         member = self.member
         if member is None:
@@ -241,7 +272,7 @@ class MembershipLifecycle:
         record = stored
         with contextlib.suppress(InvalidArgumentError):  # `_follow_addresses` reports it
             record = addresses.follow(stored, node_addresses())
-        member = self._new_member(record, self._keystore, self._changed.set)
+        member = self._new_member(record, self._keystore, self._restart_member)
         if record != stored:
             member.save_record()
         self.member, self._restarting = member, None
@@ -261,13 +292,8 @@ class MembershipLifecycle:
 
     async def _force_new_cluster(self, request: InitRequest) -> NodeId:
         member = self.member
-        if self._locked is not None:
-            raise UnavailableError(LOCKED)
         if member is None or not member.is_manager:
-            raise FailedPreconditionError(
-                "--force-new-cluster requires a manager that has lost quorum, and this node "
-                "is not a manager"
-            )
+            raise FailedPreconditionError(NOTHING_TO_RECOVER)
         if member.manager is not None and await member.manager.has_quorum_with_peers():
             raise FailedPreconditionError(
                 "--force-new-cluster is not needed, because a majority of managers is "
@@ -279,7 +305,6 @@ class MembershipLifecycle:
         await self._run_while_stopped(
             partial(force_new_cluster, self._keystore, record, self._clock())
         )
-        await self._wait_until_ready(INIT_TIMEOUT_S)
         return record.node
 
     async def _run_while_stopped(self, work: Callable[[], None]) -> None:
@@ -306,14 +331,27 @@ class MembershipLifecycle:
                     record.address,
                     record.data_address,
                 )
-                self._changed.set()  # the restart picks up the addresses, even if the disk is full
+                self._restart_member()  # it picks up the addresses, even if the disk is full
 
     @contextlib.asynccontextmanager
     async def _enrolling(self) -> AsyncGenerator[None]:
-        if self.member is not None or self._joining.locked():
+        """Let the block create a membership, and then start its member."""
+        if self.membership().state is not LocalState.INACTIVE:
             raise FailedPreconditionError(ALREADY_IN_SWARM)
-        async with self._joining:
+        async with self._exclusively():
             yield
+        self._changed.set()
+
+    @contextlib.asynccontextmanager
+    async def _exclusively(self) -> AsyncGenerator[None]:
+        if self._changing.locked():
+            raise NodeRoleError(BUSY)
+        async with self._changing:
+            yield
+
+    def _restart_member(self) -> None:
+        if not self._is_leaving:  # a new member would start the tasks again
+            self._changed.set()
 
     def _gateway_pool_conflict(self, member: ClusterMember) -> str:
         """Return an error message if a host network overlaps the gateway pool, or else ""."""

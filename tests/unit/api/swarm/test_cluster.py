@@ -9,7 +9,7 @@ import pytest
 from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.node_context import LocalState, Membership
 from cluster.api.docker_json.cluster import check_forced_init
-from cluster.api.swarm.cluster import leave_warning
+from cluster.api.http.node_states import leave_warning
 from cluster.ca.unlock_keys import KEY_BYTES, parse_unlock_key
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability

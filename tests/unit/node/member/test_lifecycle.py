@@ -1,0 +1,217 @@
+"""The states that a membership passes through, and races between the operations that change it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import cast
+
+import pytest
+
+from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
+from cluster.api.backend.node_context import ActiveState, EngineInfo, LocalState
+from cluster.api.docker_json.cluster import membership_view
+from cluster.api.http.errors import NodeRoleError
+from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
+from cluster.model.errors import FailedPreconditionError
+from cluster.model.health import Fault, FaultBoard, FaultKind
+from cluster.node.member import lifecycle
+from cluster.node.member.cluster_member import ClusterMember
+from cluster.node.member.lifecycle import MembershipLifecycle
+from cluster.node.storage import state_file
+from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.keystore import KeyStore
+from cluster.node.storage.state_file import MembershipRecord
+from tests.unit.dispatch.control_plane import World
+from tests.unit.free_port import free_port
+from tests.unit.polling import wait_until
+
+
+def now() -> float:
+    return datetime.now(UTC).timestamp()
+
+
+@dataclass
+class FakeMember:
+    """A `ClusterMember` without components, whose `leave` waits for `may_leave`."""
+
+    record: MembershipRecord
+    restart: Callable[[], None]
+    agent: SimpleNamespace | None = field(default_factory=lambda: SimpleNamespace(gateway_pool=""))
+    manager: object = None
+    is_manager: bool = False
+    is_ready: bool = True
+    error: str = ""
+    manager_error: str = ""
+    address_error: str = ""
+    connection_error: str = ""
+    is_saved: bool = False
+    started: asyncio.Event = field(default_factory=asyncio.Event)
+    may_leave: asyncio.Event = field(default_factory=asyncio.Event)
+
+    async def run(self) -> None:
+        self.started.set()
+
+    async def wait_until_ready(self) -> None:
+        await self.started.wait()
+
+    async def leave(self) -> None:
+        await self.may_leave.wait()
+
+    async def close(self) -> None:
+        return
+
+    async def set_address_error(self, reason: str, *, is_cut_off: bool) -> None:
+        del reason, is_cut_off
+
+    def save_record(self) -> None:
+        self.is_saved = True
+
+
+class Daemon:
+    """A lifecycle with real files and fake members."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.members: list[FakeMember] = []
+        self.board = FaultBoard()
+        self._running: asyncio.Task[None] | None = None
+        self.lifecycle = self._new_lifecycle()
+
+    @property
+    def state(self) -> LocalState | ActiveState:
+        return self.lifecycle.membership().exact_state
+
+    def start(self) -> None:
+        self.lifecycle = self._new_lifecycle()
+        self._running = asyncio.create_task(self.lifecycle.run())  # noqa: TID251
+
+    async def stop(self) -> None:
+        assert self._running is not None
+        self._running.cancel()
+        await asyncio.wait([self._running])
+
+    async def init(self) -> None:
+        listen = f"127.0.0.1:{free_port()}"
+        await self.lifecycle.init(InitRequest(listen, data_path_port=free_port()))
+
+    def _new_lifecycle(self) -> MembershipLifecycle:
+        config = NodeConfig(data_root=self.root, run_root=self.root, gossip_port=free_port())
+        engine = EngineInfo("engine", "n1", "1.0.0")
+        return MembershipLifecycle(
+            config, engine, self._new_member, now, Random(1), board=self.board
+        )
+
+    def _new_member(
+        self, record: MembershipRecord, _keystore: KeyStore, restart: Callable[[], None]
+    ) -> ClusterMember:
+        self.members.append(FakeMember(record, restart))
+        return cast("ClusterMember", self.members[-1])
+
+
+@pytest.fixture
+async def daemon(tmp_path: Path) -> AsyncGenerator[Daemon]:
+    made = Daemon(tmp_path)
+    made.start()
+    yield made
+    await made.stop()
+
+
+async def test_state_follows_the_member(daemon: Daemon) -> None:
+    await daemon.init()
+    (member,) = daemon.members
+    steps: list[tuple[dict[str, object], LocalState | ActiveState]] = [
+        ({}, ActiveState.WORKER),
+        ({"connection_error": "the certificate expired"}, ActiveState.DISCONNECTED),
+        ({"is_manager": True, "manager": object(), "is_ready": False}, LocalState.PENDING),
+        ({"is_ready": True}, ActiveState.NO_QUORUM),
+        ({"connection_error": ""}, ActiveState.MANAGER),
+        ({"manager": None, "manager_error": "the disk is full"}, ActiveState.MANAGER_STOPPED),
+        ({"error": "removed"}, LocalState.ERROR),
+        ({"agent": None}, LocalState.HELD),
+    ]
+    for changes, expected in steps:
+        vars(member).update(changes)
+        assert daemon.state is expected
+        cause = member.error or member.manager_error or member.connection_error
+        assert membership_view(daemon.lifecycle.membership())["Error"] == cause
+
+
+async def test_member_is_pending_before_its_file_is_read(daemon: Daemon) -> None:
+    await daemon.init()
+    await daemon.stop()
+    daemon.start()
+    assert daemon.state is LocalState.PENDING
+    with pytest.raises(FailedPreconditionError, match="already part of a swarm"):
+        await daemon.init()
+
+
+async def test_locked_manager_is_a_fault_and_keeps_its_membership(daemon: Daemon) -> None:
+    await daemon.init()
+    await daemon.stop()
+    key = b"k" * KEY_BYTES
+    KeyStore(daemon.root).lock_with(key)
+    daemon.start()
+    await wait_until(lambda: daemon.state is LocalState.LOCKED)
+    assert daemon.board.current() == (Fault(FaultKind.MANAGER_LOCKED),)
+    with pytest.raises(FailedPreconditionError, match="already part of a swarm"):
+        await daemon.init()
+    await daemon.lifecycle.unlock(format_unlock_key(key))
+    assert daemon.board.current() == ()
+
+
+async def test_join_in_progress_excludes_other_changes(daemon: Daemon, tmp_path: Path) -> None:
+    token = World(tmp_path / "world", now).cluster.join_tokens.worker
+    connections: list[asyncio.StreamWriter] = []
+    silent = await asyncio.start_server(lambda _, it: connections.append(it), "127.0.0.1", 0)
+    request = JoinRequest((f"127.0.0.1:{silent.sockets[0].getsockname()[1]}",), token)
+    joining = asyncio.create_task(daemon.lifecycle.join(request))  # noqa: TID251
+    await wait_until(lambda: connections)
+    assert daemon.state is LocalState.JOINING
+    restore = daemon.lifecycle.restore(RestoreRequest(b"", ""))
+    for other in (daemon.init(), daemon.lifecycle.join(request), restore):
+        with pytest.raises(FailedPreconditionError, match="already part of a swarm"):
+            await other
+    with pytest.raises(NodeRoleError, match="Try again"):
+        await daemon.lifecycle.leave()
+    joining.cancel()
+    await asyncio.wait([joining])
+    connections[0].close()
+    silent.close()
+    assert daemon.lifecycle.membership().state is LocalState.INACTIVE
+
+
+async def test_leaving_member_is_neither_restarted_nor_recovered(daemon: Daemon) -> None:
+    await daemon.init()
+    (member,) = daemon.members
+    member.is_manager = True
+    leaving = asyncio.create_task(daemon.lifecycle.leave())  # noqa: TID251
+    await wait_until(lambda: daemon.state is LocalState.LEAVING)
+    member.restart()
+    for other in (daemon.lifecycle.leave(), daemon.lifecycle.init(InitRequest(is_forced=True))):
+        with pytest.raises(NodeRoleError, match="Try again"):
+            await other
+    for _ in range(20):  # a restart takes a few iterations of the event loop
+        await asyncio.sleep(0)
+    member.may_leave.set()
+    await leaving
+    assert (daemon.state, len(daemon.members)) == (LocalState.INACTIVE, 1)
+    assert state_file.load(daemon.root) is None
+
+
+async def test_member_is_built_with_the_current_address(
+    daemon: Daemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await daemon.init()
+    await daemon.stop()
+    old = replace(daemon.members[0].record, address="192.0.2.1", device="eth0")
+    state_file.save(daemon.root, old)
+    monkeypatch.setattr(lifecycle, "node_addresses", lambda: {"eth0": ("192.0.2.2",)})
+    daemon.start()
+    await wait_until(lambda: len(daemon.members) == 2)
+    assert (daemon.members[1].record.address, daemon.members[1].is_saved) == ("192.0.2.2", True)
