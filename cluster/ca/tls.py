@@ -100,16 +100,17 @@ def tls_contexts(directory: CertificateDirectory, cluster: ClusterId) -> TlsCont
     return contexts
 
 
-def joining_context(ca_certificate: bytes) -> ssl.SSLContext:
+def joining_context(ca_certificate: bytes, cluster: ClusterId | None = None) -> ssl.SSLContext:
     """Return the client context for a joining node, which has no certificate yet.
 
     The node does not know the manager's ID, so the context accepts any manager certificate that is
-    signed by `ca_certificate`, the PEM root pinned by the join token.
+    signed by `ca_certificate`, the PEM root pinned by the join token. A member that looks for its
+    managers also passes its `cluster`.
     """
     context = _client_context(ALPN_HTTP)
     context.check_hostname = False
     context.load_verify_locations(cadata=ca_certificate.decode("ascii"))
-    context.sslobject_class = _checking(lambda peer: _check_manager(peer, None))
+    context.sslobject_class = _checking(lambda peer: _check_manager(peer, cluster))
     return context
 
 

@@ -21,6 +21,7 @@ from cluster.ca.certificates import (
     canonical_pem_untrusted,
     certificate_digest_untrusted,
     is_key_of,
+    read_identity_untrusted,
     verify_untrusted,
 )
 from cluster.ca.errors import CertificateError
@@ -34,7 +35,7 @@ from cluster.dispatch.http_client import (
     call,
     http_session,
 )
-from cluster.dispatch.messages import MalformedMessageError, Registration
+from cluster.dispatch.messages import MalformedMessageError, ManagerAddress, Registration
 from cluster.dispatch.requests import (
     CA_PATH,
     JOIN_PATH,
@@ -44,10 +45,12 @@ from cluster.dispatch.requests import (
 )
 from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.host_port import host_port, split_host_port
+from cluster.model.ids import ClusterId
 from cluster.model.node import Availability
 
 DEFAULT_PORT = 2377
 REQUEST_TIMEOUT_S = 30.0
+HANDSHAKE_TIMEOUT_S = 10.0
 SLOW_S = 2.0
 """Duration after which a failed attempt is blamed on overload, if the manager was reachable."""
 BACKOFFS_S = (0.0, 2.0, 4.0, 8.0, 16.0)
@@ -107,6 +110,35 @@ async def join(
                 else:
                     return _checked(address, response, request, parsed, clock())
     raise UnavailableError("; ".join(errors.values()) or "no manager address was given")
+
+
+async def find_manager(addresses: Sequence[str], ca: bytes, cluster: ClusterId) -> ManagerAddress:
+    """Return the first of the servers that proves to be a manager of `cluster`.
+
+    Args:
+        addresses: The servers to try in order, each as `host[:port]`.
+        ca: The PEM root certificates that this node trusts.
+        cluster: This node's cluster.
+
+    Raises:
+        InvalidArgumentError: If an address is invalid.
+        UnavailableError: If none is such a manager.
+    """
+    errors: list[str] = []
+    for address in map(with_port, addresses):
+        try:
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                context = joining_context(ca, cluster)
+                _, writer = await asyncio.open_connection(*split_host_port(address), ssl=context)
+        except OSError as error:
+            errors.append(
+                f"no manager of that swarm responds at {address}: {str(error) or 'timed out'}"
+            )
+            continue
+        certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        writer.transport.abort()
+        return ManagerAddress(read_identity_untrusted(certificate).node, address)
+    raise UnavailableError("; ".join(errors))
 
 
 def with_port(address: str) -> str:

@@ -85,9 +85,11 @@ class MembershipControl(NodeContext, Protocol):
     async def swarm_join(self, request: JoinRequest) -> None:
         """Join a cluster through one of the given managers, and wait until the node is admitted.
 
+        A member of that cluster keeps its identity, and only stores the addresses in the request.
+
         Raises:
             InvalidArgumentError: If the token or an address is invalid.
-            FailedPreconditionError: If this node is already in a cluster.
+            FailedPreconditionError: If this node is in another cluster.
             UnavailableError: If no manager responded in time. The join continues in the background.
         """
         ...

@@ -113,8 +113,8 @@ def read_init(body: Json) -> InitRequest:
     )
 
 
-def read_join(body: Json) -> JoinRequest:
-    """Parse and validate the body of `POST /swarm/join`.
+def read_join(body: Json, *, is_member: bool = False) -> JoinRequest:
+    """Parse and validate the body of `POST /swarm/join`. A member needs no token.
 
     Raises:
         InvalidArgumentError: If the join token or the manager addresses are missing, or a value is
@@ -125,7 +125,7 @@ def read_join(body: Json) -> JoinRequest:
     if not remotes:
         raise InvalidArgumentError("at least 1 RemoteAddr is required to join")
     token = request.text("JoinToken")
-    if not token:
+    if not token and not is_member:
         raise InvalidArgumentError(
             f"{_INVALID}A valid join token is necessary to join this cluster"
         )

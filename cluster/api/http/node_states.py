@@ -78,7 +78,9 @@ RECOVER = Rule(
     "{error}",
     {_LOCKED: errors.LOCKED, **dict.fromkeys(_WORKERS, errors.NOTHING_TO_RECOVER)},
 )
-JOIN = Rule({"POST": "/swarm/join"}, [_INACTIVE], errors.ALREADY_IN_SWARM)
+JOIN = Rule(
+    {"POST": "/swarm/join"}, [_INACTIVE, *_SEARCHING, LocalState.HELD], errors.ALREADY_IN_SWARM
+)
 LEAVE = Rule(
     {"POST": "/swarm/leave"},
     [*_WORKERS, LocalState.ERROR],

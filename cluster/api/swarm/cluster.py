@@ -116,12 +116,13 @@ async def _enable_autolock(backend: StoreAndMembership) -> None:
 
 @routes.post("/swarm/join")
 async def join(backend: StoreAndMembership, request: web.Request) -> web.Response:
-    """Handle `POST /swarm/join`: join an existing cluster.
+    """Handle `POST /swarm/join`: join an existing cluster, or find its managers again.
 
     Raises:
-        NodeRoleError: If the node is already in a cluster or cannot join in its current state.
+        NodeRoleError: If the node is in another cluster or cannot join in its current state.
     """
-    parsed = read_join(await read_body_untrusted(request))
+    body = await read_body_untrusted(request)
+    parsed = read_join(body, is_member=backend.membership().node is not None)
     try:
         await backend.swarm_join(parsed)
     except FailedPreconditionError as error:

@@ -250,7 +250,7 @@ def init(
 @click.argument("remote", metavar="HOST[:PORT]", help="Address of a manager.")
 @click.option(
     "--token",
-    required=True,
+    default="",
     envvar="HIVEWIRE_JOIN_TOKEN",
     show_envvar=True,
     help="Join token from `hivewire swarm join-token`, or - to read it from standard input.",
@@ -274,7 +274,8 @@ def join(
 ) -> None:
     """Join a swarm as a worker or manager.
 
-    The token determines the role.
+    The token determines the role. A member that has lost its managers needs no token: it keeps its
+    identity and role, and reconnects at the given address.
     """
     daemon = client()
     secret = sys.stdin.readline().strip() if token == "-" else token  # noqa: S105

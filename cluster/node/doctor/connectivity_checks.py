@@ -122,7 +122,10 @@ def diagnose_session(session: ClientStats) -> CheckResult:
         return "managers", Severity.OK, "connected to a manager"
     if not session.last_error:
         return "managers", Severity.OK, "connecting to a manager"
-    text = f"not connected to any manager; existing tasks keep running: {session.last_error}"
+    text = (
+        f"not connected to any manager; existing tasks keep running: {session.last_error}. If the "
+        "managers' addresses have changed, run `hivewire swarm join ADDRESS` with a new one"
+    )
     return "managers", Severity.ERROR, text
 
 

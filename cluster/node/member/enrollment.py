@@ -17,9 +17,14 @@ from cluster.api.backend.node_context import EngineInfo
 from cluster.ca.certificates import CertificateRequest, issue, new_request, new_root_ca
 from cluster.ca.files import Credentials
 from cluster.consensus.errors import StorageError
-from cluster.dispatch.join import join, with_port
+from cluster.dispatch.join import find_manager, join, with_port
 from cluster.dispatch.messages import Registration
-from cluster.model.errors import FailedPreconditionError, ForbiddenError, InvalidArgumentError
+from cluster.model.errors import (
+    FailedPreconditionError,
+    ForbiddenError,
+    InvalidArgumentError,
+    UnavailableError,
+)
 from cluster.model.host_port import host_port, split_host_port
 from cluster.model.ids import NodeId
 from cluster.model.node import ENCRYPTION_NEEDS, ROOTLESS_IPV6, Feature, NodeDescription, Role
@@ -200,6 +205,33 @@ class Enrollment:
                 ),
             ),
         )
+
+    async def rejoin(self, record: MembershipRecord, request: JoinRequest) -> MembershipRecord:
+        """Return a member's record with the manager and the addresses that `request` names.
+
+        The node's root certificates authenticate the manager, so the token is not used.
+
+        Raises:
+            InvalidArgumentError: If an address is invalid.
+            FailedPreconditionError: If no manager of this node's cluster responds.
+        """
+        interfaces = node_addresses()
+        if not request.advertise_address:
+            record = addresses.follow(record, interfaces)
+        own = InitRequest(
+            request.listen_address, request.advertise_address, request.data_path_address
+        )
+        moved = addresses.move(record, own, interfaces)
+        credentials, _ = self._certificates.load_at_any_time()
+        try:
+            found = await find_manager(request.remote_addresses, credentials.ca, record.cluster)
+        except UnavailableError as error:
+            raise FailedPreconditionError(
+                f"This node is already part of a swarm, and {error}"
+            ) from error
+        managers = dict(record.managers) | {found.node: found.address}
+        names = dict.fromkeys([found.address, *filter(addresses.is_dns_name, record.names)])
+        return replace(moved, managers=tuple(managers.items()), names=tuple(names))
 
     def restore(self, request: RestoreRequest) -> NodeId:
         """Restore a manager from a backup as the cluster's only manager, and return its node ID.

@@ -191,16 +191,23 @@ class MembershipLifecycle:
         return node
 
     async def join(self, request: JoinRequest) -> None:
-        """Join an existing cluster and wait until this node is ready.
+        """Join an existing cluster, or find its managers again, and wait until this node is ready.
 
         Raises:
-            FailedPreconditionError: If the node is already in a cluster.
+            FailedPreconditionError: If the node is in another cluster.
             UnavailableError: If the node is not ready in time. The join continues in the
                 background.
             ClusterError: See `Enrollment.join_cluster`.
         """
-        async with self._enrolling():
-            await self._enrollment.join_cluster(request)
+        if (member := self.member) is None:
+            async with self._enrolling():
+                await self._enrollment.join_cluster(request)
+        else:
+            async with self._exclusively():
+                record = await self._enrollment.rejoin(member.record, request)
+                await self._run_while_stopped(
+                    partial(state_file.save, self._config.data_root, record)
+                )
         await self._wait_until_ready(JOIN_TIMEOUT_S)
 
     async def restore(self, request: RestoreRequest) -> NodeId:

@@ -40,7 +40,10 @@ class MembershipRecord:
     managers: tuple[tuple[NodeId, str], ...]
     """The last known managers, as (node ID, `host:port`) pairs."""
     names: tuple[str, ...] = ()
-    """The `name:port` addresses given to `swarm join`, used to find managers that have moved."""
+    """The `host:port` addresses at which to look for managers that have moved.
+
+    These are the DNS names given to `swarm join`, and the address of its last use on a member.
+    """
 
     @property
     def is_behind_nat(self) -> bool:

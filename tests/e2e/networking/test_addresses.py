@@ -1,4 +1,4 @@
-"""A cluster recovers automatically when nodes, even all managers, restart with new addresses."""
+"""A cluster recovers when nodes, even all of them, get new addresses."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import pytest
 
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
+from cluster.model.errors import ClusterError
 from tests.e2e.lab import (
     api_of,
     create_web,
@@ -25,7 +26,9 @@ from tests.e2e.lab import (
     supervisor_of,
     wait_until,
 )
+from tests.e2e.networking.test_encryption import encrypted_ingress
 from tests.e2e.test_backup import serves
+from tests.e2e.test_failures import replace_address
 from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.recovery import assert_recovered
 
@@ -96,3 +99,51 @@ def test_cluster_recovers_through_dns_name_when_all_nodes_change_address(tmp_pat
         hosts.write_text("198.18.0.41 hive.test\n")
         move(layout, layout.nodes)
         assert_recovered(layout)
+
+
+def test_encrypted_cluster_recovers_when_running_nodes_change_address() -> None:
+    """First the worker moves, then the only manager, and then both at once."""
+    with local_cluster(short_directory(), managers=1, workers=1) as layout:
+        api, worker = api_of(layout, "m1"), api_of(layout, "w1")
+        encrypted_ingress(api)
+        identities = {node.id for node in api.nodes().values()}
+
+        def wait_for_address(name: str, address: str) -> None:
+            wait_until(
+                f"{name} has registered {address}",
+                lambda: json.loads(api.call("GET", f"/nodes/{name}"))["Status"]["Addr"] == address,
+            )
+
+        for name, new in (("w1", "198.18.0.42"), ("m1", "198.18.0.41")):
+            replace_address(layout, name, layout.node(name).address, new)
+            wait_for_address(name, new)
+            assert_recovered(layout)
+        join_request = {"RemoteAddrs": ["198.18.0.51"]}
+        with pytest.raises(ClusterError, match="already part of a swarm"):
+            worker.call("POST", "/swarm/join", join_request)
+
+        replace_address(layout, "w1", "198.18.0.42", "198.18.0.52")
+        replace_address(layout, "m1", "198.18.0.41", "198.18.0.51")
+        wait_for_address("m1", "198.18.0.51")
+        wait_until(
+            "doctor names the remedy",
+            lambda: b"hivewire swarm join" in worker.call("GET", "/hivewire/doctor"),
+        )
+        worker.call("POST", "/swarm/join", join_request)
+        wait_for_address("w1", "198.18.0.52")
+        assert_recovered(layout)
+        assert {node.id for node in api.nodes().values()} == identities
+
+
+def test_manager_runs_tasks_without_reaching_its_advertised_address() -> None:
+    with local_cluster(short_directory(), managers=1, workers=0) as layout:
+        api = api_of(layout, "m1")
+        for listen, advertised in (
+            ("0.0.0.0:2377", "198.18.0.77"),
+            ("0.0.0.0:2477", "127.0.0.1:2377"),
+        ):
+            api.call("POST", "/swarm/leave?force=1")
+            api.call("POST", "/swarm/init", {"ListenAddr": listen, "AdvertiseAddr": advertised})
+            create_web(api, replicas=1, port=0)
+            assert states(api) == {"m1": "ready"}
+            assert api.call("GET", "/hivewire/nodes/m1/_ping") == b"OK"

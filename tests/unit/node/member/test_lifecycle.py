@@ -20,6 +20,7 @@ from cluster.api.http.errors import NodeRoleError
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.health import Fault, FaultBoard, FaultKind
+from cluster.model.node import Role
 from cluster.node.member import lifecycle
 from cluster.node.member.cluster_member import ClusterMember
 from cluster.node.member.lifecycle import MembershipLifecycle
@@ -27,7 +28,7 @@ from cluster.node.storage import state_file
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
-from tests.unit.dispatch.control_plane import World
+from tests.unit.dispatch.control_plane import Manager, World, running
 from tests.unit.free_port import free_port
 from tests.unit.polling import wait_until
 
@@ -215,3 +216,31 @@ async def test_member_is_built_with_the_current_address(
     daemon.start()
     await wait_until(lambda: len(daemon.members) == 2)
     assert (daemon.members[1].record.address, daemon.members[1].is_saved) == ("192.0.2.2", True)
+
+
+async def test_join_on_a_member_accepts_only_a_manager_of_its_cluster(
+    daemon: Daemon, tmp_path: Path
+) -> None:
+    world = World(tmp_path / "world", now)
+    world.cluster = replace(world.cluster, data_path_port=free_port())
+    async with running(Manager(world)) as first:
+        await daemon.lifecycle.join(JoinRequest((first.address,), world.cluster.join_tokens.worker))
+    before = daemon.members[0].record
+
+    foreign = World(tmp_path / "foreign", now, seed=1)
+    same_ca = World(tmp_path / "same-ca", now, seed=2)
+    same_ca.cluster = replace(world.cluster, id=same_ca.cluster.id)
+    worker = Manager(world)
+    worker.contexts = world.certify(Role.WORKER).contexts()
+    for impostor in (Manager(foreign), Manager(same_ca), worker):
+        async with running(impostor):
+            request = JoinRequest((impostor.address,), impostor.world.cluster.join_tokens.worker)
+            with pytest.raises(FailedPreconditionError, match="already part of a swarm"):
+                await daemon.lifecycle.join(request)
+    assert state_file.load(daemon.root) == before
+
+    async with running(Manager(world)) as moved:
+        await daemon.lifecycle.join(JoinRequest((f"127.0.0.1:{free_port()}", moved.address), ""))
+    managers = (*before.managers, (moved.node, moved.address))
+    expected = replace(before, managers=managers, names=(moved.address,))
+    assert state_file.load(daemon.root) == daemon.members[-1].record == expected
