@@ -82,13 +82,13 @@ def assert_recovered(
     )
 
 
-def _manager(cluster: Layout | Lab, without: Collection[str]) -> Api | None:
+def _manager(cluster: Layout | Lab, without: Collection[str]) -> Api:
     for name in [node.name for node in cluster.nodes if node.name not in without]:
         api = cluster[name].api if isinstance(cluster, Lab) else api_of(cluster, name)
         with suppress(ClusterError, OSError):
             if json.loads(api.call("GET", "/info"))["Swarm"]["ControlAvailable"]:
                 return api
-    return None
+    raise ClusterError("no node is an active manager")
 
 
 def _addresses(api: Api, without: Collection[str]) -> Mapping[str, str]:

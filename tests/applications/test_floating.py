@@ -19,6 +19,7 @@ from tests.applications.floating import ADDRESS, has_address, responds, wait_for
 from tests.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, run, running_lab
 from tests.applications.paths import ServicePath, deploy, wait_until_balanced
 from tests.e2e.lab import wait_until
+from tests.recovery import assert_recovered
 
 pytestmark = pytest.mark.timeout(600)
 ADDRESS6 = f"{IPV6_PREFIX}50"
@@ -213,6 +214,7 @@ def test_address_moves_after_power_cut_without_manager(lab: Lab, address: str) -
     holder.power_on()
     add_ipv6(holder)
     assert settled(lab, address)[0] is standby
+    assert_recovered(lab)
 
 
 def test_leave_hands_over_and_removal_releases(lab: Lab) -> None:

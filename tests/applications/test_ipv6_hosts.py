@@ -32,6 +32,7 @@ from tests.applications.lab import (
     running_lab,
 )
 from tests.e2e.lab import wait_until
+from tests.recovery import assert_recovered
 from tests.unit.dataplane.ingress.authority import authority
 
 pytestmark = pytest.mark.timeout(600)
@@ -243,6 +244,7 @@ def test_cluster_survives_power_cut_of_a_manager(lab: Lab) -> None:
     lab["m1"].power_on()
     wait_for_managers(lab["m1"])
     wait_for_replicas(lab["m2"], 3)
+    assert_recovered(lab)
 
 
 def test_manager_follows_its_new_address(lab: Lab) -> None:
@@ -257,6 +259,7 @@ def test_manager_follows_its_new_address(lab: Lab) -> None:
     wait_until("the managers know the new address", is_known, seconds=WAIT_S)
     wait_for_managers(lab["m1"])
     wait_for_replicas(node, 3)
+    assert_recovered(lab)
 
 
 def test_backup_is_restored_at_another_address(lab: Lab, tmp_path: Path) -> None:
@@ -275,3 +278,4 @@ def test_backup_is_restored_at_another_address(lab: Lab, tmp_path: Path) -> None
     assert lab["m3"].address in node.hivewire(
         "node inspect " + lab["m3"].hivewire("info --format {{.Swarm.NodeID}}")
     )
+    assert_recovered(lab, without=["m1"])

@@ -12,6 +12,7 @@ import pytest
 
 from tests.applications.lab import Lab, Node, TaskRow, running_lab
 from tests.e2e.lab import wait_until
+from tests.recovery import assert_recovered
 
 pytestmark = pytest.mark.timeout(300)
 STACK = """
@@ -69,6 +70,7 @@ def check_planned_restart(lab: Lab, node: Node, entry: Node) -> None:
     wait_for_state(lab["m1"], "ready", *(it.name for it in lab.nodes))
     wait_until("all replicas answer", lambda: replicas_reached(entry) == 3)
     assert all_tasks(lab) == before
+    assert_recovered(lab)
 
 
 @pytest.mark.parametrize("name", ["w1", "m1"])
@@ -103,6 +105,7 @@ def test_tasks_are_kept_when_all_nodes_are_partitioned(lab: Lab) -> None:
         node.reconnect()
     wait_until("the same tasks run", lambda: all_tasks(lab) == before, seconds=60)
     wait_for_state(m1, "ready", "w1", "w2")
+    assert_recovered(lab)
 
 
 def test_replicas_stay_spread_when_workers_boot_late(lab: Lab) -> None:
@@ -117,6 +120,7 @@ def test_replicas_stay_spread_when_workers_boot_late(lab: Lab) -> None:
     lab["w1"].power_on()
     wait_until("w1 reports", lambda: old.isdisjoint(it.id for it in m1.wait_running("web", 3)))
     assert {task.node for task in m1.wait_running("web", 3)} == {"m1", "w1", "w2"}
+    assert_recovered(lab)
 
 
 def test_stack_is_removed_and_replica_replaced_while_a_node_is_down(lab: Lab) -> None:
@@ -138,6 +142,7 @@ def test_stack_is_removed_and_replica_replaced_while_a_node_is_down(lab: Lab) ->
     assert len(w1.docker("ps -q -f name=shop_db").split()) == 1
     wait_until("the old replica stops", lambda: not w1.docker("ps -q -f name=web"))
     assert "Traceback" not in w1.log.read_text()
+    assert_recovered(lab)
 
 
 @pytest.fixture(scope="module")
@@ -176,3 +181,4 @@ def test_late_node_keeps_its_task_after_a_loss_of_quorum(lab: Lab) -> None:
     lab["w1"].reconnect()
     wait_for_state(m1, "ready", "w1")
     assert m1.tasks("single") == before
+    assert_recovered(lab)

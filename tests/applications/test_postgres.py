@@ -25,6 +25,7 @@ from tests.applications.images import POSTGRES
 from tests.applications.lab import CONVERGENCE_TIMEOUT_S, Lab, Node, running_lab
 from tests.e2e.lab import wait_until
 from tests.prerequisites import program, requires
+from tests.recovery import assert_recovered
 
 MINUTES = float(os.environ.get("HIVEWIRE_MINUTES", "0"))
 SEED = int(os.environ.get("HIVEWIRE_SEED") or random.getrandbits(32))
@@ -221,6 +222,7 @@ def play_and_check(database: Database, round_: Round, rng: random.Random) -> Non
         "recovered_s=%.0f rows=%d servers=%d",
         *(time.monotonic() - ended_at, len(database.committed), len(database.servers)),
     )
+    assert_recovered(lab)
 
 
 def is_settled(manager: Node) -> bool:

@@ -10,6 +10,7 @@ from tests.applications.images import NGINX
 from tests.applications.lab import Lab, running_lab
 from tests.applications.load import get
 from tests.e2e.lab import wait_until
+from tests.recovery import assert_recovered
 
 
 @pytest.fixture(scope="module")
@@ -33,3 +34,4 @@ def test_new_task_image_and_volume_survive_a_power_cut(lab: Lab) -> None:
         worker.power_on()
         assert worker.run(checksums) == before
         wait_until("nginx answers", lambda: get(manager.address, 8080), seconds=90)
+    assert_recovered(lab)

@@ -10,6 +10,7 @@ import pytest
 
 from tests.applications.lab import Lab, Node, running_lab
 from tests.e2e.lab import wait_until
+from tests.recovery import assert_recovered
 
 PORTS = {"digest": 8081, "tag": 8082, "single": 8083}
 
@@ -72,6 +73,7 @@ def test_crashed_task_restarts_in_place_without_a_quorum(lab: Lab) -> None:
     lab["m2"].reconnect()
     wait_until("the managers replace the task", lambda: answers(m1, "single"), seconds=60)
     assert [name for name in PORTS if m1.wait_running(name, 1) != before[name]] == ["single"]
+    assert_recovered(lab)
 
 
 def test_rebooted_worker_starts_its_tasks_without_a_manager(lab: Lab) -> None:
@@ -89,6 +91,7 @@ def test_rebooted_worker_starts_its_tasks_without_a_manager(lab: Lab) -> None:
         "each service has one container",
         lambda: sum(len(node.docker("ps --quiet").split()) for node in lab.nodes) == len(PORTS),
     )
+    assert_recovered(lab)
 
 
 def test_stack_sets_shm_size(lab: Lab, tmp_path: Path) -> None:

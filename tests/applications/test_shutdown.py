@@ -12,6 +12,7 @@ from tests.applications.images import NGINX
 from tests.applications.lab import Lab, Node, running_lab
 from tests.applications.load import get, http_load
 from tests.e2e.lab import wait_until
+from tests.recovery import assert_recovered
 
 pytestmark = pytest.mark.timeout(600)
 PORT = 8080
@@ -63,6 +64,7 @@ def test_replicas_run_and_are_spread_after_all_nodes_reboot(lab: Lab, parallelis
     wait_until_back(m1, m3)
     assert placement(m1, "web", 3) == ["m1", "m2", "m3"]
     assert {task.state for task in m1.tasks("web") if task.id in before} <= {"shutdown", "running"}
+    assert_recovered(lab)
 
 
 @pytest.mark.smoke
@@ -73,6 +75,7 @@ def test_rolling_reboot_fails_no_request(lab: Lab) -> None:
             wait_until_back(entry, node)
             entry.wait_running("web", 3)
         assert results.failures == []
+    assert_recovered(lab)
 
 
 def test_last_replicas_move_before_their_node_stops(lab: Lab) -> None:
@@ -86,6 +89,7 @@ def test_last_replicas_move_before_their_node_stops(lab: Lab) -> None:
     assert results.failures == []
     wait_until_back(m1, m2)
     m1.docker("service rm pair")
+    assert_recovered(lab)
 
 
 @pytest.mark.smoke
@@ -107,6 +111,7 @@ def test_shutdown_honors_stop_signal_and_grace_period(lab: Lab) -> None:
     assert m2.run(f"cat {m2.data_root}/docker/volumes/data/_data/signals") == "SIGINT"
     m1.docker("service rm db")
     wait_until_back(m1, m2)
+    assert_recovered(lab)
 
 
 @pytest.mark.parametrize("recovery", ["cancel", "restart"])
@@ -129,3 +134,4 @@ def test_leader_hands_over_and_rejoins_when_host_stays_up(lab: Lab, recovery: st
     m1.wait_running("web", 3)
     m1.docker("service rm agent")
     assert "Traceback" not in old.log.read_text()
+    assert_recovered(lab)

@@ -16,6 +16,7 @@ from cluster.agent.plan.port_conflicts import FREE_AFTER_S, POLL_INTERVAL_S
 from tests.applications.lab import Lab, Node, run, running_lab
 from tests.e2e.lab import wait_until
 from tests.prerequisites import program, requires
+from tests.recovery import assert_recovered
 
 pytestmark = pytest.mark.timeout(300)
 IDLE = "--init alpine sleep 1000"
@@ -222,6 +223,7 @@ def test_restart_policies_survive_outages(lab: Lab) -> None:
     m1.start_daemon()
     wait_until("it starts", lambda: field(w1, "always", ".State.Running") == "true", seconds=60)
     assert field(w1, "unless", ".State.Status") == "exited"
+    assert_recovered(lab)
 
 
 @requires(program("docker-compose"))

@@ -15,6 +15,7 @@ from tests.applications.lab import Lab, running_lab
 from tests.applications.paths import ServicePath, deploy, wait_until_balanced
 from tests.e2e.lab import wait_until
 from tests.prerequisites import SOCKET_DESTROY, require
+from tests.recovery import assert_recovered
 
 pytestmark = pytest.mark.timeout(240)
 
@@ -64,6 +65,7 @@ def test_connections_survive_a_killed_daemon(
         lab[name].start_daemon()
         time.sleep(SETTLE_S)
         assert_open(clients)
+    assert_recovered(lab)
 
 
 @pytest.mark.parametrize(
@@ -81,6 +83,7 @@ def test_connections_outlast_a_daemon_that_is_declared_dead(
     assert reached == dict.fromkeys(reached, serving)
     time.sleep(SETTLE_S)
     assert_open(clients)
+    assert_recovered(lab)
 
 
 def test_power_cut_resets_idle_connections_on_every_path(

@@ -12,6 +12,7 @@ import pytest
 
 from tests.applications.lab import HIVEWIRE, Lab, Node, running_lab
 from tests.e2e.lab import wait_until
+from tests.recovery import assert_recovered
 
 pytestmark = pytest.mark.timeout(280)
 WRITER = "trap 'echo stop >>/log/log; exit' TERM; echo start >>/log/log; sleep 9999 & wait"
@@ -168,6 +169,7 @@ def test_move_is_undone_after_a_power_cut(database: Database, victim: str) -> No
         database.assert_runs_on("w1")
     lab[victim].power_on()
     database.assert_move_was_undone()
+    assert_recovered(lab)
 
 
 def test_move_is_undone_when_the_leader_that_runs_it_fails(database: Database) -> None:
@@ -177,6 +179,7 @@ def test_move_is_undone_when_the_leader_that_runs_it_fails(database: Database) -
         leader.power_off()
     leader.power_on()
     database.assert_move_was_undone()
+    assert_recovered(lab)
 
 
 def test_result_is_reported_correctly_after_a_leader_change(database: Database) -> None:
@@ -187,3 +190,4 @@ def test_result_is_reported_correctly_after_a_leader_change(database: Database) 
         leader.power_off()
     leader.power_on()
     database.assert_runs_on("w1" if client.returncode else "w2")
+    assert_recovered(lab)

@@ -22,6 +22,7 @@ from tests.e2e.lab import (
     wait_until,
 )
 from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 KEY = re.compile(r"SWMKEY-1-[A-Za-z0-9+/]{43}")
@@ -82,6 +83,7 @@ def test_locked_manager_waits_for_unlock_key(layout: Layout, tmp_path: Path) -> 
     wait_until("the keys are decrypted", lambda: not lock.exists())
     restart(layout, "m2")
     wait_until("m2 rejoins without a key", lambda: len(managers(api_of(layout, "m2"))) == 3)
+    assert_recovered(layout)
 
 
 def test_locked_manager_can_leave_without_key(layout: Layout, tmp_path: Path) -> None:
@@ -89,6 +91,9 @@ def test_locked_manager_can_leave_without_key(layout: Layout, tmp_path: Path) ->
     last("swarm", "update", "--autolock=true")
     wait_until("the keys are encrypted", lambda: has_encrypted_keys(layout, "m3"))
     restart(layout, "m3")
+    assert "Swarm is encrypted and locked" in last("swarm", "leave", code=1)
+    assert "state is 'locked'" in last("system", "prune", "--all", "--force", code=1)
+    assert b"hivewire swarm unlock" in api_of(layout, "m3").call("GET", "/hivewire/doctor")
     last("swarm", "leave", "--force")
     assert last("info", "--format", "{{.Swarm.LocalNodeState}}") == "inactive"
     wait_until(

@@ -23,6 +23,7 @@ from tests.e2e.lab import (
 )
 from tests.e2e.test_lost_quorum import join_tokens, preserved_state
 from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.recovery import assert_recovered
 
 REPLICAS = 3
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
@@ -66,3 +67,4 @@ def test_only_manager_is_restored_on_another_host(tmp_path: Path) -> None:
         assert {**preserved_state(api), "tasks": None} == {**before, "tasks": None}
         wait_until("the worker is back, too", lambda: states(api)["w1"] == "ready")
         wait_until("all replicas answer", lambda: serves(layout, api))
+        assert_recovered(layout, without=["w2"])

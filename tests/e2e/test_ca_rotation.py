@@ -20,6 +20,7 @@ from tests.e2e.lab import (
     wait_until,
 )
 from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
 
@@ -71,3 +72,4 @@ def test_ca_rotation_reissues_all_node_certificates(tmp_path: Path) -> None:
             wait_until("the root CA is replaced", lambda: trusted() == expected, seconds=60)
         wait_until("all managers are back", lambda: managers(api) == {"m1", "m2", "m3"})
         wait_until("all replicas run", lambda: len(api.running("web")) == 3)
+        assert_recovered(layout)

@@ -24,6 +24,7 @@ from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, NAMESPACES, requires
+from tests.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER, NAMESPACES), pytest.mark.timeout(180), pytest.mark.slow]
 DISK_MB = 24
@@ -88,13 +89,20 @@ def test_manager_stops_and_recovers_when_disk_reserve_is_exhausted(layout: Layou
     reachable = json.loads(m2.call("GET", "/nodes"))
     assert {n["ManagerStatus"]["Reachability"] for n in reachable} == {"reachable"}
     lab.wait_until("all replicas run", lambda: len(m2.running("web")) == REPLICAS)
+    check_recovery(layout)
+
+
+def check_recovery(layout: Layout) -> None:
     log = layout.log(layout.node("m1")).read_text()
     assert "the manager on this node has stopped" in log
     assert "Traceback" not in log, log[log.find("Traceback") - 500 :]
+    assert_recovered(layout)
 
 
 def check_node_keeps_running(layout: Layout, other: Api, tasks: set[str]) -> None:
     """Check that m1 is still ready, and that its tasks, DNS and published port still work."""
+    with pytest.raises(ClusterError, match="leaving may erase the state of the swarm"):
+        lab.api_of(layout, "m1").call("POST", "/swarm/leave")
     status = [sys.executable, "-m", "cluster.cli.main", "local", "status", "--dir"]
     shown = subprocess.run([*status, layout.directory], check=True, capture_output=True, text=True)
     assert "Warning: m1: the manager on this node has stopped" in shown.stderr

@@ -17,6 +17,7 @@ from cluster.local.layout import Layout
 from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, LOOP_DEVICES, requires
+from tests.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER, LOOP_DEVICES), pytest.mark.timeout(180), pytest.mark.slow]
 DISK_BYTES = 64 << 20
@@ -75,3 +76,4 @@ def test_leader_is_replaced_and_recovers_when_its_disk_hangs(layout: Layout) -> 
     assert lab.states(m1) == all_ready
     assert before < {task.id for task in m1.running("web")}
     assert "Traceback" not in log.read_text()
+    assert_recovered(layout)

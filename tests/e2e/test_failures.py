@@ -24,6 +24,7 @@ from tests.e2e.lab import (
     wait_until,
 )
 from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 REPLICAS = 4
@@ -74,6 +75,7 @@ def test_node_is_reachable_after_address_change(layout: Layout) -> None:
             lambda: len({responding_task(layout, entry) for _ in range(REPLICAS)}) == REPLICAS,
         )
     assert all_run(api)
+    assert_recovered(layout)
 
 
 def test_worker_with_tasks_leaves_and_rejoins(layout: Layout) -> None:
@@ -158,6 +160,7 @@ def test_node_detects_removal_that_happened_while_it_was_down(layout: Layout) ->
     ).stdout  # fmt: skip
     assert "was removed from the swarm" in shown
     join_again(layout, api, worker, token)
+    assert_recovered(layout)
 
 
 def test_manager_that_leaves_is_down_and_removed_from_raft(layout: Layout) -> None:
@@ -191,6 +194,7 @@ def test_write_fails_without_quorum(layout: Layout) -> None:
     for name in ("m2", "m3"):
         send_request(layout.control_socket, ControlRequest(command="start", node=name))
     wait_until("all tasks run", lambda: all_run(api))
+    assert_recovered(layout)
 
 
 def test_cluster_recovers_when_all_daemons_and_tasks_are_killed(layout: Layout) -> None:
@@ -204,3 +208,4 @@ def test_cluster_recovers_when_all_daemons_and_tasks_are_killed(layout: Layout) 
     wait_until("all tasks run again", lambda: all_run(api), seconds=60.0)
     logs = "".join(layout.log(node).read_text() for node in layout.nodes)
     assert "Traceback" not in logs
+    assert_recovered(layout)

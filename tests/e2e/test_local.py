@@ -34,6 +34,7 @@ from tests.e2e.lab import (
     wait_until,
 )
 from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 CLI = (sys.executable, "-m", "cluster.cli.main")
@@ -252,6 +253,7 @@ def test_node_keeps_forwarding_without_its_daemon(layout: Layout) -> None:
     wait_until("all nodes are ready", lambda: _all_ready(api))
     wait_until("four tasks run", lambda: len(api.running("web")) == 4)
     wait_until("all replicas answer", lambda: has_all(layout, node))
+    assert_recovered(layout)
 
 
 def _all_ready(api: Api) -> bool:

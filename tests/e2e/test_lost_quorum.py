@@ -22,6 +22,7 @@ from tests.e2e.lab import (
     wait_until,
 )
 from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
 FORCE = ("swarm", "init", "--force-new-cluster")
@@ -68,6 +69,8 @@ def test_force_new_cluster_recovers_from_lost_quorum(layout: Layout, tmp_path: P
     for name in ("m2", "m3"):
         send_request(layout.control_socket, ControlRequest(command="kill", node=name))
     assert "does not have a leader" in docker("node", "ls", code=1)
+    assert "does not have a leader" in docker("info", "--format", "{{.Swarm.Error}}")
+    assert "state is 'without quorum'" in docker("image", "prune", "--force", code=1)
     with assert_no_outage(layout, "w1"):
         docker(*FORCE)
         assert preserved_state(api) == before
@@ -88,3 +91,6 @@ def test_force_new_cluster_recovers_from_lost_quorum(layout: Layout, tmp_path: P
     )
     send_request(layout.control_socket, ControlRequest(command="kill", node="m1"))
     wait_until("m3 has the cluster state", lambda: preserved_state(api_of(layout, "m3"))["secrets"])
+    for name in ("m2", "m3"):
+        Docker(layout, 1, tmp_path)("node", "update", "--availability", "active", name)
+    assert_recovered(layout, without=["m1"])

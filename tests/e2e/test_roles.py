@@ -23,6 +23,7 @@ from tests.e2e.lab import (
     wait_until,
 )
 from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 SECRETS = ("raft", "raft.key")
@@ -79,6 +80,7 @@ def test_node_applies_role_change_made_while_it_was_down(layout: Layout) -> None
         wait_until(f"w2 is a {roles[-1]}", partial(is_as, expected))
     wait_until("w2 has caught up", lambda: len(managers(api_of(layout, "w2"))) == 3)
     client.close()
+    assert_recovered(layout)
 
 
 def test_dead_manager_is_removed(layout: Layout, tmp_path: Path) -> None:
