@@ -17,7 +17,7 @@ from dataplane.haproxy.messages import (
     decode_reply,
 )
 from dataplane.haproxy.records import read_entry_untrusted
-from dataplane.haproxy.traffic import AccessPage, ServiceTraffic
+from dataplane.http_traffic import AccessPage, ServiceTraffic
 from dataplane.sidecar.client import SidecarClient
 from dataplane.sidecar.spawn import code_version
 

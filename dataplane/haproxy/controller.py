@@ -39,7 +39,7 @@ from dataplane.haproxy.sites import (
     served_services,
     upstreams_of,
 )
-from dataplane.haproxy.traffic import AccessPage, ServiceTraffic
+from dataplane.http_traffic import AccessPage, ServiceTraffic
 from dataplane.memo import Memo
 from dataplane.sidecar.controller import SidecarController
 from dataplane.sidecar.spawn import code_version, connect

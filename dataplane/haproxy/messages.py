@@ -14,7 +14,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from dataplane.haproxy.records import LINE_BYTES_MAX
-from dataplane.haproxy.traffic import PAGE_ENTRIES_MAX, ServiceTraffic
+from dataplane.http_traffic import PAGE_ENTRIES_MAX, ServiceTraffic
 from dataplane.sidecar import replies
 from dataplane.sidecar.replies import Count, Text
 

@@ -9,16 +9,18 @@ Compatibility: a replaced HAProxy keeps writing in the format of its release.
 from __future__ import annotations
 
 import re
-from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Mapping
 from itertools import islice
 
-from dataplane.haproxy.traffic import (
-    LATENCY_BOUNDS_MS,
+from dataplane.http_traffic import (
+    CLIENT_CLOSED,
     PAGE_ENTRIES_MAX,
+    STATUSES,
+    UNKNOWN_STATUS,
     AccessEntry,
     ServiceTraffic,
+    TrafficCounter,
 )
 
 LOG_FORMAT = (
@@ -36,9 +38,6 @@ LINE_BYTES_MAX = 1024
 SERVICE_LINES_MAX = 10_000
 LINES_MAX = 100_000
 """Number of access log lines of all services together, which share it equally."""
-CLIENT_CLOSED = 499
-"""nginx's status code for a request whose client left before the response."""
-_STATUSES = range(100, 600)
 _START = rb"([\w-]{1,64}) (-?\d{1,3}) (\S\S) \+?(-?\d{1,10}) (-?\d{1,10}) "
 _COUNTED = re.compile(rb"\n" + _START)
 _ENTRY = re.compile(
@@ -52,9 +51,7 @@ class _Service:
     """The counters and the access log of one service."""
 
     def __init__(self, first_number: int) -> None:
-        self.statuses = Counter[int]()
-        self.latency_counts = [0] * (len(LATENCY_BOUNDS_MS) + 1)
-        self.latency_sum_ms = 0
+        self.traffic = TrafficCounter()
         self.lines = deque[bytes](maxlen=0)
         self.last_number = first_number
         """Sequence number of the last line that was added to `lines`."""
@@ -93,9 +90,7 @@ class Records:
             name, status, state, total_ms, transfer_ms = fields
             service = self._services.get(name, self._unrouted)
             latency_ms = max(0, int(total_ms) - max(0, int(transfer_ms)))
-            service.statuses[_status(status, state)] += count
-            service.latency_counts[bisect_left(LATENCY_BOUNDS_MS, latency_ms)] += count
-            service.latency_sum_ms += latency_ms * count
+            service.traffic.record(_status(status, state), latency_ms, count)
         if self._logged:
             for line in text.split(b"\n"):
                 if (logged := self._logged.get(line.partition(b" ")[0])) is not None:
@@ -104,13 +99,9 @@ class Records:
 
     def traffic(self) -> tuple[ServiceTraffic, ...]:
         """Return the counters of each service, and those of unrouted requests if there are any."""
-        unrouted = {b"": self._unrouted} if self._unrouted.statuses else {}
-        return tuple(
-            ServiceTraffic(
-                name.decode(), dict(it.statuses), tuple(it.latency_counts), it.latency_sum_ms
-            )
-            for name, it in (unrouted | self._services).items()
-        )
+        unrouted = {b"": self._unrouted} if self._unrouted.traffic.statuses else {}
+        found = unrouted | self._services
+        return tuple(it.traffic.read(name.decode()) for name, it in found.items())
 
     def lines_after(self, service: str, cursor: int) -> tuple[list[bytes], int]:
         """Return the next lines of a service's access log, and the cursor that follows them."""
@@ -149,7 +140,7 @@ def _status(logged: bytes, state: bytes) -> int:
     """Return a request's status code. HAProxy logs an arbitrary one if the client left early."""
     if state in (b"CQ", b"CC", b"CH") or int(logged) < 0:
         return CLIENT_CLOSED
-    return int(logged) if int(logged) in _STATUSES else 0
+    return int(logged) if int(logged) in STATUSES else UNKNOWN_STATUS
 
 
 def _printable(text: bytes) -> str:

@@ -86,7 +86,7 @@ from cluster.store.replica import Replica
 from cluster.volumes.store import VolumeStore
 from dataplane.driver import Counters, FilteredPackets
 from dataplane.floating.driver import AddressStatus
-from dataplane.haproxy.traffic import AccessPage
+from dataplane.http_traffic import AccessPage
 from tests.fakes.consensus import LocalConsensus
 from tests.fakes.gossip import NoGossip
 from tests.fakes.runtime import MemoryRuntime

@@ -32,7 +32,7 @@ from dataplane.guests import GuestStatus
 
 if TYPE_CHECKING:
     from cluster.allocation.records import EndpointRecord
-    from dataplane.haproxy.traffic import AccessPage, ServiceTraffic
+    from dataplane.http_traffic import AccessPage, ServiceTraffic
     from dataplane.ingress.messages import RouteStats
     from gossip.peer import LogView, MemberView, StoredView
 

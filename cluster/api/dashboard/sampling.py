@@ -34,7 +34,7 @@ from cluster.model.ids import TaskId
 from cluster.runtime.base import TaskRuntimeError
 from dataplane.driver import NamespaceCounters, port_target, vip_target
 from dataplane.floating.driver import AddressState
-from dataplane.haproxy.traffic import LATENCY_BOUNDS_MS, ServiceTraffic
+from dataplane.http_traffic import LATENCY_BOUNDS_MS, ServiceTraffic
 from dataplane.ingress.messages import RouteStats
 from dataplane.ingress.routes import protocol_and_port
 

@@ -50,7 +50,7 @@ from cluster.model.task import LogOptions, Task, slot_name
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from dataplane.addressing import gateway_subnet
-from dataplane.haproxy.traffic import PAGE_ENTRIES_MAX, AccessEntry, AccessPage
+from dataplane.http_traffic import PAGE_ENTRIES_MAX, AccessEntry, AccessPage
 
 PATH = "/hivewire/services/{id}/access-log"
 NODE_ACCESS_LOG_PATH = "/hivewire/access-log"

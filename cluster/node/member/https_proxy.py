@@ -24,7 +24,7 @@ from cluster.model.assignment import ClusterInfo
 from cluster.model.https import LABEL
 from cluster.model.ids import NodeId
 from dataplane.haproxy.controller import HaproxyController, HaproxyStats
-from dataplane.haproxy.traffic import ServiceTraffic
+from dataplane.http_traffic import ServiceTraffic
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import (

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from cluster.api.backend.exposition import Histogram, Metric, MetricKind, metrics_of
 from cluster.node.member.https_proxy import ProxyStats, RoutingStats
-from dataplane.haproxy.traffic import LATENCY_BOUNDS_MS, ServiceTraffic
+from dataplane.http_traffic import LATENCY_BOUNDS_MS, ServiceTraffic
 from dataplane.ingress.messages import RouteStats
 
 NAMES_MAX = 1000

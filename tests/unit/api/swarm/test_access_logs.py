@@ -16,7 +16,7 @@ from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
 from cluster.state.changes import ABSENT, PutNode
-from dataplane.haproxy.traffic import AccessEntry, AccessPage
+from dataplane.http_traffic import AccessEntry, AccessPage
 from tests.fakes.backend import IDLE_VIEW, MemoryBackend, make_node
 from tests.unit.api.caller import Caller
 from tests.unit.api.swarm.test_hostnames import secret, web

@@ -44,7 +44,7 @@ from dataplane.dns.server import DnsStats
 from dataplane.driver import DriverStats, Tunnel
 from dataplane.floating.driver import AddressState, AddressStatus
 from dataplane.haproxy.controller import HaproxyStats
-from dataplane.haproxy.traffic import ServiceTraffic
+from dataplane.http_traffic import ServiceTraffic
 from dataplane.ingress.messages import RouteStats
 from gossip.peer import PeerStats
 from gossip.views import Counters, GossipStats, TransportCounters

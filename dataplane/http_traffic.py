@@ -1,7 +1,9 @@
-"""The request counters and access log entries of routed services (pure)."""
+"""The request counters of the HTTPS proxy and HAProxy, and HAProxy's access log entries (pure)."""
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated
@@ -13,6 +15,11 @@ from dataplane.sidecar.replies import Count, Text
 LATENCY_BOUNDS_MS = (5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000)
 """Inclusive upper bounds of the latency histogram's buckets, the same as Prometheus's defaults."""
 PAGE_ENTRIES_MAX = 1000
+STATUSES = range(100, 600)
+UNKNOWN_STATUS = 0
+"""Counted for a response whose status code is invalid or cannot be located."""
+CLIENT_CLOSED = 499
+"""nginx's status code for a request whose client left before the response."""
 _BUCKETS = len(LATENCY_BOUNDS_MS) + 1
 _Buckets = Annotated[tuple[Count, ...], Meta(min_length=_BUCKETS, max_length=_BUCKETS)]
 _Status = Annotated[int, Meta(ge=0, le=599)]
@@ -23,7 +30,7 @@ class ServiceTraffic:
     """Counters of one service's finished requests on this node. They may restart from zero."""
 
     service: Text
-    """The service's ID, or empty for the requests that matched no service."""
+    """The service's ID, or empty for one route's requests and those that matched no service."""
     statuses: Mapping[_Status, Count] = field(default_factory=dict[int, int])
     """Number of requests by status code. 499 means that the client left before the response."""
     latency_counts: _Buckets = (0,) * _BUCKETS
@@ -32,6 +39,36 @@ class ServiceTraffic:
     Latency ends with the response's headers, so that downloads and streams do not distort it.
     """
     latency_sum_ms: Count = 0
+
+
+class TrafficCounter:
+    """Accumulates a `ServiceTraffic`."""
+
+    __slots__ = ("_latency_counts", "_latency_sum_ms", "statuses")
+
+    def __init__(self) -> None:
+        self.statuses = defaultdict[int, int](int)
+        self._latency_counts = [0] * _BUCKETS
+        self._latency_sum_ms = 0.0
+
+    def record(self, status: int, latency_ms: float, count: int = 1) -> None:
+        """Count requests that have the same status and latency."""
+        self.statuses[status] += count
+        self._latency_counts[bisect_left(LATENCY_BOUNDS_MS, latency_ms)] += count
+        self._latency_sum_ms += latency_ms * count
+
+    def add(self, other: ServiceTraffic) -> None:
+        """Add the counts of another process or route."""
+        for status, count in other.statuses.items():
+            self.statuses[status] += count
+        for bucket, count in enumerate(other.latency_counts):
+            self._latency_counts[bucket] += count
+        self._latency_sum_ms += other.latency_sum_ms
+
+    def read(self, service: str = "") -> ServiceTraffic:
+        """Return the current counts."""
+        counts, sum_ms = tuple(self._latency_counts), round(self._latency_sum_ms)
+        return ServiceTraffic(service, dict(self.statuses), counts, sum_ms)
 
 
 @dataclass(frozen=True, slots=True)
