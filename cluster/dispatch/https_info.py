@@ -44,6 +44,7 @@ def routes(snapshot: Snapshot) -> tuple[HttpsInfo, ...]:
             https.proxy_protocol,
             https.sources,
             _routing(site, primary),
+            primary.service.spec.name,
         )
         hostnames[route].append(site.hostname)
     served = [replace(route, names=tuple(names)) for route, names in hostnames.items()]

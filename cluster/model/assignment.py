@@ -204,6 +204,7 @@ class HttpsInfo:
     """CIDRs of the clients that may connect. If empty, all may."""
     routing: RoutingInfo | None = None
     """Set if HAProxy serves the hostnames. `service` is then the one whose TLS settings apply."""
+    service_name: str = ""
 
     @property
     def services(self) -> tuple[ServiceId, ...]:
@@ -217,6 +218,11 @@ class HttpsInfo:
         False for TLS passthrough, and for ACME challenges, which use a temporary key.
         """
         return self.secret is not None and self.backend_protocol != ACME_PROTOCOL
+
+    @property
+    def is_http(self) -> bool:
+        """Whether the HTTPS proxy or HAProxy parses the requests, and so counts their responses."""
+        return self.needs_site_key and self.backend_protocol != "bytes"
 
     @property
     def needs_tls_node(self) -> bool:

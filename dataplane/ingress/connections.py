@@ -19,7 +19,8 @@ from math import inf
 from time import monotonic
 
 from dataplane.access import Access
-from dataplane.ingress.http1 import RequestRewriter
+from dataplane.http_traffic import CLIENT_CLOSED
+from dataplane.ingress.http1 import BAD_GATEWAY, RequestRewriter
 from dataplane.ingress.http2 import TrailerGuard
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.proxy_protocol import AddressPair
@@ -70,6 +71,7 @@ class Connection:
 
     __slots__ = (
         "active_at",
+        "asked_at",
         "candidates",
         "client_ca",
         "due",
@@ -117,6 +119,8 @@ class Connection:
         """The client whose share of resources this connection uses; see `holder_of`."""
         self.opened_at = self.active_at = 0.0
         """Monotonic times at which it became OPEN and last transferred data, or 0."""
+        self.asked_at = 0.0
+        """Monotonic time of a client's request whose response is still to be counted, or 0."""
         self.pending = 0
         """Mask of the epoll events that are queued in the scheduler."""
         self.is_suspended = False
@@ -167,6 +171,20 @@ class Connection:
     def has_tls(self) -> bool:
         """Whether the proxy terminates TLS on this connection."""
         return self.tls is not None
+
+    def count_response(self, status: int, now: float) -> None:
+        """Count the response to a client's request, at monotonic time `now`."""
+        self.target.traffic.record(status, (now - (self.asked_at or now)) * 1000)
+        self.asked_at = 0.0
+
+    def count_unanswered(self, now: float, *, has_replica_closed: bool) -> None:
+        """Count a client's request, if it has one, because its connection ends without a response.
+
+        A replica may close because the client has left or stalled, which is not a server error.
+        """
+        if self.asked_at and self.rewriter is not None:
+            is_failure = has_replica_closed and not (self.is_ended or self.rewriter.is_in_body)
+            self.count_response(BAD_GATEWAY if is_failure else CLIENT_CLOSED, now)
 
 
 class Connections:
@@ -289,6 +307,7 @@ class Connections:
         for one in (connection, connection.peer):
             if one is None or one.state is State.CLOSED:
                 continue
+            one.count_unanswered(self.now, has_replica_closed=one is not connection)
             self.handshaking.discard(one)
             self.clients.discard(one)
             self.held_bytes -= len(one.held or b"")

@@ -9,10 +9,12 @@ how the input is fragmented. Requests with ambiguous framing are rejected, to pr
 smuggling.
 
 After a protocol upgrade such as WebSocket, data passes through unchanged. That is safe only if the
-replica has accepted the upgrade, so the proxy checks for status 101. It does not otherwise parse
-responses, and can locate only the first one on a connection. An upgrade request that follows other
-requests is therefore sent on a new replica connection. A request with a body loses its `Upgrade`
-field, because servers that use httptools would parse that body as the next request.
+replica has accepted the upgrade, so the proxy checks for status 101. It does not follow the framing
+of responses, and is certain of only the first one on a connection. An upgrade request that follows
+other requests is therefore sent on a new replica connection. A request with a body loses its
+`Upgrade` field, because servers that use httptools would parse that body as the next request.
+
+`read_status_untrusted` serves only the counters. It never affects the data that is forwarded.
 
 Source: RFC 9112 (2.2, 3, 5, 6, 7.1), RFC 9110 (7.8), RFC 7239.
 """
@@ -23,6 +25,8 @@ import re
 from collections.abc import Callable
 from enum import Enum, auto
 
+from dataplane.http_traffic import STATUSES, UNKNOWN_STATUS
+
 HEAD_BYTES_MAX = 32 * 1024
 """Maximum size of a request line and its header fields, the same as nginx's default."""
 _CHUNK_LINE_BYTES_MAX = 256
@@ -32,6 +36,10 @@ STEPS_MAX = 256
 """Maximum number of request heads, lines and chunks parsed per call, which bounds its CPU time."""
 STATUS_BYTES = len(b"HTTP/1.1 101")
 """Number of response bytes needed to recognize a 101 (Switching Protocols) status."""
+RESPONSE_START_BYTES_MAX = 4096
+"""Number of response bytes in which the final status must appear, after any interim responses."""
+BAD_GATEWAY = 502
+"""Counted if a replica fails to send an HTTP response, as HAProxy does."""
 
 _TOKEN = rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]++"
 # Groups must not have possessive quantifiers. Before Python 3.11.5, such a group can match part of
@@ -61,6 +69,9 @@ _READ = re.compile(
     re.IGNORECASE,
 )
 _HOST = re.compile(rb"([\w-][\w.-]*+|\[[0-9a-fA-F:.]++\])(?::\d{0,5})?")
+_VERSION = b"HTTP/1."
+_INTERIM = rb"HTTP/1\.[01] 1(?!01)[^\n]*+\n(?:[^\r][^\n]*+\n)*\r\n"
+_FINAL_STATUS = re.compile(rb"(?:%b)*HTTP/1\.[01] (101|[02-9]\d\d)" % _INTERIM)
 
 
 class MalformedRequestError(Exception):
@@ -87,8 +98,9 @@ class RequestRewriter:
     """Rewrites the stream of HTTP/1.1 requests on one client connection."""
 
     __slots__ = (
-        "_empty_lines", "_fields", "_held", "_host", "_is_first", "_left", "_owns", "_stage",
-        "_status", "has_backlog", "needs_connection", "outdated_at", "requests",
+        "_empty_lines", "_fields", "_held", "_host", "_is_first", "_left", "_owns",
+        "_response", "_stage", "_status", "has_backlog", "needs_connection", "outdated_at",
+        "requests",
     )  # fmt: skip
 
     def __init__(self, client: str, port: int, owns: Callable[[str], bool]) -> None:
@@ -118,6 +130,8 @@ class RequestRewriter:
         """Whether the next request is the first one on the replica's connection."""
         self._status: bytes | None = None
         """The start of the response to an upgrade request, or None if none is expected."""
+        self._response = b""
+        """The start of a response whose final status has not arrived yet."""
         self.needs_connection = False
         """Whether the next request needs a new replica connection; see `reconnected`."""
         self.outdated_at: float | None = None
@@ -196,6 +210,25 @@ class RequestRewriter:
             if self._status.startswith(b"HTTP/1.") and self._status.endswith(b" 101"):
                 self._stage = _Stage.OTHER_PROTOCOL
             self._status = None
+
+    def read_status_untrusted(self, data: bytes | memoryview) -> int | None:
+        """Return a response's final status code, or None if the replica's next data is needed.
+
+        Pass the data that follows a request. Unless the client pipelines, the response starts
+        there. If none does, the result is `BAD_GATEWAY` for the connection's only request, and
+        otherwise `UNKNOWN_STATUS`.
+        """
+        if self._response:
+            data, self._response = self._response + data[:RESPONSE_START_BYTES_MAX], b""
+        if found := _FINAL_STATUS.match(data, 0, RESPONSE_START_BYTES_MAX):
+            status = int(found[1])
+            return status if status in STATUSES else UNKNOWN_STATUS
+        if not _VERSION.startswith(data[: len(_VERSION)]):
+            return BAD_GATEWAY if self.requests == 1 else UNKNOWN_STATUS
+        if len(data) >= RESPONSE_START_BYTES_MAX:
+            return UNKNOWN_STATUS
+        self._response = bytes(data)
+        return None
 
     def _take(self, data: bytes, at: int, passed: list[bytes]) -> int:
         """Append the next part of a request to `passed`. Return the bytes consumed, or 0."""

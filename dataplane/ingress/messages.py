@@ -16,6 +16,7 @@ import msgspec
 
 from dataplane.access import Access
 from dataplane.affinity import Balancing
+from dataplane.http_traffic import ServiceTraffic
 from dataplane.ingress.routes import (
     ONE_PROCESS,
     Credential,
@@ -85,6 +86,8 @@ class RouteStats:
     """Number of HTTP/1.1 requests."""
     failures: Counters = field(default_factory=dict[str, int])
     """Number of failures, keyed by the values of `Failure`."""
+    traffic: ServiceTraffic | None = None
+    """Status codes and latency of the responses that HAProxy has not handled, if there are any."""
 
 
 class Command(StrEnum):

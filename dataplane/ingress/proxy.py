@@ -204,7 +204,9 @@ class Proxy:
 
     def take_stats(self) -> tuple[RouteStats, ...]:
         """Return the nonzero counters of the TCP routes, and reset them."""
-        found = tuple(it for it in self.stats() if it.connections or it.requests or it.failures)
+        found = tuple(
+            it for it in self.stats() if it.connections or it.requests or it.failures or it.traffic
+        )
         for table in self._tables.values():
             table.reset_stats()
         return found

@@ -3,6 +3,9 @@
 All reads share one buffer. Data is kept only when the receiver's send buffer is full, and the
 sender is then not read until it drains. HTTP/1.1 requests are rewritten on the way (see `http1`).
 
+Responses pass unchanged. To count their status and latency, the relay looks only at the first data
+that the replica sends after a request, so that bodies cost nothing.
+
 TLS and plain connections differ only at the end: a plain connection can be half-closed, whereas a
 TLS connection is closed when its replica finishes sending.
 """
@@ -27,7 +30,7 @@ from dataplane.ingress.http1 import (
 )
 from dataplane.ingress.http2 import TrailerGuard
 from dataplane.ingress.messages import Failure
-from dataplane.ingress.responses import BAD_REQUEST, MISDIRECTED_REQUEST
+from dataplane.ingress.responses import BAD_REQUEST, MISDIRECTED_REQUEST, status_of
 from dataplane.ingress.routes import ProtocolMode
 from dataplane.ingress.scheduler import Scheduler
 from dataplane.ingress.tls import TlsStream
@@ -47,6 +50,8 @@ LINGER_S_MAX = 2.0
 """Time that a client has to read the final response before its socket is closed."""
 AGAIN = (ssl.SSLWantReadError, ssl.SSLWantWriteError, BlockingIOError)
 """Exceptions that mean a non-blocking read or write must be retried later."""
+_COUNTED_MODE = ProtocolMode.HTTP
+"""The mode whose responses the proxy counts. HAProxy counts those that it routes."""
 
 
 class Relay:
@@ -109,6 +114,7 @@ class Relay:
 
     def answer(self, client: Connection, response: bytes) -> None:
         """Send a final response to a client and start closing its connection."""
+        client.count_response(status_of(response), self._connections.now)
         if client.held is not None:
             self._connections.close(client)
             return
@@ -142,8 +148,12 @@ class Relay:
             if not size:
                 self._end(connection, peer)
                 return
-        connection.active_at = self._connections.now
-        self._forward(connection, peer, self._buffer[:size])
+        connection.active_at, data = self._connections.now, self._buffer[:size]
+        if peer.asked_at and peer.rewriter is not None:
+            status = peer.rewriter.read_status_untrusted(data)
+            if status is not None:
+                peer.count_response(status, connection.active_at)
+        self._forward(connection, peer, data)
         if connection.is_ending and connection.peer is peer and peer.held is None:
             self._continue(connection, peer)
 
@@ -165,6 +175,7 @@ class Relay:
         """Propagate the end of a connection's input to its peer."""
         connection.is_ending = False
         if peer.has_tls:
+            peer.count_unanswered(self._connections.now, has_replica_closed=True)
             self._finish(peer)
         elif peer.is_ended:
             self._connections.close(connection)
@@ -218,7 +229,10 @@ class Relay:
     def _edit(self, client: Connection, rewriter: RequestRewriter, data: memoryview) -> memoryview:
         before = rewriter.requests
         edited = rewriter.feed_untrusted(bytes(data))
-        client.target.requests += rewriter.requests - before
+        if rewriter.requests > before:
+            client.target.requests += rewriter.requests - before
+            if not client.asked_at and client.target.route.mode is _COUNTED_MODE:
+                client.asked_at = self._connections.now
         if not rewriter.awaits_head:
             client.due = 0
         elif not client.due:

@@ -33,6 +33,11 @@ def unavailable(error: str) -> bytes:
     return f"{status}Proxy-Status: hivewire; error={error}\r\n".encode() + _LAST
 
 
+def status_of(response: bytes) -> int:
+    """Return the status code of one of this module's responses."""
+    return int(response.split(maxsplit=2)[1])
+
+
 class PlainRequest:
     """The head of an unencrypted HTTP request, parsed enough to redirect it to HTTPS."""
 

@@ -14,6 +14,7 @@ from ipaddress import ip_address
 
 from dataplane.access import IpNetwork
 from dataplane.affinity import bucket_of, score
+from dataplane.http_traffic import TrafficCounter
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 
@@ -25,7 +26,7 @@ TRIES_MAX = 5
 class Target:
     """A route with its runtime state: round-robin position, ejected replicas and counters."""
 
-    __slots__ = ("_cursor", "_ejected", "connections", "failures", "requests", "route")
+    __slots__ = ("_cursor", "_ejected", "connections", "failures", "requests", "route", "traffic")
 
     def __init__(self, route: ProxyRoute) -> None:
         self.route = route
@@ -36,6 +37,7 @@ class Target:
         self.connections = 0
         self.requests = 0
         self.failures: Counter[Failure] = Counter()
+        self.traffic = TrafficCounter()
 
     def updated(self, route: ProxyRoute) -> Target:
         """Apply a changed route, and return the `Target` that new connections must use.
@@ -147,14 +149,16 @@ class RouteTable:
         if unrouted and "" not in self._targets:
             yield RouteStats(port, "", failures=_plain(unrouted))
         for name, target in self._targets.items():
-            failures = target.failures if name else target.failures + unrouted
-            yield RouteStats(port, name, target.connections, target.requests, _plain(failures))
+            failures = _plain(target.failures if name else target.failures + unrouted)
+            traffic = target.traffic.read() if target.traffic.statuses else None
+            yield RouteStats(port, name, target.connections, target.requests, failures, traffic)
 
     def reset_stats(self) -> None:
         """Set all counters to zero."""
         for target in (self.unrouted, *self._targets.values()):
             target.connections = target.requests = 0
             target.failures.clear()
+            target.traffic = TrafficCounter()
 
     def add_stats(self, stats: RouteStats) -> None:
         """Add another process's counts to a route, if it exists."""
@@ -163,6 +167,8 @@ class RouteTable:
             target.connections += stats.connections
             target.requests += stats.requests
             target.failures.update({Failure(it): count for it, count in stats.failures.items()})
+            if stats.traffic is not None:
+                target.traffic.add(stats.traffic)
 
 
 def _plain(failures: Counter[Failure]) -> dict[str, int]:

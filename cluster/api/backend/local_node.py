@@ -86,7 +86,7 @@ class AgentView:
     a replica on this node.
     """
     http_traffic: Callable[[], Awaitable[Sequence[ServiceTraffic]]]
-    """Returns the current counters of HAProxy."""
+    """Returns the current counters of each service whose HTTP requests this node parses."""
     access_log: Callable[[str, int], Awaitable[AccessPage]]
     """Returns the entries of a service's access log that follow a cursor, given its ID."""
 

@@ -50,7 +50,7 @@ class Traffic(Struct, omit_defaults=True):
     calls: dict[str, Number] = {}
     """Outgoing connections per second, by the ID of the destination service."""
     responses: dict[str, Number] = {}
-    """The requests per second that HAProxy handles, by status class, such as `2xx`."""
+    """The HTTP responses per second, by status class, such as `2xx`."""
     latencies: dict[str, Number] = {}
     """The same requests by latency bucket: its upper bound in milliseconds, or `Infinity`."""
 

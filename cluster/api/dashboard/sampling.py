@@ -140,8 +140,6 @@ def traffic_by_service(found: Totals, owners: CounterOwners) -> dict[str, Traffi
             traffic[called].connections += rate
             if own:
                 traffic[own].calls[called] = traffic[own].calls.get(called, 0) + rate
-        elif called and kind == "requests":
-            traffic[called].requests += rate
         elif called and kind == "errors":
             traffic[called].errors += rate
     return dict(traffic)
@@ -285,13 +283,12 @@ def proxy_totals(routes: Iterable[RouteStats]) -> Totals:
         target = port_target(*protocol_and_port(route.port)) if is_port else route.name
         proxy = f"proxy:{route.port}"
         totals["connections", proxy, target] = route.connections
-        totals["requests", proxy, target] = route.requests
         totals["errors", proxy, target] = sum(route.failures.values())
     return totals
 
 
 def http_totals(services: Iterable[ServiceTraffic]) -> Totals:
-    """Return HAProxy's counters of status classes and latency buckets, under each service's ID."""
+    """Return the counters of status classes and latency buckets, under each service's ID."""
     totals: Totals = {}
     for traffic in (it for it in services if it.service):
         for first in range(1, 6):

@@ -203,7 +203,9 @@ class Agent:
         self._dns = DnsController(
             config.run_root, self._open_resolver, open_dhcp_socket=self._open_dhcp_socket
         )
-        self._proxy = HttpsProxy(config.run_root, config.node_namespace, config.proxy_processes)
+        self._proxy = HttpsProxy(
+            config.run_root, config.node_namespace, config.proxy_processes, lambda: self.info.https
+        )
         self.monitor = ConditionMonitor(config.data_root, config.node_namespace)
         self.client = SessionClient(
             agent=self,
@@ -434,7 +436,7 @@ class Agent:
             self._proxy.stats().expiries,
             self.floating,
             self.readiness.problem,
-            self._proxy.haproxy.traffic,
+            self._proxy.current_traffic,
             self._proxy.haproxy.access_log,
         )
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,11 +20,11 @@ from cluster.acme.crypto import validity
 from cluster.agent.plan.https_routes import HttpsRoutes, credentials, secrets_named
 from cluster.agent.tasks.files import Contents
 from cluster.aio.task_group import TaskGroup
-from cluster.model.assignment import ClusterInfo
+from cluster.model.assignment import ClusterInfo, HttpsInfo
 from cluster.model.https import LABEL
 from cluster.model.ids import NodeId
 from dataplane.haproxy.controller import HaproxyController, HaproxyStats
-from dataplane.http_traffic import ServiceTraffic
+from dataplane.http_traffic import ServiceTraffic, TrafficCounter
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import (
@@ -82,6 +82,7 @@ class HttpsProxy:
         run_root: Path,
         node_namespace: Path | None = None,
         limits: ProcessLimits = ONE_PROCESS,
+        https: Callable[[], Iterable[HttpsInfo]] = tuple,
     ) -> None:
         """Initialize the handle. The proxy is not started before `apply`.
 
@@ -89,15 +90,16 @@ class HttpsProxy:
             run_root: Directory of the proxy's control socket.
             node_namespace: Network namespace for the proxy, or None for that of the daemon.
             limits: The range for the number of the proxy's processes.
+            https: Returns the cluster's current routes, which name the service of each hostname.
         """
-        self._node = node_namespace
+        self._node, self._https = node_namespace, https
         self._controller = ProxyController(
             run_root, partial(run_in_namespace, node_namespace), limits
         )
         self.haproxy = HaproxyController(run_root, partial(run_in_namespace, node_namespace))
         self._routes: tuple[RouteStats, ...] = ()
         self.traffic: tuple[ServiceTraffic, ...] = ()
-        """HAProxy's counters from the last poll."""
+        """The result of `service_traffic` at the last poll."""
         self._expiries: dict[str, float] = {}
         self._memo = Memo()
         self._ports: tuple[ProxyPort, ...] = ()
@@ -152,11 +154,16 @@ class HttpsProxy:
         """Query the proxy and return the current counters of each route."""
         return await self._controller.stats() if self._ports else ()
 
+    async def current_traffic(self) -> tuple[ServiceTraffic, ...]:
+        """Query the proxy and HAProxy, and return the result of `service_traffic`."""
+        return service_traffic(self._https(), await self.routes(), await self.haproxy.traffic())
+
     async def _poll_stats(self) -> None:
         while True:
             await asyncio.sleep(POLL_S)
             before = self._routes
-            self._routes, self.traffic = await self.routes(), await self.haproxy.traffic()
+            self._routes, routed = await self.routes(), await self.haproxy.traffic()
+            self.traffic = service_traffic(self._https(), self._routes, routed)
             if before:  # the first poll has no baseline
                 self.warn(new_failures(before, self._routes), asyncio.get_running_loop().time())
 
@@ -180,6 +187,23 @@ class HttpsProxy:
     def stats(self) -> ProxyStats:
         """Return the statistics from the last poll."""
         return ProxyStats(self._routes, self._expiries, self._controller.processes)
+
+
+def service_traffic(
+    https: Iterable[HttpsInfo], routes: Iterable[RouteStats], routed: Iterable[ServiceTraffic]
+) -> tuple[ServiceTraffic, ...]:
+    """Sum the counters of the proxy's `routes` and those that HAProxy has `routed`, by service.
+
+    A service whose HTTP is not parsed is omitted, because its counts are unknown.
+    """
+    owners = {name: it.service for it in https if it.is_http for name in it.names}
+    sums = defaultdict[str, TrafficCounter](TrafficCounter)
+    for route in routes:
+        if route.name in owners:
+            sums[owners[route.name]].add(route.traffic or ServiceTraffic(""))
+    for traffic in routed:
+        sums[traffic.service].add(traffic)
+    return tuple(counter.read(service) for service, counter in sums.items())
 
 
 def new_failures(
@@ -230,9 +254,10 @@ class RoutingStats:
 def routing_stats(
     info: ClusterInfo, node: NodeId, traffic: Iterable[ServiceTraffic], haproxy: HaproxyStats
 ) -> RoutingStats:
-    """Combine HAProxy's counters with the cluster info. Removed services are omitted (pure)."""
+    """Combine the request counters with the cluster info. Removed services are omitted (pure)."""
     routed = [it.routing for it in info.https if it.routing is not None]
-    names = {"": ""} | {str(path.service): path.service_name for it in routed for path in it.paths}
+    names = {"": ""} | {str(it.service): it.service_name for it in info.https}
+    names |= {str(path.service): path.service_name for it in routed for path in it.paths}
     lacks = any(it.id == node and it.terminates_tls and not it.has_haproxy for it in info.nodes)
     by_name = {names[it.service]: it for it in traffic if it.service in names}
     return RoutingStats(by_name, haproxy, lacks_haproxy=lacks and bool(routed))

@@ -1,4 +1,4 @@
-"""Metrics of this node's HTTPS proxy, and of the requests that its HAProxy routes (pure).
+"""Metrics of this node's HTTPS proxy, and of the requests that it or HAProxy handles (pure).
 
 Label values are configured hostnames, service names and valid status codes only, so clients cannot
 create new series.
@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from cluster.api.backend.exposition import Histogram, Metric, MetricKind, metrics_of
 from cluster.node.member.https_proxy import ProxyStats, RoutingStats
-from dataplane.http_traffic import LATENCY_BOUNDS_MS, ServiceTraffic
+from dataplane.http_traffic import LATENCY_BOUNDS_MS, STATUSES, ServiceTraffic
 from dataplane.ingress.messages import RouteStats
 
 NAMES_MAX = 1000
@@ -20,7 +20,6 @@ OTHERS = "others"
 """Label value that aggregates the remaining hostnames. It is not a valid HTTPS hostname."""
 SERVICES_MAX = 500
 """Maximum number of services with series, chosen in alphabetical order."""
-_CODES = range(100, 600)
 _BOUNDS_S = tuple(bound / 1000 for bound in LATENCY_BOUNDS_MS)
 
 
@@ -97,7 +96,7 @@ def _requests(stats: RoutingStats) -> dict[tuple[str, str], float]:
     found = Counter[tuple[str, str]]()
     for name, traffic in _shown_services(stats):
         for code, number in traffic.statuses.items():
-            found[name, str(code) if code in _CODES else "other"] += number
+            found[name, str(code) if code in STATUSES else "other"] += number
     return dict(found)
 
 
@@ -113,8 +112,8 @@ HTTP_ROUTING = metrics_of(
     Metric(
         MetricKind.COUNTER,
         "hivewire_http_requests_total",
-        "Requests that HAProxy handled, by service and status code. The service is empty if none "
-        "matched. Code 499 means that the client left before the response.",
+        "HTTP requests to HTTPS hostnames, by service and status code. The service is empty if "
+        "none matched. Code 499 means that the client left before the response.",
         _requests,
         ("service", "code"),
     ),
