@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import json
 import ssl
+from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
+from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 from typing import Any
 from urllib.parse import urlsplit
@@ -112,6 +114,7 @@ class AcmeClient:
         nonce, self._nonce = self._nonce, ""
         if not nonce:
             async with self._request("HEAD", self._directory.new_nonce) as response:
+                response.raise_for_status()
                 nonce = response.headers["Replay-Nonce"]
         return nonce
 
@@ -135,6 +138,18 @@ class AcmeClient:
             allow_redirects=False,
             auto_decompress=False,
         )
+
+
+def retry_after_s(headers: Mapping[str, str]) -> float:
+    """Return the delay that a response requests with `Retry-After`, or 0 (RFC 9110, 10.2.3)."""
+    after = headers.get("Retry-After", "")
+    if after.isdecimal():
+        return float(after)
+    try:
+        delay = parsedate_to_datetime(after) - parsedate_to_datetime(headers.get("Date", ""))
+    except (ValueError, TypeError, OverflowError):
+        return 0.0
+    return max(0.0, delay.total_seconds())
 
 
 def _origin(url: str) -> tuple[str, str]:
@@ -173,10 +188,9 @@ def _problem_error(response: aiohttp.ClientResponse, data: bytes) -> AcmeError:
     except ValueError:
         problem = {}
     kind = str(problem.get("type", response.status)).rpartition(":")[2]
-    after = response.headers.get("Retry-After", "")
     return AcmeError(
         kind,
         str(problem.get("detail", response.reason)),
-        retry_s=float(after) if after.isdecimal() else 0.0,
+        retry_s=retry_after_s(response.headers),
         is_transient=response.status >= HTTPStatus.INTERNAL_SERVER_ERROR or kind in _TRANSIENT,
     )

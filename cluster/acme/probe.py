@@ -1,4 +1,4 @@
-"""Checks that a node serves an ACME challenge, in the same way as the CA will.
+"""Checks that a hostname resolves and that a node serves its challenge, as the CA will.
 
 Source: RFC 8555 section 8.3 (HTTP-01), RFC 8737 section 3 (TLS-ALPN-01).
 """
@@ -6,7 +6,9 @@ Source: RFC 8555 section 8.3 (HTTP-01), RFC 8737 section 3 (TLS-ALPN-01).
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
+from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address, ip_network
 
 from cluster.acme.crypto import first_certificate
@@ -18,6 +20,20 @@ from dataplane.ingress.responses import CHALLENGE_PATH
 PROBE_S_MAX = 3.0
 _PROBE_ERRORS = (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError)
 """Errors raised when the node is unreachable or another program is listening on the port."""
+_RESOLVER = ThreadPoolExecutor(8, "acme-resolver")
+"""A lookup cannot be canceled, so a silent name server would exhaust the default executor."""
+
+
+async def has_dns_record(name: str) -> bool | None:
+    """Return whether a hostname has an address, or None if the resolver fails or is slow."""
+    try:
+        async with asyncio.timeout(PROBE_S_MAX):
+            await asyncio.wrap_future(_RESOLVER.submit(socket.getaddrinfo, name, None))
+    except socket.gaierror as error:
+        return False if error.errno in (socket.EAI_NONAME, socket.EAI_NODATA) else None
+    except (OSError, UnicodeError):
+        return None
+    return True
 
 
 async def answers_challenge(

@@ -106,12 +106,12 @@ async def place_order(
         ValueError: If a response is malformed.
     """
     types = sorted(types, key=lambda each: each is certificate.failed_challenge)
-    response = await account.new_order(certificate.names)
+    response = await account.new_order((certificate.name,))
     created = parse_untrusted({**response.document, "location": response.location}, NewOrder)
     challenges = tuple(
         _challenge(authorization, account.account_key, types)
         for authorization in await _authorizations(
-            account, created.authorizations, certificate.names
+            account, created.authorizations, (certificate.name,)
         )
         if authorization.status != "valid"
     )
@@ -155,14 +155,14 @@ async def poll_order(
     document = parse_untrusted((await account.post(order.url, None)).document, OrderStatus)
     match document.status:
         case "ready":
-            request = base64url(signing_request(certificate.names, order.key))
+            request = base64url(signing_request((certificate.name,), order.key))
             await account.post(order.finalize, {"csr": request})
             return certificate
         case "valid":
             chain = (await account.post(document.certificate or "", None)).data
             return _issued(certificate, order.key, chain, now)
         case "invalid":
-            raise AcmeError(INVALID, await _reason(account, document, certificate.names))
+            raise AcmeError(INVALID, await _reason(account, document, (certificate.name,)))
         case _:
             return certificate
 
@@ -177,7 +177,7 @@ def credential_id(credential: bytes) -> FileId:
 
 def _issued(certificate: AcmeCertificate, key: bytes, chain: bytes, now: float) -> AcmeCertificate:
     try:
-        chain = check_chain_untrusted(chain, key, certificate.names, now)
+        chain = check_chain_untrusted(chain, key, (certificate.name,), now)
     except ValueError as error:
         raise AcmeError("badCertificate", str(error)) from error
     begins_at, expires_at = validity(chain)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from cluster.model.acme_certificate import Challenge, ChallengeType
@@ -11,7 +11,7 @@ from cluster.model.assignment import HttpsInfo, PathInfo, RoutingInfo
 from cluster.model.https import ACME_PROTOCOL
 from cluster.model.ids import FileId, ServiceId
 from cluster.model.labels import RequestOptions
-from cluster.state.https import certificate_keys, covers, secrets_by_name
+from cluster.state.https import covers, secrets_by_name
 from cluster.state.sites import Site, SiteMember, sites
 from cluster.state.snapshot import Snapshot
 
@@ -26,14 +26,13 @@ def routes(snapshot: Snapshot) -> tuple[HttpsInfo, ...]:
     if not found:
         return ()
     secrets = {name: secret.id for name, secret in secrets_by_name(snapshot).items()}
-    keys = certificate_keys(snapshot)
     hostnames = defaultdict[HttpsInfo, list[str]](list)
     for site in found:
         if (primary := site.primary) is None:
             continue
         https = primary.https
         secret = secrets[https.secret] if https.secret else None
-        if https.is_automatic and not (secret := _acme_file(site, keys, snapshot)):
+        if https.is_automatic and not (secret := _acme_file(site, snapshot)):
             continue
         route = HttpsInfo(
             primary.service.id,
@@ -94,17 +93,10 @@ def _path(prefix: str, member: SiteMember) -> PathInfo:
     )
 
 
-def _acme_file(site: Site, keys: Mapping[str, str], snapshot: Snapshot) -> FileId | None:
-    """Return the ACME certificate that covers a hostname, if one has been issued.
-
-    After a change of hostnames, older certificates are used until the new one is issued.
-    """
-    own = snapshot.certificates.get(keys[site.hostname])
-    if own is not None and own.credential:
-        return own.file
-    issued = [it for it in snapshot.certificates.values() if it.credential]
-    usable = [it for it in issued if site.hostname in it.names]
-    return max(usable, key=lambda it: it.expires_at).file if usable else None
+def _acme_file(site: Site, snapshot: Snapshot) -> FileId | None:
+    """Return a hostname's ACME certificate, if one has been issued."""
+    found = snapshot.certificates.get(site.hostname)
+    return found.file if found is not None and found.credential else None
 
 
 def _blocked(found: Iterable[Site], served: Iterable[HttpsInfo]) -> Iterator[HttpsInfo]:

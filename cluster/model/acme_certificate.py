@@ -6,7 +6,6 @@ are excluded from `repr` and never displayed.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
 
@@ -20,6 +19,18 @@ class ChallengeType(StrEnum):
     """Validation on port 443, which the HTTPS proxy always owns (RFC 8737)."""
     HTTP = "http-01"
     """Validation on port 80, which a service may have published instead (RFC 8555, 8.3)."""
+
+
+class CertificateState(StrEnum):
+    """The state of a hostname's certificate, from worst to best."""
+
+    EXPIRED = "expired"
+    FAILED = "failed"
+    """No certificate has been issued yet, and the last attempt failed."""
+    RENEWAL_FAILED = "renewal-failed"
+    """The certificate is still valid, but the last attempt to renew it failed."""
+    PENDING = "pending"
+    ISSUED = "issued"
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +60,7 @@ class Order:
     key: bytes = field(repr=False)
     """PEM private key of the requested certificate."""
     challenges: tuple[Challenge, ...] = ()
-    """The challenges to complete. Empty if the ACME server has recently validated all hostnames."""
+    """The challenges to complete. Empty if the ACME server has recently validated the hostname."""
     begun_at: float = 0.0
     """Creation time of the order, in Unix seconds."""
     is_answered: bool = False
@@ -58,13 +69,13 @@ class Order:
 
 @dataclass(frozen=True, slots=True)
 class AcmeCertificate:
-    """The certificate for one set of hostnames, and the state of its issuance or renewal.
+    """The certificate for one hostname, and the state of its issuance or renewal.
 
     All times are Unix seconds.
     """
 
-    names: tuple[str, ...]
-    """The hostnames that the certificate covers, sorted."""
+    name: str
+    """The hostname, which is also the key in `Snapshot.certificates`."""
     directory: str = ""
     """Directory URL of the most recently used ACME server."""
     file: FileId = FileId("")
@@ -77,18 +88,32 @@ class AcmeCertificate:
     failures: int = 0
     """Number of consecutive failed attempts."""
     retry_at: float = 0.0
+    """End of the backoff. A service update, a new DNS record or a key rotation ends it early."""
+    not_before: float = 0.0
+    """End of the delay that the ACME server has requested. Only another server ends it early."""
+    service_updated_at: float = 0.0
+    """The latest update of the hostname's services that an attempt has followed."""
+    is_unresolved: bool = False
+    """Whether the hostname had no DNS record when the leader last looked it up."""
     failed_challenge: ChallengeType | None = None
     """The challenge type that last failed validation. The next order tries the other type."""
     error: str = ""
-    """Error message of the last step, or empty if it succeeded."""
+    """Error message of the last failed attempt. It is kept until a certificate is issued."""
     meta: Meta = Meta()
 
     @property
-    def key(self) -> str:
-        """The key of this certificate in `Snapshot.certificates`."""
-        return certificate_key(self.names)
+    def next_attempt_at(self) -> float:
+        """The earliest time of the next request to the ACME server."""
+        return max(self.retry_at, self.not_before)
 
+    def state(self, now: float) -> CertificateState:
+        """Return the state at Unix time `now`."""
+        if not self.credential:
+            return CertificateState.FAILED if self.error else CertificateState.PENDING
+        if self.expires_at <= now:
+            return CertificateState.EXPIRED
+        return CertificateState.RENEWAL_FAILED if self.error else CertificateState.ISSUED
 
-def certificate_key(names: Iterable[str]) -> str:
-    """Return the lookup key of a certificate: its hostnames, sorted and joined with commas."""
-    return ",".join(sorted(names))
+    def has_failed_since(self, before: AcmeCertificate) -> bool:
+        """Return whether an attempt has failed since an earlier version of this object."""
+        return self.failures > before.failures or self.error not in ("", before.error)

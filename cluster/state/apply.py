@@ -197,10 +197,10 @@ class SnapshotDraft:
             case c.PutCertificate():
                 new = change.certificate
                 _check_version(
-                    change.expect, self._certificates.get(new.key), f"certificate {new.key}"
+                    change.expect, self._certificates.get(new.name), f"certificate {new.name}"
                 )
                 new = replace(new, meta=self._stamp(new.meta))
-                self._certificates = {**self._certificates, new.key: new}
+                self._certificates = {**self._certificates, new.name: new}
             case c.DeleteCertificate():
                 self._certificates = _without(self._certificates, change.key)
             case c.PutVolumeBinding(binding=binding):

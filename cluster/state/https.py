@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 
-from cluster.model.acme_certificate import AcmeCertificate, certificate_key
+from cluster.model.acme_certificate import AcmeCertificate, CertificateState
 from cluster.model.https import LABEL, Https
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec
@@ -84,31 +84,15 @@ def https_services(snapshot: Snapshot) -> list[tuple[Service, Https]]:
     return sorted(found, key=lambda each: (each[0].meta.created_at, each[0].id))
 
 
-def certificate_keys(snapshot: Snapshot) -> dict[str, str]:
-    """Return the key of the ACME certificate of each hostname that needs one.
+def acme_certificates(https: Https | None, snapshot: Snapshot, now: float) -> list[AcmeCertificate]:
+    """Return the ACME certificate of each of a service's hostnames, in the worst state first.
 
-    A service has one certificate for all its hostnames, except those that an older service also
-    has. Each hostname is therefore in exactly one certificate.
+    A certificate that has not been ordered yet has only its name. `now` is in Unix seconds.
     """
-    keys: dict[str, str] = {}
-    for _, https in https_services(snapshot):
-        if https.is_automatic:
-            own = [name for name in https.names if name not in keys]
-            keys |= dict.fromkeys(own, certificate_key(own))
-    return keys
-
-
-def acme_certificate(https: Https, snapshot: Snapshot) -> AcmeCertificate:
-    """Return the ACME certificate of a service, or the one in the worst state if it has several.
-
-    A certificate that has not been ordered yet has only names.
-    """
-    keys = certificate_keys(snapshot)
-    needed = {keys.get(name) or certificate_key(https.names) for name in https.names}
-    found = (
-        snapshot.certificates.get(it) or AcmeCertificate(tuple(it.split(","))) for it in needed
-    )
-    return min(found, key=lambda it: (bool(it.credential), not it.error, it.expires_at, it.key))
+    names = https.names if https is not None and https.is_automatic else ()
+    found = (snapshot.certificates.get(name) or AcmeCertificate(name) for name in names)
+    ranked = list(CertificateState)
+    return sorted(found, key=lambda it: (ranked.index(it.state(now)), it.expires_at, it.name))
 
 
 def covers(names: Collection[str], hostname: str) -> bool:

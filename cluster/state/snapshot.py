@@ -41,7 +41,7 @@ class Snapshot:
     removed: dict[NodeId, RemovedNode] = field(default_factory=dict[NodeId, RemovedNode])
     """Records of removed nodes, oldest first. At most `REMOVED_NODES_MAX` are kept."""
     certificates: dict[str, AcmeCertificate] = field(default_factory=dict[str, AcmeCertificate])
-    """ACME certificates for HTTPS hostnames, by `certificate_key`."""
+    """ACME certificates for HTTPS hostnames, by hostname."""
     volumes: dict[str, dict[str, VolumeBinding]] = field(
         default_factory=dict[str, dict[str, VolumeBinding]]
     )

@@ -1,4 +1,4 @@
-"""Services that share a hostname use one ACME certificate, which also covers redirected names."""
+"""Services that share a hostname use one ACME certificate, and a redirected name has its own."""
 
 from __future__ import annotations
 
@@ -36,11 +36,21 @@ def test_hostname_stays_served_when_the_service_that_ordered_its_certificate_is_
             trusted = ssl.create_default_context(cadata=pebble.root())
             get_root = partial(get, layout, worker, app, trusted)
             wait_until("the hostname is served", lambda: b"web." in get_root())
-            assert get(layout, worker, www, trusted) == b""  # a redirect has no body
-            assert pebble.log.read_text().count("POST /order-plz") == 1
+            wait_until("the redirect is served", lambda: get(layout, worker, www, trusted) == b"")
+
+            def is_only_web_left() -> bool:
+                try:
+                    assert b"web." in get_root()
+                except OSError as error:
+                    pytest.fail(f"the hostname is not served: {error}")
+                try:
+                    get(layout, manager, www, trusted)
+                except ssl.SSLError:
+                    return True
+                return False
 
             first = public_key(layout, manager, trusted)
             api.call("DELETE", "/services/api")
-            while public_key(layout, manager, trusted) == first:
-                assert b"web." in get_root()
-            assert b"web." in get_root()
+            wait_until("the service's redirect is gone", is_only_web_left)
+            assert public_key(layout, manager, trusted) == first
+            assert pebble.orders() == len(NAMES)

@@ -24,6 +24,10 @@ import ssl, sys, urllib.request
 context = ssl.create_default_context(cafile=sys.argv[2])
 print(urllib.request.urlopen(sys.argv[1], context=context, timeout=5).read().decode())
 """
+_POST = """
+import sys, urllib.request
+urllib.request.urlopen(sys.argv[1], sys.argv[2].encode(), timeout=5)
+"""
 
 
 @dataclass(frozen=True)
@@ -40,6 +44,16 @@ class Pebble:
     def directory(self) -> str:
         """URL of the ACME directory."""
         return f"https://{self.address}:14000/dir"
+
+    def set_record(self, name: str, address: str | None) -> None:
+        """Add a hostname's A record, or delete it if `address` is None."""
+        url = f"http://{self.address}:8055/{'add' if address else 'clear'}-a"
+        body = json.dumps({"host": name, "addresses": [address]})
+        subprocess.run([*self.inside, sys.executable, "-c", _POST, url, body], check=True)
+
+    def orders(self) -> int:
+        """Return the number of orders that have been placed."""
+        return self.log.read_text().count("POST /order-plz")
 
     def root(self) -> str:
         """Return the root certificate of the issuing CA in PEM format. It changes at each start."""
@@ -66,6 +80,18 @@ def running_pebble(
     )
 
 
+def running_pebble_without_records(
+    layout: Layout, directory: Path, *, validity_s: int
+) -> AbstractContextManager[Pebble]:
+    """Run Pebble with a name server that has no records, and make the cluster use that server."""
+    inside = ["nsenter", f"--target={supervisor_of(layout)}", *namespaces()]
+    (resolv_conf := layout.directory / "resolv.conf").write_text(f"nameserver {UNDERLAY_GATEWAY}\n")
+    subprocess.run([*inside, "--mount", "mount", "-B", resolv_conf, "/etc/resolv.conf"], check=True)
+    return running_pebble_at(
+        UNDERLAY_GATEWAY, "", directory, inside=inside, dns_port=53, validity_s=validity_s
+    )
+
+
 @contextmanager
 def running_pebble_at(
     address: str,
@@ -75,19 +101,23 @@ def running_pebble_at(
     inside: Sequence[str] = (),
     validation_s: int = 0,
     tls_port: int = 443,
+    dns_port: int = 8053,
+    validity_s: int = 0,
 ) -> Generator[Pebble]:
     """Run Pebble during the block.
 
     Args:
         address: IPv4 address on which Pebble listens.
-        target: Address of the node to which all names resolve.
+        target: Address of the node to which all names resolve, or empty for none.
         directory: Directory for Pebble's configuration, key and log.
         inside: Command prefix that enters the network namespace of `address`.
         validation_s: Maximum artificial delay before each validation.
         tls_port: Port at which Pebble validates tls-alpn-01 challenges.
+        dns_port: Port of Pebble's name server.
+        validity_s: Lifetime of the certificates, or 0 for Pebble's default.
     """
     certificate, key = directory / "pebble.pem", directory / "pebble.key"
-    name, dns = f"subjectAltName=IP:{address}", f"{address}:8053"
+    name, dns = f"subjectAltName=IP:{address}", f"{address}:{dns_port}"
     subprocess.run(
         [*_SELF_SIGNED, "-addext", name, "-keyout", key, "-out", certificate], check=True
     )
@@ -98,6 +128,7 @@ def running_pebble_at(
         "privateKey": str(key),
         "httpPort": 80,
         "tlsPort": tls_port,
+        "certificateValidityPeriod": validity_s,
     }
     (directory / "pebble.json").write_text(json.dumps({"pebble": settings}))
     # Disable the resolver's challenge servers, which would occupy the challenge ports.
@@ -112,6 +143,7 @@ def running_pebble_at(
         **os.environ,
         "PEBBLE_VA_SLEEPTIME": str(validation_s),
         "PEBBLE_WFE_NONCEREJECT": "0",
+        "PEBBLE_AUTHZREUSE": "0",
     }
     with (directory / "pebble.log").open("wb") as log:
         running = [

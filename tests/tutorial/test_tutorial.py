@@ -45,6 +45,8 @@ def test_tutorial_works_from_source_code_to_https(site: Site) -> None:
         running_pebble_at(GATEWAY, entry, site.directory) as pebble,
         walkthrough(CHECKOUT / "docs/tutorial-deploy.md", CHECKOUT, site.env) as reader,
     ):
+        hosts = f"cat /etc/hosts; echo {entry} {DOMAIN}"  # the leader waits for the DNS record
+        manager.run(f"({hosts}) >/run/hosts; mount --bind /run/hosts /etc/hosts")
         acme = f"--acme-directory {pebble.directory} --acme-ca {pebble.certificate}"
         site.run(f"hivewire -H {HOST} swarm update --acme-agree {acme}")
         (site.directory / "root.pem").write_text(pebble.root())

@@ -40,7 +40,7 @@ from cluster.model.service import (
     UpdateState,
 )
 from cluster.model.task import Task, TaskState, can_use_ipv6, guest_state, is_ended
-from cluster.state.https import acme_certificate
+from cluster.state.https import acme_certificates
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
@@ -271,7 +271,7 @@ def _service_row(
         relevant = [row for row in relevant if row.level != "ended" or row.node in usable]
         selected = {row.node for row in relevant if row.level != "ended" or row.state in _FAILED}
         desired = len(selected | {row.node for row in completed})
-    certificate, certificate_error = _certificate(service, snapshot)
+    certificate, certificate_error = _certificate(service, snapshot, now)
     found = [*_update_problems(service, now), *_task_problems(service, relevant, snapshot)]
     if certificate_error:
         found.append(("warning", f"certificate: {certificate_error}"))
@@ -345,12 +345,12 @@ def _task_problems(
     return found
 
 
-def _certificate(service: Service, snapshot: Snapshot) -> tuple[str, str]:
+def _certificate(service: Service, snapshot: Snapshot, now: float) -> tuple[str, str]:
     """Return the status of a service's certificate, and the error of its last ACME order."""
     https = service.spec.https
     if https is None:
         return "", ""
     if not https.is_automatic:
         return f"from secret {https.secret}" if https.secret else "", ""
-    found = acme_certificate(https, snapshot)
-    return "issued" if found.credential else "failed" if found.error else "ordered", found.error
+    worst, *_ = acme_certificates(https, snapshot, now)
+    return worst.state(now).value, worst.error

@@ -64,8 +64,8 @@ def event_row(event: Event) -> EventRow | None:
     if update := details.get("updatestate.new", ""):
         parts.append(_UPDATES.get(update, update))
     if certificate := details.get("certificate"):
-        error = details.get("certificate.error", "")
-        parts.append(f"certificate {certificate}: {error}".removesuffix(": "))
+        name, error = details.get("certificate.hostname", ""), details.get("certificate.error", "")
+        parts.append(f"certificate {certificate} for {name}: {error}".removesuffix(": "))
     if not parts:
         return None
     is_fault = details.get("state.new") == "down" or certificate == "failed" or "paused" in update

@@ -16,8 +16,8 @@ from cluster.api.docker_json.node_network import NODE_NETWORK_IDS, dns_options_v
 from cluster.api.docker_json.service_defaults import normalized_spec, replace_network_targets
 from cluster.api.docker_json.updates import update_config_view, update_status_view
 from cluster.model.access import AccessPolicy, access_policy, service_names
+from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.generic_resources import GenericResource
-from cluster.model.https import Https
 from cluster.model.ids import Meta, NetworkId, ServiceId
 from cluster.model.local_image import ImageCopies, digest_of
 from cluster.model.node import NodeState, node_name
@@ -33,7 +33,7 @@ from cluster.model.service import (
     TaskSpec,
 )
 from cluster.model.task import TaskState, is_ended
-from cluster.state.https import acme_certificate
+from cluster.state.https import acme_certificates
 from cluster.state.local_images import copies_wanted, live_copies, local_specs
 from cluster.state.sites import serving_problem
 from cluster.state.snapshot import Snapshot
@@ -52,6 +52,7 @@ def meta_view(meta: Meta) -> Json:
 def service_view(
     service: Service,
     snapshot: Snapshot,
+    now: float,
     *,
     insert_defaults: bool = False,
     status: Json | None = None,
@@ -61,6 +62,7 @@ def service_view(
     Args:
         service: The service to render.
         snapshot: The cluster state.
+        now: Unix time in seconds.
         insert_defaults: Fill in default values that the client omitted from the spec.
         status: The `ServiceStatus` object to include, from `service_statuses`.
     """
@@ -72,8 +74,9 @@ def service_view(
     if service.previous_spec is not None:
         view["PreviousSpec"] = spec_view(service.previous_spec)
     view["Endpoint"] = _endpoint(service, snapshot)
-    if service.spec.https is not None and service.spec.https.is_automatic:
-        view["Certificate"] = _certificate(service.spec.https, snapshot)
+    if certificates := acme_certificates(service.spec.https, snapshot, now):
+        hostnames = [_certificate(it, now) for it in certificates]
+        view["Certificate"] = {**hostnames[0], "Hostnames": hostnames}
     if problem := serving_problem(service, snapshot):
         view["HttpsError"] = problem
     if service.spec.is_restricted:
@@ -115,15 +118,15 @@ def _access_policy(spec: ServiceSpec, snapshot: Snapshot) -> Json:
     }
 
 
-def _certificate(https: Https, snapshot: Snapshot) -> Json:
-    """Return the state of the ACME certificate for a service's HTTPS hostnames."""
-    found = acme_certificate(https, snapshot)
-    state = "issued" if found.credential else "failed" if found.error else "pending"
-    view: Json = {"State": state}
-    if found.credential:
-        view["ExpiresAt"] = timestamp(found.expires_at)
-    if found.error:
-        view |= {"Error": found.error, "RetryAt": timestamp(found.retry_at)}
+def _certificate(certificate: AcmeCertificate, now: float) -> Json:
+    """Return the state of one hostname's ACME certificate."""
+    view: Json = {"Hostname": certificate.name, "State": certificate.state(now).value}
+    if certificate.credential:
+        view["ExpiresAt"] = timestamp(certificate.expires_at)
+    if certificate.error:
+        view["Error"] = certificate.error
+    if certificate.error and certificate.next_attempt_at > now:
+        view["RetryAt"] = timestamp(certificate.next_attempt_at)
     return view
 
 

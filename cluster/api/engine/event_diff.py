@@ -17,7 +17,7 @@ from cluster.api.http.filters import Filters
 from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.node import Node, node_name
 from cluster.model.service import Service, ServiceMode
-from cluster.state.https import certificate_keys, https_services
+from cluster.state.https import https_services
 from cluster.state.snapshot import Snapshot
 
 CONTAINER = "container"
@@ -194,17 +194,17 @@ def _certificate_events(old: Snapshot, new: Snapshot, time_ns: int) -> Iterator[
     """Yield a service update event for each ACME certificate order that succeeded or failed."""
     if new.certificates is old.certificates:
         return
-    keys = certificate_keys(new)
     used = (
         (service, key)
         for service, https in https_services(new)
-        for key in sorted({keys[name] for name in https.names if https.is_automatic})
+        for key in https.names
+        if https.is_automatic
     )
     for service, key in used:
-        before = old.certificates.get(key) or AcmeCertificate(())
+        before = old.certificates.get(key) or AcmeCertificate(key)
         after = new.certificates.get(key, before)
-        attributes = {"name": service.spec.name}
-        if after.failures > before.failures:
+        attributes = {"name": service.spec.name, "certificate.hostname": key}
+        if after.has_failed_since(before):
             attributes |= {"certificate": "failed", "certificate.error": after.error}
         elif after.file != before.file:
             attributes |= {"certificate": "issued"}

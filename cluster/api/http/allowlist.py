@@ -64,11 +64,12 @@ _SERVICE_SPEC = _tree(
     "Name", "Labels Mode", TaskTemplate=_TASK_SPEC, UpdateConfig=_UPDATE, RollbackConfig=_UPDATE,
     Networks=_ATTACHMENT, EndpointSpec=_ENDPOINT_SPEC,
 )  # fmt: skip
+_CERTIFICATE = "Hostname State ExpiresAt RetryAt"
 _SERVICE = _object(
     "HttpsError", "AccessPolicy ImageCopies JobStatus ServiceStatus",
     Spec=_SERVICE_SPEC, PreviousSpec=_SERVICE_SPEC,
     Endpoint=_tree(Spec=_ENDPOINT_SPEC, Ports=_PORT, VirtualIPs=_tree("NetworkID Addr")),
-    Certificate=_tree("State ExpiresAt RetryAt", Error=REASON),
+    Certificate=_tree(_CERTIFICATE, Error=REASON, Hostnames=_tree(_CERTIFICATE, Error=REASON)),
     UpdateStatus=_tree("State StartedAt CompletedAt", Message=HEADLINE),
 )  # fmt: skip
 _TASK = _object(
@@ -164,7 +165,8 @@ EVENT_ATTRIBUTES = _tree(
     "name oldName image type container driver destination propagation read/write execID exitCode "
     "execDuration signal height width reclaimed certificate state.old state.new role.old role.new "
     "availability.old availability.new conditions.old conditions.new image.old image.new "
-    "replicas.old replicas.new updatestate.old updatestate.new", **{"certificate.error": REASON},
+    "replicas.old replicas.new updatestate.old updatestate.new certificate.hostname",
+    **{"certificate.error": REASON},
 )  # fmt: skip
 """The attributes of an event, besides its object's labels."""
 

@@ -13,7 +13,7 @@ from cluster.model.ids import ServiceId
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import PortSpec, ServiceSpec
 from cluster.state.guests import standalone_port_error
-from cluster.state.https import acme_certificate, https_problem, name_conflict
+from cluster.state.https import https_problem, name_conflict
 from cluster.state.snapshot import Snapshot
 
 
@@ -88,14 +88,12 @@ def certificate_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     """Return a warning if a service's HTTPS settings are unsafe or its certificate order failed."""
     if problem := https_problem(spec, snapshot):
         return [problem]
-    if spec.https is None or not spec.https.is_automatic:
-        return []
-    found = acme_certificate(spec.https, snapshot)
-    if found.credential or not found.error:
-        return []
-    names = ", ".join(found.names)
+    names = spec.https.names if spec.https is not None and spec.https.is_automatic else ()
     return [
-        f"no certificate has been issued for {names} yet; retrying now. Last failure: {found.error}"
+        f"no certificate has been issued for {name} yet; retrying as soon as the ACME server "
+        f"allows. Last failure: {found.error}"
+        for name in names
+        if (found := snapshot.certificates.get(name)) and found.error and not found.credential
     ]
 
 

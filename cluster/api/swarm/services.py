@@ -83,9 +83,10 @@ async def list_services(backend: StoreAndLocal, request: web.Request) -> web.Res
     filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
     snapshot = await fresh_snapshot(backend)
     statuses = service_statuses(snapshot) if query_flag(request, "status") else {}
+    now = backend.now()
     return json_response(
         _BARRIER.of(request).map(
-            lambda service: service_view(service, snapshot, status=statuses.get(service.id)),
+            lambda service: service_view(service, snapshot, now, status=statuses.get(service.id)),
             (
                 service
                 for _, service in sorted(snapshot.services.items())
@@ -101,7 +102,8 @@ async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
     insert_defaults = query_flag(request, "insertDefaults")
     snapshot = await fresh_snapshot(backend)
     service = find_service(snapshot, request.match_info["id"])
-    return json_response(service_view(service, snapshot, insert_defaults=insert_defaults))
+    view = service_view(service, snapshot, backend.now(), insert_defaults=insert_defaults)
+    return json_response(view)
 
 
 @routes.post("/services/create")

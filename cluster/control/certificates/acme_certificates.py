@@ -1,7 +1,9 @@
 """Decides which ACME certificates to order, renew, retry and delete (pure).
 
-A certificate belongs to its set of hostnames, not to a service. A service that is removed and
-created again reuses its certificate, and does not consume the ACME server's rate limits.
+Each hostname has its own certificate, so that it succeeds or fails alone. A service that is removed
+and created again reuses its certificates, and does not consume the ACME server's rate limits.
+
+Invariant: no certificate is due before the time that the ACME server has set with `Retry-After`.
 
 Source: Let's Encrypt's integration guide (renew when a third of the lifetime remains) and its rate
 limits (five failed validations per hostname per hour).
@@ -13,7 +15,7 @@ from dataclasses import replace
 
 from cluster.model.acme_certificate import AcmeCertificate
 from cluster.state.changes import DeleteCertificate
-from cluster.state.https import certificate_keys, https_services
+from cluster.state.https import https_services
 from cluster.state.snapshot import Snapshot
 
 RENEWAL_FRACTION = 1 / 3
@@ -30,6 +32,12 @@ The delay doubles with each failure, which allows about four attempts in two hou
 RETRY_S_MAX = 2 * 3600.0
 RETRY_AFTER_S_MAX = 7 * 86400.0
 """Longest `Retry-After` that is honored: the period of Let's Encrypt's rate limits."""
+UNRESOLVED_WAIT_S = 180.0
+"""Time after which a hostname without a DNS record is ordered anyway.
+
+With split-horizon DNS, the ACME server may resolve a name that the leader cannot.
+"""
+NO_RECORD = "the leader finds no DNS record for the hostname"
 ERROR_CHARS_MAX = 500
 _DOUBLINGS_MAX = 12
 
@@ -43,13 +51,17 @@ def due(snapshot: Snapshot, now: float) -> list[AcmeCertificate]:
     if settings is None or not settings.is_usable:
         return []
     found: list[AcmeCertificate] = []
-    for key, changed_at in sorted(_required(snapshot).items()):
-        current = snapshot.certificates.get(key, AcmeCertificate(tuple(key.split(","))))
+    for name, updated_at in sorted(_required(snapshot).items()):
+        current = snapshot.certificates.get(name) or AcmeCertificate(name)
         if current.directory != settings.directory:
             current = _reset_for_directory(current, settings.directory)
+        # A service update may have fixed the problem, so it ends the backoff. If an order is
+        # running, the update is saved for the case that it fails.
+        is_running = current.order is not None and current.retry_at <= now
+        if updated_at != current.service_updated_at and not is_running:
+            current = replace(current, service_updated_at=updated_at, retry_at=0.0)
         is_due = current.order is not None or current.renew_at <= now
-        # A service update may have fixed the problem, so it ends the backoff.
-        if is_due and (current.retry_at <= now or changed_at > current.meta.version):
+        if is_due and current.next_attempt_at <= now:
             found.append(current)
     return found
 
@@ -63,8 +75,8 @@ def obsolete(snapshot: Snapshot, now: float) -> list[DeleteCertificate]:
     required = _required(snapshot)
     return [
         DeleteCertificate(key)
-        for key, certificate in sorted(snapshot.certificates.items())
-        if key not in required and max(certificate.expires_at, certificate.retry_at) <= now
+        for key, it in sorted(snapshot.certificates.items())
+        if key not in required and max(it.expires_at, it.next_attempt_at) <= now
     ]
 
 
@@ -73,7 +85,7 @@ def next_wakeup(snapshot: Snapshot, now: float) -> float | None:
     if snapshot.cluster is None or not snapshot.cluster.spec.acme.is_usable:
         return None
     times = [
-        max(current.retry_at, 0.0 if current.order else current.renew_at)
+        max(current.next_attempt_at, 0.0 if current.order else current.renew_at)
         for key in _required(snapshot)
         if (current := snapshot.certificates.get(key)) is not None
     ]
@@ -111,11 +123,43 @@ def failed(
         certificate,
         order=None if is_refused else order,
         failures=certificate.failures + 1,
-        retry_at=now + max(wait_s, min(retry_s, RETRY_AFTER_S_MAX)),
+        retry_at=now + wait_s,
+        not_before=now + min(retry_s, RETRY_AFTER_S_MAX) if retry_s else 0.0,
         failed_challenge=failed_challenge,
         # The text comes from the server, and ends up in logs and terminals.
         error="".join(char if char.isprintable() else " " for char in error[:ERROR_CHARS_MAX]),
     )
+
+
+def failing(snapshot: Snapshot) -> list[AcmeCertificate]:
+    """Return the required certificates that wait for another order after a failure."""
+    waiting = [it for it in snapshot.certificates.values() if it.error and it.order is None]
+    required = _required(snapshot) if waiting else {}
+    return [it for it in waiting if it.name in required]
+
+
+def looked_up(
+    certificate: AcmeCertificate, now: float, *, has_record: bool | None
+) -> AcmeCertificate:
+    """Return the certificate after a DNS lookup of its hostname, or the same object if no news.
+
+    Args:
+        certificate: A certificate without an order in progress.
+        now: Unix time in seconds.
+        has_record: Whether the hostname has an address, or None if the resolver failed.
+    """
+    if has_record is False and not certificate.is_unresolved:
+        retry_at = max(certificate.retry_at, now + UNRESOLVED_WAIT_S)
+        return replace(certificate, is_unresolved=True, retry_at=retry_at, error=NO_RECORD)
+    if has_record and certificate.is_unresolved:  # the delay lets the record reach all name servers
+        return replace(
+            certificate,
+            is_unresolved=False,
+            retry_at=now + RETRY_S,
+            failures=0,
+            failed_challenge=None,
+        )
+    return certificate
 
 
 def renewal_time(begins_at: float, expires_at: float) -> float:
@@ -123,12 +167,12 @@ def renewal_time(begins_at: float, expires_at: float) -> float:
     return expires_at - (expires_at - begins_at) * RENEWAL_FRACTION
 
 
-def _required(snapshot: Snapshot) -> dict[str, int]:
-    """Return the keys of the required certificates, each with its services' latest version."""
-    keys, found = certificate_keys(snapshot), dict[str, int]()
+def _required(snapshot: Snapshot) -> dict[str, float]:
+    """Return the hostnames that need a certificate, each with its services' latest update time."""
+    found: dict[str, float] = {}
     for service, https in https_services(snapshot):
-        for key in {keys[name] for name in https.names if https.is_automatic}:
-            found[key] = max(found.get(key, 0), service.meta.version)
+        for name in https.names if https.is_automatic else ():
+            found[name] = max(found.get(name, 0.0), service.meta.updated_at)
     return found
 
 
@@ -141,6 +185,7 @@ def _reset_for_directory(certificate: AcmeCertificate, directory: str) -> AcmeCe
         order=None,
         failures=0,
         retry_at=0.0,
+        not_before=0.0,
         failed_challenge=None,
         error="",
     )

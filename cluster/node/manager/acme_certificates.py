@@ -2,7 +2,8 @@
 
 Each step of an order is committed before the next, so a new leader can resume it. Before it
 requests validation, the leader probes the challenge on every node that is up, because a failed
-validation ends the order and counts against the CA's rate limits.
+validation ends the order and counts against the CA's rate limits. For the same reason, it
+waits for a hostname's DNS record before it orders.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from dataclasses import replace
 
 import aiohttp
 
-from cluster.acme.client import REQUEST_S_MAX, AcmeClient
+from cluster.acme.client import REQUEST_S_MAX, AcmeClient, retry_after_s
 from cluster.acme.crypto import new_key
-from cluster.acme.probe import answers_challenge
+from cluster.acme.probe import answers_challenge, has_dns_record
 from cluster.acme.steps import (
     INVALID,
     AcmeAccount,
@@ -26,6 +27,7 @@ from cluster.acme.steps import (
     request_validation,
 )
 from cluster.aio.reconcile import reconcile
+from cluster.aio.task_group import TaskGroup
 from cluster.control.certificates import acme_certificates as control
 from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType
 from cluster.model.cluster import Cluster
@@ -48,6 +50,8 @@ may block the check on some nodes, and the CA contacts only the nodes that the h
 """
 ORDER_S_MAX = 3600.0
 """Time after which an ACME certificate order that is still incomplete is abandoned."""
+LOOKUP_INTERVAL_S = 10.0
+"""Pause between DNS lookups of the hostnames whose last attempt failed."""
 _REQUEST_ERRORS = (aiohttp.ClientError, OSError, TimeoutError, ValueError, LookupError)
 """Errors raised when the ACME server is unreachable or its response violates RFC 8555."""
 Probe = Callable[[str, Challenge], Awaitable[bool]]
@@ -62,6 +66,7 @@ class AcmeCertificates:
         proposer: Proposer,
         clock: Callable[[], float],
         probe: Probe | None = None,
+        has_record: Callable[[str], Awaitable[bool | None]] = has_dns_record,
     ) -> None:
         """Initialize the loop without starting it.
 
@@ -71,13 +76,27 @@ class AcmeCertificates:
             clock: Returns the Unix time in seconds.
             probe: Returns whether the node at an address serves a challenge. Defaults to a network
                 probe.
+            has_record: Returns whether a hostname resolves, or None if that is unknown.
         """
         self._replica, self._proposer, self._clock = replica, proposer, clock
-        self._probe = probe or self._answers
+        self._probe, self._has_record = probe or self._answers, has_record
         self._client: AcmeClient | None = None
 
     async def run(self) -> None:
         """Order, renew and delete certificates until canceled."""
+        async with TaskGroup() as group:
+            group.create_task(self._order())
+            await reconcile(
+                "certificate-dns",
+                asyncio.Event(),  # only the timer repeats the lookups
+                self._replica.snapshot,
+                control.failing,
+                self._look_up_all,
+                next_wakeup_s=lambda _: LOOKUP_INTERVAL_S,
+                retry_after_s=LOOKUP_INTERVAL_S,
+            )
+
+    async def _order(self) -> None:
         timeout = aiohttp.ClientTimeout(total=REQUEST_S_MAX)
         with self._replica.watch() as changed:
             async with aiohttp.ClientSession(timeout=timeout) as http:
@@ -104,11 +123,27 @@ class AcmeCertificates:
                 await self._proposer.propose([action])
                 continue
             cluster = await self._cluster_with_key()
-            changed = await self._step(http, cluster, action)
-            if changed != action:
-                expect = action.meta.version
-                await self._proposer.propose([PutCertificate(changed, expect=expect)])
-                _log(changed, self._clock())
+            changed = action
+            if action.order is None and not action.is_unresolved:
+                changed = await self._look_up(action)
+            if changed is action:
+                changed = await self._step(http, cluster, action)
+            await self._store(changed)
+
+    async def _look_up_all(self, certificates: Sequence[AcmeCertificate]) -> None:
+        for certificate in certificates:
+            if (changed := await self._look_up(certificate)) is not certificate:
+                await self._store(changed)
+
+    async def _look_up(self, certificate: AcmeCertificate) -> AcmeCertificate:
+        has_record = await self._has_record(certificate.name)
+        return control.looked_up(certificate, self._clock(), has_record=has_record)
+
+    async def _store(self, changed: AcmeCertificate) -> None:
+        stored = self._replica.snapshot().certificates.get(changed.name)
+        if changed != stored:
+            await self._proposer.propose([PutCertificate(changed, expect=changed.meta.version)])
+            _log(stored or AcmeCertificate(changed.name), changed, self._clock())
 
     async def _cluster_with_key(self) -> Cluster:
         """Return the cluster object, after creating its ACME account key if it has none."""
@@ -141,7 +176,9 @@ class AcmeCertificates:
             )
         except _REQUEST_ERRORS as error:
             reason = f"{cluster.spec.acme.directory}: {str(error) or type(error).__name__}"
-            return control.failed(certificate, reason, now, is_refused=False)
+            headers = error.headers if isinstance(error, aiohttp.ClientResponseError) else None
+            retry_s = retry_after_s(headers or {})
+            return control.failed(certificate, reason, now, is_refused=False, retry_s=retry_s)
         self._client = client
         return changed
 
@@ -210,18 +247,20 @@ def usable_challenges(snapshot: Snapshot) -> tuple[ChallengeType, ...]:
     return (ChallengeType.TLS_ALPN, ChallengeType.HTTP)
 
 
-def _log(after: AcmeCertificate, now: float) -> None:
-    names = ",".join(after.names)
-    if after.error:
+def _log(before: AcmeCertificate, after: AcmeCertificate, now: float) -> None:
+    name = after.name
+    if after.has_failed_since(before):
         logger.warning(
-            "failed to obtain certificate, retrying: names=%s retry_s=%.0f error=%s",
-            names,
-            after.retry_at - now,
+            "failed to obtain certificate, retrying: name=%s retry_s=%.0f error=%s",
+            name,
+            after.next_attempt_at - now,
             after.error,
         )
+    elif after.file != before.file:
+        logger.info("certificate issued: name=%s", name)
     elif after.order is None:
-        logger.info("certificate issued: names=%s", names)
+        logger.info("hostname has a DNS record now: name=%s", name)
     elif after.order.is_answered:
-        logger.info("certificate ordered, waiting for ACME validation: names=%s", names)
+        logger.info("certificate ordered, waiting for ACME validation: name=%s", name)
     else:
-        logger.info("certificate ordered, distributing challenges to nodes: names=%s", names)
+        logger.info("certificate ordered, distributing challenges to nodes: name=%s", name)

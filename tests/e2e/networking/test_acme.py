@@ -64,8 +64,8 @@ def test_certificate_is_issued_when_leader_dies_during_order(tmp_path: Path) -> 
             wait_until("the certificate is issued", lambda: certificate(other)["State"] == "issued")
             send_request(layout.control_socket, ControlRequest(command="start", node=first))
 
-            # The new leader resumed the order instead of placing another.
-            assert pebble.log.read_text().count("POST /order-plz") == 1
+            # The new leader resumed the orders instead of placing others.
+            assert pebble.orders() == len(NAMES)
 
             trusted = ssl.create_default_context(cadata=pebble.root())
             for node in layout.nodes:

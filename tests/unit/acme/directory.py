@@ -74,6 +74,11 @@ class Directory:
                 return AcmeResponse()
 
 
+async def resolves(_name: str) -> bool:
+    """Replace the leader's DNS lookup."""
+    return True
+
+
 def issue(request: str) -> bytes:
     """Issue a PEM certificate for a base64url-encoded CSR."""
     asked = x509.load_der_x509_csr(base64.urlsafe_b64decode(request + "=="))

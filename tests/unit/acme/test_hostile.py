@@ -18,7 +18,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.acme import probe
-from cluster.acme.client import AcmeClient
+from cluster.acme.client import AcmeClient, retry_after_s
 from cluster.acme.crypto import base64url, new_key, self_signed, signing_request
 from cluster.acme.steps import AcmeError, AcmeResponse, place_order, poll_order
 from cluster.control.certificates import acme_certificates as control
@@ -35,7 +35,7 @@ from cluster.store.replica import Replica
 from dataplane.ingress.routes import Credential, ProtocolMode
 from dataplane.ingress.tls import server_context
 from tests.fakes.consensus import LocalConsensus
-from tests.unit.acme.directory import EXPIRES_AT, ISSUED_AT, Directory, issue
+from tests.unit.acme.directory import EXPIRES_AT, ISSUED_AT, Directory, issue, resolves
 
 NAMES = ("a.org",)
 DAY_S = 86400.0
@@ -100,9 +100,9 @@ class Server:
         await proposer.propose([
             PutCluster(Cluster(ClusterId("c"), spec, b"", b"", JoinTokens("", ""))),
             PutService(Service(ServiceId("s"), service)),
-            PutCertificate(AcmeCertificate(NAMES, credential=b"old")),
+            PutCertificate(AcmeCertificate("a.org", credential=b"old")),
         ])  # fmt: skip
-        loop = AcmeCertificates(self.replica, proposer, lambda: self.now)
+        loop = AcmeCertificates(self.replica, proposer, lambda: self.now, has_record=resolves)
         with self.replica.watch() as changed:
             async with asyncio.TaskGroup() as group, asyncio.timeout(20):
                 running = group.create_task(loop.run())
@@ -117,7 +117,7 @@ class Server:
         assert found.credential == b"old"
         assert found.error.isprintable()
         assert len(found.error) <= 500
-        assert self.now - DAY_S < found.retry_at <= self.now + 7 * DAY_S
+        assert self.now - DAY_S < found.next_attempt_at <= self.now + 7 * DAY_S
         assert self.victim_requests == 0
 
 
@@ -132,6 +132,21 @@ async def server(monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[Server]:
 async def test_honest_server_issues_a_certificate(server: Server) -> None:
     assert (await server.renew()).credential.endswith(server.chain)
     assert not server.stored.error
+
+
+@pytest.mark.parametrize("path", ["directory", "newNonce", "newOrder", "finalize"])
+@pytest.mark.parametrize("after", ["7200", "Thu, 02 Jan 2020 02:00:00 GMT"])
+async def test_retry_after_is_stored_for_every_request(
+    server: Server, path: str, after: str
+) -> None:
+    headers = {"Retry-After": after, "Date": "Thu, 02 Jan 2020 00:00:00 GMT"}
+    server.responses[path] = web.Response(status=503, headers=headers)
+    assert (await server.renew()).not_before == server.now + 7200
+
+
+@given(st.text() | st.from_regex(r"\d\d? Jan \d+ \d+:\d+ ([+-]\d+|GMT)?", fullmatch=True))
+def test_any_retry_after_is_a_delay(after: str) -> None:
+    assert retry_after_s({"Retry-After": after, "Date": "Thu, 02 Jan 2020 00:00:00 GMT"}) >= 0
 
 
 @pytest.mark.parametrize(
@@ -306,7 +321,7 @@ def test_any_document_is_rejected_or_storable(fields: dict[str, Any]) -> None:
 
     try:
         placed = asyncio.run(
-            place_order(Fuzzed(), AcmeCertificate(NAMES), 0.0, tuple(ChallengeType))
+            place_order(Fuzzed(), AcmeCertificate("a.org"), 0.0, tuple(ChallengeType))
         )
     except (AcmeError, ValueError):
         return

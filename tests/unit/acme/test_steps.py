@@ -20,7 +20,7 @@ from dataplane.ingress.routes import Credential, ProtocolMode
 from dataplane.ingress.tls import server_context
 from tests.unit.acme.directory import EXPIRES_AT, ISSUED_AT, Directory
 
-NAMES = ("a.org", "b.org")
+NAME = "a.org"
 NOW = ISSUED_AT.timestamp()
 BOTH = (ChallengeType.TLS_ALPN, ChallengeType.HTTP)
 
@@ -36,13 +36,13 @@ def stored(certificate: AcmeCertificate) -> tuple[AcmeCertificate, Order]:
 async def test_order_completes_when_resumed_after_each_step() -> None:
     directory = Directory()
     placed, order = stored(
-        await place_order(directory, AcmeCertificate(NAMES, failures=2), 7.0, BOTH)
+        await place_order(directory, AcmeCertificate(NAME, failures=2), 7.0, BOTH)
     )
-    assert [challenge.name for challenge in order.challenges] == [*NAMES]
+    assert [challenge.name for challenge in order.challenges] == [NAME]
     assert (order.begun_at, order.is_answered) == (7.0, False)
 
     answered, order = stored(await request_validation(directory, placed, order))
-    assert directory.requests[-2:] == ["challenge a.org", "challenge b.org"]
+    assert directory.requests[-1] == "challenge a.org"
     assert await poll_order(directory, answered, order, NOW) == answered  # not validated yet
 
     directory.status = "ready"
@@ -57,15 +57,15 @@ async def test_order_completes_when_resumed_after_each_step() -> None:
 
 async def test_challenge_is_skipped_for_already_authorized_name() -> None:
     placed, order = stored(
-        await place_order(Directory(validated={"a.org"}), AcmeCertificate(NAMES), 0, BOTH)
+        await place_order(Directory(validated={"a.org"}), AcmeCertificate(NAME), 0, BOTH)
     )
-    assert [challenge.name for challenge in order.challenges] == ["b.org"]
+    assert order.challenges == ()
     assert b"PRIVATE" not in repr(placed).encode()
 
 
 async def test_failed_validation_reports_the_challenge_error() -> None:
     directory = Directory()
-    placed, order = stored(await place_order(directory, AcmeCertificate(NAMES), 0, BOTH))
+    placed, order = stored(await place_order(directory, AcmeCertificate(NAME), 0, BOTH))
     directory.status = "invalid"
     with pytest.raises(AcmeError, match=r"a\.org: connection refused"):
         await poll_order(directory, placed, order, NOW)
@@ -73,7 +73,7 @@ async def test_failed_validation_reports_the_challenge_error() -> None:
 
 async def test_tls_alpn_certificate_has_critical_acme_identifier() -> None:
     directory = Directory()
-    _, order = stored(await place_order(directory, AcmeCertificate(NAMES), 0, BOTH))
+    _, order = stored(await place_order(directory, AcmeCertificate(NAME), 0, BOTH))
     credential = order.challenges[0].credential
     certificate = x509.load_pem_x509_certificate(credential)
     proof = certificate.extensions.get_extension_for_oid(
@@ -85,14 +85,14 @@ async def test_tls_alpn_certificate_has_critical_acme_identifier() -> None:
 
 
 async def test_other_challenge_type_is_used_after_a_failure() -> None:
-    failed = AcmeCertificate(NAMES, failed_challenge=ChallengeType.TLS_ALPN)
+    failed = AcmeCertificate(NAME, failed_challenge=ChallengeType.TLS_ALPN)
     directory = Directory()
     placed, order = stored(await place_order(directory, failed, 0, BOTH))
     assert {challenge.type for challenge in order.challenges} == {ChallengeType.HTTP}
     token, _, thumbprint = order.challenges[0].credential.decode().partition(".")
     assert (token, len(thumbprint)) == ("t", 43)
     await request_validation(directory, placed, order)
-    assert directory.requests[-2:] == ["http a.org", "http b.org"]
+    assert directory.requests[-1] == "http a.org"
     _, order = stored(await place_order(directory, failed, 0, BOTH[:1]))
     assert {challenge.type for challenge in order.challenges} == {ChallengeType.TLS_ALPN}
 

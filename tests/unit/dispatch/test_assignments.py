@@ -196,11 +196,9 @@ def test_nodes_serve_acme_challenges_and_then_the_hostname() -> None:
     assert before.info.https == ()
 
     challenge = Challenge("a.org", "url", FileId("proof"), b"proof")
-    ordered = AcmeCertificate(
-        ("a.org", "b.org"), order=Order("url", "finalize", b"key", (challenge,))
-    )
+    ordered = AcmeCertificate("a.org", order=Order("url", "finalize", b"key", (challenge,)))
     validated = HttpsInfo(ServiceId(""), ("acme-tls/1 a.org",), "acme-tls/1", FileId("proof"))
-    during = view_of(replace(before.snapshot, certificates={ordered.key: ordered}), before)
+    during = view_of(replace(before.snapshot, certificates={ordered.name: ordered}), before)
     assert N1 in affected_nodes(during, before)
     assert not is_same(sources_of(during, N1), sources_of(before, N1))
     assert during.info.https == (validated,)
@@ -208,27 +206,28 @@ def test_nodes_serve_acme_challenges_and_then_the_hostname() -> None:
 
     by_http = replace(challenge, credential=b"token.print", type=ChallengeType.HTTP)
     clear = replace(ordered, order=Order("url", "finalize", b"key", (by_http,)))
-    view = view_of(replace(before.snapshot, certificates={clear.key: clear}), before)
+    view = view_of(replace(before.snapshot, certificates={clear.name: clear}), before)
     assert (view.info.https, view.info.key_authorizations) == ((), ("token.print",))
     gone = replace(view.snapshot, services={})
     assert view_of(gone, view).info.key_authorizations == ()
 
     issued = replace(ordered, file=FileId("pair"), credential=b"pair", order=None)
-    after = view_of(replace(before.snapshot, certificates={issued.key: issued}), during)
-    assert after.info.https == (HttpsInfo(web.id, https.names, "http", FileId("pair")),)
+    after = view_of(replace(before.snapshot, certificates={issued.name: issued}), during)
+    served = HttpsInfo(web.id, ("a.org",), "http", FileId("pair"), service_name="web")
+    assert after.info.https == (served,)
     assert assignment_of(after, N1, Issuer()).files == {FileId("pair"): FileContent(b"pair")}
 
 
 def test_existing_hostnames_stay_served_while_one_is_added() -> None:
     https = Https(("a.org", "b.org", "new.org"), 80, is_automatic=True)
     web = Service(ServiceId("s1"), ServiceSpec("web", SPEC, https=https))
-    ab, a = (
-        AcmeCertificate(names, file=FileId(f"pair{life}"), credential=b"pair", expires_at=life)
-        for names, life in ((("a.org", "b.org"), 2.0), (("a.org",), 1.0))
-    )
-    certificates = {it.key: it for it in (a, ab)}
-    view = view_of(allocating([], services={web.id: web}, certificates=certificates))
-    assert view.info.https == (HttpsInfo(web.id, ("a.org", "b.org"), "http", ab.file),)
+    issued = {it: AcmeCertificate(it, file=FileId(it), credential=b"pair") for it in https.names}
+    issued["new.org"] = AcmeCertificate("new.org", error="no DNS record")
+    view = view_of(allocating([], services={web.id: web}, certificates=issued))
+    assert {it.names: it.secret for it in view.info.https} == {
+        ("a.org",): "a.org",
+        ("b.org",): "b.org",
+    }
 
 
 def test_node_receives_its_allocations_and_only_the_public_key() -> None:

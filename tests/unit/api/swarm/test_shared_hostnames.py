@@ -190,12 +190,12 @@ async def test_shared_hostname_has_one_acme_certificate_that_outlives_its_first_
         labels = {f"hivewire.https{key}": it for key, it in {**more, ".port": "80"}.items()}
         await api.post("/services/create", service_spec(Name=name, Labels=labels), 201)
         backend.set_time(backend.now() + 1)
-    assert [it.names for it in due(backend.snapshot(), 0.0)] == [("a.test", "www.test")]
-    issued = AcmeCertificate(("a.test", "www.test"), file=FileId("pair"), credential=b"pair")
+    assert [it.name for it in due(backend.snapshot(), 0.0)] == ["a.test", "www.test"]
+    issued = AcmeCertificate("a.test", file=FileId("pair"), credential=b"pair")
     await api.delete("/services/web", 200)
-    snapshot = replace(backend.snapshot(), certificates={issued.key: issued})
+    snapshot = replace(backend.snapshot(), certificates={issued.name: issued})
     assert route(snapshot).secret == issued.file
-    assert [it.names for it in due(snapshot, 0.0)] == [("a.test",)]
+    assert [it.name for it in due(snapshot, 0.0)] == ["a.test"]
 
 
 async def test_h2_services_may_share_a_certificate(api: Caller) -> None:

@@ -30,7 +30,7 @@ async def sites(shell: Shell) -> None:
     await shell.backend.propose([
         PutNode(make_node(NodeId("w1"), "w1", Role.WORKER, 2)),
         PutFile(SecretOrConfig(id=FileId("f"), kind=FileKind.SECRET, name="pair", data=b"key")),
-        PutCertificate(AcmeCertificate(("a.org",), DIRECTORY, FileId("acme"), b"key", 9e9, 8e9)),
+        PutCertificate(AcmeCertificate("a.org", DIRECTORY, FileId("acme"), b"key", 9e9, 8e9)),
         *(PutService(Service(ServiceId(spec.name), spec)) for spec in specs),
     ])  # fmt: skip
 
@@ -80,5 +80,5 @@ async def test_node_rm_names_the_keys_to_replace(shell: Shell) -> None:
 async def test_rotation_renews_certificates_and_serves_the_old_meanwhile(shell: Shell) -> None:
     assert not due(shell.backend.snapshot(), 1.0)
     assert "new certificates for a.org." in await shell.run("swarm", "rotate-tls-keys")
-    assert [it.names for it in due(shell.backend.snapshot(), 1.0)] == [("a.org",)]
+    assert [it.name for it in due(shell.backend.snapshot(), 1.0)] == ["a.org"]
     assert key_counts(shell) == {"n1": 2, "w1": 2}

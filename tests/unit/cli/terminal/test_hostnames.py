@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
+from dataclasses import replace
 
 from cluster.api.engine.event_diff import events_between
 from cluster.cli.terminal.hostnames import with_hostnames
@@ -58,23 +60,31 @@ async def test_certificate_state_and_error_are_reported(shell: Shell) -> None:
     await shell.run("service", "create", "-d", "--name", "web", *names, "host", "sleep")
     assert "https://b.org and 1 more (certificate pending)" in await shell.run("service", "ls")
     before = shell.backend.snapshot()
-    failed = AcmeCertificate(("a.org", "b.org"), failures=1, error="a.org: no such name")
+    failed = AcmeCertificate("a.org", failures=1, error="a.org: no such name")
     await shell.backend.propose([PutCertificate(failed)])
     assert "and 1 more (certificate failed)" in await shell.run("service", "ls")
     text = await shell.run("service", "update", "-d", "--label-add", "x=y", "web")
     assert "Last failure: a.org: no such name" in text
     after = shell.backend.snapshot()
     events = [event.attributes for event in events_between(before, after, 0.0)]
-    expected = {"name": "web", "certificate": "failed", "certificate.error": "a.org: no such name"}
-    assert expected in events
-    issued = AcmeCertificate(
-        ("a.org", "b.org"), file=FileId("f"), credential=b"pem", expires_at=9.0
-    )
+    subject = {"name": "web", "certificate.hostname": "a.org"}
+    assert {**subject, "certificate": "failed", "certificate.error": failed.error} in events
+    valid_until = shell.backend.now() + 3600
+    issued = AcmeCertificate("a.org", file=FileId("f"), credential=b"pem", expires_at=valid_until)
     await shell.backend.propose([PutCertificate(issued)])
     (event,) = events_between(after, shell.backend.snapshot(), 0.0)
-    assert event.attributes == {"name": "web", "certificate": "issued"}
+    assert event.attributes == {**subject, "certificate": "issued"}
+    await shell.backend.propose([PutCertificate(replace(issued, name="b.org"))])
     text = await shell.run("service", "ls", "--no-trunc")
     assert "https://b.org, https://a.org\n" in text
+
+    for state, expires_at in (("renewal-failed", valid_until), ("expired", 9.0)):
+        unrenewed = replace(issued, name="b.org", error="no", expires_at=expires_at)
+        await shell.backend.propose([PutCertificate(unrenewed)])
+        assert f"(certificate {state})" in await shell.run("service", "ls")
+        (service,) = json.loads(await shell.run("service", "inspect", "web"))
+        states = {it["Hostname"]: it["State"] for it in service["Certificate"]["Hostnames"]}
+        assert states == {"a.org": "issued", "b.org": state}
 
 
 def _labels(shell: Shell) -> Mapping[str, str]:

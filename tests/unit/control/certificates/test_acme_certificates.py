@@ -8,8 +8,11 @@ from cluster.control.certificates.acme_certificates import (
     REFUSED_RETRY_S,
     RETRY_S,
     RETRY_S_MAX,
+    UNRESOLVED_WAIT_S,
     due,
     failed,
+    failing,
+    looked_up,
     next_wakeup,
     obsolete,
     renewal_time,
@@ -24,13 +27,11 @@ from cluster.state.changes import DeleteCertificate, PutCertificate, PutService
 from cluster.state.snapshot import Snapshot
 
 ACME = Acme("https://ca/dir", is_agreed=True)
-NEW = AcmeCertificate(("a.org", "b.org"), "https://ca/dir")
+NEW = AcmeCertificate("a.org", "https://ca/dir")
 ISSUED = replace(NEW, credential=b"pem", expires_at=300.0, renew_at=200.0)
 
 
-def state(
-    *certificates: AcmeCertificate, acme: Acme = ACME, names: str = "b.org a.org"
-) -> Snapshot:
+def state(*certificates: AcmeCertificate, acme: Acme = ACME, names: str = "a.org") -> Snapshot:
     spec = ServiceSpec(
         "web", TaskSpec("host"), https=Https((*names.split(),), 80, is_automatic=True)
     )
@@ -38,6 +39,17 @@ def state(
     cluster = Cluster(ClusterId("c"), ClusterSpec(acme=acme), b"", b"", JoinTokens("", ""), ())
     empty = Snapshot(cluster=cluster, services={service.id: service} if names else {})
     return apply(empty, [PutCertificate(it, expect=0) for it in certificates], 1)
+
+
+def updated(snapshot: Snapshot, now: float) -> Snapshot:
+    """Return the state after a user has updated the service."""
+    (service,) = snapshot.services.values()
+    changed = replace(service, meta=replace(service.meta, updated_at=now))
+    return apply(snapshot, [PutService(changed)], snapshot.index + 1)
+
+
+def storing(snapshot: Snapshot, certificate: AcmeCertificate) -> Snapshot:
+    return apply(snapshot, [PutCertificate(certificate)], snapshot.index + 1)
 
 
 def due_at(now: float, *certificates: AcmeCertificate) -> list[AcmeCertificate]:
@@ -75,7 +87,7 @@ def test_rejected_order_restarts_with_exponential_backoff() -> None:
     for _ in range(20):
         again = failed(again, "no", 0, is_refused=True)
     assert again.retry_at == RETRY_S_MAX
-    assert failed(NEW, "rateLimited", 0, is_refused=True, retry_s=9e4).retry_at == 9e4
+    assert failed(NEW, "rateLimited", 0, is_refused=True, retry_s=9e4).next_attempt_at == 9e4
 
 
 def test_challenge_types_alternate_after_failed_validations() -> None:
@@ -91,13 +103,53 @@ def test_challenge_types_alternate_after_failed_validations() -> None:
         assert (certificate.failed_challenge, certificate.retry_at) == (challenge.type, wait_s)
 
 
-def test_service_update_ends_the_backoff() -> None:
+def test_one_service_update_ends_the_backoff_for_one_whole_order() -> None:
     before = state(failed(NEW, "no", 0, is_refused=True))
     assert due(before, 5) == []
-    (service,) = before.services.values()
-    (tried,) = due(apply(before, [PutService(service)], 2), 5)
-    again = PutCertificate(failed(tried, "no", 5, is_refused=True))
-    assert due(apply(before, [PutService(service), again], 2), 5) == []
+    after = updated(before, 4)
+    (tried,) = due(after, 5)
+    after = storing(after, replace(tried, order=Order("url", "finalize", b"key")))
+    (tried,) = due(after, 6)
+    assert due(storing(after, failed(tried, "no", 6, is_refused=True)), 7) == []
+
+
+def test_service_update_during_an_order_retries_its_failure() -> None:
+    during = updated(state(replace(NEW, order=Order("url", "finalize", b"key"))), 4)
+    (running,) = due(during, 5)
+    assert due(storing(during, failed(running, "no", 5, is_refused=True)), 6)
+
+
+def test_retry_after_is_never_overridden() -> None:
+    limited = failed(replace(NEW, is_unresolved=True), "limit", 0, is_refused=True, retry_s=60)
+    for certificate in (limited, looked_up(limited, 1, has_record=True)):
+        after = updated(state(certificate), 4)
+        assert due(after, 59) == []
+        assert due(after, 60)
+        assert obsolete(state(certificate, names=""), 59) == []
+
+
+def test_each_hostname_is_ordered_and_backs_off_alone() -> None:
+    both = state(names="a.org b.org")
+    first, second = due(both, 5)
+    assert (first.name, second.name) == ("a.org", "b.org")
+    assert due(storing(both, failed(first, "no", 5, is_refused=True)), 6) == [second]
+
+
+def test_hostname_without_dns_record_is_ordered_eventually_or_on_update() -> None:
+    assert looked_up(NEW, 0, has_record=None) is looked_up(NEW, 0, has_record=True) is NEW
+    waiting = looked_up(NEW, 0, has_record=False)
+    assert looked_up(waiting, 9, has_record=False) is waiting
+    assert looked_up(waiting, 9, has_record=None) is waiting
+    assert due_at(UNRESOLVED_WAIT_S - 1, waiting) == []
+    assert due_at(UNRESOLVED_WAIT_S, waiting) == [waiting]
+    assert due(updated(state(waiting), 4), 5)
+
+
+def test_new_dns_record_ends_the_backoff() -> None:
+    waiting = failed(looked_up(NEW, 0, has_record=False), "no", 0, is_refused=True)
+    (watched,) = failing(state(waiting))
+    assert due_at(5 + RETRY_S, looked_up(watched, 5, has_record=True))
+    assert failing(state(waiting, names="")) == failing(state(ISSUED)) == []
 
 
 def test_new_acme_server_is_used_immediately_and_the_old_certificate_is_kept() -> None:
@@ -110,5 +162,5 @@ def test_unused_certificate_is_kept_until_it_expires() -> None:
     assert obsolete(state(ISSUED), 400) == []
     assert obsolete(state(ISSUED, names=""), 299) == []
     forgotten = obsolete(state(ISSUED, names=""), 300)
-    assert forgotten == [DeleteCertificate("a.org,b.org")]
+    assert forgotten == [DeleteCertificate("a.org")]
     assert apply(state(ISSUED, names=""), forgotten, 2).certificates == {}

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from cluster.control.certificates import acme_certificates as control
 from cluster.model.acme_certificate import AcmeCertificate, Challenge
 from cluster.model.cluster import Acme, Cluster, ClusterSpec, JoinTokens
 from cluster.model.https import Https
@@ -18,7 +19,7 @@ from cluster.state.changes import PutCluster, PutNode, PutService
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
 from tests.fakes.consensus import LocalConsensus
-from tests.unit.acme.directory import Directory
+from tests.unit.acme.directory import Directory, resolves
 from tests.unit.polling import wait_until
 
 
@@ -40,7 +41,7 @@ async def test_validation_waits_for_the_nodes_that_are_up(caplog: pytest.LogCapt
     await proposer.propose([PutNode(node(n, i, s)) for i, (n, s) in enumerate(states.items())])
     loop = AcmeCertificates(replica, proposer, lambda: 0.0, probe)
     directory = Directory()
-    placed = await loop.advance(directory, AcmeCertificate(("a.org",)), 5.0)
+    placed = await loop.advance(directory, AcmeCertificate("a.org"), 5.0)
     assert await loop.advance(directory, placed, 6.0) == placed
     assert sorted(asked) == ["a", "late"]
     answered = await loop.advance(directory, placed, 5.0 + PROPAGATION_S_MAX)
@@ -49,9 +50,8 @@ async def test_validation_waits_for_the_nodes_that_are_up(caplog: pytest.LogCapt
     assert "validating anyway: nodes=late" in caplog.text
 
 
-async def test_order_failure_is_stored_and_logged(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def unreachable_acme_server() -> tuple[Replica, Proposer]:
+    """Return a cluster with one hostname, whose every order fails."""
     replica = Replica()
     proposer = Proposer(LocalConsensus(replica), replica)
     spec = ClusterSpec(acme=Acme("http://127.0.0.1:1/dir", is_agreed=True))
@@ -60,8 +60,16 @@ async def test_order_failure_is_stored_and_logged(
         PutCluster(Cluster(ClusterId("c"), spec, b"", b"", JoinTokens("", ""), ())),
         PutService(Service(ServiceId("s"), ServiceSpec("web", TaskSpec("host"), https=https))),
     ])  # fmt: skip
+    return replica, proposer
+
+
+async def test_order_failure_is_stored_and_logged(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    replica, proposer = await unreachable_acme_server()
+    loop = AcmeCertificates(replica, proposer, lambda: 5.0, has_record=resolves)
     async with asyncio.TaskGroup() as group:
-        running = group.create_task(AcmeCertificates(replica, proposer, lambda: 5.0).run())
+        running = group.create_task(loop.run())
         async with asyncio.timeout(10):
             await wait_until(lambda: replica.snapshot().certificates)
         running.cancel()
@@ -69,4 +77,27 @@ async def test_order_failure_is_stored_and_logged(
     assert found.error.startswith("http://127.0.0.1:1/dir: Cannot connect")
     assert (found.failures, found.retry_at) == (1, 15.0)
     assert replica.snapshot().cluster is not None
-    assert "failed to obtain certificate, retrying: names=a.org retry_s=10" in caplog.text
+    assert "failed to obtain certificate, retrying: name=a.org retry_s=10" in caplog.text
+
+
+async def test_order_waits_for_the_dns_record_without_raft_writes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("cluster.node.manager.acme_certificates.LOOKUP_INTERVAL_S", 0.001)
+    monkeypatch.setattr(control, "POLL_S", 0.001)
+    monkeypatch.setattr(control, "RETRY_S", 0.0)
+    replica, proposer = await unreachable_acme_server()
+    lookups: list[tuple[int, int]] = []
+
+    async def has_record(name: str) -> bool:
+        found = replica.snapshot().certificates.get(name) or AcmeCertificate(name)
+        lookups.append((found.meta.version, found.failures))
+        return len(lookups) > 5
+
+    loop = AcmeCertificates(replica, proposer, lambda: 5.0, has_record=has_record)
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(loop.run())
+        await wait_until(lambda: any(failures for _, failures in lookups))
+        running.cancel()
+    assert {failures for _, failures in lookups[:6]} == {0}
+    assert len({version for version, _ in lookups[1:6]}) == 1

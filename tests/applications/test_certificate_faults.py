@@ -1,0 +1,81 @@
+"""Certificates of hostnames whose DNS records come late or disappear."""
+
+from __future__ import annotations
+
+import json
+import ssl
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from deploy.demo.api import Api
+from tests.e2e.lab import assert_recovered, local_cluster, short_directory, wait_until
+from tests.e2e.networking.test_acme import LABELS, SERVICE, configure_acme, get
+from tests.e2e.networking.test_https import doctor
+from tests.e2e.pebble import running_pebble_without_records
+from tests.prerequisites import LOCAL_CLUSTER, program, requires
+
+pytestmark = [
+    requires(LOCAL_CLUSTER, *map(program, ("pebble", "pebble-challtestsrv", "openssl"))),
+    pytest.mark.timeout(400),
+]
+GOOD, LATE, MOVED = "good.test", "late.test", "moved.test"
+VALIDITY_S = 120
+
+
+def states(api: Api) -> dict[str, str]:
+    found = json.loads(api.call("GET", "/services/web"))["Certificate"]["Hostnames"]
+    return {it["Hostname"]: it["State"] for it in found}
+
+
+def update(api: Api) -> None:
+    service = json.loads(api.call("GET", "/services/web"))
+    api.call("POST", f"/services/web/update?version={service['Version']['Index']}", service["Spec"])
+
+
+def test_each_hostname_fails_and_recovers_alone(tmp_path: Path) -> None:
+    with (
+        local_cluster(short_directory(), managers=1, workers=0) as layout,
+        running_pebble_without_records(layout, tmp_path, validity_s=VALIDITY_S) as pebble,
+    ):
+        (node,) = layout.nodes
+        api = Api(layout.socket(node))
+        trusted = ssl.create_default_context(cadata=pebble.root())
+
+        def wait_until_served(name: str) -> None:
+            ask = partial(get, layout, node, name, trusted)
+            wait_until(f"{name} is served", lambda: b"task" in ask(), seconds=60)
+
+        def wait_for_state(name: str, state: str) -> None:
+            wait_until(f"{name} is {state}", lambda: states(api)[name] == state, seconds=VALIDITY_S)
+
+        configure_acme(pebble, api)
+        pebble.set_record(GOOD, node.address)
+        pebble.set_record(MOVED, pebble.address)  # nothing answers the challenges there
+        labels = {**LABELS, "hivewire.https": f"{GOOD},{LATE},{MOVED}"}
+        api.call("POST", "/services/create", {**SERVICE, "Labels": labels})
+        wait_until_served(GOOD)
+        failure, log = f"retrying: name={MOVED}", layout.log(node)
+        wait_until("both challenge types fail", lambda: log.read_text().count(failure) == 2)
+        assert states(api) == {GOOD: "issued", LATE: "failed", MOVED: "failed"}
+        assert pebble.orders() == 3  # none for the hostname without a record
+        assert LATE in doctor(layout, node)
+
+        pebble.set_record(LATE, node.address)
+        wait_until_served(LATE)
+        pebble.set_record(MOVED, None)
+        pebble.set_record(MOVED, node.address)
+        update(api)
+        wait_until_served(MOVED)
+        assert log.read_text().count(failure) == 2
+        assert "certificate" not in doctor(layout, node)
+
+        pebble.set_record(LATE, None)
+        for state in ("renewal-failed", "expired"):
+            wait_for_state(LATE, state)
+            assert LATE in doctor(layout, node)
+        assert b"task" in get(layout, node, GOOD, trusted)  # its first certificate has expired too
+        pebble.set_record(LATE, node.address)
+        wait_until_served(LATE)
+        assert_recovered(layout)
