@@ -32,6 +32,7 @@ class FaultKind(StrEnum):
     # Traffic between nodes and to replicas.
 
     # HTTP and certificates.
+    SERVER_ERRORS = "server-errors"
 
     # State files.
 

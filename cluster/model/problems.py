@@ -23,7 +23,14 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     # Traffic between nodes and to replicas.
     #
     # HTTP and certificates.
-    #
+    FaultKind.SERVER_ERRORS: (
+        ERROR,
+        "sees at least 5% of the HTTP requests to service {subject} fail with a 5xx status",
+        (
+            "Read `hivewire service logs {subject}`. For status 502 or 503, check "
+            "`hivewire service ps {subject}` and the label hivewire.https.port"
+        ),
+    ),
     # State files.
     #
     # The node's identity.

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from deploy.demo.api import Api
-from tests.e2e.lab import assert_recovered, local_cluster, short_directory, wait_until
+from tests.applications.test_server_errors import doctor
+from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.e2e.networking.test_acme import LABELS, SERVICE, configure_acme, get
-from tests.e2e.networking.test_https import doctor
 from tests.e2e.pebble import running_pebble_without_records
 from tests.prerequisites import LOCAL_CLUSTER, program, requires
+from tests.recovery import assert_recovered
 
 pytestmark = [
     requires(LOCAL_CLUSTER, *map(program, ("pebble", "pebble-challtestsrv", "openssl"))),
@@ -60,7 +61,7 @@ def test_each_hostname_fails_and_recovers_alone(tmp_path: Path) -> None:
         wait_until("both challenge types fail", lambda: log.read_text().count(failure) == 2)
         assert states(api) == {GOOD: "issued", LATE: "failed", MOVED: "failed"}
         assert pebble.orders() == 3  # none for the hostname without a record
-        assert LATE in doctor(layout, node)
+        assert doctor(layout, LATE)
 
         pebble.set_record(LATE, node.address)
         wait_until_served(LATE)
@@ -69,12 +70,12 @@ def test_each_hostname_fails_and_recovers_alone(tmp_path: Path) -> None:
         update(api)
         wait_until_served(MOVED)
         assert log.read_text().count(failure) == 2
-        assert "certificate" not in doctor(layout, node)
+        assert not doctor(layout, ".test")
 
         pebble.set_record(LATE, None)
         for state in ("renewal-failed", "expired"):
             wait_for_state(LATE, state)
-            assert LATE in doctor(layout, node)
+            assert doctor(layout, LATE)
         assert b"task" in get(layout, node, GOOD, trusted)  # its first certificate has expired too
         pebble.set_record(LATE, node.address)
         wait_until_served(LATE)

@@ -1,7 +1,8 @@
 """Configures this node's HTTPS proxy and HAProxy, and polls their statistics.
 
 If the proxy cannot pass a request to any task of the service, it responds with 503. Only the client
-sees that response, so this module also logs a warning with the hostname for the operator.
+sees that response, so this module also logs a warning with the hostname for the operator. A
+sustained rate of 5xx responses, from the tasks or from either proxy, is a fault.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from cluster.agent.plan.https_routes import HttpsRoutes, credentials, secrets_na
 from cluster.agent.tasks.files import Contents
 from cluster.aio.task_group import TaskGroup
 from cluster.model.assignment import ClusterInfo, HttpsInfo
+from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.model.https import LABEL
 from cluster.model.ids import NodeId
 from dataplane.haproxy.controller import HaproxyController, HaproxyStats
@@ -46,6 +48,14 @@ POLL_S = 10.0
 
 Prometheus scrapes use the last result, so they never wait for the proxy.
 """
+ERRORS_POLL_S = 2.0
+"""The interval while there are server errors, so that a burst can be told from a lasting fault."""
+ERRORS_WINDOW_S = 30.0
+ERRORS_SPAN_S_MIN, ERRORS_MIN, ERRORS_SHARE_MIN = 8.0, 3, 0.05
+"""Within the window, a service's server errors must last this long, and reach this number and this
+share of its responses.
+"""
+_SERVER_ERRORS = range(500, 600)
 WARNING_INTERVAL_S = 600.0
 """Minimum interval between warnings about failed HTTPS requests with the same hostname and cause.
 """
@@ -72,6 +82,44 @@ class ProxyStats:
         "hivewire_proxy_processes",
         "Processes of the HTTPS proxy. More than the configured minimum indicates sustained load.",
     ] = 0
+
+
+class ServerErrors:
+    """Finds the services with a sustained rate of 5xx responses on this node (pure)."""
+
+    def __init__(self) -> None:
+        self._counts: dict[str, Counter[int]] = {}
+        self._recent: list[tuple[float, str, Counter[int]]] = []
+        """Time of the poll, service, and its new responses by status code."""
+        self.poll_s = POLL_S
+        """The time until `observe` should be called again."""
+
+    def observe(self, traffic: Iterable[ServiceTraffic], now: float) -> list[str]:
+        """Record the current counters at monotonic time `now`, and return the failing services."""
+        before = self._counts
+        self._counts = {it.service: Counter(it.statuses) for it in traffic if it.service}
+        self._recent = [it for it in self._recent if it[0] > now - ERRORS_WINDOW_S]
+        for service, counts in self._counts.items():
+            # The first counts of a service may be old, because the proxies outlive the daemon.
+            if new := counts - before.get(service, counts):
+                self._recent.append((now, service, new))
+        sums, times = defaultdict[str, Counter[int]](Counter), defaultdict[str, list[float]](list)
+        for at, service, new in self._recent:
+            sums[service].update(new)
+            if _server_errors(new):
+                times[service].append(at)
+        self.poll_s = ERRORS_POLL_S if times or self._counts.keys() - before.keys() else POLL_S
+        return [
+            service
+            for service, at in times.items()
+            if at[-1] - at[0] >= ERRORS_SPAN_S_MIN
+            and _server_errors(sums[service])
+            >= max(ERRORS_MIN, ERRORS_SHARE_MIN * sums[service].total())
+        ]
+
+
+def _server_errors(counts: Mapping[int, int]) -> int:
+    return sum(count for status, count in counts.items() if status in _SERVER_ERRORS)
 
 
 class HttpsProxy:
@@ -138,12 +186,15 @@ class HttpsProxy:
             self._ports, self._expiries = routes.ports, expiries(routes.ports, ends)
         return held
 
-    async def run(self) -> None:
-        """Supervise the proxy and poll its statistics until canceled."""
-        async with TaskGroup() as group:
-            group.create_task(self._controller.run())
-            group.create_task(self.haproxy.run())
-            group.create_task(self._poll_stats())
+    async def run(self, board: FaultBoard) -> None:
+        """Supervise the proxy, poll its statistics and report its faults, until canceled."""
+        try:
+            async with TaskGroup() as group:
+                group.create_task(self._controller.run())
+                group.create_task(self.haproxy.run())
+                group.create_task(self._poll_stats(board))
+        finally:
+            board.set(__name__, ())
 
     @property
     def has_all_ports(self) -> bool:
@@ -158,14 +209,18 @@ class HttpsProxy:
         """Query the proxy and HAProxy, and return the result of `service_traffic`."""
         return service_traffic(self._https(), await self.routes(), await self.haproxy.traffic())
 
-    async def _poll_stats(self) -> None:
+    async def _poll_stats(self, board: FaultBoard) -> None:
+        errors = ServerErrors()
         while True:
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(errors.poll_s)
             before = self._routes
             self._routes, routed = await self.routes(), await self.haproxy.traffic()
             self.traffic = service_traffic(self._https(), self._routes, routed)
+            now = asyncio.get_running_loop().time()
+            failing = errors.observe(self.traffic, now)
+            board.set(__name__, (Fault(FaultKind.SERVER_ERRORS, it) for it in failing))
             if before:  # the first poll has no baseline
-                self.warn(new_failures(before, self._routes), asyncio.get_running_loop().time())
+                self.warn(new_failures(before, self._routes), now)
 
     def warn(self, found: Mapping[tuple[str, Failure], int], now: float) -> None:
         """Log rate-limited warnings about clients that reached no replica.

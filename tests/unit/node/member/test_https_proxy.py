@@ -1,20 +1,31 @@
-"""Warnings and certificate expiry times reported for the HTTPS proxy."""
+"""Warnings, request counters, faults and certificate expiry times reported for the HTTPS proxy."""
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Callable
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
 from cluster.acme.crypto import validity
+from cluster.model.assignment import ClusterInfo, HttpsInfo
+from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId
 from cluster.node.member.https_proxy import (
+    ERRORS_POLL_S,
     WARNING_INTERVAL_S,
     WARNINGS_MAX,
     HttpsProxy,
+    ServerErrors,
     expiries,
     expiry,
     new_failures,
+    routing_stats,
+    service_traffic,
 )
+from dataplane.haproxy.controller import HaproxyStats
+from dataplane.http_traffic import ServiceTraffic
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import Credential, ProtocolMode, ProxyPort, ProxyRoute
 from tests.unit.dataplane.ingress.authority import authority
@@ -58,3 +69,63 @@ def test_expiries_omit_hostnames_without_valid_certificate() -> None:
     port = ProxyPort(443, tuple(ProxyRoute(n, (), ProtocolMode.HTTP, c) for n, c in names.items()))
     found = expiries((port,), {"pair": expiry(pair), "broken": expiry(Credential(b"", b""))})
     assert found == {"a.org": validity(pair.chain)[1]}
+
+
+def test_counters_of_both_proxies_are_summed_and_unparsed_services_have_none() -> None:
+    https = (
+        HttpsInfo(ServiceId("s1"), ("a.org", "b.org"), "http", FileId("key"), service_name="web"),
+        HttpsInfo(ServiceId("s2"), ("idle.org",), "http", FileId("key"), service_name="idle"),
+        HttpsInfo(ServiceId("s3"), ("bytes.org",), "bytes", FileId("key"), service_name="db"),
+        HttpsInfo(ServiceId("s4"), ("pass.org",), "http", None, service_name="passthrough"),
+    )
+    one = ServiceTraffic("", {200: 1})
+    routes = [
+        *(RouteStats(443, name, traffic=one) for name in ("a.org", "b.org", "removed.org")),
+        *(RouteStats(443, name) for name in ("idle.org", "bytes.org", "pass.org")),
+    ]
+    traffic = service_traffic(https, routes, [ServiceTraffic("s1", {200: 1, 502: 1})])
+    info = ClusterInfo(ClusterId("c"), https=https)
+    found = routing_stats(info, NodeId("n"), traffic, HaproxyStats()).traffic
+    assert {name: it.statuses for name, it in found.items()} == {
+        "web": {200: 3, 502: 1},
+        "idle": {},
+    }
+
+
+def failing_times(responses: Callable[[int], dict[int, int]]) -> list[float]:
+    """Return the polls that report a service, given its responses in each of 200 seconds."""
+    errors, now, found = ServerErrors(), 0.0, list[float]()
+    while (now := now + errors.poll_s) < 200:
+        counts = sum((Counter(responses(it)) for it in range(int(now))), Counter[int]())
+        if errors.observe([ServiceTraffic("web", counts)], now):
+            found.append(now)
+    return found
+
+
+@pytest.mark.parametrize("start", [0, 40, 43, 47])
+@pytest.mark.parametrize(
+    ("usual", "faulty", "period"),
+    [({}, {500: 1}, 1), ({}, {503: 1}, 5), ({200: 900}, {200: 600, 502: 300}, 1)],
+)
+def test_sustained_server_errors_are_reported_and_cleared_in_time(
+    start: int, usual: dict[int, int], faulty: dict[int, int], period: int
+) -> None:
+    found = failing_times(lambda at: faulty if at in range(start, 120, period) else usual)
+    assert found[0] <= start + 25
+    assert 120 <= found[-1] <= 150
+    assert all(later - at <= ERRORS_POLL_S for at, later in pairwise(found))
+
+
+@pytest.mark.parametrize(
+    "responses",
+    [
+        {at: {503: 1000} for at in range(50, 55)},
+        {at: {200: 99, 500: 1} for at in range(200)},
+        {at: {404: 9, 499: 9} for at in range(200)},
+        {at: {500: 1} for at in range(0, 200, 20)},
+        {0: {500: 9999}, 20: {200: 99, 500: 1}},
+    ],
+    ids=["burst", "small share", "client errors", "isolated", "before the daemon started"],
+)
+def test_other_errors_are_no_fault(responses: dict[int, dict[int, int]]) -> None:
+    assert not failing_times(lambda at: responses.get(at, {}))
