@@ -24,7 +24,13 @@ from cluster.acme.crypto import (
 )
 from cluster.acme.resources import Authorization, NewOrder, OrderStatus, parse_untrusted
 from cluster.control.certificates.acme_certificates import renewal_time
-from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
+from cluster.model.acme_certificate import (
+    FILE_PREFIX,
+    AcmeCertificate,
+    Challenge,
+    ChallengeType,
+    Order,
+)
 from cluster.model.ids import FileId
 
 INVALID = "invalid"
@@ -172,7 +178,7 @@ def credential_id(credential: bytes) -> FileId:
 
     Managers distribute the data to the nodes under this ID.
     """
-    return FileId(f"acme-{blake2b(credential, digest_size=_DIGEST_BYTES).hexdigest()}")
+    return FileId(f"{FILE_PREFIX}{blake2b(credential, digest_size=_DIGEST_BYTES).hexdigest()}")
 
 
 def _issued(certificate: AcmeCertificate, key: bytes, chain: bytes, now: float) -> AcmeCertificate:

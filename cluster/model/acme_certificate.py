@@ -11,6 +11,9 @@ from enum import StrEnum
 
 from cluster.model.ids import FileId, Meta
 
+FILE_PREFIX = "acme-"
+"""Starts the ID of each internal secret that holds an ACME certificate or challenge."""
+
 
 class ChallengeType(StrEnum):
     """The method by which an ACME server validates control of a hostname."""

@@ -33,6 +33,7 @@ class FaultKind(StrEnum):
 
     # HTTP and certificates.
     SERVER_ERRORS = "server-errors"
+    TLS_SECRET_EXPIRED = "tls-secret-expired"  # noqa: S105
 
     # State files.
 

@@ -31,6 +31,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
             "`hivewire service ps {subject}` and the label hivewire.https.port"
         ),
     ),
+    FaultKind.TLS_SECRET_EXPIRED: (
+        ERROR,
+        "serves an expired certificate for service {subject}",
+        "Replace the secret in its label hivewire.https.tls: `hivewire secret update SECRET FILE`",
+    ),
     # State files.
     #
     # The node's identity.

@@ -286,7 +286,7 @@ class Agent:
             group.create_task(self.floating.run())
             group.create_task(self._dns.run())
             group.create_task(self._guest_tunnels.run())
-            group.create_task(self._proxy.run(self.board))
+            group.create_task(self._proxy.run(self.board, self._clock))
             group.create_task(self.tasks.run())
             group.create_task(
                 start_stopped(self.tasks.saved_tasks(), self.managers.change_container)

@@ -21,6 +21,7 @@ from cluster.acme.crypto import validity
 from cluster.agent.plan.https_routes import HttpsRoutes, credentials, secrets_named
 from cluster.agent.tasks.files import Contents
 from cluster.aio.task_group import TaskGroup
+from cluster.model.acme_certificate import FILE_PREFIX
 from cluster.model.assignment import ClusterInfo, HttpsInfo
 from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.model.https import LABEL
@@ -186,13 +187,16 @@ class HttpsProxy:
             self._ports, self._expiries = routes.ports, expiries(routes.ports, ends)
         return held
 
-    async def run(self, board: FaultBoard) -> None:
-        """Supervise the proxy, poll its statistics and report its faults, until canceled."""
+    async def run(self, board: FaultBoard, clock: Callable[[], float]) -> None:
+        """Supervise the proxy, poll its statistics and report its faults, until canceled.
+
+        `clock` returns the Unix time in seconds.
+        """
         try:
             async with TaskGroup() as group:
                 group.create_task(self._controller.run())
                 group.create_task(self.haproxy.run())
-                group.create_task(self._poll_stats(board))
+                group.create_task(self._poll_stats(board, clock))
         finally:
             board.set(__name__, ())
 
@@ -209,7 +213,7 @@ class HttpsProxy:
         """Query the proxy and HAProxy, and return the result of `service_traffic`."""
         return service_traffic(self._https(), await self.routes(), await self.haproxy.traffic())
 
-    async def _poll_stats(self, board: FaultBoard) -> None:
+    async def _poll_stats(self, board: FaultBoard, clock: Callable[[], float]) -> None:
         errors = ServerErrors()
         while True:
             await asyncio.sleep(errors.poll_s)
@@ -218,7 +222,8 @@ class HttpsProxy:
             self.traffic = service_traffic(self._https(), self._routes, routed)
             now = asyncio.get_running_loop().time()
             failing = errors.observe(self.traffic, now)
-            board.set(__name__, (Fault(FaultKind.SERVER_ERRORS, it) for it in failing))
+            faults = [Fault(FaultKind.SERVER_ERRORS, it) for it in failing]
+            board.set(__name__, faults + expired_secrets(self._https(), self._expiries, clock()))
             if before:  # the first poll has no baseline
                 self.warn(new_failures(before, self._routes), now)
 
@@ -290,6 +295,18 @@ def expiries(ports: tuple[ProxyPort, ...], ends: Mapping[str, float | None]) -> 
     """Return the expiry of each hostname's certificate, given `expiry` by credential name."""
     routes = [route for port in ports for route in port.routes if route.credential]
     return {it.name: end for it in routes if (end := ends.get(it.credential)) is not None}
+
+
+def expired_secrets(
+    https: Iterable[HttpsInfo], ends: Mapping[str, float], now: float
+) -> list[Fault]:
+    """Return a fault for each service whose own certificate has expired, given `expiries`.
+
+    The state of ACME certificates is already known to the managers.
+    """
+    own = (it for it in https if it.secret and not it.secret.startswith(FILE_PREFIX))
+    expired = (it for it in own if ends.get(it.names[0], now) < now)
+    return [Fault(FaultKind.TLS_SECRET_EXPIRED, it.service) for it in expired]
 
 
 @dataclass(frozen=True, slots=True)

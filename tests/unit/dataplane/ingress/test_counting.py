@@ -110,12 +110,14 @@ def test_own_responses_are_counted(rig: SteppedProxy) -> None:
     assert traffic(rig).statuses == {421: 1}
 
 
-def test_unparsed_protocol_has_no_counts(rig: SteppedProxy) -> None:
-    rig.serve(ProtocolMode.BYTES)
-    client, server = rig.connect()
-    relay(rig, client, server, GET)
-    relay(rig, server, client, ERROR)
-    assert [it.traffic for it in rig.proxy.stats()] == [None]
+def test_unparsed_protocol_has_no_counts() -> None:
+    with ExitStack() as stack:
+        rig = SteppedProxy(stack)
+        rig.serve(ProtocolMode.BYTES)
+        client, server = rig.connect()
+        relay(rig, client, server, GET)
+        relay(rig, server, client, ERROR)
+        assert [it.traffic for it in rig.proxy.stats()] == [None]
 
 
 @given(st.lists(st.tuples(st.sampled_from([GET, HEAD, GET * 3]), st.lists(FRAGMENTS)), max_size=6))

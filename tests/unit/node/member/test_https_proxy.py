@@ -18,6 +18,7 @@ from cluster.node.member.https_proxy import (
     WARNINGS_MAX,
     HttpsProxy,
     ServerErrors,
+    expired_secrets,
     expiries,
     expiry,
     new_failures,
@@ -69,6 +70,13 @@ def test_expiries_omit_hostnames_without_valid_certificate() -> None:
     port = ProxyPort(443, tuple(ProxyRoute(n, (), ProtocolMode.HTTP, c) for n, c in names.items()))
     found = expiries((port,), {"pair": expiry(pair), "broken": expiry(Credential(b"", b""))})
     assert found == {"a.org": validity(pair.chain)[1]}
+
+
+def test_expired_certificate_is_a_fault_only_if_it_is_from_a_secret() -> None:
+    secrets = {"old": "s1", "new": "s2", "forwarded": "s3", "automatic": "acme-1"}
+    https = [HttpsInfo(ServiceId(n), (n,), "http", FileId(it)) for n, it in secrets.items()]
+    (fault,) = expired_secrets(https, {"old": 4.0, "new": 6.0, "automatic": 4.0}, 5.0)
+    assert fault.subject == "old"
 
 
 def test_counters_of_both_proxies_are_summed_and_unparsed_services_have_none() -> None:
