@@ -64,6 +64,8 @@ class RefusalReason(IntEnum):
     REMOVED = 4
     OTHER_DISK = 5
     STALE = 6
+    DUPLICATE = 7
+    """A manager with the same ID is connected from another address."""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=2):

@@ -229,6 +229,8 @@ class IncomingConnection(asyncio.Protocol):
         self.node_id = ""
         """The peer's node ID, taken from its certificate."""
         self.epoch = (0, 0)
+        self.address: Address = ("", 0)
+        """The address that the peer advertised in its handshake."""
         self.is_used = False
         """Whether the handler has received a message after the handshake."""
         self._handler = handler
@@ -303,7 +305,7 @@ class IncomingConnection(asyncio.Protocol):
         if isinstance(reply, Refused):
             transport.close()
         else:
-            self.epoch = message.epoch
+            self.epoch, self.address = message.epoch, (message.host, message.port)
             self._is_established = True
 
     def _stop_timer(self) -> None:

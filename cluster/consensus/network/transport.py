@@ -1,7 +1,9 @@
 """Maintains and authorizes the full mesh of Raft connections between managers.
 
 Each pair of managers has two connections (sessions), one dialed by each side. Only the dialing side
-sends, so messages are ordered per direction. A peer's newest connection replaces its older one.
+sends, so messages are ordered per direction. A peer's newest connection replaces its older one,
+unless it advertises another address. It may then come from a clone, and waits until the older one
+has closed, which the kernel's keepalive ensures within seconds if the peer has really moved.
 
 The certificate identifies the peer: the common name is the node ID, the organizational unit is the
 role, and the organization is the cluster ID. The peer must be a current member and have the disk ID
@@ -315,7 +317,8 @@ class Mesh:
             return RefusalReason.OTHER_DISK
         if older is not None and older.epoch >= hello.epoch:
             return RefusalReason.STALE
-        return None
+        is_elsewhere = older is not None and older.address != (hello.host, hello.port)
+        return RefusalReason.DUPLICATE if is_elsewhere else None
 
     # Outgoing connections.
 

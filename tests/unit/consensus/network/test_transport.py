@@ -137,6 +137,7 @@ async def test_connection_is_closed_for_wrong_role_or_cluster(
         ("n1", {"protocol": 99}, RefusalReason.PROTOCOL),
         ("n1", {"disk_id": "another"}, RefusalReason.OTHER_DISK),
         ("n1", {"epoch": (0, 0)}, RefusalReason.STALE),
+        ("n1", {"host": "127.0.0.2"}, RefusalReason.DUPLICATE),
     ],
 )
 async def test_invalid_hello_is_refused_with_reason(
