@@ -49,6 +49,8 @@ class CloseCode(IntEnum):
     """The node missed too many heartbeats."""
     BEHIND = 4009
     """The manager's copy of the cluster state is older than the state the node already received."""
+    DUPLICATE = 4010
+    """Another host has a session for the same node, and has responded to a challenge."""
 
 
 class ChannelClosedError(Exception):

@@ -170,6 +170,10 @@ class SessionClient:
         """Monotonic time of the session's first assignment, or None if none has arrived."""
         self.removed = asyncio.Event()
         """Set when a manager closes the session because this node was removed."""
+        self.refused = asyncio.Event()
+        """Set when another host runs this node. The client then opens no further session."""
+        self.on_challenge: Callable[[str], None] = lambda _: None
+        """Called with the IP address of another host that claims to be this node."""
         self._manager: NodeId | None = None
         self._channel: Channel | None = None
         self._current: ClientSession | None = None
@@ -251,7 +255,7 @@ class SessionClient:
 
     async def _keep_session(self) -> None:
         current = _Round()
-        while True:
+        while not self.refused.is_set():
             choice = [m for m in self._managers if m.node not in current.tried]
             if not choice:
                 current = await self._pause(current)
@@ -267,6 +271,8 @@ class SessionClient:
             current.behind += lost.code == CloseCode.BEHIND
             if lost.code == CloseCode.REMOVED:
                 self.removed.set()
+            if lost.code == CloseCode.DUPLICATE:
+                self.refused.set()
 
     def _has_assignment(self) -> bool:
         return self._assigned_at is not None
@@ -327,6 +333,7 @@ class SessionClient:
             informed=self._on_info,
             assigned=self._on_assignment,
             dial_back=self._on_ticket,
+            challenged=self.on_challenge,
             restarting=self._restarting,
             overload=self._overload,
         )

@@ -22,6 +22,8 @@ from cluster.dispatch.cluster_info import patch
 from cluster.dispatch.inbox import AssignmentInbox, SequenceError
 from cluster.dispatch.messages import (
     AssignmentDiff,
+    Challenge,
+    ChallengeAck,
     ClusterInfoDiff,
     DialBack,
     FullAssignment,
@@ -77,6 +79,8 @@ class SessionContext:
     assigned: Callable[[], None]
     """Called when a complete, updated task assignment from the manager is available in `inbox`."""
     dial_back: Callable[[DialBack], None]
+    challenged: Callable[[str], None]
+    """Called with the IP address of another host that claims to be this node."""
     restarting: asyncio.Event
     """Set when the daemon is about to stop."""
     overload: OverloadMeter
@@ -165,6 +169,9 @@ class ClientSession:
                 self._acks.put_nowait(number)
             case DialBack():
                 self._context.dial_back(message)
+            case Challenge(address=address):
+                self._context.challenged(address)
+                await self._send(ChallengeAck())
             case HeartbeatAck():
                 pass
             case Welcome():

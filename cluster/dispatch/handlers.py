@@ -4,6 +4,7 @@
 |---|---|
 | any client | CA certificate; join, with a token |
 | cluster members | certificate renewal, session, reverse tunnel, containers, volume removal |
+| a node's hosts, and managers | challenging that node's session |
 | nodes with a task that mounts the Engine API socket | read-only parts of the Engine API |
 | nodes to which an image is assigned | its sources and its blobs |
 | managers | Raft membership, liveness reports, the APIs of other nodes |
@@ -42,12 +43,14 @@ from cluster.dispatch.admission import Admission
 from cluster.dispatch.channel import CLOSE_S, WebSocketChannel
 from cluster.dispatch.messages import (
     NODE_MESSAGE_BYTES_MAX,
+    Challenge,
     MalformedMessageError,
     ManagerAddress,
 )
 from cluster.dispatch.requests import (
     API_PATH,
     CA_PATH,
+    CHALLENGE_PATH,
     CONTAINERS_PATH,
     CONTENT_TYPE,
     DIAL_BACK_PATH,
@@ -178,6 +181,7 @@ class Handlers:
                 web.post(RENEW_PATH, self._renew),
                 web.post(RAFT_JOIN_PATH, self._raft_join),
                 web.get(SESSION_PATH, self._session),
+                web.post(CHALLENGE_PATH, self._challenge),
                 web.post(LIVENESS_PATH, self._liveness),
                 web.post(CONTAINERS_PATH, self._containers),
                 web.post(VOLUME_REMOVAL_PATH, self._volume_removal),
@@ -257,6 +261,16 @@ class Handlers:
         else:
             await self.sessions.serve(channel, identity, remote_address(request))
         return socket
+
+    async def _challenge(self, request: web.Request) -> web.Response:
+        """Challenge the session of the calling node or, for another manager, of any node."""
+        identity = self._identity(request)
+        body = await _body(request, Challenge, REQUEST_BYTES_MAX)
+        if body.address:
+            self.admission.manager(identity)
+        else:
+            body = Challenge(identity.node, body.host_id, remote_address(request))
+        return web.Response(text=await self.sessions.challenge(body))
 
     async def _dial_back(self, request: web.Request) -> web.StreamResponse:
         node, ticket = self._identity(request).node, request.query.get("ticket", "")

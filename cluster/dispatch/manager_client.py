@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from http import HTTPStatus
 from pathlib import Path
 from typing import TypeVar, assert_never
 
+from cluster.aio.task_group import TaskGroup
 from cluster.ca.tls import TlsContexts
 from cluster.control.guests import AttachGuest, StandaloneRequest
 from cluster.control.standalone import (
@@ -33,11 +34,13 @@ from cluster.dispatch.http_client import (
 )
 from cluster.dispatch.messages import (
     MANAGER_MESSAGE_BYTES_MAX,
+    Challenge,
     MalformedMessageError,
     ManagerAddress,
 )
 from cluster.dispatch.requests import (
     API_PATH,
+    CHALLENGE_PATH,
     CONTAINERS_PATH,
     DIAL_BACK_PATH,
     IMAGE_BLOB_PATH,
@@ -59,7 +62,7 @@ from cluster.dispatch.requests import (
     decode_untrusted,
 )
 from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
-from cluster.model.errors import UnavailableError
+from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
 
 _Response = TypeVar("_Response", bound=Body)
@@ -70,6 +73,8 @@ REPORTS_PER_CONNECTION = 100
 
 A new TLS handshake for every report would account for most of an idle manager's CPU use.
 """
+CHALLENGE_TIMEOUT_S = 1.5
+"""Timeout for a manager to challenge a session. Must exceed `sessions.server.CHALLENGE_S`."""
 RAFT_JOIN_S = 30.0
 """Timeout for joining the Raft group, which includes replicating the log to the new manager."""
 
@@ -130,6 +135,35 @@ class ManagerClient:
             ClusterError: If the manager is unreachable or rejects the request.
         """
         return await self._connect(manager, SESSION_PATH, MANAGER_MESSAGE_BYTES_MAX, extra_s)
+
+    async def challenge(
+        self, managers: Sequence[ManagerAddress], challenge: Challenge, extra_s: float = 0.0
+    ) -> dict[NodeId, str]:
+        """Have all managers challenge a node's session at once, adding `extra_s` to the timeout.
+
+        Returns:
+            For each manager that responded, the IP address of the node's other host, or "".
+        """
+        replies: dict[NodeId, str] = {}
+
+        async def ask(manager: ManagerAddress) -> None:
+            with suppress(ClusterError):
+                answer = await call(
+                    self._session,
+                    manager.address,
+                    CHALLENGE_PATH,
+                    context=self._contexts.http,
+                    node=manager.node,
+                    body=challenge,
+                    timeout_s=CHALLENGE_TIMEOUT_S + extra_s,
+                    connect_s=None,
+                )
+                replies[manager.node] = answer.decode(errors="replace")
+
+        async with TaskGroup() as group:
+            for manager in managers:
+                group.create_task(ask(manager))
+        return replies
 
     async def dial_back(self, manager: ManagerAddress, ticket: str, api_socket: Path) -> None:
         """Open a reverse tunnel from a manager to this node's API, and serve it until it closes.

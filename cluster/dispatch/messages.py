@@ -116,6 +116,11 @@ class StatusBatch:
     statuses: tuple[StatusReport, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class ChallengeAck:
+    """The response to a `Challenge`. At most one is outstanding in a session."""
+
+
 # From a manager.
 
 
@@ -200,19 +205,30 @@ class DialBack:
     ticket: str = field(repr=False)
 
 
-NodeMessage = Hello | Heartbeat | StatusBatch
+@dataclass(frozen=True, slots=True)
+class Challenge:
+    """A request that a node's current host respond, because another host claims to be that node."""
+
+    node: NodeId
+    host_id: bytes
+    """The other host's `NodeDescription.host_id`."""
+    address: str = ""
+    """The other host's IP address. That host leaves it empty, and the first manager sets it."""
+
+
+NodeMessage = Hello | Heartbeat | StatusBatch | ChallengeAck
 ManagerMessage = (
     Welcome | HeartbeatAck | ClusterInfo | FullAssignment | AssignmentDiff | StatusAck
-    | ClusterInfoDiff | DialBack
+    | ClusterInfoDiff | DialBack | Challenge
 )  # fmt: skip
-NODE_MESSAGES: tuple[type[NodeMessage], ...] = (Hello, Heartbeat, StatusBatch)
+NODE_MESSAGES: tuple[type[NodeMessage], ...] = (Hello, Heartbeat, StatusBatch, ChallengeAck)
 """The message types that a node can send to a manager.
 
 A type's position in this tuple identifies it on the wire, so new types must be appended.
 """
 MANAGER_MESSAGES: tuple[type[ManagerMessage], ...] = (
     Welcome, HeartbeatAck, ClusterInfo, FullAssignment, AssignmentDiff, StatusAck,
-    ClusterInfoDiff, DialBack,
+    ClusterInfoDiff, DialBack, Challenge,
 )  # fmt: skip
 """The message types that a manager can send to a node.
 
@@ -340,9 +356,9 @@ def _check_description(description: NodeDescription) -> None:
         raise MalformedMessageError(
             f"invalid WireGuard key length: {len(description.tunnel_key)} bytes"
         )
-    for digest in (description.trusted, description.issuer):
+    for digest in (description.trusted, description.issuer, description.host_id):
         if len(digest) not in (0, DIGEST_BYTES):
-            raise MalformedMessageError(f"invalid certificate digest length: {len(digest)} bytes")
+            raise MalformedMessageError(f"invalid digest length: {len(digest)} bytes")
     if len(description.gossip_key) not in (0, PUBLIC_KEY_BYTES):
         raise MalformedMessageError(
             f"invalid gossip key length: {len(description.gossip_key)} bytes"

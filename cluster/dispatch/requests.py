@@ -21,6 +21,7 @@ from cluster.control.standalone import (
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.messages import (
     DECODE_ERRORS,
+    Challenge,
     MalformedMessageError,
     ManagerAddress,
     Registration,
@@ -42,6 +43,11 @@ RENEW_PATH = "/v2/renew"
 RAFT_JOIN_PATH = "/v2/raft/join"
 SESSION_PATH = "/v2/session"
 LIVENESS_PATH = "/v2/liveness"
+CHALLENGE_PATH = "/v2/challenge"
+"""The URL path that takes a `Challenge`, and returns the IP address of the host that responded.
+
+The response is plain text. It is empty if no other host of the node responded to this manager.
+"""
 CONTAINERS_PATH = "/v2/containers"
 VOLUME_REMOVAL_PATH = "/v2/volume-removal"
 DIAL_BACK_PATH = "/v2/dial-back"
@@ -195,7 +201,7 @@ class ErrorBody:
 
 Body = (
     JoinRequest | JoinResponse | RenewRequest | RenewResponse | RaftJoinRequest | RaftJoinResponse
-    | LivenessReport | ContainerCall | ErrorBody
+    | LivenessReport | ContainerCall | ErrorBody | Challenge
     | VolumeRemoval | RemovalPermit | ImageSources
 )  # fmt: skip
 _B = TypeVar("_B", bound=Body)

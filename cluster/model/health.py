@@ -38,6 +38,10 @@ class FaultKind(StrEnum):
     # State files.
 
     # The node's identity.
+    NODE_CLONED = "node-cloned"
+    """The subject is `ORIGINAL/COPY`, the IP addresses of both hosts."""
+    HOST_IS_COPY = "host-is-copy"
+    HOST_CHANGED = "host-changed"
 
     # The node's addresses and membership.
     MANAGER_LOCKED = "manager-locked"

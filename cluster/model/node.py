@@ -254,6 +254,8 @@ class NodeDescription:
     """SHA-256 digest of the concatenated PEM root certificates that the node trusts."""
     issuer: bytes = b""
     """SHA-256 digest of the PEM root certificate that signed the node's certificate."""
+    host_id: bytes = b""
+    """SHA-256 digest that differs between hosts, and between boots of one host."""
     is_shutting_down: bool = False
     """Whether the host has announced that it is shutting down.
 

@@ -39,7 +39,27 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     # State files.
     #
     # The node's identity.
-    #
+    FaultKind.NODE_CLONED: (
+        ERROR,
+        "has a clone, which was refused and starts nothing (original/clone: {subject})",
+        "Shut the clone down, or run `hivewire swarm leave --force` on it and join it again",
+    ),
+    FaultKind.HOST_IS_COPY: (
+        ERROR,
+        "is a clone of the host at {subject}, so it starts nothing",
+        (
+            "Run `hivewire swarm leave --force` here, and join as a new node. If the other host is "
+            "gone for good, run `hivewire node accept-host` instead"
+        ),
+    ),
+    FaultKind.HOST_CHANGED: (
+        ERROR,
+        "last ran on another machine at {subject}, so this may be a clone, and starts nothing",
+        (
+            "If that machine is gone for good, run `hivewire node accept-host` here. Otherwise run "
+            "`hivewire swarm leave --force`, and join as a new node"
+        ),
+    ),
     # The node's addresses and membership.
     FaultKind.MANAGER_LOCKED: (
         ERROR,

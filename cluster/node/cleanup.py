@@ -10,20 +10,13 @@ import asyncio
 import sys
 from pathlib import Path
 
-from cluster.aio.task_group import TaskGroup
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.state_version import StateVersionError
 from cluster.node.daemon import hold_data_root
-from cluster.node.member.agent import TASKS_DIRECTORY
+from cluster.node.member.agent import tear_down
 from cluster.node.storage import config_file, directories
 from cluster.node.storage.config import NodeConfig
 from cluster.runtime.cgroups import Cgroups
-from cluster.runtime.supervised import SupervisedRuntime
-from dataplane.floating.driver import remove_floating_addresses
-from dataplane.kernel.driver import KernelDriver
-from dataplane.kernel.guests.tunnels import SIDECAR_SOCKETS
-from dataplane.plan import NodePlan
-from dataplane.sidecar.spawn import kill
 
 GRACE_S = 10.0
 """Time between a task's stop signal and SIGKILL, which is Docker's default."""
@@ -38,27 +31,11 @@ async def clean(config: NodeConfig) -> None:
     Raises:
         DriverError: If some networks could not be removed.
     """
-    remove_floating_addresses()
-    await _stop_tasks(config.data_root / TASKS_DIRECTORY)
-    await KernelDriver(config.run_root).apply(NodePlan())
-    if config.run_root != NodeConfig().run_root:
-        return  # A custom directory may also hold the sockets and files of other programs.
-    for path in (*config.run_root.iterdir(), *config.run_root.glob(SIDECAR_SOCKETS)):
-        if path.is_socket():
-            kill(path)
-    remove_tree(config.run_root)
-
-
-async def _stop_tasks(directory: Path) -> None:
     cgroups = Cgroups.detect()
-    runtime = SupervisedRuntime(directory, cgroups=cgroups)
-    tasks = await runtime.adopt()
-    async with TaskGroup() as group:
-        for task in tasks:
-            group.create_task(runtime.stop(task, signal="", grace_s=GRACE_S))
-    await runtime.close()
-    for task in tasks:  # keep the parent cgroup, which local clusters also use
-        cgroups.remove(task)
+    for task in await tear_down(config, GRACE_S):
+        cgroups.remove(task)  # keep the parent cgroup, which local clusters also use
+    if config.run_root == NodeConfig().run_root:  # a custom one may hold other programs' files
+        remove_tree(config.run_root)
 
 
 def configured_directories() -> NodeConfig:

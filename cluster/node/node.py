@@ -43,6 +43,7 @@ from cluster.node.doctor.service_checks import diagnose_haproxy, diagnose_polici
 from cluster.node.manager.runner import Manager
 from cluster.node.member import conditions, description
 from cluster.node.member.agent import Agent
+from cluster.node.member.clones import CloneGuard
 from cluster.node.member.cluster_member import ClusterMember
 from cluster.node.member.lifecycle import MembershipLifecycle
 from cluster.node.metrics.catalog import families
@@ -81,6 +82,7 @@ class Node:
         self.images = ImageStore(config.image_root, _registry(config.registry_relay))
         self._rng = secrets.SystemRandom()
         self.volumes = VolumeStore(config.data_root, self.now, self.local_events)
+        self._guard = CloneGuard(config, self.board)
         self._lifecycle = MembershipLifecycle(
             config, self._engine_info, self._new_member, self.now, self._rng, board=self.board
         )
@@ -269,6 +271,14 @@ class Node:
         if self._member is not None and self._member.shutdown is not None:
             await self._member.shutdown.cancel()
 
+    async def accept_host(self) -> None:
+        """Let a host that may be a clone run this node.
+
+        Raises:
+            ConflictError: If this host is not waiting for that, or another host runs the node.
+        """
+        await self._guard.accept()
+
     async def metrics(self) -> list[MetricFamily]:
         """Return the current metrics of all running components."""
         agent = None if self._agent is None else self._agent.stats()
@@ -379,6 +389,7 @@ class Node:
             clock=self.now,
             rng=self._rng,
             backend=self,
+            guard=self._guard,
             restart_member=restart_member,
         )
 

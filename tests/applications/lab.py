@@ -86,19 +86,19 @@ class Node:
         *,
         is_ipv6: bool = False,
     ) -> None:
-        self.name = name
+        self.name = self.hostname = name
         self.address = f"{IPV6_PREFIX if is_ipv6 else f'{SUBNET}.'}{host_number}"
         self.log = directory / f"{name}.log"
         self.socket = directory / f"{name}.sock"
         self.api = Api(self.socket)
         self.daemon_options: Sequence[str] = ()
-        self._mac = f"02:00:00:00:77:{host_number:02x}"
-        self._disk = directory / f"{name}.disk"
-        self.data_root = Path(f"{self._disk}.mount/hivewire")
+        self.mac = f"02:00:00:00:77:{host_number:02x}"
+        self.disk = directory / f"{name}.disk"
+        self.data_root = Path(f"{self.disk}.mount/hivewire")
         self._machine: subprocess.Popen[bytes] | None = None
         self._daemon: subprocess.Popen[bytes] | None = None
-        run("truncate", "--size", str(disk_bytes), self._disk)
-        run("mkfs.ext4", "-q", "-m0", "-E", "lazy_journal_init", self._disk)
+        run("truncate", "--size", str(disk_bytes), self.disk)
+        run("mkfs.ext4", "-q", "-m0", "-E", "lazy_journal_init", self.disk)
 
     @property
     def pid(self) -> int:
@@ -168,7 +168,8 @@ class Node:
         command = [
             "setpriv", "--pdeathsig", "KILL",
             "unshare", "--net", "--mount-proc", "--pid", "--uts", "--ipc", "--kill-child",
-            "sh", str(Path(__file__).with_name("boot.sh")), self.name, str(self._disk),
+            "sh", str(Path(__file__).with_name("boot.sh")), self.hostname, str(self.disk),
+            str(self.data_root.parent),
         ]  # fmt: skip
         with self.log.open("ab") as log:
             machine = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log)
@@ -177,7 +178,7 @@ class Node:
             assert machine.stdout.readline() == b"booted\n", self.log.read_text()
         self._machine = machine
         self.socket.symlink_to(self.path("/run/hivewire/hivewire.sock"))
-        _ip(f"link add {self.name} up type veth peer eth0 address {self._mac} netns {self.pid}")
+        _ip(f"link add {self.name} up type veth peer eth0 address {self.mac} netns {self.pid}")
         self.reconnect()
         suffix, gateway = ("/64 nodad", IPV6_GATEWAY) if ":" in self.address else ("/24", GATEWAY)
         self.run(f"ip address add {self.address}{suffix} dev eth0; ip link set eth0 up")
@@ -206,7 +207,7 @@ class Node:
         cgroups = Cgroups.detect()
         for task in tasks:
             cgroups.remove(task)
-        wait_until("the disk is detached", lambda: not run("losetup", "--associated", self._disk))
+        wait_until("the disk is detached", lambda: not run("losetup", "--associated", self.disk))
 
     def shut_down(self) -> None:
         """Shut down in the order of the package's systemd units, then turn the power off."""
@@ -219,6 +220,17 @@ class Node:
         """Shut down gracefully, and boot again."""
         self.shut_down()
         self.power_on()
+
+    def copy_from(self, source: Node) -> None:
+        """Replace this powered-off node's disk with a snapshot of another's, which may be on."""
+        self.hostname, self.data_root = source.hostname, source.data_root
+        self.daemon_options = source.daemon_options
+        with ExitStack() as stack:
+            with suppress(ProcessLookupError):  # the source is off
+                mount_point = source.path(source.data_root.parent)
+                run("fsfreeze", "--freeze", mount_point)
+                stack.callback(run, "fsfreeze", "--unfreeze", mount_point)
+            run("cp", "--sparse=always", source.disk, self.disk)
 
     def start_daemon(self, *options: str) -> None:
         """Start the daemon and wait for its API."""
@@ -281,6 +293,25 @@ class Lab:
 
     def __getitem__(self, name: str) -> Node:
         return next(node for node in self.nodes if node.name == name)
+
+    @contextmanager
+    def cloned(self, name: str) -> Generator[Node]:
+        """Yield a powered-off clone of a node, with its own MAC and IP addresses.
+
+        The clone is not among `nodes`, and is destroyed after the block. A node can have one at a
+        time.
+        """
+        source = self[name]
+        number = 111 + self.nodes.index(source)
+        is_ipv6 = ":" in source.address
+        copy = Node(source.log.parent, f"{name}-copy", number, DISK_BYTES, is_ipv6=is_ipv6)
+        with ExitStack() as stack:
+            stack.callback(copy.disk.unlink)
+            copy.log.touch()
+            stack.callback(_print_log, copy)
+            stack.callback(copy.power_off)
+            copy.copy_from(source)
+            yield copy
 
     @contextmanager
     def scheduling_only_on(self, *names: str) -> Generator[None]:

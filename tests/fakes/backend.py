@@ -44,7 +44,12 @@ from cluster.dispatch.http_client import StreamedResponse
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo, ServiceInfo
 from cluster.model.cluster import Cluster, FloatingAddress, JoinTokens
-from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnavailableError
+from cluster.model.errors import (
+    ConflictError,
+    ForbiddenError,
+    InvalidArgumentError,
+    UnavailableError,
+)
 from cluster.model.health import FaultBoard
 from cluster.model.ids import ClusterId, Meta, NetworkId, NodeId, TaskId, new_id
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
@@ -353,6 +358,9 @@ class MemoryBackend:
 
     async def prepare_shutdown(self, move_timeout_s: float) -> None:
         self.move_timeout_s = move_timeout_s
+
+    async def accept_host(self) -> None:
+        raise ConflictError("this host is not waiting to be accepted")
 
     async def cancel_shutdown(self) -> None:
         self.move_timeout_s = None

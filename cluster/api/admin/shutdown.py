@@ -1,4 +1,4 @@
-"""The `/hivewire/shutdown` routes, which prepare this node for a host shutdown or cancel that.
+"""The routes that concern this node's host: preparing it for a shutdown, and accepting a new one.
 
 Only clients of the node's own Unix socket may call them. Otherwise, a remote user who addressed the
 wrong daemon would stop all tasks on a host that is not shutting down.
@@ -50,6 +50,14 @@ async def cancel(backend: MembershipControl, request: web.Request) -> web.Respon
     return web.Response(status=204)
 
 
+@routes.post("/hivewire/accept-host")
+async def accept_host(backend: MembershipControl, request: web.Request) -> web.Response:
+    """Confirm that the node has moved to this host, and is not a clone."""
+    _require_local(request)
+    await backend.accept_host()
+    return web.Response(status=204)
+
+
 def _require_local(request: web.Request) -> None:
     if USER_HEADER in request.headers or PROXIED_HEADER in request.headers:
-        raise ForbiddenError("shutdown requests are accepted only on the node's local socket")
+        raise ForbiddenError("this request is accepted only on the node's local socket")

@@ -156,6 +156,14 @@ class MembershipControl(NodeContext, Protocol):
         """
         ...
 
+    async def accept_host(self) -> None:
+        """Let this host run the node, although it may be a clone (`cluster.node.member.clones`).
+
+        Raises:
+            ConflictError: If this host is not waiting for that, or another host runs the node.
+        """
+        ...
+
     async def cancel_shutdown(self) -> None:
         """Undo `prepare_shutdown`, so that this node runs tasks again."""
         ...

@@ -219,6 +219,17 @@ def shutdown(*, move_timeout: str, cancel: bool) -> None:
         client().post("/hivewire/shutdown", {"moveTimeout": str(timeout_s)})
 
 
+@node.command("accept-host")
+def accept_host() -> None:
+    """Confirm that this node has moved to this host.
+
+    A node whose disk appears in another machine starts nothing, because it may be a clone. Run this
+    command on that machine if the previous one will never run the node again. It needs no manager,
+    and fails while the previous machine responds.
+    """
+    client().post("/hivewire/accept-host")
+
+
 @node.command("ps")
 @click.argument(
     "names",

@@ -53,6 +53,7 @@ class RegistrationSync:
         self._propose = propose
         self._rate_limit = rate_limit
         self._is_outdated = asyncio.Event()
+        self._was_stored = False
         self._level = replica.level
         """The cluster's protocol level when the description was last compared with the state."""
 
@@ -60,8 +61,16 @@ class RegistrationSync:
         """Write the node's description to the cluster state whenever it changes, until canceled."""
         while True:
             await self._store()
+            self._was_stored = True
             await self._is_outdated.wait()
             self._is_outdated.clear()
+
+    @property
+    def is_displaced(self) -> bool:
+        """Whether another host has registered as this node since this session did."""
+        node = self._replica.snapshot().nodes.get(self._node)
+        own = self._registration.description.host_id
+        return self._was_stored and node is not None and node.description.host_id != own
 
     def set_conditions(self, conditions: frozenset[Condition], faults: tuple[Fault, ...]) -> None:
         """Store a node's reported resource shortages and faults, if they changed."""

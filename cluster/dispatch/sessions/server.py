@@ -5,14 +5,16 @@ of the cluster state (see `feed`). If the node has already seen a later Raft ind
 has, it is disconnected, so that it never receives outdated tasks.
 
 Invariants: a node has at most one session with this manager, the newest. A session is closed when
-its node is removed from the cluster or its certificate expires.
+its node is removed from the cluster or its certificate expires. A session that responds to a
+challenge is never replaced by one from another host, on this manager or on another.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Annotated, assert_never
@@ -26,6 +28,8 @@ from cluster.dispatch.assignments import (
 )
 from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
 from cluster.dispatch.messages import (
+    Challenge,
+    ChallengeAck,
     DialBack,
     Heartbeat,
     HeartbeatAck,
@@ -52,7 +56,7 @@ from cluster.dispatch.sessions.statuses import Propose, StatusBatcher, StatusSta
 from cluster.dispatch.sessions.write_budget import WriteBudget
 from cluster.model.errors import FailedPreconditionError, NotFoundError
 from cluster.model.ids import NodeId, new_id
-from cluster.model.node import NodeDescription
+from cluster.model.node import NodeDescription, NodeState
 from cluster.model.protocol_level import check_features, check_node_level, without_newer_fields
 from cluster.model.text import loggable
 from cluster.state.tasks import NO_TASKS
@@ -65,6 +69,8 @@ HELLO_S = 5.0
 """Timeout for a node's `Hello` message."""
 CATCH_UP_S = 2.0
 """Maximum wait for this manager to reach the Raft index that a connecting node has already seen."""
+CHALLENGE_S = 1.0
+"""Time for a node to respond to a challenge. A node whose address has changed waits this long."""
 ALLOWANCE_S_MAX = 120.0
 """The most that a manager extends its timeouts under overload (see `cluster.aio.overload`)."""
 RAFT_SLACK_S = 1.0
@@ -83,6 +89,9 @@ MESSAGE_BYTES_MIN, HELLO_BYTES = 4096, 256 * 1024
 
 A new session costs the manager the node's full assignment.
 """
+
+RelayChallenge = Callable[[Challenge, float], Awaitable[Mapping[NodeId, str]]]
+"""Sends a challenge to the other managers (see `ManagerClient.challenge`)."""
 
 
 class SessionClosedError(Exception):
@@ -130,6 +139,13 @@ class _Session:
     """Raft index of the assignment that the node had when it connected."""
     feed: NodeFeed
     registration: RegistrationSync
+    host_id: bytes
+    address: str
+    """The connection's source IP address."""
+    challenged_at: float | None = None
+    """Monotonic time at which the outstanding challenge was sent, if there is one."""
+    responded: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set when the node responds to that challenge, or the session closes."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     status_batch: asyncio.Task[None] | None = None
     is_restarting: bool = False
@@ -156,6 +172,7 @@ class SessionServer:
         rng: Random,
         sessions_max: int = SESSIONS_MAX,
         raft: Callable[[], RaftStatus] = RaftStatus,
+        relay_challenge: RelayChallenge | None = None,
     ) -> None:
         """Create the server. `run` must be running while it serves sessions.
 
@@ -167,10 +184,12 @@ class SessionServer:
             rng: Generates session IDs.
             sessions_max: Maximum number of concurrent sessions.
             raft: Returns Raft's current status.
+            relay_challenge: Reaches the sessions of the other managers, if there can be any.
         """
         self.write_budget = WriteBudget()
         self._overload = OverloadMeter(ALLOWANCE_S_MAX)
         self._raft = raft
+        self._relay_challenge = relay_challenge
         self._replica = replica
         self._propose = propose
         self._clock = clock
@@ -209,6 +228,8 @@ class SessionServer:
         """
         try:
             hello = await self._receive_hello(channel, identity.node)
+            host_id = hello.registration.description.host_id
+            await self._check_no_other_host(Challenge(identity.node, host_id, address))
             await self._serve(channel, identity, hello, address)
         except* ChannelClosedError as errors:
             logger.info(
@@ -265,6 +286,25 @@ class SessionServer:
             raise NotFoundError(f"node {node} has no session with this manager")
         await session.send(request)
 
+    async def challenge(self, challenge: Challenge) -> str:
+        """Return the IP address of another host that responds on the node's session here, or "".
+
+        A session that has not responded in time is not waited for again.
+        """
+        session = self._sessions.get(challenge.node)
+        if session is None or session.host_id == challenge.host_id or not session.feed.has_started:
+            return ""
+        is_new, now = session.challenged_at is None, self._loop.time()
+        sent_at = session.challenged_at = session.challenged_at or now
+        with suppress(TimeoutError, ChannelClosedError):
+            async with self._overload.timeout(sent_at + CHALLENGE_S + session.allowance_s - now):
+                if is_new:
+                    session.responded.clear()
+                    await session.send(challenge)
+                await session.responded.wait()
+                return session.address if self._sessions.get(challenge.node) is session else ""
+        return ""
+
     def stats(self) -> ServerStats:
         """Return the current number of sessions and the session counters."""
         return ServerStats(
@@ -314,6 +354,18 @@ class SessionServer:
         self._check_level(hello.registration.description)
         return hello
 
+    async def _check_no_other_host(self, challenge: Challenge) -> None:
+        """Refuse a new session while another host of its node responds to any manager."""
+        other = await self.challenge(challenge)
+        node = self._replica.snapshot().nodes.get(challenge.node)
+        is_new_host = node is not None and node.description.host_id not in (b"", challenge.host_id)
+        may_be_connected = node is not None and node.state is not NodeState.DOWN
+        if not other and is_new_host and may_be_connected and self._relay_challenge is not None:
+            replies = await self._relay_challenge(challenge, self.allowance_s)
+            other = max(replies.values(), default="")
+        if other:
+            raise SessionClosedError(CloseCode.DUPLICATE, f"this node already runs at {other}")
+
     async def _serve(
         self, channel: Channel, identity: PeerIdentity, hello: Hello, address: str
     ) -> None:
@@ -327,7 +379,10 @@ class SessionServer:
             rate_limit=self._descriptions,
         )
         feed = NodeFeed(self._shared, node)
-        session = _Session(identity, channel, new_id(self._rng), hello.sequence, feed, registration)
+        session_id, host_id = new_id(self._rng), hello.registration.description.host_id
+        session = _Session(
+            identity, channel, session_id, hello.sequence, feed, registration, host_id, address
+        )
         older = self._sessions.get(node)
         self._sessions[node] = session
         if older is not None:
@@ -342,6 +397,7 @@ class SessionServer:
                 group.create_task(registration.run())
                 group.create_task(self._receive_messages(session, group))
         finally:
+            session.responded.set()
             if self._sessions.get(node) is session:
                 del self._sessions[node]
                 self._liveness.record_disconnect(node, self._loop.time())
@@ -428,6 +484,8 @@ class SessionServer:
     async def _receive(self, session: _Session, message: NodeMessage, group: TaskGroup) -> None:
         match message:
             case Heartbeat(number=number):
+                if session.registration.is_displaced:  # a challenge was lost, or came too late
+                    raise SessionClosedError(CloseCode.SUPERSEDED, "another host has registered")
                 if message.is_restarting and not session.is_restarting:
                     session.is_restarting = True
                     self._reporter.report_soon()
@@ -442,6 +500,9 @@ class SessionServer:
                         "received a status batch before the previous one was acknowledged"
                     )
                 session.status_batch = group.create_task(self._commit(session, message))
+            case ChallengeAck():
+                session.challenged_at = None
+                session.responded.set()
             case Hello():
                 raise MalformedMessageError("protocol error: the node sent a second Hello message")
             case _:

@@ -178,6 +178,9 @@ class Manager:
             rng=rng,
             sessions_max=fd_budget.sessions,
             raft=lambda: RaftStatus(self.raft.term, self.raft.leader_waits, self.raft.slack_s),
+            relay_challenge=lambda it, extra_s: peers.challenge(
+                self._reachable_managers(), it, extra_s
+            ),
         )
         self._leader_health = LeaderHealthCheck(
             others=lambda: self.raft.members().keys() - {record.node},

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import platform
 import socket
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random
 
@@ -74,13 +74,15 @@ from dataplane.dns.server import (
 )
 from dataplane.dns.sidecar.controller import DnsController
 from dataplane.driver import DriverStats, GuestTunnel
+from dataplane.floating.driver import remove_floating_addresses
 from dataplane.ingress.client import proxy_ports
 from dataplane.kernel.counters import KernelMeter
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.guests.devices import open_dhcp_socket
-from dataplane.kernel.guests.tunnels import GuestTunnels
+from dataplane.kernel.guests.tunnels import SIDECAR_SOCKETS, GuestTunnels
 from dataplane.kernel.names import RESOLVER_LISTENER
 from dataplane.plan import NodePlan
+from dataplane.sidecar.spawn import kill
 from gossip.peer import MemberState, PeerStats
 
 logger = logging.getLogger(__name__)
@@ -549,6 +551,30 @@ class Agent:
         self.info = info
         self.tasks.set_cluster_info(info)
         self.floating.update(info)
+
+
+async def tear_down(config: NodeConfig, grace_s: float) -> Sequence[str]:
+    """Stop the tasks and remove the networks of a node whose agent is not running.
+
+    No other node is notified. The tasks keep their files and cgroups, and their IDs are returned.
+
+    Raises:
+        DriverError: If some networks could not be removed.
+    """
+    if config.node_namespace is None:
+        remove_floating_addresses()
+    runtime = SupervisedRuntime(config.data_root / TASKS_DIRECTORY)
+    tasks = await runtime.adopt()
+    async with TaskGroup() as group:
+        for task in tasks:
+            group.create_task(runtime.stop(task, signal="", grace_s=grace_s))
+    await runtime.close()
+    await KernelDriver(config.run_root, node=config.node_namespace).apply(NodePlan())
+    if config.run_root == NodeConfig().run_root:  # a custom one may hold other programs' sockets
+        for path in (*config.run_root.iterdir(), *config.run_root.glob(SIDECAR_SOCKETS)):
+            if path.is_socket():
+                kill(path)
+    return tasks
 
 
 def _network_names(assignment: Assignment) -> dict[str, str]:

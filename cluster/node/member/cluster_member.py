@@ -29,6 +29,7 @@ from cluster.node.manager.backup_schedule import keep_backups
 from cluster.node.manager.runner import Manager
 from cluster.node.manager.supervisor import ManagerSupervisor
 from cluster.node.member.agent import Agent
+from cluster.node.member.clones import CloneGuard, host_id, read_host
 from cluster.node.member.shutdown import ShutdownCoordinator
 from cluster.node.member.trust import TrustManager
 from cluster.node.process.fd_limits import FdBudget
@@ -37,7 +38,7 @@ from cluster.node.storage.backup import Backup, encrypt_backup
 from cluster.node.storage.bootstrap import delete_manager_state
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
-from cluster.node.storage.state_file import MembershipRecord
+from cluster.node.storage.state_file import Host, MembershipRecord
 from cluster.runtime.cgroups import Cgroups
 from cluster.volumes.store import VolumeStore
 
@@ -54,6 +55,7 @@ RELAY_RESTART_S = 0.3
 """Time that a stopping manager waits so that its connected nodes learn that it is restarting."""
 SAVE_RETRY_S = 5.0
 """Delay before a failed write of the membership file is retried."""
+HELD = "this host may be a clone of its node, and starts nothing: run `hivewire doctor`"
 
 
 class ClusterMember:
@@ -75,6 +77,7 @@ class ClusterMember:
         clock: Callable[[], float],
         rng: Random,
         backend: Backend,
+        guard: CloneGuard,
         restart_member: Callable[[], None],
     ) -> None:
         """Store the dependencies without starting anything.
@@ -93,6 +96,7 @@ class ClusterMember:
             clock: Returns the Unix time in seconds.
             rng: Cryptographically secure random number generator.
             backend: On a manager, serves the API requests that workers forward.
+            guard: Decides whether this host may run the node.
             restart_member: Called when this instance must be replaced, because the node's role has
                 changed or a root CA is no longer trusted.
         """
@@ -114,9 +118,12 @@ class ClusterMember:
         self._clock = clock
         self._rng = rng
         self._backend = backend
+        self._guard = guard
         self._restart_member = restart_member
         self.started = asyncio.Event()
         """Set once `agent` exists and, on a manager, the first attempt to create `manager` is done.
+
+        It is also set while `guard` keeps the components from starting.
         """
         self.error = ""
         """Human-readable reason why this node no longer participates in the cluster, or ""."""
@@ -137,6 +144,9 @@ class ClusterMember:
         contexts = tls_contexts(self._certificates, self.record.cluster)
         async with http_session() as session, TaskGroup() as group:
             peers = ManagerClient(session, contexts)
+            self._saving = group.create_task(self._save_record())
+            host = await self._admit_host(peers)
+            describe = partial(self._describe_host, host_id(host, self._config.run_root))
             trust = TrustManager(
                 certificates=self._certificates,
                 credentials=credentials,
@@ -152,7 +162,7 @@ class ClusterMember:
                 config=self._config,
                 keystore=self._keystore,
                 record=self.record,
-                describe=lambda: shutdown.annotate(trust.annotate(self._describe())),
+                describe=lambda: shutdown.annotate(trust.annotate(describe())),
                 cgroups=self._cgroups,
                 images=self._images,
                 volumes=self._volumes,
@@ -160,7 +170,7 @@ class ClusterMember:
                 board=self.board,
                 contexts=contexts,
                 peers=peers,
-                on_cluster_info=partial(self._update_cluster_info, trust),
+                on_cluster_info=partial(self._update_cluster_info, trust, host),
                 clock=self._clock,
                 rng=self._rng,
             )
@@ -180,10 +190,10 @@ class ClusterMember:
             else:
                 self._keystore.lock_with(b"")  # a demoted manager may still have autolock on
                 delete_manager_state(self._config.data_root)
+            group.create_task(self._restart_when_refused(self.agent))
             group.create_task(self.agent.run())
             group.create_task(self._stop_when_removed(self.agent))
             group.create_task(trust.run())
-            self._saving = group.create_task(self._save_record())
             if self._supervisor is not None:
                 await self._supervisor.started.wait()
             self.started.set()
@@ -277,6 +287,8 @@ class ClusterMember:
         if self.agent is not None:
             await self.agent.divert_traffic()
             await self.agent.leave()
+        else:  # the node may be running elsewhere, so no other node must be notified
+            await self._guard.clear_host()
         if self.manager is not None and len(self.manager.raft.members()) > 1:
             with contextlib.suppress(ClusterError):
                 await self.manager.raft.remove_member(self.record.node, timeout_s=LEAVE_RAFT_S)
@@ -320,6 +332,31 @@ class ClusterMember:
         self.address_error = reason
         if self.agent is not None:
             await self.agent.set_address_error(reason if is_cut_off else "")
+
+    async def _admit_host(self, peers: ManagerClient) -> Host:
+        """Wait until this host may run the node, and return its attributes."""
+
+        def store(accepted: Host) -> None:
+            self.update_record(replace(self.record, host=accepted))
+
+        def hold() -> None:
+            if not self.error:
+                logger.error("this host may be a clone, starting nothing: see `hivewire doctor`")
+            self.error = HELD
+            self.started.set()
+
+        host = read_host(self.record)
+        await self._guard.admit(self.record, host, peers, store=store, on_hold=hold)
+        self.error = ""
+        self.started.clear()
+        return host
+
+    def _describe_host(self, host: bytes) -> NodeDescription:
+        return replace(self._describe(), host_id=host)
+
+    async def _restart_when_refused(self, agent: Agent) -> None:
+        await self._guard.watch(self.record, agent.client)
+        self._restart_member()
 
     async def _stop_when_removed(self, agent: Agent) -> None:
         """Stop all tasks and the manager once this node has been removed from the cluster."""
@@ -371,9 +408,9 @@ class ClusterMember:
         if self.agent is not None:
             self.agent.announce()
 
-    def _update_cluster_info(self, trust: TrustManager, info: ClusterInfo) -> None:
+    def _update_cluster_info(self, trust: TrustManager, host: Host, info: ClusterInfo) -> None:
         if managers := tuple((m.node, m.address) for m in managers_in(info)):
-            self.update_record(replace(self.record, managers=managers))
+            self.update_record(replace(self.record, managers=managers, host=host))
         trust.update(info)
 
     async def _save_record(self) -> None:

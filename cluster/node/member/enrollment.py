@@ -244,7 +244,7 @@ class Enrollment:
         """
         backup = open_untrusted(request.data, request.key)
         interfaces = node_addresses()
-        record, advertise = backup.record, request.advertise_address
+        record, advertise = replace(backup.record, host=None), request.advertise_address
         if not advertise and addresses.is_behind_nat(record.address, interfaces):
             listen = addresses.listen_for(("::", record.control_port), record.address)
             advertise, _ = addresses.choose_advertised("", listen, interfaces)

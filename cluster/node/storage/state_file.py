@@ -20,6 +20,20 @@ class CorruptMembershipError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
+class Host:
+    """The attributes that distinguish a machine from a clone of it. Unknown ones are empty."""
+
+    address: str
+    """Advertised IP address."""
+    mac: str = ""
+    """MAC address of the interface that has, or once had, the advertised address."""
+    uuid: str = ""
+    """The DMI product UUID."""
+    is_copy: bool = False
+    """Whether the attributes are those of another machine, which was found running this node."""
+
+
+@dataclass(frozen=True, slots=True)
 class MembershipRecord:
     """A node's persistent cluster membership: its IDs, its addresses and the known managers."""
 
@@ -44,6 +58,8 @@ class MembershipRecord:
 
     These are the DNS names given to `swarm join`, and the address of its last use on a member.
     """
+    host: Host | None = None
+    """The host that a manager or an operator last accepted, or None before the first session."""
 
     @property
     def is_behind_nat(self) -> bool:

@@ -153,6 +153,15 @@ def device_mtu(address: Address) -> int | None:
     return held.get(address, min(held.values(), default=None))
 
 
+def device_macs() -> dict[str, str]:
+    """Return the MAC addresses of the host's interfaces by name.
+
+    Raises:
+        OSError: If the netlink query fails.
+    """
+    return {link.name: link.mac for link in _read()[0]}
+
+
 def _is_own(name: str) -> bool:
     return name in _OWN_DEVICES or name.startswith(HOST_DEVICE_PREFIX)
 

@@ -16,6 +16,8 @@ from cluster.dispatch.messages import (
     NODE_MESSAGES,
     STATUSES_MAX,
     AssignmentDiff,
+    Challenge,
+    ChallengeAck,
     ClusterInfoDiff,
     DialBack,
     FullAssignment,
@@ -94,6 +96,7 @@ FROM_NODE: list[NodeMessage] = [
     Hello(REGISTRATION, 7),
     Heartbeat(3),
     StatusBatch(1, (StatusReport(TaskId("t1"), TaskStatus(TaskState.RUNNING, 1.5, pid=7)),)),
+    ChallengeAck(),
 ]
 FROM_MANAGER: list[ManagerMessage] = [
     Welcome("session", 5.0),
@@ -104,6 +107,7 @@ FROM_MANAGER: list[ManagerMessage] = [
     StatusAck(1),
     ClusterInfoDiff(INFO.nodes, (NodeId("n2"),), INFO),
     DialBack("ticket"),
+    Challenge(NodeId("n1"), bytes(32), "192.0.2.2"),
 ]
 
 

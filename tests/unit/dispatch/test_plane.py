@@ -31,7 +31,7 @@ from cluster.dispatch.channel import CloseCode
 from cluster.dispatch.client import SessionClient
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
 from cluster.dispatch.http_client import call, http_session
-from cluster.dispatch.messages import ManagerAddress
+from cluster.dispatch.messages import Challenge, ManagerAddress
 from cluster.dispatch.requests import CA_PATH, SESSION_PATH
 from cluster.dispatch.sessions import write_budget
 from cluster.model.container import ENGINE_SOCKETS, Mount, MountKind
@@ -113,6 +113,24 @@ async def test_joined_node_receives_and_reports_a_task(world: World) -> None:
             assert manager.sessions.liveness()[worker.node].has_session
         await wait_until(lambda: not manager.sessions.has_session(worker.node))
         assert not manager.sessions.liveness()[worker.node].has_session
+
+
+async def test_only_its_hosts_and_managers_can_challenge_a_node(world: World) -> None:
+    worker, stranger = world.certify(Role.WORKER), world.certify(Role.WORKER)
+    own, relayed = (Challenge(worker.node, bytes(32), it) for it in ("", "192.0.2.1"))
+    async with running(Manager(world)) as manager:
+        for certified in (worker, stranger):
+            await world.add_node(certified, Role.WORKER)
+
+        async def ask(caller: Certified, challenge: Challenge) -> str | None:
+            async with caller.peers() as peers:
+                return (await peers.challenge([manager.at], challenge)).get(manager.node)
+
+        async with session_of(worker, [manager.at]) as (_, agent):
+            await wait_until(lambda: bool(agent.assignments))
+            assert await ask(worker, own) == await ask(manager.certified, relayed) == "127.0.0.1"
+            assert await ask(stranger, own) == ""
+            assert await ask(stranger, relayed) is await ask(worker, relayed) is None
 
 
 async def test_session_fails_over_when_its_manager_stops(world: World) -> None:

@@ -126,6 +126,8 @@ SPEC = read_run({
 SAMPLES: list[Any] = [
     m.Hello(REGISTRATION),
     m.Heartbeat(1, is_restarting=True),
+    m.ChallengeAck(),
+    m.Challenge(WORKER, bytes(32)),
     m.StatusBatch(1, (m.StatusReport(TASK, replace(RUNNING, restarts=1, attempts=(START,))),)),
     r.JoinRequest(WORLD.cluster.join_tokens.worker, CSR, REGISTRATION),
     r.RenewRequest(CSR),
@@ -179,7 +181,7 @@ FROM_MANAGERS = {
 }  # fmt: skip
 ROUTES = {
     r.JOIN_PATH, r.RENEW_PATH, r.SESSION_PATH, r.CONTAINERS_PATH,  # see SAMPLES
-    r.VOLUME_REMOVAL_PATH,  # see SAMPLES
+    r.VOLUME_REMOVAL_PATH, r.CHALLENGE_PATH,  # see SAMPLES
     r.DIAL_BACK_PATH,  # reports in SAMPLES; HTTP in api/test_node_client.py
     r.IMAGE_SOURCES_PATH, r.IMAGE_BLOB_PATH,  # see test_image_access.py
     r.CA_PATH, r.API_PATH,  # read-only; see api/test_forwarding.py
@@ -311,6 +313,8 @@ def display(message: object) -> None:
     match message:
         case m.Heartbeat():
             m.encode(m.HeartbeatAck(message.number))
+        case m.Challenge() | m.ChallengeAck():
+            m.encode(message)
         case reports.NodeReport():
             check_dashboard(BASE, {WORKER: message}, {})
         case reports.ServiceReport():

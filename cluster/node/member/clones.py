@@ -1,0 +1,195 @@
+"""Keeps a copy of a node's disk from running as that node.
+
+A member whose host looks as it did before starts at once. Otherwise it first has the managers
+challenge the node's open session. The managers also do so when a new host opens a session, which
+finds the copies that look the same (see `cluster.dispatch.sessions.server`).
+
+Invariants: until `CloneGuard.admit` returns, the member sends nothing but challenges. A host for
+which another one has responded stays refused until an operator accepts it, and is never accepted
+while the other one responds.
+
+Source: `docs/decisions/0060-clones-are-challenged.md`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from hashlib import sha256
+from pathlib import Path
+
+from cluster.dispatch.client import SessionClient
+from cluster.dispatch.manager_client import ManagerClient
+from cluster.dispatch.messages import Challenge, ManagerAddress
+from cluster.model.errors import ConflictError
+from cluster.model.health import Fault, FaultBoard, FaultKind
+from cluster.model.host_port import host_port
+from cluster.model.ids import NodeId
+from cluster.node.member.agent import tear_down
+from cluster.node.process.boot import boot_id
+from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.state_file import Host, MembershipRecord
+from dataplane.driver import DriverError
+from dataplane.kernel.host.uplink import device_macs
+
+logger = logging.getLogger(__name__)
+
+ASK_INTERVAL_S = 5.0
+"""Interval at which a host that may not start repeats its challenge."""
+FORGET_COPY_S = 20.0
+"""Time after a copy's last challenge until the original stops reporting it."""
+STOP_GRACE_S = 1.0
+"""Grace period of a copy's tasks. It is short, because its tunnels disturb the original's."""
+_PRODUCT_UUID = Path("/sys/class/dmi/id/product_uuid")
+_SOURCE = "clones"
+
+
+def read_host(record: MembershipRecord) -> Host:
+    """Return the current attributes of this host."""
+    uuid = ""
+    with suppress(OSError):  # many hosts have no DMI, and only root may read it
+        uuid = _PRODUCT_UUID.read_text(errors="replace").strip()
+    macs = device_macs()
+    if record.host and record.host.mac and record.host.mac in macs.values():
+        return Host(record.address, record.host.mac, uuid)  # the address may be on another device
+    return Host(record.address, macs.get(record.device, ""), uuid)
+
+
+def host_id(host: Host, run_root: Path) -> bytes:
+    """Return the `NodeDescription.host_id` of a host in its current boot."""
+    return sha256(f"{boot_id(run_root)} {host.address} {host.mac} {host.uuid}".encode()).digest()
+
+
+def may_start(known: Host, found: Host, *, has_manager: bool) -> bool:
+    """Return whether a host may start if no other one has responded to its challenge (pure).
+
+    One changed attribute is an ordinary event. Two mean another machine, whose original may just be
+    rebooting.
+
+    Args:
+        known: The host that the managers last accepted.
+        found: This host.
+        has_manager: Whether any manager has carried out the challenge.
+    """
+    pairs = ((known.address, found.address), (known.mac, found.mac), (known.uuid, found.uuid))
+    address, mac, uuid = (bool(old and new) and old != new for old, new in pairs)
+    return not known.is_copy and address + mac + uuid <= 1 and (has_manager or not uuid)
+
+
+class CloneGuard:
+    """Decides whether this host may run its node, and reports copies. It outlives the members."""
+
+    def __init__(self, config: NodeConfig, board: FaultBoard) -> None:
+        self._config = config
+        self._board = board
+        self._refused: NodeId | None = None
+        """The node that this host is a copy of, in case the membership file cannot be written."""
+        self._challenge: Callable[[], Awaitable[Mapping[NodeId, str]]] | None = None
+        """Set while a member waits in `admit`."""
+        self._accepted = asyncio.Event()
+        self._clearing = asyncio.Lock()
+
+    async def admit(
+        self,
+        record: MembershipRecord,
+        found: Host,
+        peers: ManagerClient,
+        *,
+        store: Callable[[Host], None],
+        on_hold: Callable[[], None],
+    ) -> None:
+        """Return once this host may run the node, which may be never.
+
+        Args:
+            record: This node's membership.
+            found: This host's current attributes.
+            peers: Client for the managers.
+            store: Saves `MembershipRecord.host`.
+            on_hold: Called whenever the host is found unable to start.
+        """
+        known, original, is_clear = record.host or found, "", False
+        if known == found and self._refused != record.node:
+            return
+        challenge = Challenge(record.node, host_id(found, self._config.run_root))
+        self._challenge = partial(_find_original, peers, record, known, challenge)
+        self._accepted.clear()
+        try:
+            while not self._accepted.is_set():
+                replies = await self._challenge()
+                original = max(replies.values(), default="") or original
+                if original or self._refused == record.node:
+                    known = replace(known, is_copy=True)
+                    self._refused = record.node
+                    store(known)
+                if may_start(known, found, has_manager=bool(replies)):
+                    return
+                kind = FaultKind.HOST_IS_COPY if known.is_copy else FaultKind.HOST_CHANGED
+                self._board.set(_SOURCE, [Fault(kind, original or known.address)])
+                on_hold()
+                is_clear = is_clear or (known.is_copy and await self.clear_host())
+                await _wait(self._accepted, ASK_INTERVAL_S)
+            self._refused = None
+            store(found)
+        finally:
+            self._challenge = None
+            self._board.set(_SOURCE, [])
+
+    async def accept(self) -> None:
+        """Let the waiting member start.
+
+        Raises:
+            ConflictError: If no member is waiting, or another host of the node responds.
+        """
+        if self._challenge is None:
+            raise ConflictError("this host is not waiting to be accepted")
+        if original := max((await self._challenge()).values(), default=""):
+            raise ConflictError(
+                f"this node still runs at {original}: shut that host down for good first"
+            )
+        self._accepted.set()
+
+    async def clear_host(self) -> bool:
+        """Stop the tasks and networks that run without an agent, and return whether that worked."""
+        try:
+            async with self._clearing:
+                await tear_down(self._config, STOP_GRACE_S)
+        except (OSError, DriverError) as error:
+            logger.warning("failed to stop this host's tasks and networks: error=%s", error)
+            return False
+        return True
+
+    async def watch(self, record: MembershipRecord, client: SessionClient) -> None:
+        """Report the copies of a running node. Return if the managers refuse this host as one."""
+        clock = asyncio.get_running_loop().time
+        seen: dict[str, float] = {}
+        client.on_challenge = lambda copy: seen.update({f"{record.address}/{copy}": clock()})
+        try:
+            while not await _wait(client.refused, ASK_INTERVAL_S):
+                seen = {it: at for it, at in seen.items() if clock() - at < FORGET_COPY_S}
+                self._board.set(_SOURCE, [Fault(FaultKind.NODE_CLONED, it) for it in seen])
+        finally:
+            self._board.set(_SOURCE, [])
+        self._refused = record.node
+
+
+async def _find_original(
+    peers: ManagerClient, record: MembershipRecord, known: Host, challenge: Challenge
+) -> dict[NodeId, str]:
+    """Return the result of `ManagerClient.challenge`, including a manager's previous address."""
+    managers = dict(record.managers)
+    if record.node in managers:
+        managers[record.node] = host_port(known.address, record.control_port)
+    replies = await peers.challenge([ManagerAddress(*it) for it in managers.items()], challenge)
+    # Only the original has this node's certificate. Without a quorum, it has no session.
+    return replies | {record.node: known.address} if record.node in replies else replies
+
+
+async def _wait(event: asyncio.Event, timeout_s: float) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    return event.is_set()
