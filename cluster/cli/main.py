@@ -50,7 +50,7 @@ _HELP: Mapping[str, str] = {
     "cp": "Copy files between a task and the local file system.",
     "daemon": "Run a node in the foreground.",
     "dial-stdio": "Connect standard input and output to the daemon.",
-    "doctor": "Diagnose problems with this node and its connectivity.",
+    "doctor": "Diagnose problems with this node and the cluster.",
     "events": "Stream real-time events from the cluster.",
     "exec": "Run a command in a running task on any node.",
     "gossip": "Inspect this node's gossip state.",

@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 from itertools import groupby, islice
 
+LASTING_S = 7.0
 SUBJECT_LENGTH_MAX = 255
-FAULTS_PER_KIND_MAX = 8
-"""The limit is per kind, so that many faults of one kind cannot hide another kind."""
+FAULTS_PER_KIND_MAX = 16
+"""The limit is per kind, so that one kind cannot hide another. It fits all floating addresses."""
 _UNSAFE = re.compile(r"[^A-Za-z0-9_.:/@-]")
-"""Subjects appear in commands that an operator may paste into a shell."""
 
 
 class FaultKind(StrEnum):
@@ -28,6 +28,13 @@ class FaultKind(StrEnum):
 
     # The data plane and its sidecars.
     DATA_PLANE_FAILED = "data-plane-failed"
+    TASK_NETWORK_FAILED = "task-network-failed"
+    SIDECAR_FAILED = "sidecar-failed"
+    PORT_TAKEN = "port-taken"
+    ADDRESS_HOOK_FAILED = "address-hook-failed"
+    ADDRESS_HELD = "address-held"
+    """No problem by itself. With `ADDRESS_NOT_HELD`, it tells how many holders an address has."""
+    ADDRESS_NOT_HELD = "address-not-held"
 
     # Traffic between nodes and to replicas.
 
@@ -65,11 +72,28 @@ class Fault:
 FAULTS_MAX = FAULTS_PER_KIND_MAX * len(FaultKind)
 
 
+def safe_identifier(text: str) -> str:
+    """Return untrusted text in a form that is harmless in a command that an operator pastes."""
+    return _UNSAFE.sub("_", text[:SUBJECT_LENGTH_MAX])
+
+
 def bounded_faults(faults: Iterable[Fault]) -> tuple[Fault, ...]:
-    """Return the faults sorted and within the limits, with `_` for unsafe characters."""
-    safe = {Fault(it.kind, _UNSAFE.sub("_", it.subject[:SUBJECT_LENGTH_MAX])) for it in faults}
+    """Return the faults sorted and within the limits, with safe subjects."""
+    safe = {Fault(it.kind, safe_identifier(it.subject)) for it in faults}
     kinds = groupby(sorted(safe), key=lambda fault: fault.kind)
     return tuple(fault for _, group in kinds for fault in islice(group, FAULTS_PER_KIND_MAX))
+
+
+class FaultTimer:
+    """Filters out faults that are too short to report."""
+
+    def __init__(self) -> None:
+        self._since: dict[Fault, float] = {}
+
+    def lasting(self, faults: Iterable[Fault], now: float) -> list[Fault]:
+        """Return the faults that were in every call for `LASTING_S`. `now` is monotonic time."""
+        self._since = {fault: self._since.get(fault, now) for fault in faults}
+        return [fault for fault, since in self._since.items() if now - since >= LASTING_S]
 
 
 class FaultBoard:

@@ -5,13 +5,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from cluster.model.health import FaultKind
 from cluster.model.node import Severity
+from cluster.model.text import printable
 
 WARNING, ERROR = Severity.WARNING, Severity.ERROR
+_LOGS = "Read `hivewire service logs {service}` and `hivewire service ps --no-trunc {service}`"
+_ACME = "Point {hostname} at the cluster in DNS and open port 443, or remove it from the service"
 
 KINDS: Mapping[str, tuple[Severity, str, str]] = {
     # The data plane and its sidecars.
@@ -20,6 +23,28 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "cannot apply its network configuration, so its tasks may not start or be reachable",
         "Read the error in the daemon's log on {node}, and run `hivewire doctor` there",
     ),
+    FaultKind.TASK_NETWORK_FAILED: (
+        ERROR,
+        "cannot configure the network of task {subject}",
+        "Read the error in the daemon's log on {node}, then replace the task",
+    ),
+    FaultKind.SIDECAR_FAILED: (
+        ERROR,
+        "cannot start or configure its {subject} sidecar",
+        "Read the error in the daemon's log on {node}. Until it is fixed, drain the node",
+    ),
+    FaultKind.PORT_TAKEN: (
+        WARNING,
+        "does not serve published port {subject}, because it cannot bind the port on the host",
+        "Stop the program that `ss -lntup` shows for it on {node}, or publish another port",
+    ),
+    FaultKind.ADDRESS_HOOK_FAILED: (
+        ERROR,
+        "holds floating address {subject}, but its address hook has failed",
+        "Read the error in `hivewire address ls`. Drain {node} to move the address",
+    ),
+    FaultKind.ADDRESS_HELD: (Severity.OK, "", ""),
+    FaultKind.ADDRESS_NOT_HELD: (Severity.OK, "", ""),
     # Traffic between nodes and to replicas.
     #
     # HTTP and certificates.
@@ -69,13 +94,173 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     # The host.
     #
     # Problems that follow from the cluster state.
+    "node-error": (ERROR, "has an error: {error}", "The daemon's log on {node} has the details"),
+    "no-leader": (
+        ERROR,
+        "knows no leader, so nothing is changed or replaced, and its view may be outdated",
+        (
+            "Start, unlock or reconnect a majority of the managers. Only if they are lost for "
+            "good, run `hivewire swarm init --force-new-cluster`"
+        ),
+    ),
+    "no-manager": (
+        ERROR,
+        "has no session with a manager, so it receives no changes and its view may be outdated",
+        (
+            "Run `hivewire doctor` on {node}, which tests the managers' control ports, and on a "
+            "manager"
+        ),
+    ),
+    "node-down": (
+        ERROR,
+        "is down",
+        (
+            "Start the host and its daemon, and run `hivewire doctor` there. If it is gone for "
+            "good, run `hivewire node rm --force {node}`"
+        ),
+    ),
+    "node-unreachable": (
+        ERROR,
+        "does not respond to gossip, so its replicas get no traffic",
+        "Check that the host is up, and run `hivewire doctor` there to test its links",
+    ),
+    "daemon-stopped": (
+        WARNING,
+        "announced a restart of its daemon, which has not returned",
+        "Start the daemon on {node} before the node counts as down",
+    ),
+    "no-report": (
+        WARNING,
+        "has not reported to a manager, so its health is unknown",
+        "Run `hivewire doctor` on {node}",
+    ),
+    "manager-unreachable": (
+        WARNING,
+        "is a manager without a Raft connection, so the cluster tolerates fewer failures",
+        "Run `hivewire doctor` on {node}, or replace it after `hivewire node demote {node}`",
+    ),
+    "low-resources": (
+        WARNING,
+        "{shortages}",
+        "Run `hivewire doctor` on {node} for the usage and the fix",
+    ),
+    "needs-encryption": (
+        ERROR,
+        "can run no task, because it is rootless or behind NAT and ingress is not encrypted",
+        (
+            "Run the daemon on {node} as root with an advertised address that the host has, or "
+            "recreate the ingress network with `--opt encrypted`"
+        ),
+    ),
+    "no-encryption": (
+        ERROR,
+        "can run no task, because it lacks WireGuard and the ingress network is encrypted",
+        "Load the wireguard module on {node} or allow /dev/net/tun, then restart the daemon",
+    ),
+    "haproxy-missing": (
+        WARNING,
+        "forwards routed hostnames to other nodes, because HAProxy is missing",
+        "Run `apt install haproxy` or the equivalent on {node}",
+    ),
+    "haproxy-nowhere": (
+        ERROR,
+        "does not serve routed hostnames, because HAProxy is missing on all nodes",
+        "Run `apt install haproxy` or the equivalent on {node}",
+    ),
+    "address-without-holder": (
+        ERROR,
+        "has no holder, so clients cannot reach it",
+        "Run `hivewire address inspect {address}` to see why no node takes it",
+    ),
+    "address-held-twice": (
+        ERROR,
+        "has several holders, which do not hear each other",
+        "Check that the holders in `hivewire address ls` share one layer-2 segment",
+    ),
+    "guest-disconnected": (
+        WARNING,
+        "is disconnected",
+        "Start the guest and attach it again, or remove it with `hivewire network detach`",
+    ),
+    "replica-lost": (
+        ERROR,
+        "has lost {replica}: {error}",
+        "Restore the node. Replicas that are not bound to it are replaced after a delay",
+    ),
+    "replica-failed": (ERROR, "is missing {replica}, which has failed: {error}", _LOGS),
+    "replica-restarted": (WARNING, "has just restarted {replica}: {error}", _LOGS),
+    "replica-unhealthy": (ERROR, "has a failing health check in {replica}: {error}", _LOGS),
+    "replica-slow": (
+        WARNING,
+        "is still waiting for {replica} to pull its image, start, listen or become healthy",
+        _LOGS,
+    ),
+    "replica-stuck": (
+        ERROR,
+        "cannot start {replica}: {error}",
+        "Fix that error. `hivewire doctor` on the task's node may show its cause",
+    ),
+    "image-unavailable": (
+        ERROR,
+        "cannot get the image for {replica}: {error}",
+        (
+            "Check the image's name and registry. For a private image, deploy with "
+            "--with-registry-auth"
+        ),
+    ),
+    "unschedulable": (
+        ERROR,
+        "cannot schedule {replica}: {error}",
+        "Add or activate a suitable node, or relax the service's constraints and reservations",
+    ),
+    "volume-unavailable": (
+        ERROR,
+        "cannot schedule {replica} with its volume: {error}",
+        "Restore or activate the volume's node. If the data is lost, see `hivewire volume release`",
+    ),
+    "replicas-missing": (
+        WARNING,
+        "has no task for {count} of its replicas",
+        (
+            "Check `hivewire service ps {service}`, then run `hivewire service update --force "
+            "{service}`"
+        ),
+    ),
+    "update-paused": (
+        ERROR,
+        "has an update or rollback that failed and is paused",
+        (
+            "Find the cause in `hivewire service ps --no-trunc {service}`, then update it again or "
+            "run `hivewire service rollback {service}`"
+        ),
+    ),
+    "rolled-back": (WARNING, "is being rolled back, or just was", _LOGS),
+    "hostname-not-served": (
+        ERROR,
+        "is not served at a hostname: {error}",
+        "Correct the service's hivewire.https labels or its secrets",
+    ),
+    "certificate-failed": (ERROR, "has no certificate for {hostname}: {error}", _ACME),
+    "certificate-renewal-failed": (
+        WARNING,
+        "cannot renew the certificate of {hostname}: {error}",
+        _ACME,
+    ),
+    "certificate-expired": (ERROR, "has an expired certificate for {hostname}: {error}", _ACME),
 }
 """The severity, cause and remedy of each kind of problem.
 
 The cause continues a sentence that begins with the problem's subject, which for a fault is the node
 that reports it. In both texts, `{node}` is that node's name and `{subject}` is `Fault.subject`.
-Neither text ends with a period.
+Neither text ends with a period. Read-only users see a cause only up to its first colon, so an error
+message comes after one. A fault with the severity `OK` is only evidence for a rule.
 """
+
+BREAKS_LINKS = frozenset[str]({
+    FaultKind.DATA_PLANE_FAILED, FaultKind.NODE_CLONED, FaultKind.HOST_IS_COPY,
+    FaultKind.HOST_CHANGED, "daemon-stopped", "needs-encryption",
+})  # fmt: skip
+"""The kinds that explain why a node fails the link checks of `hivewire doctor`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +271,7 @@ class Problem:
     """A key of `KINDS`."""
     severity: Severity
     subject: str
-    """What has the problem, such as `node w1`, `service web`, `address 192.0.2.9` or `cluster`."""
+    """What has the problem, such as `node w1`, `service web`, `address 192.0.2.9` or `guest vm`."""
     cause: str
     """The rest of a sentence that begins with `subject`."""
     remedy: str
@@ -95,11 +280,25 @@ class Problem:
     services: tuple[str, ...] = ()
     """The IDs of the services that are affected."""
 
+    @property
+    def text(self) -> str:
+        """The subject and the cause, as one sentence without a period."""
+        return f"{self.subject} {self.cause}"
+
 
 def problem(
     kind: str, about: str, node_id: str = "", services: tuple[str, ...] = (), /, **values: object
 ) -> Problem:
     """Return a problem whose subject is `about`, with `values` inserted into the kind's texts."""
     severity, cause, remedy = KINDS[kind]
-    cause, remedy = cause.format_map(values), remedy.format_map(values)
+    cause, remedy = printable(cause.format_map(values)), remedy.format_map(values)
     return Problem(str(kind), severity, about, cause, remedy, node_id, services)
+
+
+def by_object(problems: Iterable[Problem]) -> dict[str, list[Problem]]:
+    """Return the problems, in their order, by the ID of each node and service that they concern."""
+    found: dict[str, list[Problem]] = {}
+    for it in problems:
+        for key in (it.node, *it.services):
+            found.setdefault(key, []).append(it)
+    return found

@@ -298,6 +298,16 @@ def slot_name(task: Task) -> str:
     return f"{task.service_name}.{task.slot or task.node or '?'}"
 
 
+def replica_name(task: Task) -> str:
+    """Return a task's display name, such as `web.3`, or the service name if it has no slot."""
+    return f"{task.service_name}.{task.slot}" if task.slot else task.service_name
+
+
+def has_failed(task: Task) -> bool:
+    """Return whether a task exited with an error or could not be started."""
+    return task.status.state in (TaskState.FAILED, TaskState.REJECTED)
+
+
 def container_id(task: TaskId) -> str:
     """Return the Docker-style ID (64 hex digits) of a task's container.
 

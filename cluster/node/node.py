@@ -23,6 +23,7 @@ from cluster.api.backend.cluster_store import RaftView
 from cluster.api.backend.exposition import MetricFamily
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, Membership
+from cluster.api.dashboard.overview import ClusterView
 from cluster.ca.tokens import new_token
 from cluster.control.guests import StandaloneRequest, decide
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
@@ -35,11 +36,10 @@ from cluster.model.errors import UnavailableError
 from cluster.model.health import FaultBoard
 from cluster.model.ids import NodeId
 from cluster.model.node import Condition, Finding, describe_conditions
-from cluster.model.problems import problem
 from cluster.model.protocol_level import check_features
 from cluster.node.doctor.connectivity_checks import check_cluster
 from cluster.node.doctor.host_checks import check_before_joining, check_host
-from cluster.node.doctor.service_checks import diagnose_haproxy, diagnose_policies
+from cluster.node.doctor.service_checks import diagnose_policies
 from cluster.node.manager.runner import Manager
 from cluster.node.member import conditions, description
 from cluster.node.member.agent import Agent
@@ -239,18 +239,9 @@ class Node:
             conditions.measure, self._config.data_root, self._config.node_namespace
         )
         found += conditions.diagnose_samples(self._engine_info.hostname, samples, self._conditions)
-        name = self._engine_info.hostname
-        for fault in self.board.current():
-            it = problem(fault.kind, f"node {name}", node=name, subject=fault.subject)
-            text = f"{it.subject} {it.cause}. {it.remedy}"
-            found.append(Finding(name, it.kind, it.severity, text))
         member = self._member
         if member is not None:
-            nodes = self.snapshot().nodes.values()
-            found += conditions.diagnose_nodes(it for it in nodes if it.id != member.record.node)
             found += diagnose_policies(self._engine_info.hostname, self.snapshot())
-            if (agent := self.agent()) is not None:
-                found += diagnose_haproxy(agent.info)
             device = member.record.data_device
             found += await check_cluster(
                 member, self._engine_info.hostname, device, self.now, self._config.node_namespace
@@ -287,7 +278,9 @@ class Node:
         filtered = None if running is None else await running.view().meter.filtered()
         tunnels = None if self._agent is None else await self._agent.tunnels()
         process = read_process(asyncio.get_running_loop())
-        return families(process, agent, manager, tunnels, filtered)
+        return families(
+            process, agent, manager, tunnels, filtered, problems=ClusterView(self).problems()
+        )
 
     async def swarm_init(self, request: InitRequest) -> NodeId:
         """Create a cluster with this node as its manager, and return the node ID."""

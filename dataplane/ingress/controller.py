@@ -114,7 +114,12 @@ class ProxyController(SidecarController):
     @property
     def has_all_ports(self) -> bool:
         """Whether every port of the latest `apply` could be bound."""
-        return not self._desired[0] or not self._unavailable
+        return not self.unavailable_ports
+
+    @property
+    def unavailable_ports(self) -> frozenset[int]:
+        """The ports of the latest `apply` that could not be bound, as in `ProxyPort.port`."""
+        return self._unavailable if self._desired[0] else frozenset()
 
     async def stats(self) -> tuple[RouteStats, ...]:
         """Return each route's counters, or nothing if the proxy is absent or does not reply."""

@@ -54,6 +54,8 @@ class SidecarController(ABC):
         self._is_converged = True
         self._retry_s = RETRY_S
         self._last_error = ""
+        self.is_failing = False
+        """Whether the latest attempt to start, configure or check the sidecar raised an error."""
 
     async def run(self) -> None:
         """Check the sidecar periodically and whenever it exits, until cancelled.
@@ -113,6 +115,10 @@ class SidecarController(ABC):
         is_converged = False
         try:
             is_converged = await asyncio.to_thread(locked)
+            self.is_failing = False
+        except OSError:
+            self.is_failing = True
+            raise
         finally:
             self._is_converged = is_converged
             self._steps += 1

@@ -4,6 +4,26 @@
 groups:
   - name: hivewire
     rules:
+      - alert: HivewireError
+        expr: max by (job, kind) (max_over_time(hivewire_problems{severity="error"}[2m])) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.job }} has the problem {{ $labels.kind }}
+          description: >-
+            Run `hivewire doctor` on a manager for the subject, the cause and the remedy. If it
+            lists nothing, run it on the node whose hivewire_problems is not 0.
+
+      - alert: HivewireWarning
+        expr: max by (job, kind) (max_over_time(hivewire_problems{severity="warning"}[2m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.job }} has the problem {{ $labels.kind }}
+          description: >-
+            Run `hivewire doctor` on a manager for the subject, the cause and the remedy. If it
+            lists nothing, run it on the node whose hivewire_problems is not 0.
+
       - alert: HivewireNotScraped
         expr: absent(up{job=~"hivewire.*"})
         for: 5m
@@ -60,20 +80,6 @@ groups:
             `hivewire swarm init --force-new-cluster` on a remaining manager. If `hivewire node ls`
             shows a leader, Prometheus is not scraping the managers.
 
-      - alert: HivewireManagerMissing
-        expr: >-
-          sum by (job) (hivewire_raft_leader_known) < max by (job) (hivewire_raft_members and on
-          (job, instance) hivewire_raft_leader_known == 1)
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: A manager of {{ $labels.job }} is unavailable
-          description: >-
-            Another manager failure may cause a loss of quorum. Find the unreachable manager with
-            `hivewire node ls`. Restore it, or replace it with `hivewire node demote OLD` and
-            `hivewire node promote NEW`. If all managers are reachable, add the missing one to the
-            Prometheus targets.
-
       - alert: HivewireFrequentElections
         expr: sum by (job) (increase(hivewire_raft_elections_won_total[15m])) > 3
         for: 1m
@@ -96,18 +102,6 @@ groups:
             node update --availability drain NODE`, or replace it with a node that has a faster
             disk: `hivewire node promote NEW`, then `hivewire node demote NODE`.
 
-      - alert: HivewireNodeDown
-        expr: >-
-          max by (job) (hivewire_cluster_nodes{state="down"} and on (job, instance)
-          hivewire_raft_leader_known == 1) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: Nodes of {{ $labels.job }} are down
-          description: >-
-            Find the nodes with `hivewire node ls`. Start each host and run `hivewire doctor` on it,
-            or remove it permanently with `hivewire node rm --force NODE`.
-
       - alert: HivewireImageCopiesMissing
         expr: >-
           max by (job, image) (hivewire_cluster_image_copies and on (job, instance)
@@ -120,29 +114,6 @@ groups:
           description: >-
             The image is in no registry. Find the nodes that should have it in `hivewire service
             inspect SERVICE`, and check their logs. If no copy is left, load the image again.
-
-      - alert: HivewireServiceDegraded
-        expr: >-
-          max by (job) (max_over_time(hivewire_cluster_services_degraded[2m]) and on (job, instance)
-          hivewire_raft_leader_known == 1) > 0
-        for: 10m
-        labels: {severity: critical}
-        annotations:
-          summary: Services of {{ $labels.job }} have fewer replicas than desired
-          description: >-
-            Find the services with `hivewire service ls`. Check the task errors with `hivewire
-            service ps --no-trunc SERVICE` and the output with `hivewire service logs SERVICE`. To
-            undo a bad update, run `hivewire service rollback SERVICE`.
-
-      - alert: HivewireSessionLost
-        expr: hivewire_session_connected == 0 and on (job) hivewire_raft_leader == 1
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: The node at {{ $labels.instance }} cannot reach any manager
-          description: >-
-            The node keeps running its tasks but receives no updates. Run `hivewire doctor` on it to
-            test the managers' control port (2377/tcp by default).
 
       - alert: HivewireGossipPathBroken
         expr: hivewire_gossip_members_relay_only > 0
@@ -164,19 +135,6 @@ groups:
           description: >-
             Run `hivewire doctor` on that node, and `timedatectl set-ntp true` on the host with the
             wrong time.
-
-      - alert: HivewireDataPlaneFailing
-        expr: >-
-          increase(hivewire_worker_plan_failures_total[5m]) > 0 or hivewire_worker_sandboxes_broken
-          > 0
-        for: 10m
-        labels: {severity: critical}
-        annotations:
-          summary: The node at {{ $labels.instance }} cannot configure its networks
-          description: >-
-            The node may send traffic to tasks that no longer exist. On that host, check `journalctl
-            -u hivewire` for kernel errors and `hivewire doctor` for missing features. Until it is
-            fixed, run `hivewire node update --availability drain NODE` on a manager.
 
       - alert: HivewireTunnelDown
         expr: >-
@@ -239,73 +197,3 @@ groups:
           description: >-
             Check the tasks with `hivewire service logs SERVICE`, or add replicas. Exclude services
             that use long polling from this rule.
-
-      - alert: HivewireHaproxyMissing
-        expr: hivewire_haproxy_missing == 1
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: '{{ $labels.instance }} lacks HAProxy, which a hostname uses'
-          description: >-
-            Install the package haproxy on the node. `hivewire doctor` shows the effect.
-
-      - alert: HivewireHaproxyFailing
-        expr: increase(hivewire_haproxy_failures_total[5m]) > 0
-        for: 10m
-        labels: {severity: critical}
-        annotations:
-          summary: HAProxy keeps failing on {{ $labels.instance }}
-          description: >-
-            The daemon's log has the cause. `hivewire node update --availability drain NODE` makes
-            the node forward its HTTPS connections to other nodes.
-
-      - alert: HivewireNodeCondition
-        expr: hivewire_node_condition == 1
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: The node at {{ $labels.instance }} reports {{ $labels.condition }}
-          description: >-
-            The node's disk or a kernel table is nearly full, so the scheduler avoids the node. Run
-            `hivewire doctor` on it to see the usage and the remedy.
-
-      - alert: HivewireAddressWithoutHolder
-        expr: sum by (job, address) (hivewire_floating_address_state{state="holder"}) == 0
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: No node holds the floating address {{ $labels.address }}
-          description: >-
-            Clients cannot reach the address. To see why each node does not take it, run `hivewire
-            address inspect ADDRESS`. If that shows a holder, add it to the Prometheus targets.
-
-      - alert: HivewireAddressWithSeveralHolders
-        expr: sum by (job, address) (hivewire_floating_address_state{state="holder"}) > 1
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          summary: Several nodes hold the floating address {{ $labels.address }}
-          description: >-
-            The holders do not hear each other. Find them with `hivewire address ls`, and check that
-            they are on one layer-2 segment and that its switches pass their ARP or Neighbor
-            Discovery packets.
-
-      - alert: HivewireAddressHookFailing
-        expr: increase(hivewire_floating_hook_failures_total[3m]) > 0
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          summary: The address hook keeps failing at {{ $labels.instance }}
-          description: >-
-            The cloud may still route the address to another node. Check the error with `hivewire
-            address ls`. To move the address, run `hivewire node update --availability drain NODE`.
-
-      - alert: HivewireAttachmentDisconnected
-        expr: hivewire_worker_attachments{state="disconnected"} > 0
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: Guests at {{ $labels.instance }} are disconnected
-          description: >-
-            Find them with `hivewire network attachments`. Start each guest and attach it again, or
-            release its name and address with `hivewire network detach NAME`.

@@ -13,6 +13,7 @@ from docs.generate import (
     labels,
     metrics,
     node_states,
+    problems,
     read_only,
 )
 
@@ -24,6 +25,7 @@ PAGES: Mapping[str, Callable[[], Iterable[str]]] = {
     "labels": labels.blocks,
     "metrics": metrics.blocks,
     "node-states": node_states.blocks,
+    "problems": problems.blocks,
     "read-only": read_only.blocks,
 }
 """The function that yields the Markdown blocks of each page, by the name of the page."""

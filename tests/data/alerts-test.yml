@@ -3,6 +3,20 @@ rule_files: [../../deploy/monitoring/alerts.yml]
 tests:
   - interval: 1m
     input_series:
+      - {series: 'hivewire_problems{job="hivewire-ok", instance="a", kind="replica-failed", severity="error"}', values: '0x30 1x1 0x27'}
+      - {series: 'hivewire_problems{job="hivewire", instance="a", kind="replica-failed", severity="error"}', values: '0x19 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireError", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireError", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_problems{job="hivewire-ok", instance="a", kind="replica-restarted", severity="warning"}', values: '0x30 1x1 0x27'}
+      - {series: 'hivewire_problems{job="hivewire", instance="a", kind="replica-restarted", severity="warning"}', values: '0x19 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireWarning", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireWarning", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
       - {series: 'up{job="hivewire"}', values: 1x19 stale}
     promql_expr_test:
       - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireNotScraped", alertstate="firing"})', exp_samples: []}
@@ -39,15 +53,6 @@ tests:
       - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireNoLeader", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
   - interval: 1m
     input_series:
-      - {series: 'hivewire_raft_leader_known{job="hivewire-ok", instance="a"}', values: '1x60'}
-      - {series: 'hivewire_raft_leader_known{job="hivewire", instance="a"}', values: '1x60'}
-      - {series: 'hivewire_raft_members{job="hivewire-ok", instance="a"}', values: '1x60'}
-      - {series: 'hivewire_raft_members{job="hivewire", instance="a"}', values: '1x19 2x40'}
-    promql_expr_test:
-      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireManagerMissing", alertstate="firing"})', exp_samples: []}
-      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireManagerMissing", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
-  - interval: 1m
-    input_series:
       - {series: 'hivewire_raft_elections_won_total{job="hivewire-ok", instance="a"}', values: '0+0x60'}
       - {series: 'hivewire_raft_elections_won_total{job="hivewire", instance="a"}', values: '0+0x19 0+1x40'}
     promql_expr_test:
@@ -64,33 +69,6 @@ tests:
       - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireSlowDisk", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
   - interval: 1m
     input_series:
-      - {series: 'hivewire_raft_leader_known{job="hivewire-ok", instance="a"}', values: '1x60'}
-      - {series: 'hivewire_raft_leader_known{job="hivewire", instance="a"}', values: '1x60'}
-      - {series: 'hivewire_cluster_nodes{job="hivewire-ok", instance="a", state="down"}', values: '0x60'}
-      - {series: 'hivewire_cluster_nodes{job="hivewire", instance="a", state="down"}', values: '0x19 1x40'}
-    promql_expr_test:
-      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireNodeDown", alertstate="firing"})', exp_samples: []}
-      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireNodeDown", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
-  - interval: 1m
-    input_series:
-      - {series: 'hivewire_raft_leader_known{job="hivewire-ok", instance="a"}', values: '1x60'}
-      - {series: 'hivewire_raft_leader_known{job="hivewire", instance="a"}', values: '1x60'}
-      - {series: 'hivewire_cluster_services_degraded{job="hivewire-ok", instance="a"}', values: '0x25 1x4 0x30'}
-      - {series: 'hivewire_cluster_services_degraded{job="hivewire", instance="a"}', values: '0x19 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0'}
-    promql_expr_test:
-      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireServiceDegraded", alertstate="firing"})', exp_samples: []}
-      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireServiceDegraded", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
-  - interval: 1m
-    input_series:
-      - {series: 'hivewire_session_connected{job="hivewire-ok", instance="a"}', values: '1x60'}
-      - {series: 'hivewire_session_connected{job="hivewire", instance="a"}', values: '1x19 0x40'}
-      - {series: 'hivewire_raft_leader{job="hivewire-ok", instance="a"}', values: '1x60'}
-      - {series: 'hivewire_raft_leader{job="hivewire", instance="a"}', values: '1x19 1x40'}
-    promql_expr_test:
-      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireSessionLost", alertstate="firing"})', exp_samples: []}
-      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireSessionLost", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
-  - interval: 1m
-    input_series:
       - {series: 'hivewire_gossip_members_relay_only{job="hivewire-ok", instance="a"}', values: '0x60'}
       - {series: 'hivewire_gossip_members_relay_only{job="hivewire", instance="a"}', values: '0x19 1x40'}
     promql_expr_test:
@@ -103,13 +81,6 @@ tests:
     promql_expr_test:
       - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireClockSkew", alertstate="firing"})', exp_samples: []}
       - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireClockSkew", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
-  - interval: 1m
-    input_series:
-      - {series: 'hivewire_worker_plan_failures_total{job="hivewire-ok", instance="a"}', values: '0+0x60'}
-      - {series: 'hivewire_worker_plan_failures_total{job="hivewire", instance="a"}', values: '0+0x19 0+1x40'}
-    promql_expr_test:
-      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireDataPlaneFailing", alertstate="firing"})', exp_samples: []}
-      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireDataPlaneFailing", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
   - interval: 1m
     input_series:
       - {series: 'hivewire_tunnel_last_handshake_timestamp_seconds{job="hivewire-ok", instance="a"}', values: '1x60'}
@@ -137,45 +108,6 @@ tests:
       - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireCertificateExpiring", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
   - interval: 1m
     input_series:
-      - {series: 'hivewire_node_condition{job="hivewire-ok", instance="a", condition="DiskPressure"}', values: '0x33 1 0x25'}
-      - {series: 'hivewire_node_condition{job="hivewire", instance="a", condition="DiskPressure"}', values: '0x19 1x40'}
-    promql_expr_test:
-      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireNodeCondition", alertstate="firing"})', exp_samples: []}
-      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireNodeCondition", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
-  - interval: 1m
-    input_series:
-      - {series: 'hivewire_floating_address_state{job="hivewire-ok", instance="a", address="192.0.2.50", state="holder"}', values: '1x19 0x40'}
-      - {series: 'hivewire_floating_address_state{job="hivewire-ok", instance="b", address="192.0.2.50", state="holder"}', values: '0x19 1x40'}
-      - {series: 'hivewire_floating_address_state{job="hivewire", instance="a", address="192.0.2.50", state="holder"}', values: '1x19 0x40'}
-      - {series: 'hivewire_floating_address_state{job="hivewire", instance="b", address="192.0.2.50", state="holder"}', values: '0x60'}
-    promql_expr_test:
-      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireAddressWithoutHolder", alertstate="firing"})', exp_samples: []}
-      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireAddressWithoutHolder", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
-  - interval: 1m
-    input_series:
-      - {series: 'hivewire_floating_address_state{job="hivewire-ok", instance="a", address="192.0.2.50", state="holder"}', values: '1x60'}
-      - {series: 'hivewire_floating_address_state{job="hivewire-ok", instance="b", address="192.0.2.50", state="holder"}', values: '0x33 1x1 0x24'}
-      - {series: 'hivewire_floating_address_state{job="hivewire", instance="a", address="192.0.2.50", state="holder"}', values: '1x60'}
-      - {series: 'hivewire_floating_address_state{job="hivewire", instance="b", address="192.0.2.50", state="holder"}', values: '0x19 1x40'}
-    promql_expr_test:
-      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireAddressWithSeveralHolders", alertstate="firing"})', exp_samples: []}
-      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireAddressWithSeveralHolders", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
-  - interval: 1m
-    input_series:
-      - {series: 'hivewire_floating_hook_failures_total{job="hivewire-ok", instance="a"}', values: '0x32 1x27'}
-      - {series: 'hivewire_floating_hook_failures_total{job="hivewire", instance="a"}', values: '0x19 1+1x40'}
-    promql_expr_test:
-      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireAddressHookFailing", alertstate="firing"})', exp_samples: []}
-      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireAddressHookFailing", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
-  - interval: 1m
-    input_series:
-      - {series: 'hivewire_worker_attachments{job="hivewire-ok", instance="a", state="disconnected"}', values: '0x30 1x29'}
-      - {series: 'hivewire_worker_attachments{job="hivewire", instance="a", state="disconnected"}', values: '0x19 1x40'}
-    promql_expr_test:
-      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireAttachmentDisconnected", alertstate="firing"})', exp_samples: []}
-      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireAttachmentDisconnected", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
-  - interval: 1m
-    input_series:
       - {series: 'hivewire_http_requests_total{job="hivewire-ok", instance="a", service="web", code="200"}', values: '0+100x60'}
       - {series: 'hivewire_http_requests_total{job="hivewire-ok", instance="a", service="web", code="503"}', values: '0+1x60'}
       - {series: 'hivewire_http_requests_total{job="hivewire", instance="a", service="web", code="200"}', values: '0+100x60'}
@@ -196,20 +128,6 @@ tests:
       - {eval_time: 40m, expr: 'count by (job) (ALERTS{alertname="HivewireHttpSlow", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
   - interval: 1m
     input_series:
-      - {series: 'hivewire_haproxy_missing{job="hivewire-ok", instance="a"}', values: '0x35 1x2 0x20'}
-      - {series: 'hivewire_haproxy_missing{job="hivewire", instance="a"}', values: '0x19 1x40'}
-    promql_expr_test:
-      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireHaproxyMissing", alertstate="firing"})', exp_samples: []}
-      - {eval_time: 40m, expr: 'count by (job) (ALERTS{alertname="HivewireHaproxyMissing", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
-  - interval: 1m
-    input_series:
-      - {series: 'hivewire_haproxy_failures_total{job="hivewire-ok", instance="a"}', values: '0x32 1x27'}
-      - {series: 'hivewire_haproxy_failures_total{job="hivewire", instance="a"}', values: '0x19 1+1x40'}
-    promql_expr_test:
-      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireHaproxyFailing", alertstate="firing"})', exp_samples: []}
-      - {eval_time: 40m, expr: 'count by (job) (ALERTS{alertname="HivewireHaproxyFailing", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
-  - interval: 1m
-    input_series:
       - {series: 'hivewire_raft_leader_known{job="hivewire-ok", instance="a"}', values: '1x60'}
       - {series: 'hivewire_cluster_image_copies_wanted{job="hivewire-ok", instance="a"}', values: '2x60'}
       - {series: 'hivewire_cluster_image_copies{job="hivewire-ok", instance="a", image="web"}', values: '2x30 1x5 2x23'}
@@ -223,7 +141,5 @@ tests:
     interval: 1m
     input_series:
       - {series: 'hivewire_build_info{job="hivewire", instance="w", version="1"}', values: '1x10'}
-      - {series: 'hivewire_session_connected{job="hivewire", instance="w"}', values: '0x10'}
     promql_expr_test:
       - {eval_time: 9m, expr: 'count by (job) (ALERTS{alertname="HivewireNoLeader", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
-      - {eval_time: 9m, expr: 'count by (job) (ALERTS{alertname="HivewireSessionLost", alertstate="firing"})', exp_samples: []}

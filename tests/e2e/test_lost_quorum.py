@@ -71,6 +71,7 @@ def test_force_new_cluster_recovers_from_lost_quorum(layout: Layout, tmp_path: P
     assert "does not have a leader" in docker("node", "ls", code=1)
     assert "does not have a leader" in docker("info", "--format", "{{.Swarm.Error}}")
     assert "state is 'without quorum'" in docker("image", "prune", "--force", code=1)
+    wait_until("doctor names it", lambda: b'"no-leader"' in api.call("GET", "/hivewire/doctor"))
     with assert_no_outage(layout, "w1"):
         docker(*FORCE)
         assert preserved_state(api) == before

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -43,6 +43,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.allocation.build import gateway_address
 from cluster.allocation.records import INGRESS_SCOPE, Phase, RecordKey
 from cluster.model.assignment import Assignment, ClusterInfo
+from cluster.model.health import Fault, FaultKind
 from cluster.model.https import PORT
 from cluster.model.ids import FileId, NodeId, TaskId
 from cluster.model.task import Task
@@ -337,6 +338,14 @@ class PlanLoop:
     def has_published(self) -> bool:
         """Whether this node has handed its task endpoints to the gossip layer for distribution."""
         return bool(self._publisher.published.scopes)
+
+    def faults(self) -> Iterator[Fault]:
+        """Yield the parts of the plan that are not in effect at this moment."""
+        if self._error:
+            yield Fault(FaultKind.DATA_PLANE_FAILED)
+        yield from (Fault(FaultKind.TASK_NETWORK_FAILED, task) for task in self._broken)
+        for protocol, number in self._skipped_ports:
+            yield Fault(FaultKind.PORT_TAKEN, f"{number}/{protocol}")
 
     def sandbox(self, task: TaskId) -> Path | None:
         """Return the path of a task's network namespace, or None if it is not ready."""

@@ -6,20 +6,28 @@ contacting a manager, so that an operator can compare nodes that disagree.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.local_node import LocalGossip, LocalNode
 from cluster.api.backend.node_context import LocalState
+from cluster.api.dashboard.overview import ClusterView
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
+from cluster.api.http.access import is_read_only
+from cluster.api.http.allowlist import HEADLINE, visible
 from cluster.api.http.errors import NOT_PART_OF_SWARM, NodeRoleError
 from cluster.api.http.reader_slots import SCANS
 from cluster.api.http.request import json_response
 from cluster.api.http.routes import RouteTable
 from cluster.model.errors import NotFoundError, UnavailableError
 from cluster.model.host_port import host_port
+from cluster.model.node import Finding, Severity
+from cluster.model.problems import BREAKS_LINKS, Problem
 
 if TYPE_CHECKING:
     from gossip.peer import LogView, MemberView, StoredView
@@ -27,18 +35,57 @@ if TYPE_CHECKING:
 DOCTOR_PATH = "/hivewire/doctor"
 GOSSIP_PATH = "/hivewire/gossip"
 _REMEDY = 'use "swarm init" or "swarm join" to create or join one'
+_PARTIAL = (
+    "this node knows only its own problems and which nodes are down: run `hivewire doctor` on a "
+    "manager for the whole cluster"
+)
+_LINK_CHECKS = ("gossip", "data", "encryption", "managers")
 
 routes = RouteTable()
 
 
 @routes.get(DOCTOR_PATH)
-async def run_diagnostics(backend: LocalNode, request: web.Request) -> web.Response:
-    """Run the node's diagnostic checks."""
+async def run_diagnostics(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Run the node's diagnostic checks, and list the problems that it knows."""
     with SCANS.of(request).held(request):
         found = await backend.run_diagnostics()
+    view, hostname = ClusterView(backend), backend.engine_info().hostname
+    problems = view.problems()
+    if is_read_only(request):
+        problems = [replace(it, cause=str(visible(it.cause, HEADLINE))) for it in problems]
+    names = {str(key): node.description.hostname for key, node in view.snapshot.nodes.items()}
+    found = with_problems(found, problems, hostname, names)
+    if backend.membership().node and not view.snapshot.index:
+        found.append(Finding(hostname, "scope", Severity.OK, _PARTIAL))
     return json_response(
         [{"Node": f.node, "Check": f.check, "Severity": f.severity, "Text": f.text} for f in found]
     )
+
+
+def with_problems(
+    checked: Iterable[Finding], problems: Iterable[Problem], hostname: str, names: Mapping[str, str]
+) -> list[Finding]:
+    """Return the checks' findings and the problems, without link failures that these explain.
+
+    A failed link check can only suspect the firewall.
+
+    Args:
+        checked: The results of the active checks.
+        problems: The problems that this node knows.
+        hostname: This node's hostname.
+        names: The hostname of each node, by ID.
+    """
+    found: list[Finding] = []
+    for it in problems:
+        node = names.get(it.node, hostname) if it.subject.startswith("node ") else ""
+        found.append(Finding(node, it.kind, it.severity, f"{it.text}. {it.remedy}"))
+    explained = {it.node for it in found if it.check in BREAKS_LINKS}
+
+    def is_symptom(it: Finding) -> bool:
+        is_link = it.check in _LINK_CHECKS and it.node != hostname
+        return is_link and not explained.isdisjoint((it.node, hostname))
+
+    return [*(it for it in checked if not is_symptom(it)), *found]
 
 
 @routes.get(f"{GOSSIP_PATH}/members")

@@ -20,7 +20,7 @@ from cluster.model.cluster import FloatingAddress
 from cluster.model.errors import UnavailableError
 from cluster.model.health import FaultBoard
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.node import Finding
+from cluster.model.node import Condition, Finding
 from cluster.model.standalone import ProcessHistory
 from cluster.model.task import HealthReport, Task
 from cluster.runtime.base import Exec, ExecSpec, Runtime
@@ -89,6 +89,7 @@ class AgentView:
     """Returns the current counters of each service whose HTTP requests this node parses."""
     access_log: Callable[[str, int], Awaitable[AccessPage]]
     """Returns the entries of a service's access log that follow a cursor, given its ID."""
+    conditions: frozenset[Condition] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

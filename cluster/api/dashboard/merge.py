@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import IPv4Network
 
 from msgspec.structs import replace
@@ -13,16 +13,17 @@ from cluster.api.dashboard.rows import (
     BalancerRow,
     FloatingRow,
     Ingress,
-    Level,
     NodeRow,
     Tables,
     TaskRow,
 )
+from cluster.api.dashboard.state import status_of
 from cluster.model.assignment import ClusterInfo
 from cluster.model.cluster import FloatingInfo
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.labels import Balance
 from cluster.model.node import node_name
+from cluster.model.problems import Problem
 from cluster.model.service import Endpoint, PublishMode
 from cluster.state.snapshot import Snapshot
 from dataplane.addressing import gateway_subnet
@@ -188,7 +189,10 @@ def _compare(
 
 
 def ingress_tables(
-    info: ClusterInfo | None, nodes: Mapping[str, NodeRow], reports: Mapping[NodeId, NodeReport]
+    info: ClusterInfo | None,
+    nodes: Mapping[str, NodeRow],
+    reports: Mapping[NodeId, NodeReport],
+    problems: Sequence[Problem] = (),
 ) -> Tables:
     """Return the tables `ingress` and `floating`.
 
@@ -200,30 +204,32 @@ def ingress_tables(
         info: The cluster information, or None if this node is not an active member.
         nodes: The rows of all nodes, by ID.
         reports: The latest report of each node that responds.
+        problems: All current problems.
     """
     if info is None:
         return {"ingress": {}, "floating": {}}
     return {
         "ingress": {"self": Ingress(info.serves_ipv6, info.ingress_mtu)},
-        "floating": {it.spec.address: _floating_row(it, nodes, reports) for it in info.floating},
+        "floating": {
+            it.spec.address: _floating_row(it, nodes, reports, problems) for it in info.floating
+        },
     }
 
 
 def _floating_row(
-    floating: FloatingInfo, nodes: Mapping[str, NodeRow], reports: Mapping[NodeId, NodeReport]
+    floating: FloatingInfo,
+    nodes: Mapping[str, NodeRow],
+    reports: Mapping[NodeId, NodeReport],
+    problems: Sequence[Problem],
 ) -> FloatingRow:
     spec = floating.spec
     known = [node for node in floating.candidates if node in nodes]
-    up = [node for node in known if nodes[node].level != "critical"]
+    up = [node for node in known if nodes[node].state not in ("down", "unreachable")]
     claims = [
         n for n in known if n in reports and spec.address in reports[n].load.floating_addresses
     ]
     # The last report of a failed holder is still present when its successor takes over.
     holders = [node for node in claims if node in up] or claims
-    level: Level = "ok"
-    problem = ""
-    if len(holders) > 1:
-        level, problem = "critical", f"has {len(holders)} holders: check the link between them"
-    elif not holders and all(node in reports for node in up):
-        level, problem = "critical", f"has no holder: run `hivewire address inspect {spec.address}`"
+    subject = f"address {spec.address}"
+    level, problem = status_of([it for it in problems if it.subject == subject], subject)
     return FloatingRow(spec.address, level, problem, holders, spec.constraints, spec.uses_hook)

@@ -14,8 +14,9 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from cluster.aio.task_group import TaskGroup
-from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
 from cluster.api.backend.node_context import LocalState
+from cluster.api.backend.problems import current_problems, silent_nodes
 from cluster.api.dashboard import timeline
 from cluster.api.dashboard.collector import CONNECTIONS_MAX, ReportCollector
 from cluster.api.dashboard.merge import ingress_tables, measured_tables
@@ -25,6 +26,8 @@ from cluster.api.dashboard.sampling import PERIOD_S, report_node
 from cluster.api.dashboard.state import ServiceRows, network_row, node_row
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
 from cluster.api.engine.events import EventHistory
+from cluster.control.problems import lost_nodes
+from cluster.model.problems import Problem, by_object
 from cluster.state.snapshot import Snapshot
 
 REPORT_PATH = "/hivewire/report"
@@ -56,17 +59,15 @@ _WORKER_NOTICE = (
 class ClusterView:
     """This node's view of the cluster, on a manager or a worker. Call `refresh` to update it."""
 
-    def __init__(self, backend: StoreLocalAndRemote) -> None:
+    def __init__(self, backend: StoreAndLocal) -> None:
         self._backend = backend
         self._inputs: object = None
-        self._node_inputs: object = None
         self.snapshot = Snapshot()
-        self.nodes: dict[str, NodeRow] = {}
         self.lost = frozenset[str]()
         """The IDs of the nodes that are down or unreachable."""
 
     def refresh(self) -> None:
-        """Reload the cluster state, the node table and the set of down or unreachable nodes."""
+        """Reload the cluster state and the set of down or unreachable nodes."""
         backend = self._backend
         replica, agent = backend.snapshot(), backend.agent()
         if replica.index or agent is None:
@@ -76,17 +77,12 @@ class ClusterView:
             inputs = (view.info, agent.local_tasks().with_guests, list(view.endpoints()))
             if inputs != self._inputs:
                 self.snapshot, self._inputs = worker_snapshot(*inputs), inputs
-        leader = backend.raft_view().leader
-        members = () if agent is None else agent.gossip().peer.members()
-        gossip_states = {member.node_id: member.state.name.lower() for member in members}
-        if (self.snapshot.nodes, leader, gossip_states) == self._node_inputs:
-            return
-        self._node_inputs = (self.snapshot.nodes, leader, gossip_states)
-        self.nodes = {
-            key: node_row(node, leader, gossip_states.get(key, ""))
-            for key, node in self.snapshot.nodes.items()
-        }
-        self.lost = frozenset(key for key, row in self.nodes.items() if row.level == "critical")
+        self.lost = lost_nodes(self.snapshot, silent_nodes(backend))
+
+    def problems(self) -> list[Problem]:
+        """Refresh the view, and return the problems that this node knows."""
+        self.refresh()
+        return current_problems(self._backend, self.snapshot)
 
 
 class Overview:
@@ -171,8 +167,13 @@ class _Model:
     def state(self) -> Tables:
         known, rows, now = self._known, self._rows, self._backend.now()
         networks, failures = known.snapshot.networks, rows.failures
-        known.refresh()
-        rows.update(known.snapshot, known.lost, now)
+        problems = known.problems()
+        concerning, leader = by_object(problems), self._backend.raft_view().leader
+        rows.update(known.snapshot, known.lost, now, concerning)
+        nodes: dict[str, NodeRow] = {
+            key: node_row(node, leader, concerning.get(key, ()), is_lost=key in known.lost)
+            for key, node in known.snapshot.nodes.items()
+        }
         if known.snapshot.networks is not networks:
             found = known.snapshot.networks.values()
             self._networks = {n.id: network_row(n) for n in found if not n.spec.ingress}
@@ -185,11 +186,11 @@ class _Model:
         agent = self._backend.agent()
         return {
             **ingress_tables(
-                agent.view().info if agent else None, known.nodes, self.collector.reports
+                agent.view().info if agent else None, nodes, self.collector.reports, problems
             ),
             "source": {"self": self._source(now)},
-            "problems": {},
-            "nodes": known.nodes,
+            "problems": {str(number): it for number, it in enumerate(problems)},
+            "nodes": nodes,
             "networks": self._networks,
             "services": rows.services,
             "tasks": rows.tasks,

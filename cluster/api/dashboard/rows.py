@@ -4,7 +4,8 @@
 second. Rows are msgspec structs instead of dataclasses because thousands are compared every second.
 
 The `problems` table has a `cluster.model.problems.Problem` for everything that is wrong, under an
-opaque key. A node, task or service without a row in a table of measurements was not measured.
+opaque key. A node without a row in `loads` was not measured, which makes the sums in `traffic`
+lower bounds.
 
 Invariant: no row contains a service's environment variables, command, secrets or configs.
 """
@@ -64,8 +65,9 @@ class NodeRow(Struct, frozen=True):
     problem: str
     address: str
     version: str
-    cpus: float
-    memory_bytes: int
+    cpus: float | None
+    """None if it is unknown, as on a worker. The same applies to `memory_bytes`."""
+    memory_bytes: int | None
 
 
 class TaskRow(Struct, frozen=True):

@@ -1,7 +1,7 @@
-"""Converts the cluster state to dashboard rows, and diagnoses each object's problems (pure).
+"""Converts the cluster state to dashboard rows (pure).
 
-Each node, task and service gets a severity (`level`) and a description (`problem`). The dashboard
-and `hivewire top` display these fields without a diagnosis of their own, so they always agree.
+The `level` and `problem` of a node or service show its worst problem (`cluster.control.problems`).
+Those of a task describe its state, in which `warning` also means that it is starting.
 
 Invariant: the cache in `ServiceRows` does not affect results. A new instance would produce the same
 rows.
@@ -10,7 +10,7 @@ rows.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from cluster.api.dashboard.rows import (
@@ -22,66 +22,54 @@ from cluster.api.dashboard.rows import (
     TaskRow,
     Update,
 )
-from cluster.api.dashboard.timeline import failures, has_failed, replica_name
+from cluster.api.dashboard.timeline import failures
 from cluster.control.ipam.addresses import capacity
+from cluster.control.problems import RECENT_S
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, slot_key
 from cluster.model.access import describe_access
 from cluster.model.ids import NetworkId, NodeId, ServiceId
 from cluster.model.network import Network
-from cluster.model.node import Node, NodeState, describe_conditions, node_name
+from cluster.model.node import Node, NodeState, Severity, node_name
+from cluster.model.problems import Problem
 from cluster.model.service import (
     Endpoint,
     PortSpec,
     PublishMode,
-    RestartCondition,
     Service,
-    ServiceMode,
-    UpdateState,
 )
-from cluster.model.task import Task, TaskState, can_use_ipv6, guest_state, is_ended
+from cluster.model.task import (
+    Task,
+    TaskState,
+    can_use_ipv6,
+    guest_state,
+    has_failed,
+    is_ended,
+    replica_name,
+)
 from cluster.state.https import acme_certificates
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
-RECENT_S = 120.0
-"""How long the dashboard keeps showing a warning after a task restart or a service rollback.
-
-Without it, a task that crashes repeatedly would look healthy between its crashes.
-"""
 _Networks = Mapping[NetworkId, Network]
 _FAILED = ("failed", "rejected")
-_UPDATES: Mapping[UpdateState, Level] = {
-    UpdateState.UPDATING: "warning",
-    UpdateState.PAUSED: "critical",
-    UpdateState.ROLLBACK_STARTED: "warning",
-    UpdateState.ROLLBACK_PAUSED: "critical",
-}
 
 
-def node_row(node: Node, leader: NodeId | None, gossip_state: str) -> NodeRow:
-    """Return a node's row, with its severity level and problem.
+def status_of(problems: Sequence[Problem], subject: str) -> tuple[Level, str]:
+    """Return the level and the text of the first problem, for the row of `subject`."""
+    if not problems:
+        return "ok", ""
+    worst = problems[0]
+    level: Level = "critical" if worst.severity is Severity.ERROR else "warning"
+    return level, worst.cause if worst.subject.startswith(subject) else worst.text
 
-    Args:
-        node: The node to describe.
-        leader: The current Raft leader, if any.
-        gossip_state: The node's lowercase state in the local gossip membership, or an empty string.
-            Gossip detects failures earlier than the managers do.
-    """
-    state, problem = node.state.value, ""
-    level: Level = "ok"
-    if node.state is NodeState.DOWN:
-        level, problem = "critical", f"is down: {node.message}".removesuffix(": ")
-    elif node.state is NodeState.DISCONNECTED:
-        level, problem = "warning", "is restarting its daemon"
-    elif gossip_state in ("dead", "left"):
-        state, level, problem = "unreachable", "critical", "is not responding to gossip probes"
-    elif gossip_state == "suspect":
-        state, level, problem = gossip_state, "warning", "has missed a gossip probe"
-    elif node.state is not NodeState.READY:
-        level, problem = "warning", "has no session with a manager"
-    elif node.description.conditions:
-        level, problem = "warning", describe_conditions(node.description.conditions)
+
+def node_row(
+    node: Node, leader: NodeId | None, problems: Sequence[Problem] = (), *, is_lost: bool = False
+) -> NodeRow:
+    """Return a node's row. `is_lost` tells whether it is down or does not respond to gossip."""
+    state = "unreachable" if is_lost and node.state is not NodeState.DOWN else node.state.value
+    level, problem = status_of(problems, "node")
     return NodeRow(
         name=node_name(node),
         role="leader" if node.id == leader else node.spec.role.value,
@@ -91,8 +79,8 @@ def node_row(node: Node, leader: NodeId | None, gossip_state: str) -> NodeRow:
         problem=problem,
         address=node.address,
         version=node.description.engine_version,
-        cpus=node.description.nano_cpus / 1e9,
-        memory_bytes=node.description.memory_bytes,
+        cpus=node.description.nano_cpus / 1e9 or None,
+        memory_bytes=node.description.memory_bytes or None,
     )
 
 
@@ -218,26 +206,34 @@ class ServiceRows:
         self.tasks: dict[str, TaskRow] = {}
         self.failures: dict[str, EventRow] = {}
 
-    def update(self, snapshot: Snapshot, lost: frozenset[str], now: float) -> None:
+    def update(
+        self,
+        snapshot: Snapshot,
+        lost: frozenset[str],
+        now: float,
+        problems: Mapping[str, Sequence[Problem]],
+    ) -> None:
         """Bring the tables up to date. If nothing has changed, the same objects are kept.
 
         Args:
             snapshot: The current cluster state.
             lost: The IDs of the nodes that are down or unreachable.
             now: The current Unix time in seconds.
+            problems: The result of `by_object`.
         """
         entries: dict[ServiceId, _Entry] = {}
         for key in snapshot.services.keys() | snapshot.tasks.by_service.keys():
             service = snapshot.services.get(key)
             group = snapshot.tasks.by_service.get(key, NO_TASKS)
             nodes = snapshot.nodes if service and service.spec.mode.is_global else None
-            inputs = (service, group, lost, snapshot.certificates, snapshot.networks, nodes)
+            health = status_of(problems.get(key, ()), "service")
+            inputs = (service, group, lost, snapshot.certificates, snapshot.networks, nodes, health)
             entry = self._entries.get(key)
             if entry is None or entry.inputs != inputs or now >= entry.valid_until:
                 tasks = task_rows(group.values(), snapshot.networks, lost, now)
-                row = _service_row(service, snapshot, tasks, now) if service else None
+                row = _service_row(service, snapshot, tasks, now, health) if service else None
                 failed = failures(group.values())
-                entry = _Entry(inputs, _valid_until(service, failed, now), row, tasks, failed)
+                entry = _Entry(inputs, _valid_until(failed, now), row, tasks, failed)
             entries[key] = entry
         if entries != self._entries:
             self._entries = entries
@@ -248,16 +244,18 @@ class ServiceRows:
                 self.failures |= entry.failures
 
 
-def _valid_until(service: Service | None, failed: Mapping[str, EventRow], now: float) -> float:
+def _valid_until(failed: Mapping[str, EventRow], now: float) -> float:
     """Return the Unix time at which the next warning expires, or infinity."""
     times = [event.at for event in failed.values()]
-    if service is not None and service.update_status is not None:
-        times.append(service.update_status.completed_at)
     return min((at + RECENT_S for at in times if at + RECENT_S > now), default=math.inf)
 
 
 def _service_row(
-    service: Service, snapshot: Snapshot, tasks: Mapping[str, TaskRow], now: float
+    service: Service,
+    snapshot: Snapshot,
+    tasks: Mapping[str, TaskRow],
+    now: float,
+    health: tuple[Level, str],
 ) -> ServiceRow:
     spec, status, endpoint = service.spec, service.update_status, service.endpoint
     group = snapshot.tasks.by_service.get(service.id, NO_TASKS)
@@ -265,17 +263,13 @@ def _service_row(
     completed = [row for row in current if spec.mode.is_job and row.state == "complete"]
     live = [row for row in tasks.values() if row.level != "ended"]
     ready = len(completed) if spec.mode.is_job else sum(row.state == "running" for row in live)
-    relevant, desired = list(tasks.values()), spec.replicas
+    desired = spec.replicas
     if spec.mode.is_global:  # a failed task is not replaced on a drained or excluded node
         usable = EligibleNodes(snapshot).usable(spec.task.placement)
-        relevant = [row for row in relevant if row.level != "ended" or row.node in usable]
+        relevant = [row for row in tasks.values() if row.level != "ended" or row.node in usable]
         selected = {row.node for row in relevant if row.level != "ended" or row.state in _FAILED}
         desired = len(selected | {row.node for row in completed})
-    certificate, certificate_error = _certificate(service, snapshot, now)
-    found = [*_update_problems(service, now), *_task_problems(service, relevant, snapshot)]
-    if certificate_error:
-        found.append(("warning", f"certificate: {certificate_error}"))
-    level, problem = min(found, key=lambda each: each[0] != "critical", default=_NO_PROBLEM)
+    level, problem = health
     vips: dict[str, str] = {
         v.network: v.address for v in (endpoint or Endpoint()).virtual_addresses
     }
@@ -294,7 +288,7 @@ def _service_row(
         aliases=sorted({alias for a in spec.task.networks for alias in a.aliases}),
         ports=[_describe_port(port) for port in (endpoint.ports if endpoint else ())],
         hostnames=tuple(map(str, spec.https.locations)) if spec.https else (),
-        certificate=certificate,
+        certificate=_certificate(service, snapshot, now),
         update=update,
         can_roll_back=service.previous_spec is not None,
         allow=spec.settings.allowed_names,
@@ -305,52 +299,12 @@ def _service_row(
     )
 
 
-_Problem = tuple[Level, str]
-_NO_PROBLEM: _Problem = ("ok", "")
-
-
-def _update_problems(service: Service, now: float) -> list[_Problem]:
-    status = service.update_status
-    if status is None:
-        return []
-    if status.state is UpdateState.ROLLBACK_COMPLETED and now < status.completed_at + RECENT_S:
-        return [("warning", "the last update was rolled back")]
-    return [(_UPDATES[status.state], status.message)] if status.state in _UPDATES else []
-
-
-def _task_problems(
-    service: Service, tasks: Collection[TaskRow], snapshot: Snapshot
-) -> list[_Problem]:
-    """Return the problems of a service's tasks, which must be ordered oldest first."""
-
-    def describe(row: TaskRow) -> str:
-        node = snapshot.nodes.get(NodeId(row.node))
-        place = f" on {node_name(node)}" if node else ""
-        verb = "has" if row.state == "failed" else "is"
-        return f"{row.name}{place} {verb} {row.state}: {row.problem}".removesuffix(": ")
-
-    found: list[_Problem] = [
-        (row.level, describe(row)) for row in tasks if row.level in ("warning", "critical")
-    ]
-    # A slot has no live task during the restart delay, or after the last restart attempt.
-    spec = service.spec
-    ordered = sorted(tasks, key=lambda row: row.level != "ended")
-    last = {row.node if spec.mode.is_global else row.name: row for row in ordered}.values()
-    may_end = spec.mode.is_job or spec.task.restart.condition is not RestartCondition.ANY
-    alive = sum(row.level != "ended" or (may_end and row.state == "complete") for row in last)
-    if spec.mode.is_global or alive < spec.replicas:
-        found.extend(("critical", describe(r)) for r in last if r.state in _FAILED)
-    if spec.mode is ServiceMode.REPLICATED and alive < spec.replicas:
-        found.append(("warning", f"{spec.replicas - alive} of its replicas are missing"))
-    return found
-
-
-def _certificate(service: Service, snapshot: Snapshot, now: float) -> tuple[str, str]:
-    """Return the status of a service's certificate, and the error of its last ACME order."""
+def _certificate(service: Service, snapshot: Snapshot, now: float) -> str:
+    """Return the status of a service's certificate."""
     https = service.spec.https
     if https is None:
-        return "", ""
+        return ""
     if not https.is_automatic:
-        return f"from secret {https.secret}" if https.secret else "", ""
+        return f"from secret {https.secret}" if https.secret else ""
     worst, *_ = acme_certificates(https, snapshot, now)
-    return worst.state(now).value, worst.error
+    return worst.state(now).value

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 
 from cluster.api.dashboard.rows import EventRow
 from cluster.api.engine.event_diff import Event
-from cluster.model.task import Task, TaskState
+from cluster.model.task import Task, TaskState, has_failed, replica_name
 
 EVENTS_MAX = 500
 _UPDATES = {
@@ -22,16 +22,6 @@ _UPDATES = {
     "rollback_paused": "rollback failed and is paused",
     "rollback_completed": "rollback completed",
 }
-
-
-def replica_name(task: Task) -> str:
-    """Return a task's display name, such as `web.3`, or the service name if it has no slot."""
-    return f"{task.service_name}.{task.slot}" if task.slot else task.service_name
-
-
-def has_failed(task: Task) -> bool:
-    """Return whether a task exited with an error or could not be started."""
-    return task.status.state in (TaskState.FAILED, TaskState.REJECTED)
 
 
 def failures(tasks: Iterable[Task]) -> dict[str, EventRow]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from cluster.api.backend.cluster_store import RaftView
@@ -11,15 +11,17 @@ from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.generic_resources import generic_resources_view
 from cluster.api.docker_json.log_driver import SUPPORTED_DRIVERS
 from cluster.api.docker_json.request_keys import NODE_SPEC, canonical
-from cluster.api.docker_json.service_view import meta_view
+from cluster.api.docker_json.service_view import meta_view, problems_view
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.node import (
     Node,
     NodeSpec,
+    NodeState,
     Role,
     current_conditions,
     sanitized_description,
 )
+from cluster.model.problems import Problem
 from cluster.volumes.driver import DRIVER
 
 PLUGINS = {"Log": SUPPORTED_DRIVERS, "Network": ("overlay",), "Volume": (DRIVER,)}
@@ -45,13 +47,16 @@ def read_node_spec(body: Json, old: NodeSpec) -> NodeSpec:
     )
 
 
-def node_view(node: Node, raft: RaftView, tls_info: Mapping[str, str]) -> Json:
+def node_view(
+    node: Node, raft: RaftView, tls_info: Mapping[str, str], problems: Sequence[Problem] = ()
+) -> Json:
     """Return a node as the response to `GET /nodes/{id}`.
 
     Args:
         node: The node to render.
         raft: Raft membership, which provides `ManagerStatus`.
         tls_info: The node's `TLSInfo` object.
+        problems: The node's problems. Docker's client shows the first as the status message.
     """
     spec: Json = {
         "Labels": node.spec.labels,
@@ -63,6 +68,8 @@ def node_view(node: Node, raft: RaftView, tls_info: Mapping[str, str]) -> Json:
     status: Json = {"State": node.state.value, "Addr": node.address}
     if node.description.is_shutting_down:
         status["Message"] = "node is shutting down or has shut down"
+    elif problems and node.state is NodeState.READY:
+        status["Message"] = problems[0].text
     elif node.message:
         status["Message"] = node.message
     if conditions := current_conditions(node):
@@ -73,6 +80,7 @@ def node_view(node: Node, raft: RaftView, tls_info: Mapping[str, str]) -> Json:
         "Spec": spec,
         "Description": _description(node, tls_info),
         "Status": status,
+        **problems_view(problems),
     }
     reachability = raft.reachability.get(node.id)
     if reachability is not None:  # a manager that has left Raft has no status

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 
 import msgspec
 
@@ -21,6 +22,7 @@ from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import Meta, NetworkId, ServiceId
 from cluster.model.local_image import ImageCopies, digest_of
 from cluster.model.node import NodeState, node_name
+from cluster.model.problems import Problem
 from cluster.model.secret_config import FileKind
 from cluster.model.service import (
     EndpointMode,
@@ -47,6 +49,21 @@ def meta_view(meta: Meta) -> Json:
         "CreatedAt": timestamp(meta.created_at),
         "UpdatedAt": timestamp(meta.updated_at),
     }
+
+
+def problems_view(problems: Sequence[Problem]) -> Json:
+    """Return the extension field `Problems` of a node or service, or nothing if it has none."""
+    views = [
+        {
+            "Kind": p.kind,
+            "Severity": p.severity,
+            "Subject": p.subject,
+            "Cause": p.cause,
+            "Remedy": p.remedy,
+        }
+        for p in problems
+    ]
+    return {"Problems": views} if views else {}
 
 
 def service_view(

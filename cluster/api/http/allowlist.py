@@ -65,8 +65,9 @@ _SERVICE_SPEC = _tree(
     Networks=_ATTACHMENT, EndpointSpec=_ENDPOINT_SPEC,
 )  # fmt: skip
 _CERTIFICATE = "Hostname State ExpiresAt RetryAt"
+_PROBLEM = _tree("Kind Severity Subject Remedy", Cause=HEADLINE)
 _SERVICE = _object(
-    "HttpsError", "AccessPolicy ImageCopies JobStatus ServiceStatus",
+    "HttpsError", "AccessPolicy ImageCopies JobStatus ServiceStatus", Problems=_PROBLEM,
     Spec=_SERVICE_SPEC, PreviousSpec=_SERVICE_SPEC,
     Endpoint=_tree(Spec=_ENDPOINT_SPEC, Ports=_PORT, VirtualIPs=_tree("NetworkID Addr")),
     Certificate=_tree(_CERTIFICATE, Error=REASON, Hostnames=_tree(_CERTIFICATE, Error=REASON)),
@@ -78,7 +79,7 @@ _TASK = _object(
     NetworksAttachments=_tree("Addresses", Network=_object("", "Spec DriverState IPAMOptions")),
 )  # fmt: skip
 _NODE = _object(
-    Spec=_tree("Name Role Availability", "Labels"),
+    Spec=_tree("Name Role Availability", "Labels"), Problems=_PROBLEM,
     Description=_tree("Hostname", "Platform Resources Engine Networking TLSInfo"),
     Status=_tree("State Addr Message Conditions"), ManagerStatus=_tree("Leader Reachability Addr"),
 )  # fmt: skip
@@ -157,6 +158,7 @@ DASHBOARD = _tree(
         "name service node state level since is_serving guest ports", "addresses addresses6",
         problem=REASON,
     )),
+    problems=MapOf(_tree("kind severity subject remedy node services", cause=HEADLINE)),
     events=MapOf(_tree("at lane subject", text=HEADLINE)),
     replicas=MapOf(_tree("health last_line")),
 )  # fmt: skip

@@ -9,6 +9,8 @@ from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.cluster_store import ClusterStore, RaftView, Reachability
+from cluster.api.backend.interfaces import StoreAndLocal
+from cluster.api.backend.problems import current_problems
 from cluster.api.docker_json.node import node_view, read_node_spec
 from cluster.api.docker_json.request_keys import NODE_SPEC, unknown_key_warnings
 from cluster.api.http.filters import Filters, read_filters_untrusted
@@ -42,6 +44,7 @@ from cluster.model.node import (
     Role,
     node_name,
 )
+from cluster.model.problems import Problem, by_object
 from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
 
@@ -54,27 +57,30 @@ routes = RouteTable()
 
 
 @routes.get("/nodes")
-async def list_nodes(backend: ClusterStore, request: web.Request) -> web.Response:
+async def list_nodes(backend: StoreAndLocal, request: web.Request) -> web.Response:
     """Handle `GET /nodes`: list the nodes that match the filters."""
     filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
     snapshot = await fresh_snapshot(backend)
     cluster = require_cluster(snapshot)
-    raft = backend.raft_view()
+    raft, problems = backend.raft_view(), _problems(backend, snapshot)
     return json_response(
         _BARRIER.of(request).map(
-            lambda node: node_view(node, raft, node_tls_info(cluster, node.description)),
+            lambda node: node_view(
+                node, raft, node_tls_info(cluster, node.description), problems.get(node.id, ())
+            ),
             (node for _, node in sorted(snapshot.nodes.items()) if _matches(node, filters)),
         )
     )
 
 
 @routes.get("/nodes/{id}")
-async def inspect(backend: ClusterStore, request: web.Request) -> web.Response:
+async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
     """Handle `GET /nodes/{id}`: return one node."""
     snapshot = await fresh_snapshot(backend)
     node = find_node(snapshot, request.match_info["id"])
     tls = node_tls_info(require_cluster(snapshot), node.description)
-    return json_response(node_view(node, backend.raft_view(), tls))
+    problems = _problems(backend, snapshot).get(node.id, ())
+    return json_response(node_view(node, backend.raft_view(), tls, problems))
 
 
 @routes.post("/nodes/{id}/update")
@@ -182,6 +188,10 @@ def check_demotion(snapshot: Snapshot, raft: RaftView, node: NodeId) -> None:
         raise FailedPreconditionError(
             "can't remove member from the raft: this would result in a loss of quorum"
         )
+
+
+def _problems(backend: StoreAndLocal, snapshot: Snapshot) -> dict[str, list[Problem]]:
+    return by_object(current_problems(backend, snapshot, of_services=False))
 
 
 def _matches(node: Node, filters: Filters) -> bool:

@@ -9,6 +9,7 @@ from aiohttp import web
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.node_context import EngineInfo
+from cluster.api.backend.problems import current_problems
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.ignored_settings import ignored_setting_warnings
 from cluster.api.docker_json.request_keys import SERVICE_SPEC, unknown_key_warnings
@@ -16,7 +17,12 @@ from cluster.api.docker_json.service_spec import (
     read_service_spec,
     with_network_ids,
 )
-from cluster.api.docker_json.service_view import service_statuses, service_view, spec_view
+from cluster.api.docker_json.service_view import (
+    problems_view,
+    service_statuses,
+    service_view,
+    spec_view,
+)
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_network, find_service
 from cluster.api.http.request import (
@@ -60,6 +66,7 @@ from cluster.model.errors import (
     UnimplementedError,
 )
 from cluster.model.ids import Meta, ServiceId, is_same_name, new_id
+from cluster.model.problems import by_object
 from cluster.model.service import (
     Service,
     ServiceSpec,
@@ -84,9 +91,13 @@ async def list_services(backend: StoreAndLocal, request: web.Request) -> web.Res
     snapshot = await fresh_snapshot(backend)
     statuses = service_statuses(snapshot) if query_flag(request, "status") else {}
     now = backend.now()
+    problems = by_object(current_problems(backend, snapshot) if statuses else ())
     return json_response(
         _BARRIER.of(request).map(
-            lambda service: service_view(service, snapshot, now, status=statuses.get(service.id)),
+            lambda service: (
+                service_view(service, snapshot, now, status=statuses.get(service.id))
+                | problems_view(problems.get(service.id, ()))
+            ),
             (
                 service
                 for _, service in sorted(snapshot.services.items())

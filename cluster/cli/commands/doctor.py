@@ -22,10 +22,11 @@ _ORDER = ("ok", "warning", _FAILED)
 @click.command()
 @format_option
 def doctor(style: str) -> None:
-    """Diagnose problems with this node and its connectivity.
+    """Diagnose problems with this node and the cluster.
 
-    Checks the host, the managers, and the network paths to the other nodes. If no daemon is
-    running, checks whether this host can join a swarm. Exits with code 1 if a check fails.
+    Checks the host, the managers, and the network paths to the other nodes, and lists the problems
+    of nodes and services. Only a manager knows all of them. If no daemon is running, checks whether
+    this host can join a swarm. Exits with code 1 if it finds an error.
     """
     try:
         response = client().get("/hivewire/doctor").items()

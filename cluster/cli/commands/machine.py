@@ -356,11 +356,11 @@ def _unready(daemon: Client, remote: RemoteShell, node: str) -> str:
 
 
 def _check_links(daemon: Client, remote: RemoteShell) -> list[JsonObject]:
-    """Run `hivewire doctor` on the host, and drop the findings about nodes that are down."""
+    """Run `hivewire doctor` on the host, and drop the findings about services and down nodes."""
     nodes = daemon.get("/nodes").items()
     ready = {n.text("Description.Hostname") for n in nodes if n.text("Status.State") == "ready"}
     down = {n.text("Description.Hostname") for n in nodes} - ready
-    return [finding for finding in host.run_doctor(remote) if finding.text("Node") not in down]
+    return [it for it in host.run_doctor(remote) if it.text("Node") not in {"", *down}]
 
 
 def has_path_mtu(findings: Sequence[JsonObject]) -> bool:

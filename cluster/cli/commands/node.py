@@ -9,7 +9,7 @@ import click
 
 from cluster.cli.commands.task import show_tasks
 from cluster.cli.terminal.options import client, format_option, list_options
-from cluster.cli.terminal.output import Table, echo, show, show_objects
+from cluster.cli.terminal.output import Table, echo, show, show_objects, with_problems
 from cluster.cli.terminal.values import duration_ns, key_values
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
@@ -32,16 +32,16 @@ def node() -> None:
 def list_nodes(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
     """List the nodes in the swarm.
 
-    An asterisk marks the current node. A CONDITIONS column appears while a node is low on disk
-    space or a kernel table is nearly full.
+    An asterisk marks the current node. A PROBLEM column appears while a node has a problem, even
+    if it is Ready.
     """
     del no_trunc  # like Docker, never truncate node IDs
     daemon = client()
     nodes = daemon.get("/nodes", {"filters": parse_filters(filters)}).items()
     own_id = daemon.get("/info").text("Swarm.NodeID") if not quiet else ""
-    rows = [_row(item, own_id) for item in sorted(nodes, key=_hostname)]
-    extra = {"Conditions": "CONDITIONS"} if any(row["Conditions"] for row in rows) else {}
-    show(Table(_HEADERS | extra, rows), style, quiet=quiet)
+    nodes.sort(key=_hostname)
+    table = Table(_HEADERS, [_row(item, own_id) for item in nodes])
+    show(with_problems(table, nodes), style, quiet=quiet)
 
 
 def _hostname(item: JsonObject) -> str:

@@ -22,7 +22,15 @@ from cluster.cli.terminal.options import (
     list_options,
     time_option,
 )
-from cluster.cli.terminal.output import Table, echo, image_name, short, show, show_objects
+from cluster.cli.terminal.output import (
+    Table,
+    echo,
+    image_name,
+    short,
+    show,
+    show_objects,
+    with_problems,
+)
 from cluster.cli.terminal.progress import POLL_PERIOD_S, wait_until_converged
 from cluster.cli.terminal.publish import format_port
 from cluster.cli.terminal.target import find_task
@@ -49,7 +57,10 @@ service.command_class = GoFlagsCommand
 @service.command("ls")
 @list_options
 def list_services(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
-    """List services."""
+    """List services.
+
+    A PROBLEM column appears while a service has a problem, even if all of its replicas run.
+    """
     desired = parse_filters(filters)
     services = client().get("/services", {"filters": desired, "status": "true"}).items()
     show_services(services, style, quiet=quiet, full=no_trunc)
@@ -65,7 +76,8 @@ def show_services(services: list[JsonObject], style: str, *, quiet: bool, full: 
         full: Do not truncate IDs, image references or hostname lists.
     """
     services.sort(key=lambda s: s.text("Spec.Name"))
-    show(Table(_HEADERS, [_row(s, full=full) for s in services]), style, quiet=quiet)
+    table = Table(_HEADERS, [_row(s, full=full) for s in services])
+    show(with_problems(table, services), style, quiet=quiet)
 
 
 def mode_of(item: JsonObject) -> str:

@@ -65,11 +65,15 @@ def top(*, once: bool) -> None:
         return
     deadline = time.monotonic() + MEASURE_S_MAX
     for tables, now in _follow(daemon):
-        up = sum(node["level"] != "critical" for node in tables["nodes"].values())
+        up = _nodes_up(tables)
         expected = up if tables["source"]["self"]["is_manager"] else min(up, 1)
         if len(tables["loads"]) >= expected or time.monotonic() > deadline:
             click.echo("\n".join(text.rstrip() for text, _ in render(tables, now)))
             return
+
+
+def _nodes_up(tables: Tables) -> int:
+    return sum(node["state"] not in ("down", "unreachable") for node in tables["nodes"].values())
 
 
 def render(
@@ -92,14 +96,21 @@ def render(
         head.append((f"{source['notice']} This state is at least {age} old.", "critical"))
     elif source["notice"]:
         head.append((source["notice"], "warning"))
+    # A node outside a cluster, or with a damaged identity, has no row for its problems.
+    unlisted = (it for it in tables["problems"].values() if not tables["nodes"])
+    head += [(f"{it['subject']} {it['cause']}", "critical") for it in unlisted]
     nodes = _table(
         ("NODE", "ROLE", "STATE", "TASKS", "CPU", "MEM", "IN B/S", "OUT B/S", "PROBLEM"),
         ((r, _node(r, tasks[k], tables["loads"].get(k))) for k, r in tables["nodes"].items()),
         width,
     )
+    is_complete = len(tables["loads"]) >= _nodes_up(tables)
     services = _table(
         ("SERVICE", "READY", "CONN/S", "REQ/S", "ERR/S", "IN B/S", "OUT B/S", "UPDATE, PROBLEM"),
-        ((r, _service(r, tables["traffic"].get(k, {}))) for k, r in tables["services"].items()),
+        (
+            (r, _service(r, tables["traffic"].get(k, {}), is_complete=is_complete))
+            for k, r in tables["services"].items()
+        ),
         width,
     )
     available = height - len(head)
@@ -139,14 +150,19 @@ def _node(row: Row, tasks: int, load: Row | None) -> list[str]:
     return [row["name"], row["role"], state, str(tasks), *shares, *rates, row["problem"]]
 
 
-def _service(row: Row, traffic: Row) -> list[str]:
+def _service(row: Row, traffic: Row, *, is_complete: bool) -> list[str]:
+    """Return a service's cells. Unless all nodes report, a rate is only a lower bound."""
     keys = ("connections", "requests", "errors", "received_bytes", "sent_bytes")
     note, update = row["problem"], row["update"]
     if update and not update["state"].endswith("completed"):
         note = f"[{update['done']}/{row['desired']} updated] {note}"
     if denied := traffic.get("denied"):
         note = f"[{_number(denied)} packets/s denied] {note}"
-    rates = (_number(traffic.get(key, 0)) for key in keys)
+    rates = [_number(traffic.get(key, 0)) for key in keys]
+    if not is_complete:
+        rates = ["-" if rate == "0" else f">{rate}" for rate in rates]
+    if not row["hostnames"]:
+        rates[keys.index("requests")] = "-"
     return [row["name"], f"{row['ready']}/{row['desired']}", *rates, note]
 
 

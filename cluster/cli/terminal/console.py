@@ -23,7 +23,7 @@ from rich.text import Text
 from cluster.model.text import printable
 
 _COLUMN_GAP = 3
-_WRAPPED_FIELDS = ("Error", "Ports", "Text")
+_WRAPPED_FIELDS = ("Error", "Ports", "Problem", "Text")
 """Fields with free text, which may wrap. Other columns are never wrapped or truncated."""
 _WRAPPED_WIDTH_MIN = 20
 _BAR_WIDTH_MAX = 30
@@ -81,7 +81,7 @@ def _style(field: str, cell: str) -> str:
         return "green" if match[1] == match[2] else "yellow"
     if field in _STATE_FIELDS:
         return _STATE_STYLES.get(cell.partition(" ")[0].lower(), "")
-    return {"Error": "red", "Conditions": "yellow"}.get(field, "")
+    return {"Error": "red", "Problem": "red"}.get(field, "")
 
 
 @contextmanager

@@ -45,6 +45,17 @@ class Table:
     rows: Sequence[Row]
 
 
+def with_problems(table: Table, objects: Sequence[JsonObject]) -> Table:
+    """Add the field `Problem` to each object's row, and its column if an object has a problem."""
+    rows: list[Row] = []
+    for row, item in zip(table.rows, objects, strict=True):
+        texts = [f"{it.text('Subject')} {it.text('Cause')}" for it in item.items("Problems")]
+        more = f" (and {len(texts) - 1} more: see `hivewire doctor`)" if texts[1:] else ""
+        rows.append({**row, "Problem": printable(texts[0] + more) if texts else ""})
+    extra = {"Problem": "PROBLEM"} if any(row["Problem"] for row in rows) else {}
+    return Table({**table.headers, **extra}, rows)
+
+
 def is_terminal() -> bool:
     """Return whether standard output is a terminal that supports control sequences."""
     return sys.stdout.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")

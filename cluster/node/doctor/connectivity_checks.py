@@ -61,11 +61,7 @@ async def check_cluster(
         now: Returns the Unix time in seconds.
         namespace: The node's network namespace, or None for that of this process.
     """
-    found = [
-        Finding(hostname, "cluster", Severity.ERROR, error)
-        for error in (member.error, member.manager_error, member.address_error)
-        if error
-    ]
+    found: list[Finding] = []
     agent = member.agent
     if agent is None:
         return found
@@ -76,9 +72,6 @@ async def check_cluster(
         )
         found.append(Finding(hostname, "address", Severity.WARNING, text))
     found.append(Finding(hostname, *diagnose_session(await _wait_for_session(agent))))
-    if member.manager is not None and member.manager.raft_view().leader is None:
-        text = "the cluster has no leader: start enough managers to restore a majority"
-        found.append(Finding(hostname, "managers", Severity.ERROR, text))
     others = [node for node in agent.info.nodes if node.id != member.record.node]
     views = {view.node_id: view for view in agent.peer.members()}
     alive = {n.id: n for n in others if n.id in views and views[n.id].state is MemberState.ALIVE}

@@ -58,6 +58,10 @@ class AddressHook:
             return ""
         return self._errors.get(address, "waiting for the address hook")
 
+    def has_failed(self, address: IpAddress) -> bool:
+        """Return whether the latest run for a held address has failed."""
+        return address in self._errors and address not in self._succeeded
+
     async def _take(self, address: IpAddress, term: int) -> None:
         delay_s = RETRY_S
         while error := await self._run(address):

@@ -41,7 +41,7 @@ from cluster.images.peers.provider import ClusterImages
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import UnavailableError
-from cluster.model.health import FaultBoard
+from cluster.model.health import Fault, FaultBoard, FaultKind, FaultTimer
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import Condition, NodeDescription, go_architecture
 from cluster.model.task import Task
@@ -172,7 +172,7 @@ class Agent:
         self._config = config
         self._volumes, self._events, self._barrier = volumes, events, FaultBarrier("events")
         self._record = record
-        self.board = board
+        self.board, self._fault_timer = board, FaultTimer()
         self.managers = ManagerConnections(peers, record, self._gossip_address, rng)
         self._needs_registration = asyncio.Event()
         """Set when the node's description has changed since it last registered."""
@@ -325,6 +325,7 @@ class Agent:
 
     async def close(self) -> None:
         """Release the driver's and the runtime's resources, leaving tasks and networks running."""
+        self.board.set("data plane", ())
         await self.driver.close()
         await self.runtime.close()
 
@@ -362,6 +363,12 @@ class Agent:
         return frozenset(NodeId(m.node_id) for m in self.peer.members() if m.state in gone)
 
     def _report_health(self, conditions: frozenset[Condition]) -> None:
+        faults = [*self.tasks.network.faults(), *self._proxy.faults(), *self.floating.faults()]
+        for name, sidecar in (("DNS", self._dns), ("WireGuard", self._guest_tunnels)):
+            if sidecar.is_failing:
+                faults.append(Fault(FaultKind.SIDECAR_FAILED, name))
+        now = asyncio.get_running_loop().time()
+        self.board.set("data plane", self._fault_timer.lasting(faults, now))
         self.client.report_conditions(conditions, self.board.current())
 
     def _serving(self) -> Serving | None:
@@ -440,6 +447,7 @@ class Agent:
             self.readiness.problem,
             self._proxy.current_traffic,
             self._proxy.haproxy.access_log,
+            self.monitor.stats.conditions,
         )
 
     def local_tasks(self, only: Collection[TaskId] = ()) -> LocalTasks:

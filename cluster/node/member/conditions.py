@@ -19,13 +19,9 @@ from cluster.model.node import (
     Condition,
     ConditionTracker,
     Finding,
-    Node,
     Resource,
     ResourceSample,
     Severity,
-    current_conditions,
-    describe_conditions,
-    node_name,
 )
 from cluster.model.units import human_size
 from cluster.runtime.eviction import sample_disk
@@ -136,14 +132,6 @@ def diagnose_samples(
         else:
             severity, text = Severity.OK, usage
         yield Finding(hostname, check, severity, text)
-
-
-def diagnose_nodes(nodes: Iterable[Node]) -> Iterator[Finding]:
-    """Yield a `hivewire doctor` warning for each node that reports a resource shortage (pure)."""
-    for node in nodes:
-        if conditions := current_conditions(node):
-            text = f"{describe_conditions(conditions)}. Run `hivewire doctor` on that node"
-            yield Finding(node_name(node), "conditions", Severity.WARNING, text)
 
 
 def _usage(samples: Iterable[ResourceSample], condition: Condition) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
@@ -19,6 +19,7 @@ from typing import Annotated
 from cluster.aio.task_group import TaskGroup
 from cluster.model.assignment import ClusterInfo
 from cluster.model.cluster import FloatingAddress, FloatingInfo
+from cluster.model.health import Fault, FaultKind
 from cluster.model.ids import NodeId
 from cluster.node.member.address_hook import AddressHook
 from cluster.node.member.readiness import Readiness
@@ -150,6 +151,14 @@ class FloatingAddresses:
                 problem = self._hook.problem(ip_address(spec.address))
                 found[spec.address] = replace(status, detail=problem)
         return found
+
+    def faults(self) -> Iterator[Fault]:
+        """Yield whether this node holds each address, and the failures of its hook."""
+        for address, status in self.statuses().items():
+            is_held = status.state is AddressState.HOLDER
+            yield Fault(FaultKind.ADDRESS_HELD if is_held else FaultKind.ADDRESS_NOT_HELD, address)
+            if self._hook is not None and self._hook.has_failed(ip_address(address)):
+                yield Fault(FaultKind.ADDRESS_HOOK_FAILED, address)
 
     async def check(self, spec: FloatingAddress) -> AddressStatus:
         """Return the state that an address would have on this node if it were added."""

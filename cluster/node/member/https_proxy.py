@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -37,6 +37,7 @@ from dataplane.ingress.routes import (
     ProcessLimits,
     ProtocolMode,
     ProxyPort,
+    protocol_and_port,
 )
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.node import prepare_for_proxy
@@ -204,6 +205,14 @@ class HttpsProxy:
     def has_all_ports(self) -> bool:
         """Whether no other program occupies one of the proxy's ports."""
         return self._controller.has_all_ports
+
+    def faults(self) -> Iterator[Fault]:
+        """Yield the current faults of the proxy and of HAProxy."""
+        for name, sidecar in (("proxy", self._controller), ("HAProxy", self.haproxy)):
+            if sidecar.is_failing:
+                yield Fault(FaultKind.SIDECAR_FAILED, name)
+        for protocol, number in map(protocol_and_port, self._controller.unavailable_ports):
+            yield Fault(FaultKind.PORT_TAKEN, f"{number}/{protocol}")
 
     async def routes(self) -> tuple[RouteStats, ...]:
         """Query the proxy and return the current counters of each route."""

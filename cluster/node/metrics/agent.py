@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 
 from cluster.agent.task_manager import TaskManagerStats
 from cluster.api.backend.exposition import Metric, MetricKind, metrics_of
 from cluster.api.backend.local_node import LocalTunnels
 from cluster.dispatch.client import ClientStats
-from cluster.model.node import Condition
+from cluster.model.node import Condition, Severity
+from cluster.model.problems import KINDS, Problem
 from cluster.model.task import TaskState
 from cluster.node.member.conditions import ConditionStats
 from cluster.node.member.floating import FloatingStats
@@ -83,6 +85,22 @@ GUEST_TUNNELS: tuple[Metric[Mapping[str, GuestTunnel]], ...] = (
     ),
 )
 
+
+def _problems(problems: Sequence[Problem]) -> dict[tuple[str, str], float]:
+    found = Counter(it.kind for it in problems)
+    severities = {str(kind): it for kind, (it, _, _) in KINDS.items() if it is not Severity.OK}
+    return {(kind, severity.value): found[kind] for kind, severity in severities.items()}
+
+
+PROBLEMS: tuple[Metric[Sequence[Problem]], ...] = (
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_problems",
+        "Problems that `hivewire doctor` lists on this node. A manager knows those of all nodes.",
+        _problems,
+        ("kind", "severity"),
+    ),
+)
 
 CONDITIONS = metrics_of(
     ConditionStats,

@@ -11,6 +11,7 @@ from typing import Any
 
 from cluster.api.backend.exposition import Metric, MetricFamily, collect
 from cluster.api.backend.local_node import LocalTunnels
+from cluster.model.problems import Problem
 from cluster.node.manager.runner import ManagerStats
 from cluster.node.member.agent import AgentStats
 from cluster.node.metrics.agent import (
@@ -20,6 +21,7 @@ from cluster.node.metrics.agent import (
     FILTERS,
     FLOATING,
     GUEST_TUNNELS,
+    PROBLEMS,
     SESSION,
     TUNNELS,
     WORKER,
@@ -32,6 +34,7 @@ from dataplane.driver import FilteredPackets
 
 CATALOG: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
     ("Process", PROCESS),
+    ("Problems", PROBLEMS),
     ("Node conditions", CONDITIONS),
     ("Gossip", GOSSIP),
     ("Session with a manager", SESSION),
@@ -54,6 +57,8 @@ def families(
     manager: ManagerStats | None,
     tunnels: LocalTunnels | None = None,
     filtered: FilteredPackets | None = None,
+    *,
+    problems: Sequence[Problem] = (),
 ) -> list[MetricFamily]:
     """Return the metrics of all running components.
 
@@ -63,8 +68,9 @@ def families(
         manager: Statistics of the manager, or None on a worker.
         tunnels: WireGuard tunnel state, or None if the node has no encrypted network.
         filtered: Counters of the packet filters, or None outside a cluster.
+        problems: The problems that this node knows.
     """
-    found = collect(PROCESS, process)
+    found = collect(PROCESS, process) + collect(PROBLEMS, problems)
     if agent is not None:
         found += collect(CONDITIONS, agent.conditions)
         found += collect(SESSION, agent.session)

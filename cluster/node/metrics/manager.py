@@ -13,11 +13,10 @@ from cluster.dispatch.sessions.server import ServerStats
 from cluster.model.labels import Balance
 from cluster.model.network import MTU_OPTION, Network
 from cluster.model.node import Condition, NodeState, current_conditions
-from cluster.model.service import PublishMode, RestartCondition
+from cluster.model.service import PublishMode
 from cluster.model.task import TaskState
 from cluster.state.local_images import copies_wanted, images_in_use, live_copies
 from cluster.state.snapshot import Snapshot
-from cluster.state.tasks import NO_TASKS
 from dataplane.plan import Protocol
 
 NETWORKS_MAX = 200
@@ -37,24 +36,6 @@ def _conditions(state: Snapshot) -> dict[str, float]:
 def _tasks(state: Snapshot) -> dict[str, float]:
     found = Counter(task.status.state for task in state.tasks.values())
     return {task_state.name.lower(): found[task_state] for task_state in TaskState}
-
-
-def _degraded(state: Snapshot) -> int:
-    up = {node.id for node in state.nodes.values() if node.state is not NodeState.DOWN}
-    count = 0
-    for service in state.services.values():
-        tasks = state.tasks.by_service.get(service.id, NO_TASKS).values()
-        current = [task for task in tasks if task.desired_state <= TaskState.RUNNING]
-        may_end = service.spec.task.restart.condition is not RestartCondition.ANY
-        healthy = sum(
-            (task.status.state is TaskState.RUNNING and task.node in up)
-            or (task.status.state is TaskState.COMPLETE and may_end)
-            for task in current
-        )
-        reachable = sum(task.node in up for task in current)
-        desired = reachable if service.spec.mode.is_global else service.spec.replicas
-        count += healthy < desired and not service.spec.mode.is_job
-    return count
 
 
 RAFT = metrics_of(
@@ -120,12 +101,6 @@ CLUSTER: tuple[Metric[Snapshot], ...] = (
         "hivewire_cluster_services",
         "Services in the cluster.",
         lambda s: len(s.services),
-    ),
-    Metric(
-        MetricKind.GAUGE,
-        "hivewire_cluster_services_degraded",
-        "Services with fewer running tasks than desired, excluding jobs.",
-        _degraded,
     ),
     Metric(
         MetricKind.GAUGE,

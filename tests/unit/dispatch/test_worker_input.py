@@ -40,6 +40,7 @@ from cluster.ca.certificates import new_request
 from cluster.cli.commands import top
 from cluster.control import guests
 from cluster.control.batch import decide_all
+from cluster.control.problems import Observations, find_problems
 from cluster.control.standalone import (
     ConnectContainer,
     CreateContainer,
@@ -58,9 +59,11 @@ from cluster.dispatch.handlers import Handlers
 from cluster.model.assignment import Assignment
 from cluster.model.container import FileReference
 from cluster.model.errors import ClusterError, InvalidArgumentError
+from cluster.model.health import Fault, FaultKind
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Availability, ListeningPort, NodeDescription, NodeSpec, Role
+from cluster.model.problems import by_object
 from cluster.model.service import (
     NetworkAttachmentSpec,
     PortSpec,
@@ -125,9 +128,9 @@ SPEC = read_run({
 })  # fmt: skip
 SAMPLES: list[Any] = [
     m.Hello(REGISTRATION),
-    m.Heartbeat(1, is_restarting=True),
     m.ChallengeAck(),
     m.Challenge(WORKER, bytes(32)),
+    m.Heartbeat(1, is_restarting=True, faults=(Fault(FaultKind.PORT_TAKEN, "80/tcp"),)),
     m.StatusBatch(1, (m.StatusReport(TASK, replace(RUNNING, restarts=1, attempts=(START,))),)),
     r.JoinRequest(WORLD.cluster.join_tokens.worker, CSR, REGISTRATION),
     r.RenewRequest(CSR),
@@ -329,10 +332,14 @@ def check_dashboard(
     services: dict[NodeId, reports.ServiceReport],
 ) -> None:
     rows = ServiceRows()
-    rows.update(snapshot, frozenset(), START)
+    problems = by_object(find_problems(snapshot, Observations(START)))
+    rows.update(snapshot, frozenset(), START, problems)
     tables = {
         "source": {"self": {"name": "m1", "stale_since": None, "notice": ""}},
-        "nodes": {node.id: node_row(node, None, "") for node in snapshot.nodes.values()},
+        "nodes": {
+            node.id: node_row(node, None, problems.get(node.id, ()))
+            for node in snapshot.nodes.values()
+        },
         "services": rows.services,
         "tasks": rows.tasks,
         "events": rows.failures,

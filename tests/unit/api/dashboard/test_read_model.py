@@ -21,13 +21,16 @@ from cluster.api.dashboard.sampling import (
     rates,
     traffic_by_service,
 )
-from cluster.api.dashboard.state import RECENT_S, ServiceRows, node_row, task_rows
+from cluster.api.dashboard.state import ServiceRows, node_row, task_rows
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
+from cluster.control.problems import RECENT_S, Observations, find_problems
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import FloatingAddress, FloatingInfo
+from cluster.model.health import Fault, FaultKind
 from cluster.model.ids import ClusterId, Meta, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec
-from cluster.model.node import Availability, Role
+from cluster.model.node import Availability, NodeDescription, Role
+from cluster.model.problems import by_object
 from cluster.model.service import (
     Endpoint,
     Service,
@@ -77,9 +80,14 @@ def cluster(*tasks: Task, service: Service = SERVICE) -> Snapshot:
     return Snapshot(nodes=nodes, services={WEB: service}, tasks=tasks_of(tasks))
 
 
+def update(rows: ServiceRows, snapshot: Snapshot, now: float = 30, *lost: str) -> None:
+    seen = Observations(now, silent=frozenset(lost), is_partial=not snapshot.nodes)
+    rows.update(snapshot, frozenset(lost), now, by_object(find_problems(snapshot, seen)))
+
+
 def row_of(snapshot: Snapshot, *lost: str) -> ServiceRow:
     rows = ServiceRows()
-    rows.update(snapshot, frozenset(lost), 1)
+    update(rows, snapshot, 30, *lost)
     return rows.services[WEB]
 
 
@@ -87,13 +95,28 @@ def row_of(snapshot: Snapshot, *lost: str) -> ServiceRow:
     ("history", "expected"),
     [
         ([RUNNING], "ok: "),
-        ([TaskStatus(TaskState.COMPLETE)], "warning: 1 of its replicas are missing"),
-        ([], "warning: 1 of its replicas are missing"),
-        ([replace(RUNNING, error="timeout")], "critical: web.1 on w1 is unhealthy: timeout"),
-        ([replace(RUNNING, is_opening=True)], "warning: web.1 on w1 is starting"),
-        ([FAILED, TaskStatus(TaskState.READY)], "critical: web.1 on w1 is restarting: exit 1"),
-        ([FAILED, RUNNING], "warning: web.1 on w1 is running: restarted after exit 1"),
-        ([FAILED], "critical: web.1 on w1 has failed: exit 1"),
+        (
+            [TaskStatus(TaskState.COMPLETE)],
+            "critical: is missing web.1 on w1, which has failed: it has exited",
+        ),
+        ([], "warning: has no task for 1 of its replicas"),
+        (
+            [replace(RUNNING, error="timeout")],
+            "critical: has a failing health check in web.1 on w1: timeout",
+        ),
+        (
+            [replace(RUNNING, is_opening=True)],
+            (
+                "warning: is still waiting for web.1 on w1 to pull its image, start, listen or "
+                "become healthy"
+            ),
+        ),
+        (
+            [FAILED, TaskStatus(TaskState.READY)],
+            "critical: is missing web.1 on w1, which has failed: exit 1",
+        ),
+        ([FAILED, RUNNING], "warning: has just restarted web.1 on w1: exit 1"),
+        ([FAILED], "critical: is missing web.1 on w1, which has failed: exit 1"),
         ([RUNNING, FAILED], "ok: "),  # start-first: the old task keeps running
     ],
 )
@@ -116,11 +139,11 @@ def test_completed_job_is_healthy(mode: ServiceMode) -> None:
 
 def test_rows_are_kept_until_a_warning_expires() -> None:
     rows, snapshot = ServiceRows(), cluster(task(1, FAILED), task(2))
-    rows.update(snapshot, frozenset(), 1)
+    update(rows, snapshot, 1)
     first = rows.services
-    rows.update(snapshot, frozenset(), RECENT_S - 1)
+    update(rows, snapshot, RECENT_S - 1)
     assert rows.services is first
-    rows.update(snapshot, frozenset(), RECENT_S)
+    update(rows, snapshot, RECENT_S + 2)
     assert rows.services[WEB].level == "ok"
 
 
@@ -207,11 +230,11 @@ def test_timeline_drops_oldest_rows_at_limit() -> None:
 def test_failed_global_task_counts_only_while_node_is_eligible() -> None:
     service = replace(SERVICE, spec=replace(SERVICE.spec, mode=ServiceMode.GLOBAL))
     rows, snapshot = ServiceRows(), cluster(task(1, FAILED, slot=0), service=service)
-    rows.update(snapshot, frozenset(), 1)
+    update(rows, snapshot, 1)
     assert (rows.services[WEB].level, rows.services[WEB].desired) == ("critical", 1)
     node = snapshot.nodes[NODE]
     drained = replace(node, spec=replace(node.spec, availability=Availability.DRAIN))
-    rows.update(replace(snapshot, nodes={NODE: drained}), frozenset(), 1)
+    update(rows, replace(snapshot, nodes={NODE: drained}), 1)
     assert (rows.services[WEB].level, rows.services[WEB].desired) == ("ok", 0)
 
 
@@ -231,7 +254,7 @@ def test_balancer_row_is_bounded_and_names_global_tasks_by_node() -> None:
     [
         ("a", "", "", "a", ""),
         ("", "", "", "", "has no holder"),
-        ("ab", "", "", "ab", "has 2 holders"),
+        ("ab", "", "", "ab", "has several holders"),
         ("ac", "", "", "a", ""),  # c is not a candidate
         ("c", "", "", "", "has no holder"),
         ("", "a", "", "", ""),  # a may hold it
@@ -246,18 +269,25 @@ def test_floating_address_needs_exactly_one_candidate_as_holder(
     address, ids = "192.0.2.50", [NodeId(it) for it in "abc"]
     floating = FloatingInfo(FloatingAddress(address), (*ids[:2], NodeId("removed")))
     nodes = {
-        str(it): node_row(make_node(it, it, Role.WORKER), None, "dead" if it in dead else "")
-        for it in ids
+        str(it): node_row(make_node(it, it, Role.WORKER), None, is_lost=it in dead) for it in ids
     }
     reports = {
         it: NodeReport(Load(floating_addresses=["<b>", address if it in claims else ""]), {}, {})
         for it in ids
         if it not in silent
     }
-    tables = ingress_tables(ClusterInfo(ClusterId("c"), floating=(floating,)), nodes, reports)
+    info = ClusterInfo(ClusterId("c"), floating=(floating,))
+    stored = {it: make_node(it, it, Role.WORKER) for it in ids}
+    for it in reports:
+        fault = Fault(
+            FaultKind.ADDRESS_HELD if it in claims else FaultKind.ADDRESS_NOT_HELD, address
+        )
+        stored[it] = replace(stored[it], description=NodeDescription(it, faults=(fault,)))
+    seen = Observations(0, info=info, silent=frozenset(dead))
+    tables = ingress_tables(info, nodes, reports, find_problems(Snapshot(nodes=stored), seen))
     (row,) = tables["floating"].values()
     assert isinstance(row, FloatingRow)
-    assert ("".join(row.holders), row.problem.partition(":")[0]) == (holders, problem)
+    assert ("".join(row.holders), row.problem.partition(",")[0]) == (holders, problem)
     assert row.level == ("critical" if problem else "ok")
 
 
@@ -271,7 +301,7 @@ def test_dual_stack_addresses_are_shown_except_for_guests() -> None:
     network = Network(NET, NetworkSpec("net"), subnet="10.0.0.0/24", subnet6="fd00::/64")
     guest = replace(task(2, slot=2), guest=GuestSpec(GuestKind.HOST))
     rows = ServiceRows()
-    rows.update(replace(cluster(task(1), guest), networks={NET: network}), frozenset(), 1)
+    update(rows, replace(cluster(task(1), guest), networks={NET: network}), 1)
     assert rows.services[WEB].vips6 == {NET: "fd00::63"}
     assert [(it.state, it.addresses6) for it in rows.tasks.values()] == [
         ("running", {NET: "fd00::1"}),

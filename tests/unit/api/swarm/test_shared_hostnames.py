@@ -10,13 +10,13 @@ import pytest
 from cluster.agent.plan.https_routes import Replicas, plan_sites
 from cluster.cli.stack.deploy import hostname_conflicts
 from cluster.control.certificates.acme_certificates import due
+from cluster.control.problems import Observations, find_problems
 from cluster.dispatch.assignments import cluster_info
 from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.assignment import HttpsInfo
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import FileId
 from cluster.model.service import UpdateState, UpdateStatus
-from cluster.node.doctor.service_checks import diagnose_haproxy
 from cluster.node.member.https_proxy import routing_stats
 from cluster.state.changes import PutNode, PutService, RollBackService
 from cluster.state.snapshot import Snapshot
@@ -211,14 +211,16 @@ async def test_missing_haproxy_rejects_new_services_and_only_warns_about_others(
     message = await api.refused("POST", "/services/create", 400, web("b.test", http2="true"))
     assert "not installed on n1: run `apt install haproxy`" in message
     assert "HAProxy is not installed on n1" in (await update(api, path(log="true")))[0]
-    (finding,) = diagnose_haproxy(cluster_info(backend.snapshot()))
-    assert (finding.node, "a.test is not served" in finding.text) == ("n1", True)
+    snapshot = backend.snapshot()
+    (found,) = find_problems(snapshot, Observations(0, info=cluster_info(snapshot)))
+    assert (found.subject, found.kind) == ("node n1", "haproxy-nowhere")
+    assert found.services == tuple(snapshot.services)
 
 
 async def test_missing_haproxy_is_reported(api: Caller, backend: MemoryBackend) -> None:
     await api.post("/services/create", path(), 201)
     await describe(backend, has_haproxy=False)
     info = cluster_info(backend.snapshot())
-    (finding,) = diagnose_haproxy(info)
-    assert "apt install" in finding.text
+    (found,) = find_problems(backend.snapshot(), Observations(0, info=info))
+    assert "apt install" in found.remedy
     assert routing_stats(info, info.nodes[0].id, (), HaproxyStats()).lacks_haproxy

@@ -84,6 +84,6 @@ async def test_top_fits_a_terminal_puts_problems_first_and_quits(shell: Shell, e
 
     assert await top.wait() == (0 if end == "q" else 143)
     assert all(part in screen for part in (b"a-end ", b"OUT B/S", b"6 more"))
-    assert b"z.1 on n1 is rejected: bad ]0;title" in screen
+    assert b"z.1 on n1, which has failed: bad ]0;title" in screen
     assert termios.tcgetattr(ours) == settings
     os.close(ours)

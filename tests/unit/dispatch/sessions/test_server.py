@@ -39,6 +39,7 @@ from cluster.dispatch.sessions.write_budget import BURST_BYTES, BYTES_PER_S
 from cluster.model import protocol_level
 from cluster.model.assignment import ClusterInfo
 from cluster.model.errors import UnavailableError
+from cluster.model.health import FAULTS_MAX, Fault, FaultKind
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.node import Condition, NodeDescription, Role
 from cluster.model.protocol_level import Since
@@ -273,6 +274,21 @@ async def test_reboot_state_keeps_the_node_version_and_is_restored(
     await end.send(Heartbeat(1))
     await wait_until(lambda: served.world.snapshot().nodes[node] == before)
     await end.channel.close(CloseCode.NORMAL, "")
+
+
+async def test_faults_are_stored_in_a_safe_form_and_at_a_limited_rate(served: Served) -> None:
+    node = await served.new_node()
+    end = await served.session(node)
+    await end.send(Heartbeat(0, faults=(Fault(FaultKind.PORT_TAKEN, "$(a)\x1b"),)))
+    await end.expect(HeartbeatAck)
+    safe = (Fault(FaultKind.PORT_TAKEN, "__a__"),)
+    await wait_until(lambda: served.world.snapshot().nodes[node].description.faults == safe)
+    for number in range(50):
+        await end.send(Heartbeat(number, faults=(Fault(FaultKind.PORT_TAKEN, str(number)),)))
+        await end.expect(HeartbeatAck)
+    assert len(served.proposed) <= DESCRIPTIONS_BURST
+    await end.send(Heartbeat(0, faults=safe * (FAULTS_MAX + 1)))
+    assert (await end.ended()).code == CloseCode.MALFORMED
 
 
 async def test_flapping_conditions_cause_few_writes(served: Served) -> None:

@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from cluster.model.node import Condition, Resource, ResourceSample, Severity
-from cluster.node.member.conditions import diagnose_nodes, diagnose_samples, measure
-from tests.unit.control.world import World
+from cluster.node.member.conditions import diagnose_samples, measure
 
 
 def test_disk_is_measured_before_the_data_root_exists(tmp_path: Path) -> None:
@@ -34,11 +33,3 @@ def test_doctor_names_usage_and_remedy(
     )
     assert finding.severity is severity
     assert words in finding.text
-
-
-def test_doctor_names_other_nodes_unless_they_are_down() -> None:
-    world = World()
-    world.handle("node a\nnode b conditions=NeighborPressure")
-    world.handle("node c conditions=DiskPressure state=down")
-    (finding,) = diagnose_nodes(world.snapshot.nodes.values())
-    assert (finding.node, finding.severity) == ("b", Severity.WARNING)

@@ -8,14 +8,10 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-import pytest
-
-from cluster.api.backend.exposition import MetricKind, collect
+from cluster.api.backend.exposition import MetricKind
 from cluster.compose.reader import read_yaml
-from cluster.node.metrics.manager import CLUSTER
 from tests.prerequisites import program, requires
 from tests.unit import test_advice
-from tests.unit.control.world import World
 from tests.unit.node.metrics.test_metrics import SUBJECTS, Filler, everything, values
 
 ROOT = Path(__file__).parents[4]
@@ -78,21 +74,3 @@ def test_every_alert_names_commands_that_exist() -> None:
         assert commands, rule.at("alert").text()
         for command in commands:
             test_advice.assert_hivewire_command_exists(command)
-
-
-@pytest.mark.parametrize(
-    ("options", "state", "degraded"),
-    [
-        ("replicas=1", "running", 0),
-        ("replicas=2", "running", 1),
-        ("replicas=1", "complete", 1),
-        ("replicas=1 restart=none", "complete", 0),
-        ("replicas=1 restart=none", "failed", 1),
-        ("replicas=2 mode=replicated-job", "running", 0),
-    ],
-)
-def test_degraded_services(options: str, state: str, degraded: int) -> None:
-    world = World()
-    world.handle(f"cluster\nnode a\nservice web {options}\ndecide\nreport web.1#1 {state}\ndecide")
-    series = values(collect(CLUSTER, world.snapshot))
-    assert series["hivewire_cluster_services_degraded"] == degraded

@@ -1,6 +1,11 @@
 ---
 - name: Check kernel, firewall, clock and ports
-  ansible.builtin.command: hivewire doctor
+  ansible.builtin.command: hivewire doctor --format json
+  register: hivewire_findings
+  # An error without a node concerns a service, and must not stop the installation.
+  failed_when: >-
+    not hivewire_findings.stdout
+    or hivewire_findings.stdout is search('"Severity": "error", "Node": "[^"]')
   changed_when: false
   when: hivewire_doctor | bool
 

@@ -1,0 +1,339 @@
+"""Turns the cluster state and one node's observations into a list of problems (pure).
+
+`doctor`, the dashboard, `top`, `service ls`, `node ls` and the metrics all call `find_problems`,
+and have no diagnosis of their own. The texts are in `cluster.model.problems`.
+
+Invariants:
+- Normal progress, such as an update, a drain or a join, is no problem unless it stalls.
+- A node's fault yields only a problem whose subject is that node.
+- Waiting times start at timestamps of the managers, which a worker cannot choose.
+
+Source: `docs/decisions/0058-one-account-of-health.md`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+
+from cluster.control.slot_updates import EligibleNodes
+from cluster.control.slots import SlotKey, creation_time, is_live, should_run, slot_key
+from cluster.model.assignment import ClusterInfo
+from cluster.model.health import Fault, FaultKind, safe_identifier
+from cluster.model.ids import NodeId, ServiceId, TaskId
+from cluster.model.node import (
+    Condition,
+    Feature,
+    Node,
+    NodeDescription,
+    NodeState,
+    Role,
+    Severity,
+    describe_conditions,
+    node_name,
+)
+from cluster.model.problems import KINDS, Problem, problem
+from cluster.model.service import RestartCondition, Service, ServiceMode, ServiceSpec, UpdateState
+from cluster.model.task import Task, TaskState, guest_state, has_failed, is_ended, replica_name
+from cluster.state.https import acme_certificates
+from cluster.state.sites import sites
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS, Group
+
+PATIENCE_S = 20.0
+"""How long a state that is normal during a change may last before it is a problem."""
+SLOW_START_S = 300.0
+"""The same for a task that starts without an error, while other replicas of its service serve."""
+RECENT_S = 45.0
+"""How long a restart or a rollback remains a problem, so that a crash loop never looks healthy."""
+_IMAGE_ERROR = re.compile(r"No such image|manifest|\bpull\b|registry")
+_Slots = list[tuple[Task, Task | None]]
+_Diagnosis = tuple[str, Task, str]
+"""The kind of a replica's problem, the task that shows it, and its error message."""
+_UPDATES = {
+    UpdateState.PAUSED: "update-paused",
+    UpdateState.ROLLBACK_PAUSED: "update-paused",
+    UpdateState.ROLLBACK_STARTED: "rolled-back",
+    UpdateState.ROLLBACK_COMPLETED: "rolled-back",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Observations:
+    """What the local node knows besides the cluster state. Times are Unix seconds."""
+
+    now: float
+    node: str = ""
+    """The local node's ID, or "" outside a cluster."""
+    hostname: str = ""
+    faults: tuple[Fault, ...] = ()
+    conditions: frozenset[Condition] = frozenset()
+    error: str = ""
+    """Why the node, or its manager component, does not take part in the cluster."""
+    disconnected_at: float | None = None
+    info: ClusterInfo | None = None
+    silent: frozenset[str] = frozenset()
+    """The IDs of the nodes that do not respond to gossip."""
+    is_partial: bool = False
+    """Whether the state is only a worker's part, as `worker_snapshot` builds it."""
+    lacks_leader: bool = False
+    reachable_managers: frozenset[str] = frozenset()
+
+
+def find_problems(
+    snapshot: Snapshot, seen: Observations, *, of_services: bool = True
+) -> list[Problem]:
+    """Return all problems, errors first. `of_services=False` saves a pass over the tasks."""
+    lost = lost_nodes(snapshot, seen.silent)
+    found = list(_local_problems(snapshot, seen, lost))
+    for node in snapshot.nodes.values():
+        found += _node_problems(node, snapshot, seen, lost)
+    for service in snapshot.services.values() if of_services else ():
+        found += _service_problems(service, snapshot, seen, lost)
+    for site in sites(snapshot) if of_services and not seen.is_partial else ():
+        barred = (it for it in site.members if it.problem)
+        found += (_of_service("hostname-not-served", it.service, error=it.problem) for it in barred)
+    for key in snapshot.tasks.by_service.keys() - snapshot.services.keys():
+        task = snapshot.tasks.get(TaskId(key))
+        if task and task.guest and guest_state(task) == "disconnected" and should_run(task):
+            found.append(problem("guest-disconnected", f"guest {task.service_name}", "", (key,)))
+    if seen.info is not None:
+        found += _ingress_problems(seen.info, snapshot, lost)
+    wrong = (it for it in found if it.severity is not Severity.OK)
+    return sorted(wrong, key=lambda it: (it.severity is not Severity.ERROR, it.subject))
+
+
+def lost_nodes(snapshot: Snapshot, silent: frozenset[str]) -> frozenset[str]:
+    """Return the IDs of the nodes that are down, or are silent without an announced restart."""
+    return frozenset(
+        it.id
+        for it in snapshot.nodes.values()
+        if it.state is NodeState.DOWN
+        or (it.id in silent and it.state is not NodeState.DISCONNECTED)
+    )
+
+
+def _of_node(
+    kind: str, node: str, name: str, services: Iterable[str] = (), /, **values: object
+) -> Problem:
+    name = safe_identifier(name)
+    return problem(kind, f"node {name}", node, tuple(services), node=name, **values)
+
+
+def _local_problems(
+    snapshot: Snapshot, seen: Observations, lost: frozenset[str]
+) -> Iterator[Problem]:
+    """Yield the local node's problems from its own data, which is newer than the managers'."""
+    own = snapshot.nodes.get(NodeId(seen.node))
+    local = seen.node, node_name(own) if own else seen.hostname
+    yield from _reported(local, seen, snapshot, lost)
+    if seen.error:
+        yield _of_node("node-error", *local, error=seen.error)
+    if seen.lacks_leader:  # no service may look healthy on the basis of an outdated state
+        yield _of_node("no-leader", *local, snapshot.services)
+    elif seen.disconnected_at is not None and seen.now > seen.disconnected_at + PATIENCE_S:
+        yield _of_node("no-manager", *local, snapshot.services if seen.is_partial else ())
+
+
+def _reported(
+    about: tuple[str, str],
+    report: NodeDescription | Observations,
+    snapshot: Snapshot,
+    lost: frozenset[str],
+) -> Iterator[Problem]:
+    """Yield the conditions and faults of the node whose ID and name are `about`."""
+    if report.conditions:
+        yield _of_node("low-resources", *about, shortages=describe_conditions(report.conditions))
+    for fault in report.faults:
+        if fault.subject not in lost:  # otherwise, that node's own problem is the cause
+            subject, services = _resolve(fault.subject, snapshot)
+            yield _of_node(fault.kind, *about, services, subject=safe_identifier(subject))
+
+
+def _resolve(subject: str, snapshot: Snapshot) -> tuple[str, list[ServiceId]]:
+    """Return the display name of a fault's subject, and the services that it affects."""
+    if task := snapshot.tasks.get(TaskId(subject)):
+        return replica_name(task), [task.service]
+    if service := snapshot.services.get(ServiceId(subject)):
+        return service.spec.name, [service.id]
+    if node := snapshot.nodes.get(NodeId(subject)):
+        return node_name(node), snapshot.tasks.by_node.get(node.id, NO_TASKS).derive(_services)
+    return subject, []
+
+
+def _services(tasks: Group) -> list[ServiceId]:
+    return sorted({task.service for task in tasks.values() if is_live(task)})
+
+
+def _node_problems(
+    node: Node, snapshot: Snapshot, seen: Observations, lost: frozenset[str]
+) -> Iterator[Problem]:
+    about = node.id, node_name(node)
+    if node.id in lost:
+        yield _of_node("node-down" if node.state is NodeState.DOWN else "node-unreachable", *about)
+    if seen.is_partial:
+        return
+    if seen.now > node.meta.updated_at + PATIENCE_S:
+        if node.state is not NodeState.READY and node.id not in lost:
+            is_restarting = node.state is NodeState.DISCONNECTED
+            yield _of_node("daemon-stopped" if is_restarting else "no-report", *about)
+        if node.spec.role is Role.MANAGER and node.id not in seen.reachable_managers:
+            yield _of_node("manager-unreachable", *about)
+    if node.state is NodeState.DOWN:
+        return  # its last report is outdated
+    if node.id != seen.node:
+        yield from _reported(about, node.description, snapshot, lost)
+    is_encrypted = seen.info is not None and seen.info.is_ingress_encrypted
+    needed = Feature.ENCRYPTION if is_encrypted else Feature.CLEAR_NETWORKS
+    if needed not in node.description.features:  # see `scheduler.filters`
+        yield _of_node("no-encryption" if is_encrypted else "needs-encryption", *about)
+
+
+def _ingress_problems(
+    info: ClusterInfo, snapshot: Snapshot, lost: frozenset[str]
+) -> Iterator[Problem]:
+    """Yield the problems of floating addresses, and of hostnames that need HAProxy."""
+    for floating in info.floating:
+        address = floating.spec.address
+        known = filter(None, map(snapshot.nodes.get, floating.candidates))
+        reports = {it.id: it.description.faults for it in known if it.state is not NodeState.DOWN}
+        holders = {key for key in reports if Fault(FaultKind.ADDRESS_HELD, address) in reports[key]}
+        not_held = Fault(FaultKind.ADDRESS_NOT_HELD, address)
+        if not holders and all(not_held in reports[key] for key in reports.keys() - lost):
+            yield problem("address-without-holder", f"address {address}", address=address)
+        elif len(holders - lost) > 1:
+            yield problem("address-held-twice", f"address {address}", address=address)
+    if routed := sorted({key for it in info.https if it.routing for key in it.services}):
+        nodes = [it for it in info.nodes if it.terminates_tls and it.state is not NodeState.DOWN]
+        is_served = any(node.has_haproxy for node in nodes)
+        kind, services = ("haproxy-missing", []) if is_served else ("haproxy-nowhere", routed)
+        yield from (_of_node(kind, n.id, n.hostname, services) for n in nodes if not n.has_haproxy)
+
+
+def _of_service(kind: str, service: Service, /, **values: object) -> Problem:
+    name = service.spec.name
+    found = problem(kind, f"service {name}", "", (service.id,), service=name, **values)
+    return replace(found, cause=found.cause.removesuffix(": "))
+
+
+def _service_problems(
+    service: Service, snapshot: Snapshot, seen: Observations, lost: frozenset[str]
+) -> Iterator[Problem]:
+    spec = service.spec
+    slots = snapshot.tasks.by_service.get(service.id, NO_TASKS).derive(_slots)
+    by_kind: dict[str, list[_Diagnosis]] = {}
+    for found in _replica_problems(service, slots, snapshot, seen, lost):
+        by_kind.setdefault(found[0], []).append(found)
+    for (kind, task, error), *others in by_kind.values():
+        node = snapshot.nodes.get(task.node) if task.node else None
+        replica = replica_name(task) + (f" on {safe_identifier(node_name(node))}" if node else "")
+        more = f" and {len(others)} more" if others else ""
+        yield _of_service(kind, service, replica=replica + more, error=error)
+    if seen.is_partial:
+        return
+    yield from _setting_problems(service, snapshot, seen.now)
+    is_settled = seen.now > service.meta.updated_at + PATIENCE_S and not by_kind
+    missing = spec.replicas - _filled(spec, slots)
+    if spec.mode is ServiceMode.REPLICATED and missing > 0 and is_settled:
+        yield _of_service("replicas-missing", service, count=missing)
+
+
+def _setting_problems(service: Service, snapshot: Snapshot, now: float) -> Iterator[Problem]:
+    """Yield the problems of a service's update and certificates."""
+    status = service.update_status
+    if status is not None and status.state in _UPDATES and not service.spec.mode.is_job:
+        is_over = status.state is UpdateState.ROLLBACK_COMPLETED
+        if not is_over or now < status.completed_at + RECENT_S:
+            yield _of_service(_UPDATES[status.state], service)
+    for it in acme_certificates(service.spec.https, snapshot, now):
+        if (kind := f"certificate-{it.state(now)}") in KINDS:
+            yield _of_service(kind, service, hostname=it.name, error=it.error)
+
+
+def _slots(tasks: Group) -> _Slots:
+    """Return each live task, or else its slot's last task, with the task that preceded it."""
+    slots: dict[SlotKey, _Slots] = {}
+    for task in sorted(tasks.values(), key=lambda it: it.meta.created_at):
+        earlier = slots.setdefault(slot_key(task), [])
+        earlier.append((task, earlier[-1][0] if earlier else None))
+    found: _Slots = []
+    for pairs in slots.values():
+        found += [(task, previous) for task, previous in pairs if is_live(task)] or pairs[-1:]
+    return found
+
+
+def _replica_problems(
+    service: Service, slots: _Slots, snapshot: Snapshot, seen: Observations, lost: frozenset[str]
+) -> Iterator[_Diagnosis]:
+    spec = service.spec
+    is_served = any(_serves(task) and task.node not in lost for task, _ in slots)
+    filled = _filled(spec, slots)
+    for task, previous in slots:
+        if is_live(task) and task.node in lost:
+            yield "replica-lost", task, "its node is not responding"
+        elif seen.is_partial and (task.node != seen.node or not is_live(task)):
+            continue  # a worker knows neither its status nor whether it was replaced elsewhere
+        elif is_live(task):
+            if found := _diagnose(spec, task, previous, seen.now, is_served=is_served):
+                yield found
+        elif _has_crashed(spec, task) and (
+            task.node in EligibleNodes(snapshot).usable(spec.task.placement)
+            if spec.mode.is_global
+            else filled < spec.replicas
+        ):
+            yield _failure(task)
+
+
+def _has_crashed(spec: ServiceSpec, task: Task) -> bool:
+    """Return whether a task has failed, or has exited although it should keep running."""
+    policy = spec.task.restart
+    is_periodic = policy.delay_s >= RECENT_S
+    may_exit = spec.mode.is_job or is_periodic or policy.condition is not RestartCondition.ANY
+    return has_failed(task) or (task.status.state is TaskState.COMPLETE and not may_exit)
+
+
+def _filled(spec: ServiceSpec, slots: _Slots) -> int:
+    """Return the number of tasks that are live, or have completed as they should."""
+    return sum(
+        is_live(it) or (it.status.state is TaskState.COMPLETE and not _has_crashed(spec, it))
+        for it, _ in slots
+    )
+
+
+def _serves(task: Task) -> bool:
+    return task.status.state is TaskState.RUNNING and not task.status.is_opening
+
+
+def _failure(task: Task) -> _Diagnosis:
+    error = task.status.error or "it has exited"
+    is_image = task.status.state is TaskState.REJECTED and _IMAGE_ERROR.search(error)
+    return "image-unavailable" if is_image else "replica-failed", task, error
+
+
+def _crash(spec: ServiceSpec, task: Task, previous: Task | None) -> _Diagnosis | None:
+    """Return the failure or unexpected exit because of which a task was created, if any."""
+    if previous is None:  # the task history may be turned off
+        return _failure(task) if task.history and task.history.is_restart else None
+    is_restart = task.history.is_restart if task.history else previous.spec == task.spec
+    return _failure(previous) if is_restart and _has_crashed(spec, previous) else None
+
+
+def _diagnose(
+    spec: ServiceSpec, task: Task, previous: Task | None, now: float, *, is_served: bool
+) -> _Diagnosis | None:
+    """Return the problem of a live task, given the previous one in its slot."""
+    status, age_s, crash = task.status, now - creation_time(task), _crash(spec, task, previous)
+    if status.state is TaskState.RUNNING and status.error:
+        return "replica-unhealthy", task, status.error
+    if _serves(task):
+        return ("replica-restarted", task, crash[2]) if crash and age_s < RECENT_S else None
+    if previous is not None and not is_ended(previous.status.state) and not should_run(previous):
+        age_s -= previous.spec.stop_grace_s  # it may hold a volume or a port until it stops
+    if status.error and (crash or age_s > PATIENCE_S):
+        is_bound = status.error.startswith("no suitable node (volume ")
+        pending = "volume-unavailable" if is_bound else "unschedulable"
+        return pending if status.state is TaskState.PENDING else "replica-stuck", task, status.error
+    is_waiting = task.desired_state is TaskState.READY and status.state is TaskState.READY
+    is_slow = not is_waiting and age_s > (SLOW_START_S if is_served else PATIENCE_S)
+    return crash or (("replica-slow", task, "") if is_slow else None)

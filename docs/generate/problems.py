@@ -1,0 +1,50 @@
+"""Generates the reference of problems from their table."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from cluster.model.node import Severity
+from cluster.model.problems import KINDS
+from docs.generate.markdown import escape, table
+
+_INTRODUCTION = """
+# Problems
+
+`hivewire doctor` lists each problem with its cause and remedy. The dashboard, `hivewire top`,
+`hivewire service ls`, `hivewire node ls` and the metric `hivewire_problems` show the same problems.
+
+A manager knows the problems of the whole cluster. A worker knows its own, those of its tasks, and
+which nodes are down. A problem that a node reports names that node, and the managers cannot verify
+it. A node without a session cannot report, so run `hivewire doctor` on a node that is down, too.
+
+An update, a drain or a join is no problem unless it stalls for 20 seconds. A replica may take five
+minutes to start while others serve. A restart or a rollback stays listed for 45 seconds.
+
+Docker's client has no column for problems. `docker node inspect` shows them in the field
+`Problems`, and the first one as the status message of a node that is Ready. The replica count in
+`docker service ls` counts running tasks, whether or not they serve.
+
+Each cause follows the name of a node, service, floating address or guest. Words in capitals stand
+for values that vary.
+"""
+
+
+def _text(template: str) -> str:
+    return escape(re.sub(r"\{(\w+)\}", lambda match: match[1].upper(), template))
+
+
+def blocks() -> Iterator[str]:
+    """Yield the blocks of the page."""
+    yield _INTRODUCTION
+    for heading, selected in (("Errors", Severity.ERROR), ("Warnings", Severity.WARNING)):
+        yield f"## {heading}"
+        yield table(
+            ("Kind", "Cause", "Remedy"),
+            (
+                (f"`{kind}`", _text(cause), _text(remedy))
+                for kind, (severity, cause, remedy) in sorted(KINDS.items())
+                if severity is selected
+            ),
+        )

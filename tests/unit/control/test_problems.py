@@ -1,0 +1,177 @@
+"""`find_problems` names each fault, and nothing on a cluster that makes progress."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.control.problems import PATIENCE_S, RECENT_S, Observations, find_problems
+from cluster.model.acme_certificate import AcmeCertificate
+from cluster.model.health import (
+    FAULTS_PER_KIND_MAX,
+    LASTING_S,
+    Fault,
+    FaultKind,
+    FaultTimer,
+    bounded_faults,
+)
+from cluster.model.https import Https
+from cluster.model.ids import NodeId
+from cluster.model.problems import BREAKS_LINKS, KINDS, Problem
+from cluster.model.task import TaskState, TaskStatus
+from cluster.state.changes import ReportStatus
+from tests.unit.control.world import World
+
+LATER = f"at {PATIENCE_S + 1}"
+WEB = "node a\nservice web\nrun\n"
+
+
+def world_of(script: str) -> World:
+    world = World()
+    assert "Error: " not in world.handle(f"cluster\n{script}")
+    return world
+
+
+def problems(world: World, **seen: Any) -> list[Problem]:  # noqa: ANN401
+    return find_problems(world.snapshot, Observations(world.now, **seen))
+
+
+def kinds(world: World, **seen: Any) -> str:  # noqa: ANN401
+    return " ".join(it.kind for it in problems(world, **seen))
+
+
+def report(world: World, name: str, *faults: Fault) -> None:
+    node = world.snapshot.nodes[NodeId(name)]
+    node = replace(node, description=replace(node.description, faults=bounded_faults(faults)))
+    world.snapshot = replace(world.snapshot, nodes={**world.snapshot.nodes, node.id: node})
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        (WEB + LATER, ""),
+        (WEB + "node a state=down", "node-down replica-lost"),
+        ("node a state=unknown\n" + LATER, "no-report"),
+        ("node a state=disconnected\n" + LATER, "daemon-stopped"),
+        ("node a role=manager\n" + LATER, "manager-unreachable"),
+        ("node a lacks=clear-networks", "needs-encryption"),
+        ("node a conditions=NeighborPressure", "low-resources"),
+        ("node a conditions=DiskPressure state=down", "node-down"),
+        ("node a\nservice web cpus=9\ndecide", ""),
+        ("node a\nservice web cpus=9\ndecide\n" + LATER, "unschedulable"),
+        ("node a\nservice web\ndecide\n" + LATER, "replica-slow"),
+        (WEB + "service web replicas=2\ndecide\n" + LATER, ""),
+        (WEB + "service web replicas=2\ndecide\nat 400", "replica-slow"),
+        ("node a\nservice web\ndecide\nreport web.1#1 accepted error=x\n" + LATER, "replica-stuck"),
+        ("node a\nservice web\ndecide\nreport web.1#1 rejected error=pull", "image-unavailable"),
+        (WEB + "report web.1#1 running error=timeout", "replica-unhealthy"),
+        ("node a\nservice web delay=3600\nrun\nreport web.1#1 complete\ndecide\n" + LATER, ""),
+        (WEB + "report web.1#1 failed\ndecide", "replica-failed"),
+        (WEB + "report web.1#1 complete\ndecide", "replica-failed"),
+        (WEB + "report web.1#1 failed\ndecide\nat 6\nrun", "replica-restarted"),
+        (WEB + f"report web.1#1 failed\ndecide\nat 6\nrun\nat {RECENT_S + 7}", ""),
+        (
+            "cluster history=0\n" + WEB + "report web.1#1 failed\ndecide\nat 6\ndecide",
+            "replica-failed",
+        ),
+        ("node a\nservice web restart=none\nrun\nreport web.1#1 complete\ndecide\n" + LATER, ""),
+        ("node a\nservice web restart=none\nrun\nreport web.1#1 failed\ndecide", "replica-failed"),
+        ("node a\nservice web mode=replicated-job replicas=2\nrun\n" + LATER, ""),
+        (WEB + "service web image=y\ndecide\nreport web.1#2 rejected\ndecide", ".*update-paused.*"),
+        (
+            "node a\nservice db volumes=d\nrun\nnode b\nremove a\nrun\nat 60\nrun\nat 99",
+            "volume-unavailable",
+        ),
+    ],
+)
+def test_state_yields_its_problem(script: str, expected: str) -> None:
+    assert re.fullmatch(expected, kinds(world_of(script)))
+
+
+@pytest.mark.parametrize("order", ["stop-first", "start-first"])
+def test_normal_changes_are_no_problem(order: str) -> None:
+    web = f"service web update=order:{order}"
+    world = world_of("node a\nnode b")
+    for change in (
+        f"{web} replicas=3",
+        "service agent mode=global",
+        f"{web} replicas=3 image=y",
+        f"{web} replicas=1 image=y",
+        "node c",
+        "node a availability=drain",
+    ):
+        world.handle(change)
+        for _ in range(30):
+            world.now += 2
+            world.handle("decide")
+            assert not problems(world), change
+            for task in world.snapshot.tasks.values():
+                if task.node and task.status.state < min(task.desired_state, TaskState.COMPLETE):
+                    state = min(task.desired_state, TaskState.SHUTDOWN)
+                    world.apply([ReportStatus(task.id, task.node, TaskStatus(state, world.now))])
+            assert not problems(world), change
+
+
+@pytest.mark.parametrize(
+    ("left_s", "error", "expected"),
+    [(9, "", ""), (9, "x", "certificate-renewal-failed"), (-1, "", "certificate-expired")],
+)
+def test_certificate_yields_its_problem(left_s: int, error: str, expected: str) -> None:
+    world = world_of(WEB)
+    (web,) = world.snapshot.services.values()
+    web = replace(web, spec=replace(web.spec, https=Https(("a.test",), port=80, is_automatic=True)))
+    issued = AcmeCertificate("a.test", credential=b"k", expires_at=world.now + left_s, error=error)
+    world.snapshot = replace(
+        world.snapshot, services={web.id: web}, certificates={"a.test": issued}
+    )
+    assert kinds(world) == expected
+
+
+def test_outdated_state_is_not_shown_as_healthy() -> None:
+    world = world_of(WEB)
+    (found,) = problems(world, node="a", lacks_leader=True)
+    assert (found.kind, found.services) == ("no-leader", tuple(world.snapshot.services))
+    assert not kinds(world, disconnected_at=world.now)
+    assert kinds(world, disconnected_at=world.now - PATIENCE_S - 1) == "no-manager"
+
+
+def test_fault_affects_the_services_of_its_subject_while_both_nodes_are_up() -> None:
+    world = world_of(WEB + "node b")
+    (task,) = world.snapshot.tasks.values()
+    for subject in (task.id, task.service, "a"):
+        report(world, "b", Fault(FaultKind.TASK_NETWORK_FAILED, subject))
+        (found,) = problems(world)
+        assert (found.subject, found.services) == ("node b", (task.service,))
+    assert kinds(world, silent=frozenset("a")) == "node-unreachable replica-lost"
+
+
+@given(st.lists(st.builds(Fault, st.sampled_from(FaultKind), st.text() | st.just("a"))))
+def test_any_report_yields_only_bounded_problems_of_its_node(faults: list[Fault]) -> None:
+    world = world_of("node a\nnode b")
+    many = (Fault(FaultKind.PORT_TAKEN, f"$({number})") for number in range(99))
+    report(world, "b", *faults, *many)
+    found = problems(world)
+    assert sum(it.kind == FaultKind.PORT_TAKEN for it in found) == FAULTS_PER_KIND_MAX
+    for it in found:
+        assert (it.node, it.subject) == ("b", "node b")
+        assert (it.cause + it.remedy).isprintable()
+        assert "$(" not in it.cause + it.remedy
+
+
+def test_every_kind_of_fault_has_a_row_that_can_be_filled_in() -> None:
+    faults = tuple(map(Fault, FaultKind))
+    assert len(problems(World(), faults=faults)) == sum(bool(KINDS[it][1]) for it in FaultKind)
+    assert KINDS.keys() >= BREAKS_LINKS
+
+
+def test_only_a_lasting_fault_is_reported() -> None:
+    timer, faults = FaultTimer(), [Fault(FaultKind.DATA_PLANE_FAILED)]
+    assert not timer.lasting(faults, 0)
+    assert timer.lasting(faults, LASTING_S) == faults
+    assert not timer.lasting([], LASTING_S + 1)
+    assert not timer.lasting(faults, LASTING_S + 2)
