@@ -409,6 +409,7 @@ class TaskManager:
             architecture=self._architecture,
             gateway=str(gateway_address(own.index, IPv4Network(info.gateway_pool))),
             resolvers=tuple(address for address, _ in self._resolv_conf.read()),
+            search=self._resolv_conf.read_search(),
         )
 
     def may_overlap(self, task: Task) -> bool:

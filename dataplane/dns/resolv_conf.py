@@ -1,7 +1,8 @@
-"""Reads the host's DNS resolvers from resolv.conf and detects changes to the file."""
+"""Reads the host's resolvers and search domains from resolv.conf, and detects changes to it."""
 
 from __future__ import annotations
 
+import re
 import socket
 from contextlib import suppress
 from ipaddress import ip_address
@@ -22,6 +23,7 @@ class ResolvConf:
         self._path = path
         self._version: tuple[int, int, int] | None = None
         self._upstreams: tuple[Upstream, ...] = ()
+        self._search: tuple[str, ...] = ()
 
     def read(self) -> tuple[Upstream, ...]:
         """Return each resolver's address and port, or nothing if the file is unreadable.
@@ -32,12 +34,18 @@ class ResolvConf:
             found = self._path.stat()
             version = (found.st_ino, found.st_mtime_ns, found.st_size)
             if version != self._version:
-                addresses = parse_upstreams(self._path.read_text(errors="replace"))
+                text = self._path.read_text(errors="replace")
+                addresses, self._search = parse_upstreams(text), parse_search(text)
                 self._upstreams = tuple((_with_index(address), PORT) for address in addresses)
                 self._version = version
         except OSError:
-            self._version, self._upstreams = None, ()
+            self._version, self._upstreams, self._search = None, (), ()
         return self._upstreams
+
+    def read_search(self) -> tuple[str, ...]:
+        """Return the search domains, or nothing if the file is unreadable."""
+        self.read()
+        return self._search
 
 
 def parse_upstreams(text: str) -> tuple[str, ...]:
@@ -51,6 +59,12 @@ def parse_upstreams(text: str) -> tuple[str, ...]:
         if len(words) > 1 and words[0] == "nameserver" and is_ip_address(words[1]):
             found.append(words[1])
     return tuple(dict.fromkeys(found))[:UPSTREAMS_MAX]
+
+
+def parse_search(text: str) -> tuple[str, ...]:
+    """Return the domains of the last `search` or `domain` line, as the C library does."""
+    lines = (re.split("[#;]", line)[0].split() for line in reversed(text.splitlines()))
+    return next((tuple(it[1:]) for it in lines if it[1:] and it[0] in ("search", "domain")), ())
 
 
 def _with_index(address: str) -> str:

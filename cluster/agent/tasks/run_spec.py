@@ -31,6 +31,8 @@ class NodeFacts:
     """The address at which the node's own tasks reach the host."""
     resolvers: tuple[str, ...] = ()
     """The host's DNS servers."""
+    search: tuple[str, ...] = ()
+    """The host's DNS search domains."""
 
 
 def identity(task: Task) -> tuple[tuple[str, str], ...]:
@@ -79,7 +81,7 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         is_image_local=spec.is_image_local,
         init_hosts=(*((address, name) for address in addresses), *hosts),
         dns_servers=(dns.servers or node.resolvers) if is_on_host else (CLUSTER_DNS,),
-        dns_search=tuple(domain for domain in dns.search if domain != "."),
+        dns_search=tuple(domain for domain in dns.search or node.search if domain != "."),
         dns_options=_dns_options(dns.options),
         memory_bytes_max=spec.limits.memory_bytes,
         nano_cpus_max=spec.limits.nano_cpus,

@@ -34,6 +34,13 @@ def test_dns_options_default_to_ndots_zero() -> None:
     assert (made.dns_search, made.dns_options) == ((), ("ndots:2",))
 
 
+def test_search_domains_are_the_hosts_unless_the_service_has_its_own() -> None:
+    node = replace(NODE, search=("corp.test", "."))
+    for own, expected in (((), ("corp.test",)), (("own.test",), ("own.test",)), ((".",), ())):
+        made = build_run_spec(task(options=ContainerOptions(dns=DnsOptions(search=own))), node)
+        assert (made.dns_search, made.dns_options) == (expected, ("ndots:0",))
+
+
 def test_task_on_the_host_network_uses_its_hostname_and_resolvers() -> None:
     options = ContainerOptions(network=NodeNetwork.HOST)
     made = build_run_spec(task(networks=(), options=options), NODE)

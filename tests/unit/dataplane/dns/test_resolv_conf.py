@@ -35,3 +35,18 @@ def test_changes_to_the_file_are_detected(tmp_path: Path) -> None:
     assert machine.read() == (("10.0.0.2", 53),)
     path.unlink()
     assert machine.read() == ()
+
+
+def test_search_domains_come_from_the_last_line_and_follow_the_file(tmp_path: Path) -> None:
+    path = tmp_path / "resolv.conf"
+    machine = ResolvConf(path)
+    for text, expected in (
+        ("search a.test\nsearch b.test\tc.test # d.test\n#search e.test\n", ("b.test", "c.test")),
+        ("search a.test\ndomain corp.test\nsearch\n", ("corp.test",)),
+        ("nameserver 10.0.0.1\n", ()),
+        ("search a.test", ("a.test",)),
+    ):
+        path.write_text(text)
+        assert machine.read_search() == expected
+    path.unlink()
+    assert machine.read_search() == ()
