@@ -64,7 +64,6 @@ def start(config: ShimConfig, source: int, output: int, errors: int) -> tuple[in
     """
     bundle = f"{config.directory}/{BUNDLE}"
     try:
-        isolation.adjust_oom_score(config)  # crun 1.8 takes a score of 0 to mean "inherit"
         groups = [os.open(path, os.O_WRONLY | os.O_CLOEXEC) for path in config.cgroups]
         _mount(config, bundle)
     except OSError as error:
@@ -81,6 +80,8 @@ def start(config: ShimConfig, source: int, output: int, errors: int) -> tuple[in
     ]  # fmt: skip
 
     def run_create() -> None:
+        # crun 1.8 takes a score of 0 to mean "inherit". The shim keeps the daemon's score.
+        isolation.adjust_oom_score(config)
         _join_task(config, groups, log)
         _exec(create, environment, (source, output, errors))
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import resource
 from collections.abc import Generator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from cluster.model.container import ContainerOptions, Mount, MountKind
@@ -81,5 +83,28 @@ def adjusted_oom_score() -> Generator[None]:
 @pytest.mark.usefixtures("adjusted_oom_score")
 @pytest.mark.parametrize("kind", ["container", "directory"])
 async def test_oom_killer_prefers_tasks_to_the_daemon(harness: Harness, kind: str) -> None:
-    assert "\nOOMScoreAdjust=-500\n" in (CHECKOUT / "deploy/package/hivewire.service").read_text()
+    assert "\nOOMScoreAdjust=-900\n" in (CHECKOUT / "deploy/package/hivewire.service").read_text()
     assert await harness.run(kind, f"cat {OOM_SCORE}") == "0\n", "tasks do not inherit the score"
+
+
+@pytest.mark.usefixtures("adjusted_oom_score")
+@pytest.mark.parametrize("kind", ["container", "directory"])
+async def test_shim_keeps_the_daemons_oom_score_and_exec_gets_the_tasks(
+    harness: Harness, kind: str
+) -> None:
+    """Health checks are exec commands."""
+    task = await harness.start(kind)
+    for _ in range(2):  # the second command reuses the process that started the first
+        assert await harness.execute(task, f"cat {OOM_SCORE}") == "0\n"
+    assert oom_scores(f"hw-{task.task_id}") == {oom_score(os.getpid())}
+
+
+def oom_score(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/oom_score_adj").read_text())
+
+
+def oom_scores(name: str) -> set[int]:
+    """Return the scores of the processes with a name, of which the kernel keeps 15 bytes."""
+    return {
+        oom_score(it.pid) for it in psutil.process_iter(["name"]) if it.info["name"] == name[:15]
+    }
