@@ -12,7 +12,8 @@ import binascii
 import hashlib
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -35,6 +36,10 @@ from cluster.model.service import Platform
 
 ANSWER_TIMEOUT_S = 60.0
 """Timeout of lookups and logins. A pull has no timeout as long as data keeps arriving."""
+SILENT_S = 10.0
+"""Time without an answer after which a caller uses its alternative to the registry."""
+STILL_SILENT_S, SILENCE_KEPT_S = 2.0, 60.0
+"""The shorter time that applies instead to a registry that was silent, and for how long."""
 PUSH_TIMEOUT_S = 6 * 3600.0
 """Timeout of a push. skopeo does not report whether data is still flowing."""
 RETRIES = 2
@@ -77,6 +82,29 @@ class Registry:
     def __init__(self, run: Runner = skopeo.run) -> None:
         """Use `run` to execute skopeo, either locally or through a relay."""
         self._run = run
+        self._silent_until: dict[str, float] = {}
+        """The monotonic time until which each domain counts as silent."""
+
+    @asynccontextmanager
+    async def unless_silent(self, domain: str) -> AsyncGenerator[None]:
+        """Limit the time of a lookup for which the caller has an alternative.
+
+        A registry that was silent is still asked, so that its return is noticed at once.
+
+        Raises:
+            ImageError: If the block takes too long.
+        """
+        now = asyncio.get_running_loop().time()
+        self._silent_until = {it: at for it, at in self._silent_until.items() if at > now}
+        try:
+            async with asyncio.timeout(
+                STILL_SILENT_S if domain in self._silent_until else SILENT_S
+            ):
+                yield
+        except TimeoutError:
+            self._silent_until.setdefault(domain, now + SILENT_S + SILENCE_KEPT_S)
+            raise ImageError(f"request to registry {domain} timed out") from None
+        self._silent_until.pop(domain, None)
 
     async def inspect(self, reference: Reference, auth: str = "") -> bytes:
         """Fetch the raw manifest or index of `reference` from its registry.

@@ -247,8 +247,9 @@ class ImageStore:
     ) -> Image:
         """Return an image that is ready to run, pulling and unpacking it if necessary.
 
-        A tag is resolved in the registry on every call. If that fails, a stored image is used
-        instead. A local name or an image ID is never resolved in a registry.
+        A tag is resolved in the registry on every call. If that fails, or the registry stays
+        silent, a stored image is used instead. A local name or an image ID is never resolved in a
+        registry.
 
         Args:
             reference: Name of the image.
@@ -276,7 +277,7 @@ class ImageStore:
                 raise _damaged(requested)
         elif found is None or not (requested.digest or is_restart):
             try:
-                found = await self.pull(requested, auth, on_progress)
+                found = await self.pull(requested, auth, on_progress, is_stored=found is not None)
             except ImageError as error:
                 if found is None:
                     raise
@@ -303,7 +304,12 @@ class ImageStore:
                 raise ImageError(f"image {image.id} was removed while the task was prepared")
 
     async def pull(
-        self, requested: Reference, auth: str = "", on_progress: OnProgress = _ignore
+        self,
+        requested: Reference,
+        auth: str = "",
+        on_progress: OnProgress = _ignore,
+        *,
+        is_stored: bool = False,
     ) -> Image:
         """Pull the image that a reference currently resolves to, and record the reference.
 
@@ -311,20 +317,25 @@ class ImageStore:
             requested: The image.
             auth: Credentials, in the format of Docker's X-Registry-Auth header.
             on_progress: Called with the progress of the pull.
+            is_stored: Whether a stored image can stand in, so that a silent registry fails early.
 
         Raises:
             ImageError: If the image cannot be downloaded, unpacked or stored.
         """
         try:
-            return await self._pull(requested, auth, on_progress)
+            return await self._pull(requested, auth, on_progress, is_stored=is_stored)
         except OSError as error:
             reason = f"failed to store image {requested.familiar()}: {error}"
             raise ImageError(reason) from error
 
-    async def _pull(self, requested: Reference, auth: str, on_progress: OnProgress) -> Image:
+    async def _pull(
+        self, requested: Reference, auth: str, on_progress: OnProgress, *, is_stored: bool
+    ) -> Image:
         self.create_directories()
         loaded = self.local(requested)
-        digest = requested.digest or await self.registry.digest(requested, auth)
+        limit = self.registry.unless_silent if is_stored else contextlib.nullcontext
+        async with limit(requested.domain):
+            digest = requested.digest or await self.registry.digest(requested, auth)
         pinned = replace(requested, tag="", digest=digest)
         queue = self._queues.setdefault(_key(pinned), asyncio.Lock())
         async with queue, locked(self.directory / "pulls" / f"{_key(pinned)}.lock"):

@@ -59,7 +59,8 @@ async def distribution(backend: StoreAndLocal, request: web.Request) -> web.Resp
         return _distribution_response({"digest": local.reference.digest}, local.platforms)
     try:
         if local is None:
-            offer = await store.registry.describe(reference, registry_auth(request))
+            async with store.registry.unless_silent(reference.domain):  # clients then send the tag
+                offer = await store.registry.describe(reference, registry_auth(request))
         else:
             offer = await store.resolve(local.reference)
     except ImageError as failure:

@@ -2,6 +2,7 @@
 
 Invariants:
 - A local image is never requested from a registry.
+- Other nodes are tried after `SILENT_S` without progress, while the pull continues.
 - Other nodes provide an image only by digest, and not if its registry denies access.
 """
 
@@ -22,12 +23,10 @@ from cluster.images.image import (
 )
 from cluster.images.peers.fetch import PeerFetcher
 from cluster.images.reference import Reference, parse_reference
+from cluster.images.registry import SILENT_S
 from cluster.images.store import ImageStore
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.local_image import digest_of
-
-SILENT_S = 10.0
-"""Time without progress after which other nodes are tried, while the pull continues."""
 
 _Outcome = Image | ImageError
 

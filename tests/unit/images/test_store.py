@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import stat
 import struct
@@ -12,14 +13,15 @@ import pytest
 
 from cluster.images.image import Image, ImageError, ImageNotFoundError, Progress
 from cluster.images.reference import parse_reference
-from cluster.images.registry import Registry
+from cluster.images.registry import ANSWER_TIMEOUT_S, Registry
 from cluster.images.relay import Relay, serve
-from cluster.images.skopeo import REGISTRIES_CONF
+from cluster.images.skopeo import REGISTRIES_CONF, OnLine, SkopeoCall, SkopeoResult
 from cluster.images.store import ImageStore
 from deploy.demo.registry.server import PASSWORD, USER, write_registries_conf
 from deploy.demo.registry.server import Registry as LoopbackRegistry
 from tests.prerequisites import IMAGES, requires
 from tests.unit.api.caller import auth
+from tests.unit.virtual_time import virtual
 
 pytestmark = requires(IMAGES)
 
@@ -169,3 +171,42 @@ async def test_restart_does_not_contact_the_registry(
     image = await store.ensure("nginx:1.27", is_restart=True)
     monkeypatch.delattr(store, "registry")
     assert await store.ensure("nginx:1.27", is_restart=True) == image
+
+
+async def test_stored_image_stands_in_for_a_silent_registry(
+    store: ImageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    image = await store.ensure("redis:7")
+    monkeypatch.setattr("cluster.images.registry.SILENT_S", 0.01)
+    silent = ImageStore(store.directory, Registry(SlowSkopeo()))
+    async with asyncio.timeout(ANSWER_TIMEOUT_S / 2):
+        assert await silent.ensure("redis:7") == image
+
+
+class SlowSkopeo:
+    """A `Runner` whose registry answers after `delay_s`."""
+
+    delay_s = 3600.0
+
+    async def __call__(self, call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
+        del call, on_line
+        await asyncio.sleep(self.delay_s)
+        return SkopeoResult(0, b"{}", "")
+
+
+@virtual
+async def test_silence_is_remembered_until_the_registry_answers_or_a_minute_ends() -> None:
+    skopeo, clock = SlowSkopeo(), asyncio.get_running_loop().time
+    registry = Registry(skopeo)
+
+    async def waited_s(name: str, delay_s: float = 3600.0) -> int:
+        skopeo.delay_s, begun, reference = delay_s, clock(), parse_reference(name)
+        with contextlib.suppress(ImageError):
+            async with registry.unless_silent(reference.domain):
+                await registry.digest(reference)
+        return round(clock() - begun)
+
+    assert [await waited_s(it) for it in ("a.test/x", "a.test/y", "b.test/x")] == [10, 2, 10]
+    assert [await waited_s("a.test/x", it) for it in (1, 5, 3600)] == [1, 5, 10]
+    slow = [await waited_s("a.test/x", 5) for _ in range(32)]
+    assert (slow[0], slow[-1]) == (2, 5), "a slow registry is not given up for good"
