@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from cluster.compose.fields import texts
-from cluster.compose.mounts import IGNORED_OPTIONS, is_external
+from cluster.compose.mounts import IGNORED_OPTIONS, is_external, read_tmpfs
 from cluster.compose.project import SECTIONS, Project
 from cluster.compose.tree import YamlNode
 
@@ -182,9 +182,7 @@ def _values(service: YamlNode) -> Iterator[_Note]:
         if item.text().replace("=", ":") not in _NO_NEW_PRIVILEGES:
             yield f"security_opt: {item.text()}", _UNSUPPORTED
     for item in texts(service.at("tmpfs")):
-        for option in item.text().partition(":")[2].split(","):
-            if option.partition("=")[0] not in ("", "rw", "size", "mode"):
-                yield f"tmpfs option {option}", _UNSUPPORTED
+        yield from ((f"tmpfs option {option}", _UNSUPPORTED) for option in read_tmpfs(item)[1])
     for item in service.at("volumes").items():
         options = ",".join(item.value.split(":")[2:]) if isinstance(item.value, str) else ""
         ignored = (it for it in options.split(",") if it in IGNORED_OPTIONS)

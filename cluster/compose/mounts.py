@@ -8,6 +8,7 @@ from typing import cast
 
 from cluster.compose.fields import STACK_LABEL, Json, labels, non_empty, scoped, texts
 from cluster.compose.tree import YamlNode
+from cluster.model.container import parse_tmpfs
 from cluster.model.units import parse_size_bytes
 
 _SHM = "/dev/shm"  # noqa: S108
@@ -31,7 +32,7 @@ def read_mounts(
         home: The directory that `~` expands to.
     """
     mounts = [_mount(item, volumes, stack, home) for item in service.at("volumes").items()]
-    mounts += [_tmpfs(item) for item in texts(service.at("tmpfs"))]
+    mounts += [read_tmpfs(item)[0] for item in texts(service.at("tmpfs"))]
     shm_bytes = service.at("shm_size").read(parse_size_bytes) if service.has("shm_size") else 0
     if shm_bytes and all(posixpath.normpath(str(it["Target"])) != _SHM for it in mounts):
         mounts.append({"Type": "tmpfs", "Target": _SHM, "TmpfsOptions": {"SizeBytes": shm_bytes}})
@@ -160,14 +161,14 @@ def external_name(node: YamlNode, key: str) -> str:
     return node.at("external").at("name").text() or node.at("name").text() or key
 
 
-def _tmpfs(node: YamlNode) -> Json:
-    """Parse `path` or `path:size=64m,mode=1777`, the syntax of `docker run --tmpfs`."""
-    target, _, words = node.text().partition(":")
-    options: Json = {}
-    for word in filter(None, words.split(",")):
-        key, _, value = word.partition("=")
-        if key == "size":
-            options["SizeBytes"] = node.with_value(value).read(parse_size_bytes)
-        elif key == "mode":
-            options["Mode"] = node.with_value(value).read(lambda text: int(text, 8))
-    return {"Type": "tmpfs", "Target": target, **non_empty(TmpfsOptions=options)}
+def read_tmpfs(node: YamlNode) -> tuple[Json, list[str]]:
+    """Parse `path` or `path:size=64m,exec` into a mount and the options that are not supported.
+
+    Raises:
+        ComposeError: If a size or a mode is malformed.
+    """
+    target, _, options = node.text().partition(":")
+    try:
+        return parse_tmpfs(target, options)
+    except ValueError as error:
+        raise node.error(f"invalid options {options!r}: {error}") from None

@@ -16,6 +16,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from cluster.model.ids import FileId
+from cluster.model.units import parse_size_bytes
 
 ENGINE_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
 """The usual paths of the Docker socket.
@@ -90,6 +91,37 @@ class Mount(Struct, frozen=True, omit_defaults=True):
     """Size limit of a tmpfs. If 0, only the node's memory limits it."""
     mode: int = 0
     """Permission bits of a tmpfs. 0 means 1777."""
+    is_executable: bool = False
+    """Whether programs and libraries can be run from a tmpfs."""
+
+
+def parse_tmpfs(target: str, text: str) -> tuple[dict[str, object], list[str]]:
+    """Parse the options of `docker run --tmpfs` and of Compose's `tmpfs`, such as `size=1m,exec`.
+
+    Returns:
+        An item of the Engine API's `Mounts`, and the options that are not supported.
+
+    Raises:
+        ValueError: If a size or a mode is malformed.
+    """
+    mount: dict[str, object] = {"Type": "tmpfs", "Target": target}
+    options: dict[str, object] = {}
+    unsupported: list[str] = []
+    for word in filter(None, text.split(",")):
+        match word.split("=", 1):
+            case ["size", size]:
+                options["SizeBytes"] = parse_size_bytes(size)
+            case ["mode", mode]:
+                options["Mode"] = int(mode, 8)
+            case ["exec" | "noexec"]:
+                options["Options"] = [[word]]
+            case ["ro" | "rw"]:
+                mount["ReadOnly"] = word == "ro"
+            case ["nosuid" | "nodev"]:
+                pass  # every tmpfs has these
+            case _:
+                unsupported.append(word)
+    return mount | ({"TmpfsOptions": options} if options else {}), unsupported
 
 
 def is_engine_socket(mount: Mount) -> bool:

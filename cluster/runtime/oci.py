@@ -263,7 +263,7 @@ def _own_mount(directory: Path, number: int, mount: MountPoint) -> Json:
     options = ["rbind", RSLAVE if RSLAVE in mount.options else "rprivate"]
     # crun resets the flags of this mount. Its submounts keep the flags that the shim set.
     if not mount.source:
-        options += _RESTRICTED_OPTIONS
+        options += ("nosuid", "nodev") if "exec" in mount.options else _RESTRICTED_OPTIONS
     elif mount.source not in SAFE_DEVICES:
         options.append("nodev")
     if "ro" in mount.options or mount.source in SAFE_DEVICES:

@@ -84,6 +84,8 @@ def _tmpfs_options(mount: Mount) -> tuple[str, ...]:
     options = [f"mode={mount.mode or _TMPFS_MODE:o}"]
     if mount.size_bytes:
         options.append(f"size={mount.size_bytes}")
+    if mount.is_executable:
+        options.append("exec")
     return (*options, "ro") if mount.is_read_only else tuple(options)
 
 

@@ -88,7 +88,10 @@ _NOTES: Mapping[str, str] = {
     "services.*.scale": "`deploy.replicas` takes precedence.",
     "services.*.security_opt": "`no-new-privileges`. Other values are ignored.",
     "services.*.sysctls": f"Only namespaced parameters. {_IMAGES_ONLY}",
-    "services.*.tmpfs": "The options `size` and `mode`. Other options are ignored.",
+    "services.*.tmpfs": (
+        "The options `size`, `mode`, `ro`, `exec` and `noexec` (the default). Other options are "
+        "ignored."
+    ),
     "services.*.ulimits": _IMAGES_ONLY,
     "services.*.volumes": "The SELinux and consistency options, such as `:z`, are ignored.",
     "services.*.volumes.bind.propagation": "All modes except `shared` and `rshared`.",

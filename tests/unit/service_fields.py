@@ -370,6 +370,15 @@ ROWS = [
         "--mount type=tmpfs,target=/d,tmpfs-mode=700",
         "tmpfs: '/d:mode=700'",
     ),
+    Row(
+        under("task.mounts", kind="tmpfs", target="/d", is_executable=True),
+        container(
+            Mounts=[{"Type": "tmpfs", "Target": "/d", "TmpfsOptions": {"Options": [["exec"]]}}]
+        ),
+        Unsupported("Docker's `--mount` has no such key"),
+        "tmpfs: '/d:exec'",
+        imported=Reported("Options"),
+    ),
     file_reference("secret", "key"),
     file_reference("config", "page"),
     # Scheduling

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from posixpath import normpath
 
-from cluster.api.docker_json.fields import Fields, Json
+from cluster.api.docker_json.fields import Fields, Json, as_list
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.templates import check, is_template
@@ -139,14 +139,18 @@ def _tmpfs(mount: Fields, source: str, target: str) -> Mount:
     if source:
         raise InvalidArgumentError("invalid tmpfs source, source must be empty")
     options = mount.fields("TmpfsOptions")
-    if options.has("Options"):
-        raise UnimplementedError(f"{options.path('Options')} is not supported")
+    flags = as_list(options.raw().get("Options") or [])
+    if flags is None or any(flag not in (["exec"], ["noexec"]) for flag in flags):
+        raise InvalidArgumentError(
+            f'invalid {options.path("Options")}: expected [["exec"]] or [["noexec"]]'
+        )
     return Mount(
         MountKind.TMPFS,
         target,
         is_read_only=mount.flag("ReadOnly"),
         size_bytes=options.integer("SizeBytes"),
         mode=options.integer("Mode", maximum=MODE_MAX),
+        is_executable=flags[-1:] == [["exec"]],
     )
 
 
@@ -166,6 +170,7 @@ def mount_view(mount: Mount) -> Json:
         "Subpath": mount.subpath,
         "SizeBytes": mount.size_bytes,
         "Mode": mount.mode,
+        "Options": mount.is_executable and [["exec"]],
     }
     if given := {key: value for key, value in options.items() if value}:
         view[next(part for part, kind in _PARTS.items() if kind is mount.kind)] = given

@@ -21,7 +21,7 @@ import os
 import stat
 
 from cluster.linux import syscalls
-from cluster.linux.syscalls import MS_PRIVATE, MS_REC
+from cluster.linux.syscalls import MS_NOEXEC, MS_PRIVATE, MS_REC
 from cluster.runtime.shim.config import Mounts
 from cluster.runtime.shim.layers import RESTRICTED_FLAGS, bind_device, hide
 
@@ -44,7 +44,8 @@ def stage(mounts: Mounts, directory: str) -> list[str]:
     Args:
         mounts: The task's mounts, with comma-separated options. `ro` makes a mount read-only. A
             bind mount also accepts `rbind`, `RSLAVE`, and `placeholder=PATH` for a mount point
-            that the host lacks. A mount without a source is a tmpfs, and accepts `size` and `mode`.
+            that the host lacks. A mount without a source is a tmpfs, and accepts `size`, `mode`
+            and `exec`.
         directory: Parent directory of the staging paths.
 
     Raises:
@@ -58,8 +59,9 @@ def stage(mounts: Mounts, directory: str) -> list[str]:
             _bind(source, place, options, hidden)
         else:
             os.makedirs(place, exist_ok=True)
-            data = ",".join(option for option in options if option != "ro")
-            syscalls.mount("tmpfs", place, "tmpfs", RESTRICTED_FLAGS, data)
+            data = ",".join(option for option in options if option not in ("ro", "exec"))
+            flags = RESTRICTED_FLAGS & ~MS_NOEXEC if "exec" in options else RESTRICTED_FLAGS
+            syscalls.mount("tmpfs", place, "tmpfs", flags, data)
         if "ro" in options or source in SAFE_DEVICES:
             syscalls.make_read_only(place)
         places.append(place)

@@ -63,7 +63,6 @@ SERVICE = Request(
             True, "read-only mounts always include their submounts", _BIND
         ),
         f"{_MOUNT}.VolumeOptions.Subpath": Rejected("a", given=_VOLUME),
-        f"{_MOUNT}.TmpfsOptions.Options": Rejected([["exec"]], given=_TMPFS),
     },
 )
 NETWORK = Request(

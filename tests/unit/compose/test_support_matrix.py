@@ -164,7 +164,7 @@ def test_rejected_key_fails_the_deployment(path: str) -> None:
     [
         ("services.*.networks.*.ipv4_address", "10.9.0.5", "networks.first.ipv4_address (web) is"),
         ("services.*.security_opt", ["label:disable"], "security_opt: label:disable (web) is"),
-        ("services.*.tmpfs", "/run:size=1m,noexec", "tmpfs option noexec (web) is"),
+        ("services.*.tmpfs", "/run:size=1m,noexec,suid", "tmpfs option suid (web) is"),
         ("services.*.volumes", ["/a:/a:ro,Z"], "volumes option Z (web) is"),
         ("networks.outer.internal", True, "networks.outer.internal is ignored: the stack does not"),
     ],

@@ -151,6 +151,15 @@ async def test_tmpfs_mount_has_requested_mode_and_size(node: Node) -> None:
     assert await node.run(show, plain, small) == "1777 0\n700 0\n2 4096\n"
 
 
+async def test_programs_run_from_a_tmpfs_only_with_exec(node: Node) -> None:
+    mounts = Mount(MountKind.TMPFS, "/x/no"), Mount(MountKind.TMPFS, "/x/yes", is_executable=True)
+    script = "cat /proc/self/mounts"
+    lines = map(str.split, (await node.run(script, *mounts)).splitlines())
+    flags = {it[1]: {"nosuid", "nodev", "noexec"} & {*it[3].split(",")} for it in lines}
+    assert flags["/x/no"] == {"nosuid", "nodev", "noexec"}
+    assert flags["/x/yes"] == {"nosuid", "nodev"}
+
+
 @needs_root
 async def test_secrets_and_configs_are_read_only_with_requested_owner_and_mode(node: Node) -> None:
     files = (

@@ -9,9 +9,9 @@ request is rejected.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address
+from itertools import starmap
 
 import msgspec
 
@@ -31,7 +31,7 @@ from cluster.api.docker_json.run.settings import check_restart, check_settings, 
 from cluster.api.docker_json.service_view import task_spec_view
 from cluster.control.standalone import ConnectContainer, CreateContainer, UpdateContainer
 from cluster.images.manifest import is_digest
-from cluster.model.container import NodeNetwork
+from cluster.model.container import NodeNetwork, parse_tmpfs
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.ids import NetworkId
 from cluster.model.service import NetworkAttachmentSpec, Resources, TaskSpec
@@ -203,7 +203,7 @@ def _container(config: Fields, host: Fields) -> Json:
     mounts: list[Json] = [
         *map(_bind, host.texts("Binds")),
         *(mount.raw() for mount in host.items("Mounts")),
-        *(Json(Type="tmpfs", Target=path) for path in _tmpfs(host)),
+        *starmap(_tmpfs, host.text_map("Tmpfs").items()),
     ]
     # Compose lists a path in both places when it passes an anonymous volume on to a new container.
     targets = [mount.get("Target") for mount in mounts]
@@ -245,14 +245,15 @@ def _bind(text: str) -> Json:
     return mount
 
 
-def _tmpfs(host: Fields) -> Mapping[str, str]:
-    requested = host.text_map("Tmpfs")
-    for path, options in requested.items():
-        if options:
-            raise UnimplementedError(
-                f"--tmpfs {path}:{options}: options are not supported; use --mount type=tmpfs,…"
-            )
-    return requested
+def _tmpfs(target: str, options: str) -> Json:
+    """Convert `--tmpfs TARGET[:OPTIONS]` to an item of `Mounts`."""
+    try:
+        mount, unsupported = parse_tmpfs(target, options)
+    except ValueError as error:
+        raise InvalidArgumentError(f"invalid --tmpfs {target}:{options}: {error}") from None
+    if unsupported:
+        raise UnimplementedError(f"--tmpfs {target}: option {unsupported[0]} is not supported")
+    return mount
 
 
 def _networks(config: Fields, host: Fields) -> tuple[NetworkAttachmentSpec, ...]:

@@ -217,12 +217,32 @@ def test_run_options_are_converted_to_task_spec() -> None:
     [
         ({"Privileged": True}, "HostConfig.Privileged"),
         ({"PidMode": "host"}, "PidMode"),
+        ({"Tmpfs": {"/run": "exec,suid"}}, "option suid is not supported"),
+        ({"Tmpfs": {"/run": "size=big"}}, "invalid --tmpfs /run:size=big"),
+        (
+            {"Mounts": [{"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"Options": [["dev"]]}}]},
+            "TmpfsOptions.Options",
+        ),
         ({"NetworkMode": "container:x"}, "container:"),
     ],
 )
 def test_unsupported_run_option_is_rejected_by_name(host: dict[str, object], text: str) -> None:
     with pytest.raises(ClusterError, match=text):
         read_run(body(host))
+
+
+def test_tmpfs_options_are_applied_in_order() -> None:
+    requested = {"/a": "rw,noexec,nosuid,exec,size=64k,mode=755", "/b": "exec,noexec,ro"}
+    first, second = read_run(body({"Tmpfs": requested})).mounts
+    assert (first.is_executable, first.size_bytes, first.mode) == (True, 65_536, 0o755)
+    assert (second.is_executable, first.is_read_only, second.is_read_only) == (False, False, True)
+
+
+@given(st.lists(st.sampled_from(["size=", "mode=", "exec", ",", "-", "7", "9" * 30]) | st.text()))
+def test_arbitrary_tmpfs_options_are_parsed_or_rejected(parts: list[str]) -> None:
+    with suppress(ClusterError):
+        (mount,) = read_run(body({"Tmpfs": {"/t": "".join(parts)}})).mounts
+        assert 0 <= mount.mode <= 0o7777
 
 
 KEYS = ("Binds", "Mounts", "NetworkMode", "Tmpfs", "PortBindings", "Dns", "ExtraHosts", "Memory",
