@@ -37,14 +37,14 @@ def timestamp_ns(unix_ns: int) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{rest:09d}Z"
 
 
-def read_time_ns_untrusted(text: str) -> int:
-    """Parse Unix seconds or an RFC 3339 timestamp into Unix nanoseconds; an empty string is 0.
+def read_time_ns_untrusted(text: str) -> int | None:
+    """Parse Unix seconds or an RFC 3339 timestamp into Unix nanoseconds; an empty string is None.
 
     Raises:
         InvalidArgumentError: If the string has neither format or is out of range.
     """
     if not text:
-        return 0
+        return None
     try:
         seconds = float(text)
     except ValueError:
@@ -84,7 +84,7 @@ def read_until_filter_untrusted(text: str, now: float) -> float:
     if text != "0":  # as in Docker, `0` is the Unix epoch and not a duration
         with suppress(ValueError):
             return now - parse_duration_ns(text) / 1e9
-    return read_time_ns_untrusted(text) / 1e9
+    return (read_time_ns_untrusted(text) or 0) / 1e9
 
 
 def nanoseconds(seconds: float) -> int:

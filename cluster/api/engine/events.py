@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from collections import deque
 from collections.abc import AsyncIterator, Generator, Mapping
 
@@ -37,7 +38,7 @@ from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.forwarding import is_worker
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import lines, stream
-from cluster.model.errors import ClusterError, ForbiddenError
+from cluster.model.errors import ClusterError, ForbiddenError, InvalidArgumentError
 
 logger = logging.getLogger(__name__)
 
@@ -153,6 +154,8 @@ class EventHistory:
         filters = read_filters_untrusted(request.query.get("filters", ""), FILTERS)
         since_ns = read_time_ns_untrusted(request.query.get("since", ""))
         until_ns = read_time_ns_untrusted(request.query.get("until", ""))
+        if since_ns is not None and until_ns is not None and since_ns > until_ns:
+            raise InvalidArgumentError("`since` time cannot be after `until` time")
         matching = self._events(filters, since_ns, until_ns, is_redacted=is_read_only(request))
         views = (msgspec.json.encode(event_view(event)) + b"\n" async for event in matching)
         with self._listening() if selects_cluster_events(filters) else contextlib.nullcontext():
@@ -161,7 +164,7 @@ class EventHistory:
     async def stream_to_worker(self, request: web.Request) -> web.StreamResponse:
         """Stream all cluster events from the time `since` to a worker, as encoded `Event` lines."""
         since_ns = read_time_ns_untrusted(request.query.get("since", ""))
-        events = self._events(Filters({}), since_ns, 0, is_redacted=True)
+        events = self._events(Filters({}), since_ns, None, is_redacted=True)
         views = (msgspec.json.encode(event) + b"\n" async for event in events if not event.is_local)
         return await stream(request, "application/json", views)
 
@@ -179,21 +182,22 @@ class EventHistory:
                 self._has_no_listeners.set()
 
     async def _events(
-        self, filters: Filters, since_ns: int, until_ns: int, *, is_redacted: bool
+        self, filters: Filters, since_ns: int | None, until_ns: int | None, *, is_redacted: bool
     ) -> AsyncIterator[Event]:
-        seen = 0 if since_ns else self._count
+        seen = self._count if since_ns is None and until_ns is None else 0
+        end_ns = math.inf if until_ns is None else until_ns
         while True:
             # Redact before filtering, or a filter could confirm a guess of a hidden value.
             fresh = [visible_event(it) if is_redacted else it for _, it in self.after(seen)]
             seen = self._count  # also skip filtered events, or the loop would spin
             for event in fresh:
-                if until_ns and event.time_ns > until_ns:
+                if event.time_ns > end_ns:
                     return
-                if event.time_ns >= since_ns and matches_filters(event, filters):
+                if event.time_ns >= (since_ns or 0) and matches_filters(event, filters):
                     yield event
-            if until_ns and self._backend.now() * 1e9 >= until_ns:
+            if self._backend.now() * 1e9 >= end_ns:
                 return
-            await self._wait_for_more(seen, UNTIL_CHECK_PERIOD_S if until_ns else None)
+            await self._wait_for_more(seen, None if until_ns is None else UNTIL_CHECK_PERIOD_S)
 
     async def _wait_for_more(self, seen: int, timeout_s: float | None) -> None:
         try:

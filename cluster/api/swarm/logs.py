@@ -176,7 +176,7 @@ def read_options_untrusted(query: Mapping[str, str]) -> LogOptions:
     return LogOptions(
         follow=is_true(query.get("follow", "")),
         tail=min(int(tail[:10]), TAIL_MAX) if tail.isascii() and tail.isdecimal() else None,
-        since_ns=read_time_ns_untrusted(query.get("since", "")),
+        since_ns=read_time_ns_untrusted(query.get("since", "")) or 0,
         stdout=stdout,
         stderr=stderr,
     )

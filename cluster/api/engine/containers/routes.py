@@ -84,7 +84,8 @@ async def logs(backend: LocalNode, request: web.Request) -> web.StreamResponse:
     """Stream a container's logs, for `docker logs`."""
     local, task = _find(backend, request)
     options = read_options_untrusted(request.query)
-    until_ns = read_time_ns_untrusted(request.query.get("until", ""))
+    until = request.query.get("until", "")
+    until_ns = None if until == "0" else read_time_ns_untrusted(until)  # Docker's default is "0"
     timestamps, is_raw = query_flag(request, "timestamps"), task.spec.options.has_tty
 
     async def frames() -> AsyncIterator[bytes]:
@@ -92,7 +93,7 @@ async def logs(backend: LocalNode, request: web.Request) -> web.StreamResponse:
             task.id, follow=options.follow, tail=options.tail, since_ns=options.since_ns
         )
         async for line in lines:
-            if until_ns and line.written_at_ns > until_ns:
+            if until_ns is not None and line.written_at_ns > until_ns:
                 return
             if options.has(line.stream):
                 shown = TaskLogLine(task.id, NodeId(""), line)

@@ -118,7 +118,8 @@ async def test_logs_honor_stream_tail_and_until_options(api: Caller) -> None:
     assert await read(stdout="1", stderr="1") == hello + oh
     assert await read(stderr="1") == oh
     assert await read(stdout="1", stderr="1", tail="1") == oh
-    assert await read(stdout="1", until="5") == b""
+    assert await read(stdout="1", until="5") == await read(stdout="1", until="0.0") == b""
+    assert await read(stdout="1", until="0") == hello
 
 
 async def test_attach_streams_output_without_upgrade(

@@ -74,7 +74,10 @@ async def test_stream_sends_live_and_past_events(api: Caller, backend: MemoryBac
             assert event["Actor"]["Attributes"]["name"] == "web"
         past = await _past(api, backend, since=str(START))
         assert [e["Type"] for e in past][:1] == ["network"]
-        assert await _past(api, backend) == []
+        assert await _past(api, backend, since="0") == await _past(api, backend) == past
+        async with asyncio.timeout(10), api.client.get("/events?until=0") as stream:
+            assert await stream.read() == b""
+        assert "cannot be after" in await api.refused("GET", "/events", 400, since="2", until="1")
         watching.cancel()
 
 

@@ -96,18 +96,18 @@ async def test_logs_reject_unknown_objects_and_invalid_queries(api: Caller) -> N
 
 @pytest.mark.parametrize(
     ("text", "time_ns"),
-    [("", 0), ("0", 0), ("1.5", 1_500_000_000), ("1795377533", 1_795_377_533_000_000_000),
+    [("", None), ("0", 0), ("1.5", 1_500_000_000), ("1795377533", 1_795_377_533_000_000_000),
      ("1.000000001", 1_000_000_001), ("1970-01-01T00:00:02Z", 2_000_000_000),
      ("1970-01-01T01:00:02+01:00", 2_000_000_000), ("1970-01-01T00:00:02", 2_000_000_000)],
 )  # fmt: skip
-def test_time_parses_unix_seconds_and_rfc3339(text: str, time_ns: int) -> None:
+def test_time_parses_unix_seconds_and_rfc3339(text: str, time_ns: int | None) -> None:
     assert read_time_ns_untrusted(text) == time_ns
 
 
 @given(st.text(max_size=30) | st.floats().map(str))
 def test_any_time_is_parsed_or_rejected(text: str) -> None:
     with contextlib.suppress(InvalidArgumentError):
-        assert read_time_ns_untrusted(text) >= 0
+        assert (read_time_ns_untrusted(text) or 0) >= 0
 
 
 @given(st.dictionaries(st.sampled_from(["stdout", "tail", "since", "follow"]), st.text()))
