@@ -6,6 +6,9 @@ to identify the task.
 
 As in Docker, a final frame on stream 3 carries an error, which lists the tasks whose nodes are
 unavailable.
+
+The log of a task with a TTY has no frames. A client that needs them anyway, to tell lines and
+errors apart, sets the query parameter `frames` (not in Docker).
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ from cluster.model.task import LogOptions, LogStream, Task, slot_name
 _MULTIPLEXED = "application/vnd.docker.multiplexed-stream"
 _RAW = "application/vnd.docker.raw-stream"
 _MULTIPLEXED_SINCE = (1, 42)
-FRAME_HEADER_BYTES = 8
+_HEADER_BYTES = 8
 _ERROR_STREAM = 3
 OMITTED_SHOWN_MAX = 20
 """Maximum number of tasks listed in the error at the end of an incomplete stream."""
@@ -54,10 +57,11 @@ async def service_logs(backend: StoreLocalAndRemote, request: web.Request) -> we
     snapshot = await fresh_snapshot(backend)
     service = find_service(snapshot, request.match_info["id"])
     options = read_options_untrusted(request.query)
+    has_tty = service.spec.task.options.has_tty
     if options.follow:
-        return await _follow(backend, request, service.id, options)
+        return await _follow(backend, request, service.id, options, has_tty=has_tty)
     tasks = [t for t in snapshot.tasks.values() if t.service == service.id]
-    return await _read(backend, request, service.id, tasks, options)
+    return await _read(backend, request, service.id, tasks, options, has_tty=has_tty)
 
 
 @routes.get("/tasks/{id}/logs")
@@ -66,7 +70,8 @@ async def task_logs(backend: StoreLocalAndRemote, request: web.Request) -> web.S
     snapshot = await fresh_snapshot(backend)
     task = find_task(snapshot, request.match_info["id"])
     options = read_options_untrusted(request.query)
-    return await _read(backend, request, task.service, [task], options)
+    has_tty = task.spec.options.has_tty
+    return await _read(backend, request, task.service, [task], options, has_tty=has_tty)
 
 
 async def _read(
@@ -75,6 +80,8 @@ async def _read(
     service: ServiceId,
     tasks: Sequence[Task],
     options: LogOptions,
+    *,
+    has_tty: bool,
 ) -> web.StreamResponse:
     collector = LogCollector(backend, _SLOTS.of(request), retries=False)
 
@@ -89,19 +96,24 @@ async def _read(
 
     async with TaskGroup() as group:
         reading = group.create_task(collect())
-        response = await _stream(request, collector.lines(), service, error)
+        response = await stream_logs(request, collector.lines(), service, error, has_tty=has_tty)
         reading.cancel()
     return response
 
 
 async def _follow(
-    backend: StoreLocalAndRemote, request: web.Request, service: ServiceId, options: LogOptions
+    backend: StoreLocalAndRemote,
+    request: web.Request,
+    service: ServiceId,
+    options: LogOptions,
+    *,
+    has_tty: bool,
 ) -> web.StreamResponse:
     collector = LogCollector(backend, _SLOTS.of(request), retries=True)
     follower = LogFollower(backend, collector, service, options)
     async with TaskGroup() as group:
         reading = group.create_task(follower.run())
-        response = await _stream(request, collector.lines(), service)
+        response = await stream_logs(request, collector.lines(), service, has_tty=has_tty)
         reading.cancel()
     return response
 
@@ -118,21 +130,35 @@ def _omissions(tasks: Sequence[Task], unavailable: Mapping[NodeId, str]) -> str:
     return f"incomplete log stream: missing {', '.join(omitted)}" if omitted else ""
 
 
-async def _stream(
+async def stream_logs(
     request: web.Request,
     lines: AsyncIterator[TaskLogLine],
     service: ServiceId,
     final_error: Callable[[], str] | None = None,
+    *,
+    has_tty: bool,
 ) -> web.StreamResponse:
-    details, timestamps = query_flag(request, "details"), query_flag(request, "timestamps")
+    """Respond with the log of a container, task or service, in the format that the client expects.
+
+    Args:
+        request: The client's request.
+        lines: The log.
+        service: ID of the service, or empty for a container's log, which has no details.
+        final_error: Returns the error that ends the stream, or an empty string.
+        has_tty: Whether the spec that the client can inspect has a TTY.
+    """
+    details = bool(service) and query_flag(request, "details")
+    timestamps = query_flag(request, "timestamps")
+    is_raw = has_tty and not query_flag(request, "frames")
+    start = _HEADER_BYTES if is_raw else 0
 
     async def frames() -> AsyncIterator[bytes]:
         async for line in lines:
-            yield frame(line, service, details=details, timestamps=timestamps)
+            yield frame(line, service, details=details, timestamps=timestamps)[start:]
         if final_error and (error := final_error()):
-            yield _framed(_ERROR_STREAM, f"{error}\n".encode())
+            yield _framed(_ERROR_STREAM, f"{error}\n".encode())[start:]
 
-    return await stream(request, content_type(request), frames())
+    return await stream(request, content_type(request, is_raw=is_raw), frames())
 
 
 def frame(

@@ -96,7 +96,7 @@ def print_logs(daemon: Client, path: str, query: dict[str, str], style: LogStyle
     """
     names = _Names(daemon, style)
     timestamps = "timestamps" in query
-    with daemon.stream(path, {**query, "details": "1"}) as response:
+    with daemon.stream(path, {**query, "details": "1", "frames": "1"}) as response:
         for line in read_lines(response, timestamps=timestamps):
             prefix = f"{line.timestamp} " if line.timestamp else ""
             if not style.raw:

@@ -47,7 +47,7 @@ def failure_lines(
         name = f"{service.text('Spec.Name')}.{task.number('Slot') or task.text('NodeID')}"
         error = task.text("Status.Err") or task.text("Status.State")
         lines.append(f"  task {name} on {node.text('Description.Hostname')}: {error}")
-        query = {"stdout": "1", "stderr": "1", "tail": str(LOG_LINES_MAX)}
+        query = {"stdout": "1", "stderr": "1", "frames": "1", "tail": str(LOG_LINES_MAX)}
         path = f"/tasks/{segment(task.text('ID'))}/logs"
         with daemon.with_timeout(LOG_TIMEOUT_S).stream(path, query) as response:
             for _, data in islice(read_frames(response), LOG_LINES_MAX):

@@ -31,7 +31,7 @@ from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import json_response, query_flag, query_integer
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import stream
-from cluster.api.swarm.logs import FRAME_HEADER_BYTES, content_type, frame, read_options_untrusted
+from cluster.api.swarm.logs import read_options_untrusted, stream_logs
 from cluster.control.standalone import RemoveContainer
 from cluster.model.errors import (
     ConflictError,
@@ -86,9 +86,8 @@ async def logs(backend: LocalNode, request: web.Request) -> web.StreamResponse:
     options = read_options_untrusted(request.query)
     until = request.query.get("until", "")
     until_ns = None if until == "0" else read_time_ns_untrusted(until)  # Docker's default is "0"
-    timestamps, is_raw = query_flag(request, "timestamps"), task.spec.options.has_tty
 
-    async def frames() -> AsyncIterator[bytes]:
+    async def selected() -> AsyncIterator[TaskLogLine]:
         lines = local.runtime.logs(
             task.id, follow=options.follow, tail=options.tail, since_ns=options.since_ns
         )
@@ -96,11 +95,9 @@ async def logs(backend: LocalNode, request: web.Request) -> web.StreamResponse:
             if until_ns is not None and line.written_at_ns > until_ns:
                 return
             if options.has(line.stream):
-                shown = TaskLogLine(task.id, NodeId(""), line)
-                framed = frame(shown, ServiceId(""), timestamps=timestamps)
-                yield framed[FRAME_HEADER_BYTES:] if is_raw else framed
+                yield TaskLogLine(task.id, NodeId(""), line)
 
-    return await stream(request, content_type(request, is_raw=is_raw), frames())
+    return await stream_logs(request, selected(), ServiceId(""), has_tty=task.spec.options.has_tty)
 
 
 @routes.post("/containers/{id}/wait")

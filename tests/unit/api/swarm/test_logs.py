@@ -55,6 +55,21 @@ async def test_service_and_task_logs_are_streamed(api: Caller) -> None:
     assert data == b"\x02\0\0\0\0\0\0\x03oh\n"
 
 
+async def test_logs_of_a_terminal_have_frames_only_on_request(api: Caller) -> None:
+    template = {"ContainerSpec": {"Image": "host", "Args": ["sleep"], "TTY": True}}
+    await api.post("/services/create", service_spec(TaskTemplate=template), 201)
+    task = (await api.get("/tasks"))[0]["ID"]
+    for path in ("/services/web/logs", f"/tasks/{task}/logs"):
+        assert await read(api, path, stdout="1") == (
+            "application/vnd.docker.raw-stream",
+            b"hello\n",
+        )
+        assert (await read(api, path, stdout="1", frames="1"))[1] == b"\x01\0\0\0\0\0\0\x06hello\n"
+    async with api.client.get("/services/web/logs?stdout=1&follow=1") as response:
+        assert await response.content.readline() == b"hello\n"
+        await api.delete("/services/web")
+
+
 async def test_following_includes_tasks_that_start_later(
     api: Caller, backend: MemoryBackend
 ) -> None:
