@@ -98,7 +98,7 @@ def read_init(body: Json) -> InitRequest:
             "run `docker swarm ca --rotate`"
         )
     return InitRequest(
-        listen_address=request.text("ListenAddr") or "0.0.0.0:2377",
+        listen_address=_listen_address(request),
         advertise_address=request.text("AdvertiseAddr"),
         data_path_address=request.text("DataPathAddr"),
         data_path_port=data_path_port,
@@ -132,7 +132,7 @@ def read_join(body: Json, *, is_member: bool = False) -> JoinRequest:
     return JoinRequest(
         remote_addresses=remotes,
         token=token,
-        listen_address=request.text("ListenAddr") or "0.0.0.0:2377",
+        listen_address=_listen_address(request),
         advertise_address=request.text("AdvertiseAddr"),
         data_path_address=request.text("DataPathAddr"),
         availability=read_availability(request),
@@ -247,6 +247,12 @@ def read_availability(request: Fields) -> Availability:
         return Availability(text.lower() or "active")
     except ValueError:
         raise InvalidArgumentError(f"invalid Availability: {text!r}") from None
+
+
+def _listen_address(request: Fields) -> str:
+    if address := request.text("ListenAddr", InitRequest().listen_address):
+        return address
+    raise InvalidArgumentError('invalid ListenAddr "": expected an address such as 0.0.0.0:2377')
 
 
 def _data_path_port(request: Fields, name: str) -> int:

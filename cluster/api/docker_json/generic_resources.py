@@ -25,7 +25,7 @@ def read_generic_reservations(resources: Fields) -> Reservations:
         if item.has("NamedResourceSpec"):
             raise InvalidArgumentError(
                 f"invalid {item.path('NamedResourceSpec')}: a service can reserve only a number "
-                "of units, with DiscreteResourceSpec"
+                "of units, with DiscreteResourceSpec. To select a node, use a constraint"
             )
         discrete = item.fields("DiscreteResourceSpec")
         requested.append(GenericResource(discrete.text("Kind"), discrete.integer("Value")))

@@ -142,7 +142,7 @@ def _check_kind(request: Fields) -> None:
             "subnet on the overlay network itself"
         )
     if not request.flag("EnableIPv4", default=True):
-        raise InvalidArgumentError("IPv4 cannot be disabled on an overlay network")
+        raise InvalidArgumentError("IPv4 cannot be disabled in a Swarm scoped network")
 
 
 def _options(request: Fields) -> dict[str, str]:

@@ -379,8 +379,8 @@ def check_port_free(host: str, port: int, *, protocol: str, option: str = "") ->
         try:
             probe.bind((host, port))
         except OSError as error:
+            reason = str(error.strerror).lower()  # as in Docker, whose clients search for it
             raise ConflictError(
-                f"port {port}/{protocol} on {host} is unavailable ({error.strerror}): stop "
-                "the program "
+                f"port {port}/{protocol} on {host} is unavailable ({reason}): stop the program "
                 f"that uses it, or choose another port{option and f' with {option}'}"
             ) from error

@@ -72,6 +72,7 @@ async def test_init_accepts_docker_cli_request(outside: Caller, backend: MemoryB
         ({"Spec": {"CAConfig": {"NodeCertExpiry": 60_000_000_000}}}, 400, "1h0m0s"),
         ({"Spec": {"CAConfig": {"ExternalCAs": [{"URL": "https://x"}]}}}, 501, "ExternalCAs"),
         ({"Spec": {"Dispatcher": {"HeartbeatPeriod": 1}}}, 400, "heartbeat"),
+        ({"ListenAddr": ""}, 400, "invalid ListenAddr"),
         ({"ListenAddr": 5}, 400, "ListenAddr must be a string, not a number"),
     ],
 )

@@ -196,7 +196,7 @@ async def test_init_with_port_in_use_changes_nothing(tmp_path: Path, kind: str) 
         request = InitRequest(
             listen_address=f"127.0.0.1:{control}", advertise_address=f"127.0.0.1:{control}"
         )
-        with pytest.raises(ConflictError, match=f"port {taken}/.* is unavailable"):
+        with pytest.raises(ConflictError, match=f"port {taken}/.* is unavailable .address alr"):
             await node.swarm_init(request)
     check_unchanged(node, tmp_path)
 
