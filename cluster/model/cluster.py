@@ -178,6 +178,8 @@ class ClusterSpec:
     """Seconds from a DOWN node's first missed heartbeat until its tasks are replaced."""
     serves_ipv6: bool = False
     """Whether IPv6 clients reach published ports and HTTPS hostnames. New clusters enable it."""
+    forced_rotations: int = 0
+    """Docker's counter `ForceRotate`. A request that changes it rotates the root CA."""
 
 
 @dataclass(frozen=True, slots=True)

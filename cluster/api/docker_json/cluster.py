@@ -68,6 +68,7 @@ _SPEC_SETTINGS = {
     "node_certificate_validity_s": "--cert-expiry",
     "acme": "--acme-directory, --acme-mail, --acme-agree or --acme-ca",
     "renewal_grace_s": "Spec.CAConfig.RenewalGrace",
+    "forced_rotations": "Spec.CAConfig.ForceRotate",
     "tls_constraints": "Spec.TLSConstraints",
     "replacement_delay_s": "Spec.Orchestration.ReplacementDelay",
     "serves_ipv6": "--ipv6-clients or --no-ipv6-clients",
@@ -92,7 +93,8 @@ def read_init(body: Json) -> InitRequest:
             "different values for DataPathPort and EncryptedPathPort"
         )
     spec = read_cluster_spec(request.fields("Spec").raw(), ClusterSpec(serves_ipv6=True))
-    if read_ca_rotation(request.fields("Spec").raw()) is not None:
+    # A new cluster has a new root anyway, which is all that `ForceRotate` asks for.
+    if read_ca_rotation(request.fields("Spec").raw(), spec) is not None:
         raise UnimplementedError(
             "setting the root CA during init is not supported: initialize the cluster, then "
             "run `docker swarm ca --rotate`"
@@ -142,8 +144,8 @@ def read_join(body: Json, *, is_member: bool = False) -> JoinRequest:
 def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
     """Return `old` with the swarm settings from an init or update request applied.
 
-    Absent keys keep their current value, and so does a heartbeat period or certificate expiry of
-    zero.
+    Absent keys keep their current value, and so does a heartbeat period, certificate expiry or
+    `ForceRotate` of zero.
 
     Raises:
         InvalidArgumentError: If a setting is malformed or out of range.
@@ -187,6 +189,7 @@ def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
         heartbeat_period_s=heartbeat_s or old.heartbeat_period_s,
         node_certificate_validity_s=validity_s or old.node_certificate_validity_s,
         renewal_grace_s=ca.seconds("RenewalGrace", old.renewal_grace_s),
+        forced_rotations=ca.integer("ForceRotate") or old.forced_rotations,
         acme=_acme(spec.fields("ACME")) if spec.has("ACME") else old.acme,
         autolock=encryption.flag("AutoLockManagers") if encryption.raw() else old.autolock,
         docker=msgspec.json.encode({**_sent(old), **value, "CAConfig": {}}).decode(),
@@ -202,7 +205,7 @@ class CaRotationRequest:
     key: bytes = field(repr=False)
 
 
-def read_ca_rotation(body: Json) -> CaRotationRequest | None:
+def read_ca_rotation(body: Json, old: ClusterSpec) -> CaRotationRequest | None:
     """Return the root CA rotation that a swarm update requests, or None if it requests none.
 
     Raises:
@@ -214,7 +217,7 @@ def read_ca_rotation(body: Json) -> CaRotationRequest | None:
         raise InvalidArgumentError(
             f"{_INVALID}the root certificate and its key must be provided together"
         )
-    if not certificate and not ca.integer("ForceRotate", 0):
+    if not certificate and ca.integer("ForceRotate") in (0, old.forced_rotations):
         return None
     return CaRotationRequest(certificate.encode(), key.encode())
 
@@ -316,6 +319,7 @@ def cluster_spec_view(spec: ClusterSpec) -> Json:
         "CAConfig": {
             "NodeCertExpiry": nanoseconds(spec.node_certificate_validity_s),
             "RenewalGrace": nanoseconds(spec.renewal_grace_s),
+            **_non_zero({"ForceRotate": spec.forced_rotations}),
         },
         "ACME": {
             "Directory": spec.acme.directory,

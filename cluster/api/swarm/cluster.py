@@ -163,7 +163,7 @@ async def update(backend: StoreAndMembership, request: web.Request) -> web.Respo
     if query_flag(request, "rotateManagerToken"):
         tokens = JoinTokens(tokens.worker, backend.new_join_token(cluster))
     next_ca = cluster.next_ca
-    if (parsed := read_ca_rotation(body)) is not None:
+    if (parsed := read_ca_rotation(body, cluster.spec)) is not None:
         if next_ca is not None:
             raise FailedPreconditionError(
                 "a root CA rotation is already in progress. If a node that is down is "

@@ -479,7 +479,8 @@ def ca(*, rotate: bool, ca_cert: TextIO | None, ca_key: TextIO | None, detach: b
             "SigningCACert": ca_cert.read() if ca_cert else "",
             "SigningCAKey": ca_key.read() if ca_key else "",
         }
-        request_fields = own if any(own.values()) else {"ForceRotate": 1}
+        count = cluster.number("Spec.CAConfig.ForceRotate")
+        request_fields = own if any(own.values()) else {"ForceRotate": count + 1}
         spec = cluster.fields("Spec")
         spec["CAConfig"] = {**JsonObject(spec).fields("CAConfig"), **request_fields}
         daemon.post("/swarm/update", {"version": _version(cluster)}, spec)

@@ -272,3 +272,13 @@ async def test_forced_init_creates_a_cluster_on_a_node_without_one(
     await outside.post("/swarm/init", {"ForceNewCluster": True, "DataPathPort": 4790})
     assert not swarm_init.call_args.args[0].is_forced
     assert (await outside.get("/swarm"))["DataPathPort"] == 4790
+
+
+async def test_force_rotate_is_a_counter_that_init_accepts(outside: Caller) -> None:
+    await outside.post("/swarm/init", {"Spec": {"CAConfig": {"ForceRotate": 6}}})
+    for count, is_rotating in ((6, False), (0, False), (7, True)):
+        swarm = await outside.get("/swarm")
+        assert swarm["Spec"]["CAConfig"]["ForceRotate"] == 6
+        version = str(swarm["Version"]["Index"])
+        await outside.post("/swarm/update", {"CAConfig": {"ForceRotate": count}}, version=version)
+        assert (await outside.get("/swarm"))["RootRotationInProgress"] is is_rotating
