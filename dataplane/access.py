@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
-from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 
 IpNetwork = IPv4Network | IPv6Network
 IPV4, IPV6 = 4, 6
@@ -41,6 +41,24 @@ class Access:
     def admits_family(self, version: int) -> bool:
         """Return whether any client can connect with this IP version."""
         return all(not it or of_family(it, version) for it in (self.addresses, self.sources))
+
+    def overlaps(self, bound: IPv4Address | IPv6Address) -> bool:
+        """Return whether the port shares an address with a socket that is bound to `bound`."""
+        if not self.addresses or bound == IPv6Address(0):  # such a socket usually accepts IPv4 too
+            return True
+        if bound.is_unspecified:
+            return bool(of_family(self.addresses, IPV4))
+        return contains(self.addresses, str(bound))
+
+    def conflicts(self, bound: IPv4Address | IPv6Address, *, is_rootless: bool) -> bool:
+        """Return whether a socket that is bound to `bound` costs the port any of its clients.
+
+        One on an IPv4 loopback address does not, unless the port was published for loopback. The
+        proxy, which serves IPv6 and rootless nodes, cannot bind the other addresses beside it.
+        """
+        is_aside = bound.is_loopback and bound.version == IPV4 and not is_rootless
+        is_wanted = any(network.is_loopback for network in networks(self.addresses))
+        return self.overlaps(bound) and (is_wanted or not is_aside)
 
     def covers(self, other: Access) -> bool:
         """Return whether every connection that `other` admits is also admitted here."""

@@ -512,10 +512,12 @@ def _served(services: Sequence[VirtualService]) -> frozenset[Address]:
     return frozenset(service.vip for service in services if service.backends)
 
 
-def _served_ports(ports: Sequence[PublishedPort]) -> set[tuple[int, tuple[str, ...]]]:
-    """Return the UDP ports that have backends, each with the addresses at which it is served."""
+def _served_ports(ports: Sequence[PublishedPort]) -> set[tuple[int, object]]:
+    """Return the UDP ports that have backends, each with what selects its addresses."""
     return {
-        (p.port, p.access.addresses) for p in ports if p.protocol is Protocol.UDP and p.backends
+        (p.port, (p.access.addresses, p.reserved))
+        for p in ports
+        if p.protocol is Protocol.UDP and p.backends
     }
 
 

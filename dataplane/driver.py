@@ -9,7 +9,6 @@ from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Annotated, Protocol, TypeVar
 
-from dataplane.access import IPV4, Access, contains, of_family
 from dataplane.addressing import Address
 from dataplane.guests import GuestStatus, GuestTarget
 from dataplane.plan import NodePlan
@@ -31,18 +30,11 @@ class Listener:
         """The protocol, the port and the socket's IP version."""
         return self.protocol, self.port, self.address.version
 
-    def overlaps(self, access: Access) -> bool:
-        """Return whether a port with these restrictions shares an address with the socket."""
-        address = self.address
-        if isinstance(address, IPv6Address):
-            if address.is_unspecified:
-                return True  # such a socket usually accepts IPv4 too
-            address = address.ipv4_mapped or address
-        if not access.addresses:
-            return True
-        if address.is_unspecified:
-            return bool(of_family(access.addresses, IPV4))
-        return contains(access.addresses, str(address))
+    @property
+    def bound(self) -> Address:
+        """The bound address, in IPv4 form if it is an IPv4-mapped one."""
+        mapped = self.address.ipv4_mapped if isinstance(self.address, IPv6Address) else None
+        return self.address if mapped is None else mapped
 
 
 class DriverError(Exception):

@@ -307,6 +307,8 @@ class PublishedPort:
     """The node's addresses at which the port is served, and the clients that may connect."""
     is_dual_stack: bool = False
     """Whether every replica listens on IPv6, so that IPv6 clients are forwarded by DNAT as well."""
+    reserved: tuple[str, ...] = ()
+    """The node's addresses at which the port is left to programs of the host, in sorted order."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.generic_resources import check_resources
 from cluster.model.health import FAULTS_MAX, Fault, bounded_faults
 from cluster.model.ids import ID_LENGTH, FileId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.node import Condition, NodeDescription, sanitized_description
+from cluster.model.node import Condition, ListeningPort, NodeDescription, sanitized_description
 from cluster.model.protocol_level import LEVEL_MAX
 from cluster.model.task import STATUS_TEXT_LENGTH_MAX, TaskState, TaskStatus, sanitized_status
 from gossip.messages import PUBLIC_KEY_BYTES
@@ -341,13 +341,8 @@ def _check_description(description: NodeDescription) -> None:
         raise MalformedMessageError(
             "invalid node description: too many networks, addresses or listening ports"
         )
-    if any(len(listening.program) > NAME_LENGTH_MAX for listening in description.listening):
-        raise MalformedMessageError(
-            "invalid node description: the name of a program that listens on the host is too long"
-        )
-    ports = description.listening
-    if not all(p.protocol in ("tcp", "udp") and 0 <= p.port <= PORT_MAX for p in ports):
-        raise MalformedMessageError("invalid listening port: expected a TCP or UDP port")
+    for listening in description.listening:
+        _check_listening(listening)
     if not 0 <= description.nano_cpus < 2**60 or not 0 <= description.memory_bytes < 2**60:
         raise MalformedMessageError("invalid node description: CPU or memory is out of range")
     if len(description.tunnel_key) not in (0, TUNNEL_KEY_BYTES):
@@ -361,6 +356,19 @@ def _check_description(description: NodeDescription) -> None:
         raise MalformedMessageError(
             f"invalid gossip key length: {len(description.gossip_key)} bytes"
         )
+
+
+def _check_listening(listening: ListeningPort) -> None:
+    if len(listening.program) > NAME_LENGTH_MAX:
+        raise MalformedMessageError(
+            "invalid node description: the name of a program that listens on the host is too long"
+        )
+    if listening.protocol not in ("tcp", "udp", "sctp") or not 0 <= listening.port <= PORT_MAX:
+        raise MalformedMessageError("invalid listening port: expected a TCP, UDP or SCTP port")
+    try:
+        ip_address(listening.address.replace("%", "/"))  # a zone could contain any text
+    except ValueError:
+        raise MalformedMessageError("invalid listening port: expected an IP address") from None
 
 
 def _open(data: bytes, bytes_max: int, kinds: int) -> tuple[int, msgspec.Raw]:

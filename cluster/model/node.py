@@ -13,10 +13,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from ipaddress import ip_address
 
 from cluster.model.generic_resources import GenericResource
 from cluster.model.health import Fault, bounded_faults
 from cluster.model.ids import Meta, NodeId
+from cluster.model.service import PortSpec
 from cluster.model.text import printable
 
 GOSSIP_PORT = 7946
@@ -222,6 +224,8 @@ class ListeningPort:
     port: int
     program: str = ""
     """Name of the listening program, or empty if it is unknown."""
+    address: str = "::"
+    """The IP address that the program has bound, which may be the unspecified one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,6 +282,21 @@ class NodeDescription:
     """The level of the node's release (see `cluster.model.protocol_level`)."""
     faults: tuple[Fault, ...] = ()
     """The faults that the node observes. Heartbeats update them between registrations."""
+
+
+def port_conflicts(description: NodeDescription, port: PortSpec) -> list[str]:
+    """Describe each host program that costs a port clients, in the form ` at 10.0.0.5 (nginx)`.
+
+    The address is omitted if the program has all addresses, and so is an unknown name.
+    """
+    is_rootless = Feature.CLEAR_NETWORKS not in description.features
+    found = {
+        ("" if bound.is_unspecified else f" at {bound}") + (it.program and f" ({it.program})")
+        for it in description.listening
+        if (it.protocol, it.port) == (port.protocol, port.published_port)
+        and port.access.conflicts(bound := ip_address(it.address), is_rootless=is_rootless)
+    }
+    return sorted(found)
 
 
 def sanitized_description(description: NodeDescription) -> NodeDescription:

@@ -68,7 +68,7 @@ def has_sctp() -> bool:
 
 def listening_programs(
     ignored: Sockets = (), is_wanted: Callable[[Listener], bool] = bool
-) -> dict[tuple[str, int], str]:
+) -> dict[Listener, str]:
     """Return the name of the program that listens on each of the node's ports.
 
     The current process's ports are omitted. If the sockets have changed
@@ -79,14 +79,14 @@ def listening_programs(
         is_wanted: Selects among the remaining sockets.
 
     Returns:
-        Program names by (protocol, port). A name is empty if the socket belongs to the kernel (as
-        for a tunnel) or to a process that the caller may not inspect.
+        Program names by socket. A name is empty if the socket belongs to the kernel (as for a
+        tunnel) or to a process that the caller may not inspect.
 
     Raises:
         OSError: If the kernel lacks the tcp_diag or udp_diag module.
     """
     found = own_listeners(ignored=ignored)
-    ports = {(it.protocol, it.port): inode for it, inode in found.items() if is_wanted(it)}
+    ports = {it: inode for it, inode in found.items() if is_wanted(it)}
     programs = _programs(frozenset(ports.values()))
     own = str(os.getpid())
     return {

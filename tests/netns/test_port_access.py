@@ -180,6 +180,27 @@ async def test_host_program_keeps_the_port_at_other_addresses(
             pass
 
 
+@pytest.mark.parametrize("backends", [(WEB,), ()], ids=["served", "no backends"])
+async def test_host_program_keeps_only_its_own_address(
+    three: Lab, backends: tuple[Replica, ...]
+) -> None:
+    world, node = replace(WORLD, backends=backends), three.nodes[1]
+    await three.apply(world)
+    await three.serve(WEB)
+    plan, stub = world.plan(1), "127.0.0.53"
+    await node.apply(replace(plan, ports=tuple(replace(p, reserved=(stub,)) for p in plan.ports)))
+    listen = partial(socket.create_server, (stub, PUBLISHED))
+    with netns.run_in_namespace(node.namespace, listen) as program:
+        program.settimeout(5)
+        async with connection(node.namespace, IPv4Address(stub), PUBLISHED):
+            program.accept()[0].close()
+        for place, address in ((three.client, underlay(1)), (node.namespace, LOOPBACK)):
+            assert await is_answered(place, address, is_expected=bool(backends)) == {bool(backends)}
+        program.settimeout(0)
+        with pytest.raises(BlockingIOError):
+            program.accept()
+
+
 async def test_large_port_range_is_restricted_and_flushed_in_one_scan(three: Lab) -> None:
     """A scan of the conntrack table takes about 10 ms, during which no task can start."""
     numbers = range(PUBLISHED, PUBLISHED + 2 * SCANS_MAX)

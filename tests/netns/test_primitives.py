@@ -281,7 +281,7 @@ def test_listening_programs_names_other_processes() -> None:
     ):
         assert other.stdout is not None
         port = int(other.stdout.readline())
-        found = listening_programs()
+        found = {(it.protocol, it.port): name for it, name in listening_programs().items()}
         other.communicate("\n")
         assert found["tcp", port].startswith("python3")
         assert ("tcp", own.getsockname()[1]) not in found

@@ -234,7 +234,9 @@ def _plain_port(port: PublishedPort, version: int) -> ProxyPort:
             address = str(only.network_address)
         case _:
             address = wildcard(number)
-    return ProxyPort(number, (route,), address=address, is_listening=access.admits_family(version))
+    # The proxy could take the port of a host program while that restarts.
+    is_listening = access.admits_family(version) and not of_family(port.reserved, version)
+    return ProxyPort(number, (route,), address=address, is_listening=is_listening)
 
 
 def _backends(port: PublishedPort) -> tuple[ProxyBackend, ...]:

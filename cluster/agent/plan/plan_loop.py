@@ -383,10 +383,11 @@ class PlanLoop:
         """Return an error if one of a task's host-mode ports is in use, or an empty string."""
         if task.guest is not None and task.guest.has_reserved_ports:
             return ""
+        is_rootless = not self._driver.has_reachable_ports
         for port in task.host_ports or ():
             if any(
                 (it.protocol, it.port) == (port.protocol, port.published_port)
-                and it.overlaps(port.access)
+                and port.access.conflicts(it.bound, is_rootless=is_rootless)
                 for it in self._taken.ports
             ):
                 return f"port {port.published_port}/{port.protocol} is already in use"

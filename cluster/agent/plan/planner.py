@@ -77,6 +77,9 @@ from dataplane.plan import (
 )
 from dataplane.policy import Callers, Policy, SourceCheck
 
+RESERVED_MAX = 64
+"""Host programs that listen on a port at more addresses than this get it at all addresses."""
+
 
 @dataclass(frozen=True, slots=True)
 class PlanInputs:
@@ -118,7 +121,7 @@ class PlanResult:
     conflicts: int = 0
     """The number of addresses, names, VIPs and ports that several records claim."""
     yielded: frozenset[tuple[str, int]] = frozenset()
-    """The published ports that this node does not serve, because host programs use them."""
+    """The published ports that this node serves in part or not at all, because of host programs."""
     https_routes: HttpsRoutes = HttpsRoutes()
     """The desired configuration of the HTTPS proxy."""
     known: frozenset[tuple[str, TaskId]] = frozenset()
@@ -185,13 +188,13 @@ def _plan(memo: Memo, view: PlanInputs) -> PlanResult | None:
     sandboxes = memo.call("", _sandboxes, memo, own, nodes, checks, policies)
     networks = tuple(_networks(memo, view, nodes, sandboxes, scopes))
     ports = _ports(memo, own, nodes, ingress)
-    yielded = _yielded(ports, view.taken)
+    shared, yielded = _shared_with_host(ports, view.taken, is_rootless=not view.has_reachable_ports)
     made = NodePlan(
         underlay=replace(nodes.underlay, pool6=pool6(info, networks)),
         peers=nodes.peers,
         networks=networks,
         sandboxes=sandboxes,
-        ports=tuple([port for key, port in ports.items() if key not in yielded]),
+        ports=tuple(shared.values()),
         encryption=nodes.encryption,
         proxy_ports=proxy_ports(info),
         tls_nodes=tls_nodes(info, view.unsettled),
@@ -256,13 +259,24 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
     )
 
 
-def _yielded(ports: Mapping[Port, PublishedPort], taken: Iterable[Listener]) -> frozenset[Port]:
-    return frozenset(
-        key
-        for listener in taken
-        if (key := (listener.protocol, listener.port)) in ports
-        and listener.overlaps(ports[key].access)
-    )
+def _shared_with_host(
+    ports: Mapping[Port, PublishedPort], taken: Iterable[Listener], *, is_rootless: bool
+) -> tuple[dict[Port, PublishedPort], frozenset[Port]]:
+    """Return the ports without the addresses of host programs, and those that lose clients."""
+    held = defaultdict[Port, set[Address]](set)
+    for it in taken:
+        if (key := (it.protocol, it.port)) in ports and ports[key].access.overlaps(it.bound):
+            held[key].add(it.bound)
+    shared, yielded = dict(ports), set[Port]()
+    for key, bound in held.items():
+        if is_rootless or len(bound) > RESERVED_MAX or any(it.is_unspecified for it in bound):
+            del shared[key]
+        else:
+            shared[key] = replace(ports[key], reserved=tuple(sorted(map(str, bound))))
+        conflicts = (ports[key].access.conflicts(it, is_rootless=is_rootless) for it in bound)
+        if key not in shared or any(conflicts):
+            yielded.add(key)
+    return shared, frozenset(yielded)
 
 
 def _avoided_addresses(scopes: Iterable[Scope]) -> frozenset[Address]:

@@ -15,6 +15,7 @@ from cluster.api.docker_json.service_view import (
     with_prefix,
 )
 from cluster.model.ids import NetworkId, ServiceId
+from cluster.model.node import port_conflicts
 from cluster.model.service import PublishMode, TaskSpec
 from cluster.model.task import (
     Attachment,
@@ -111,13 +112,12 @@ def _taken_ports(task: Task, snapshot: Snapshot) -> str:
     node = None if task.node is None else snapshot.nodes.get(task.node)
     if service is None or node is None or task.status.state is not TaskState.RUNNING:
         return ""
-    published = {
-        (port.protocol, port.published_port)
+    names = ", ".join(
+        f"{port.published_port}/{port.protocol}{conflict}"
         for port in (service.endpoint.ports if service.endpoint else ())
         if port.mode is PublishMode.INGRESS
-    }
-    found = [p for p in node.description.listening if (p.protocol, p.port) in published]
-    names = ", ".join(f"{p.port}/{p.protocol}{p.program and f' ({p.program})'}" for p in found)
+        for conflict in port_conflicts(node.description, port)
+    )
     return names and f"port already in use on this node: {printable(names)}"
 
 

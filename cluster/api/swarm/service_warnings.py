@@ -29,7 +29,7 @@ from cluster.model.labels import (
     SOCKETCALL_LABEL,
     STOP_DELAY_LABEL,
 )
-from cluster.model.node import Feature, Node, NodeState, node_name
+from cluster.model.node import Feature, Node, NodeState, node_name, port_conflicts
 from cluster.model.service import EndpointMode, PublishMode, Resources, ServiceSpec, TaskSpec
 from cluster.runtime.capabilities import (
     ALL,
@@ -121,17 +121,15 @@ def _taken_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
         if port.mode is not PublishMode.INGRESS or is_proxy_port:  # the proxy releases port 80
             continue
         conflicts = [
-            f"{node_name(node)}{taken.program and f' ({taken.program})'}"
+            f"{node_name(node)}{conflict}"
             for node in snapshot.nodes.values()
-            for taken in node.description.listening
-            if (taken.protocol, taken.port) == (port.protocol, port.published_port)
+            for conflict in port_conflicts(node.description, port)
         ]
         if conflicts:
             text = (
                 f"port {port.published_port}/{port.protocol} is in use on {abbreviated(conflicts)}"
             )
-            where = " at its addresses" if port.access.addresses else ""
-            found.append(f"{text}: those nodes will not serve the port until it is free{where}")
+            found.append(f"{text}: the port will not be served there until it is free")
     return found
 
 

@@ -75,7 +75,7 @@ def check_before_joining(hostname: str, config: NodeConfig) -> list[Finding]:
 
 def _check_ports(hostname: str, ignored: Container[tuple[str, int]]) -> list[Finding]:
     try:
-        ports = listening_programs()
+        ports = {(it.protocol, it.port): name for it, name in listening_programs().items()}
     except OSError as error:
         text = f"failed to list listening ports: {error}"
         return [Finding(hostname, "ports", Severity.WARNING, text)]

@@ -102,8 +102,8 @@ def listening_ports(run_root: Path) -> tuple[ListeningPort, ...]:
         )
     except OSError:
         return ()
-    lowest = sorted(found.items(), key=lambda item: item[0][1])[:MACHINE_FACTS_MAX]
-    return tuple(ListeningPort(protocol, port, program) for (protocol, port), program in lowest)
+    lowest = sorted(found.items(), key=lambda item: item[0].port)[:MACHINE_FACTS_MAX]
+    return tuple(ListeningPort(it.protocol, it.port, name, str(it.bound)) for it, name in lowest)
 
 
 def _operating_system() -> str:

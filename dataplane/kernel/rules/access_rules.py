@@ -29,13 +29,13 @@ def blocks() -> list[str]:
     ]
 
 
-def guard(access: Access, family: Family) -> tuple[str, ...]:
+def guard(access: Access, family: Family, reserved: tuple[str, ...] = ()) -> tuple[str, ...]:
     """Return the rules that keep a connection from a port's DNAT rules unless it is admitted.
 
-    At the node's other addresses, the port is left to the programs of the host. Connections from
-    other sources are counted and dropped.
+    At the node's other addresses and at the `reserved` ones, the port is left to the programs of
+    the host. Connections from other sources are counted and dropped.
     """
-    rules: list[str] = []
+    rules = [f"{family.ip} daddr {it} accept" for it in family.select(networks(reserved))]
     for field, cidrs, verdict in (
         ("daddr", access.addresses, "accept"),
         ("saddr", access.sources, f"goto {DENIED}"),

@@ -198,7 +198,7 @@ def _target(port: PublishedPort, kernel: KernelFeatures, family: Family) -> nft.
     if family.is_ipv6 and not port.is_dual_stack:
         return None
     # Refusing would affect all addresses, also those at which the host's programs listen.
-    if port.access.addresses and not port.backends:
+    if (port.access.addresses or port.reserved) and not port.backends:
         return None
     limits = {Protocol.TCP: f"ct timeout set {_TIMEOUT} "} if kernel.has_timeouts else {}
     return nft.Target(
@@ -211,7 +211,7 @@ def _target(port: PublishedPort, kernel: KernelFeatures, family: Family) -> nft.
         buckets=bucket_table(tuple(b.address for b in port.backends))
         if port.balancing.is_sticky and kernel.has_hash and len(port.backends) > 1
         else (),
-        guard=access_rules.guard(port.access, family),
+        guard=access_rules.guard(port.access, family, port.reserved),
     )
 
 

@@ -8,7 +8,7 @@ from ipaddress import ip_address
 import pytest
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
-from cluster.agent.plan.planner import PlanInputs, PlanResult, plan
+from cluster.agent.plan.planner import RESERVED_MAX, PlanInputs, PlanResult, plan
 from cluster.allocation.build import build_records
 from cluster.allocation.records import (
     BODY_BYTES_MAX,
@@ -97,7 +97,12 @@ def test_largest_restriction_fits_a_record_with_the_longest_names() -> None:
 @pytest.mark.parametrize(
     ("access", "address", "is_yielded"),
     [
-        (OPEN, "127.0.0.53", True),
+        (OPEN, "127.0.0.53", False),
+        (OPEN, "::ffff:127.0.0.53", False),
+        (OPEN, "::1", True),
+        (OPEN, "10.0.0.5", True),
+        (Access(addresses=("0.0.0.0/0",)), "127.0.0.53", False),
+        (Access(addresses=("127.0.0.1/32",)), "127.0.0.1", True),
         (BOUND, "127.0.0.53", False),
         (BOUND, "::1", False),
         (BOUND, "10.0.0.5", True),
@@ -112,6 +117,23 @@ def test_port_is_yielded_only_to_a_program_that_shares_an_address(
 ) -> None:
     taken = {Listener("tcp", 8080, ip_address(address))}
     assert bool(planned(replace(seen(announced(B, access, 1)), taken=taken)).yielded) is is_yielded
+
+
+def test_port_is_served_beside_the_addresses_of_host_programs() -> None:
+    def beside(*addresses: str, is_rootless: bool = False) -> PlanResult:
+        taken = {Listener("tcp", 8080, ip_address(it)) for it in addresses}
+        view = seen(announced(B, OPEN, 1))
+        view = replace(view, info=replace(view.info, serves_ipv6=True))
+        return planned(replace(view, taken=taken, has_reachable_ports=not is_rootless))
+
+    made = beside("127.0.0.54", "::ffff:127.0.0.53")
+    assert [it.reserved for it in made.plan.ports] == [("127.0.0.53", "127.0.0.54")]
+    assert [it.is_listening for it in made.https_routes.ports] == [True]
+    assert [it.is_listening for it in beside("::1").https_routes.ports] == [False]
+    many = (f"127.0.1.{it}" for it in range(RESERVED_MAX + 1))
+    for made in (beside("127.0.0.1", "::"), beside("127.0.0.1", is_rootless=True), beside(*many)):
+        assert not made.plan.ports
+        assert made.yielded == {("tcp", 8080)}
 
 
 @pytest.mark.parametrize(

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from cluster.api.docker_json.task import task_view
 from cluster.api.swarm.service_warnings import capability_warnings
+from cluster.dispatch.messages import MalformedMessageError, Registration, validated_registration
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.node import ListeningPort, Role
+from cluster.model.node import Feature, ListeningPort, NodeDescription, Role, port_conflicts
 from cluster.model.service import Endpoint, PortSpec, Service, ServiceSpec, TaskSpec
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
+from dataplane.access import Access
 from tests.fakes.backend import MemoryBackend, make_node
 
 SSH = ListeningPort("tcp", 22, "sshd")
@@ -43,3 +47,33 @@ def test_task_error_reports_port_conflict() -> None:
     status = task_view(task, snapshot)["Status"]
     assert isinstance(status, dict)
     assert status["Err"] == "port already in use on this node: 22/tcp (sshd)"
+
+
+@pytest.mark.parametrize(
+    ("bound", "published", "expected"),
+    [
+        (("127.0.0.53", "127.0.0.54"), (), []),
+        (("127.0.0.53",), ("10.0.0.5/32",), []),
+        (("10.0.0.6",), ("10.0.0.5/32",), []),
+        (("127.0.0.53",), ("127.0.0.0/8",), [" at 127.0.0.53 (dns)"]),
+        (("127.0.0.1", "10.0.0.6"), (), [" at 10.0.0.6 (dns)"]),
+        (("0.0.0.0", "::"), ("10.0.0.5/32",), [" (dns)"]),
+    ],
+)
+def test_only_listeners_that_cost_clients_are_reported(
+    bound: tuple[str, ...], published: tuple[str, ...], expected: list[str]
+) -> None:
+    listening = tuple(ListeningPort("udp", 53, "dns", it) for it in bound)
+    node = NodeDescription("w1", listening=listening, features=frozenset(Feature))
+    assert port_conflicts(node, PortSpec("udp", 53, 53, access=Access(published))) == expected
+
+
+def test_node_registers_with_an_sctp_listener_but_not_with_an_invalid_address() -> None:
+    def check(listening: ListeningPort) -> None:
+        description = NodeDescription("w1", listening=(listening,))
+        validated_registration(Registration(description, "10.0.0.5"))
+
+    check(ListeningPort("sctp", 21064, "dlm", "10.0.0.5"))
+    for address in ("", "host", "fe80::1%\x1b"):
+        with pytest.raises(MalformedMessageError, match="expected an IP address"):
+            check(ListeningPort("tcp", 22, "sshd", address))
