@@ -181,6 +181,16 @@ def run_in_namespace(path: Path | None, function: Callable[[], T]) -> T:
     return run_in_thread(entered)
 
 
+def run_in_new_namespace(function: Callable[[], T]) -> T:
+    """Like `run_in_namespace`, for a new network namespace that ends with the call."""
+
+    def entered() -> T:
+        _check(_libc().unshare(CLONE_NEWNET), "unshare", Path(_OWN))
+        return function()
+
+    return run_in_thread(entered)
+
+
 def run_in_each(
     paths: Iterable[Path], function: Callable[[Path], None], threads_max: int
 ) -> dict[Path, Exception]:

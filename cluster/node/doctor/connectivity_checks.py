@@ -23,6 +23,7 @@ from cluster.model.errors import ClusterError
 from cluster.model.host_port import split_host_port
 from cluster.model.ids import NodeId
 from cluster.model.node import Finding, Severity
+from cluster.node.doctor.firewall_checks import check_firewall
 from cluster.node.member.agent import Agent
 from cluster.node.member.cluster_member import ClusterMember
 from dataplane.driver import PathMtus
@@ -80,6 +81,8 @@ async def check_cluster(
         run_in_namespace, namespace, lambda: tailscale.find_conflicts(pool)
     )
     found += [Finding(hostname, "firewall", Severity.ERROR, text) for text in blocked]
+    if namespace is None and (plan := agent.tasks.network.plan) is not None:
+        found += await asyncio.to_thread(check_firewall, hostname, plan, agent.info, device)
     await agent.driver.probe_tunnels()
     async with TaskGroup() as group:
         clocks = group.create_task(_check_managers(agent, others, now))

@@ -128,7 +128,8 @@ def _describe_iptables(command: str, chains: Collection[str]) -> str:
 def _finding(owner: str, remedy: str) -> str:
     return (
         f"{owner} drops forwarded packets, so published ports and outbound connections from "
-        f"tasks may fail. As root: {remedy}"
+        "tasks may fail. This command opens all published ports, whatever the firewall's input "
+        f"rules say; the label hivewire.port.PORT.from restricts one. As root: {remedy}"
     )
 
 

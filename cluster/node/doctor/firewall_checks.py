@@ -1,0 +1,81 @@
+"""Compares what the host's firewall denies with what clients can reach.
+
+The kernel forwards most clients of published ports, so the firewall's input rules never see them.
+Those rules do apply to the clients that the proxy serves. Either can surprise an operator.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Container, Iterator, Mapping
+from contextlib import suppress
+from ipaddress import ip_address
+
+from cluster.model.assignment import ClusterInfo
+from cluster.model.https import PORT, REDIRECT_PORT
+from cluster.model.node import Finding, Severity
+from cluster.node.member.addresses import device_of
+from dataplane.access import IPV4
+from dataplane.addressing import Address
+from dataplane.kernel.host.input_rules import CLIENTS, Probe, find_denied
+from dataplane.kernel.host.uplink import node_addresses
+from dataplane.plan import NodePlan, Protocol
+
+PORTS_SHOWN_MAX = 20
+
+
+def check_firewall(hostname: str, plan: NodePlan, info: ClusterInfo, device: str) -> list[Finding]:
+    """Return findings on the ports of a node that runs as root. This blocks.
+
+    Clients are assumed to arrive at the interface of the default route, or else at `device`.
+    """
+    interfaces = node_addresses()
+    with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as route:
+        route.connect((str(CLIENTS[IPV4]), PORT))  # sends nothing
+        device = device_of(route.getsockname()[0], interfaces) or device
+    addresses = {it.version: it for it in map(ip_address, reversed(interfaces.get(device, ())))}
+    probes = {
+        probe: is_forwarded
+        for address in addresses.values()
+        if address.version == IPV4 or info.serves_ipv6
+        for probe, is_forwarded in served_ports(plan, info, address)
+    }
+    try:
+        denied = find_denied(probes, device, interfaces)
+    except OSError as error:
+        text = f"unknown whether its input rules deny published ports: {error}"
+        return [Finding(hostname, "firewall", Severity.OK, text)]
+    return [Finding(hostname, "firewall", Severity.WARNING, it) for it in surprises(probes, denied)]
+
+
+def served_ports(
+    plan: NodePlan, info: ClusterInfo, address: Address
+) -> Iterator[tuple[Probe, bool]]:
+    """Yield each port that any client may use at `address`, with whether DNAT serves it (pure)."""
+    for number in (PORT, REDIRECT_PORT) if any(not it.sources for it in info.https) else ():
+        yield (address, "tcp", number), False
+    for port in plan.ports:
+        is_open = port.access.admits(str(CLIENTS[address.version]), str(address))
+        if is_open and port.protocol is not Protocol.SCTP and str(address) not in port.reserved:
+            yield (address, port.protocol, port.port), address.version == IPV4 or port.is_dual_stack
+
+
+def surprises(probes: Mapping[Probe, bool], denied: Container[Probe]) -> Iterator[str]:
+    """Yield a message for each family's denied ports that are open, and one for the others."""
+    groups: dict[tuple[int, bool], list[str]] = {}
+    for (address, protocol, number), is_forwarded in probes.items():
+        if (address, protocol, number) in denied:
+            groups.setdefault((address.version, is_forwarded), []).append(f"{number}/{protocol}")
+    for (version, is_forwarded), ports in sorted(groups.items()):
+        names = ", ".join(ports[:PORTS_SHOWN_MAX]) + (", ..." if ports[PORTS_SHOWN_MAX:] else "")
+        if is_forwarded:
+            yield (
+                f"the firewall denies {names}, but IPv{version} clients bypass its input rules. "
+                "To close a port, set the service label hivewire.port.PORT.from. If it is meant to "
+                f"be public, allow it, as with `ufw allow {ports[0]}`"
+            )
+        else:
+            yield (
+                f"the firewall blocks IPv{version} clients of {names}: allow each port, as with "
+                f"`ufw allow {ports[0]}`"
+            )

@@ -1,0 +1,143 @@
+"""Finds the ports that the input rules of the host's firewall deny to an unknown client.
+
+The kernel is the only complete interpreter of those rules. They are therefore copied into a
+temporary network namespace, in which a TUN device stands in for the host's interface and receives
+the first packet of a connection to each port. The host's own namespace is only read.
+
+Source: iptables-save(8), nft(8); RFC 791, RFC 8200, RFC 9293 and RFC 768 for the headers.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import socket
+import struct
+import subprocess
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import ExitStack
+from ipaddress import ip_address, ip_network
+
+from dataplane.access import IPV4, IPV6
+from dataplane.addressing import Address
+from dataplane.kernel import netns, tuntap
+from dataplane.kernel.names import TABLE
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
+from dataplane.kernel.rules.nftables import CommandNft, NftError, find_nft, shortened
+
+Probe = tuple[Address, str, int]
+"""One of the host's addresses, `tcp` or `udp`, and a port number."""
+CLIENTS: Mapping[int, Address] = {
+    IPV4: ip_address("203.0.113.9"),
+    IPV6: ip_address("2001:db8:f::9"),
+}
+"""The source of the probes, by IP version. These addresses are reserved for documentation."""
+COMMAND_TIMEOUT_S = 5.0
+_PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
+_IPTABLES = ("iptables-nft", "ip6tables-nft", "iptables-legacy", "ip6tables-legacy")
+_NFPROTO_INET = 1
+_RECORDERS = "".join(
+    f"table inet {TABLE} {{\n"
+    f"set {name} {{ type nf_proto . inet_proto . inet_service; flags dynamic; }}\n"
+    f"chain {name} {{ type filter hook input priority {priority};\n"
+    f"add @{name} {{ meta nfproto . meta l4proto . th dport }}\n}}\n}}\n"
+    for name, priority in (("entered", -1_000_000), ("passed", 1_000_000))
+)
+"""Chains before and after all other input chains, which note the packets that they see."""
+_KEY = struct.Struct("!B3xB3xH2x")
+"""An element of a recorder's set."""
+
+
+def find_denied(probes: Collection[Probe], device: str, others: Collection[str]) -> set[Probe]:
+    """Return the probes that an input chain of the calling thread's namespace drops or rejects.
+
+    Args:
+        probes: At most one address of each family.
+        device: Name of the interface at which the clients arrive.
+        others: Names of further interfaces, without which some rules cannot be loaded.
+
+    Raises:
+        OSError: If the rules cannot be copied, for example because they refer to an ipset.
+    """
+    try:
+        if not probes or not (rules := _read_rules()):
+            return set()
+        return netns.run_in_new_namespace(lambda: _probe(rules, probes, device, others))
+    except (subprocess.TimeoutExpired, NftError) as error:
+        raise OSError(str(error)) from error
+
+
+def _read_rules() -> list[tuple[Sequence[str], str]]:
+    """Return the commands that re-create the tables of other programs, each with its input."""
+    saved = {it: _run([f"{it}-save"]) for it in _IPTABLES if shutil.which(f"{it}-save")}
+    rules: list[tuple[Sequence[str], str]] = [
+        ([f"{program}-restore"], text) for program, text in saved.items() if "COMMIT" in text
+    ]
+    tables = _run(["nft", "list", "tables"]) if shutil.which("nft") else ""
+    for family, name in re.findall(r"^table (ip6?|inet) (\S+)$", tables, re.MULTILINE):
+        known = saved.get(f"{family}tables-nft", "")  # a comment names each incompatible table
+        if not name.startswith(TABLE) and (f"*{name}\n" not in known or f"`{name}'" in known):
+            # A table with an owner, as firewalld's has, would vanish when `nft` exits.
+            text = re.sub(r"\bflags owner\S*", "", _run(["nft", "list", "table", family, name]))
+            rules.append((["nft", "-f", "-"], text))
+    return rules
+
+
+def _run(command: Sequence[str], text: str = "") -> str:
+    """Return a command's output. Only one that gets `text` must succeed."""
+    done = subprocess.run(
+        command, input=text, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
+    )
+    if text and done.returncode:
+        raise OSError(f"{command[0]}: {shortened(done.stderr)}")
+    return done.stdout
+
+
+def _probe(
+    rules: Sequence[tuple[Sequence[str], str]],
+    probes: Collection[Probe],
+    device: str,
+    others: Collection[str],
+) -> set[Probe]:
+    with ExitStack() as stack, Channel() as channel:
+        devices: dict[str, int] = {}
+        for name in {device, *others} - {"lo"}:
+            devices[name] = tuntap.open_device(name, tuntap.Mode.TUN)
+            stack.callback(os.close, devices[name])
+        index = socket.if_nametoindex(device)
+        channel.request(rt.set_link(socket.if_nametoindex("lo")), rt.set_link(index))
+        for address in {address for address, _, _ in probes}:
+            route = rt.set_route(ip_network(CLIENTS[address.version]), index=index)
+            channel.request(rt.set_address(index, address, address.max_prefixlen), route)
+        for command, text in rules:
+            _run(command, text)
+        netns.write_sysctl("net/netfilter/nf_conntrack_checksum", "0")
+        (find_nft() or CommandNft()).run(_RECORDERS)
+        for probe in probes:
+            os.write(devices[device], _first_packet(*probe))  # returns after all hooks have run
+        denied = _recorded("entered") - _recorded("passed")
+    return {
+        it for it in probes if _KEY.pack(rt.family_of(it[0]), _PROTOCOLS[it[1]], it[2]) in denied
+    }
+
+
+def _recorded(name: str) -> set[bytes]:
+    with Channel(NETLINK_NETFILTER) as channel:
+        dump = channel.dump(dumps.list_elements(TABLE, name, _NFPROTO_INET))
+    return {element.key for element in dumps.read_elements(dump)}
+
+
+def _first_packet(address: Address, protocol: str, port: int) -> bytes:
+    """Return a TCP SYN or an empty UDP datagram, without a checksum of its own."""
+    rest = struct.pack("!8xHH4x", 0x5002, 0xFFFF) if protocol == "tcp" else struct.pack("!H2x", 8)
+    payload = struct.pack("!HH", 49_152, port) + rest
+    ends = CLIENTS[address.version].packed + address.packed
+    if address.version == IPV6:
+        return (
+            struct.pack("!IHBB", 6 << 28, len(payload), _PROTOCOLS[protocol], 64) + ends + payload
+        )
+    head = struct.pack("!BxH4xBB", 0x45, 20 + len(payload), 64, _PROTOCOLS[protocol])
+    return head + (-int.from_bytes(head + ends) % 0xFFFF).to_bytes(2) + ends + payload

@@ -1,0 +1,72 @@
+"""A copy of the host's firewall tells which ports its input rules deny."""
+
+from __future__ import annotations
+
+import subprocess
+from ipaddress import ip_address
+
+import pytest
+
+from dataplane.kernel import netns
+from dataplane.kernel.host.input_rules import find_denied
+from tests.prerequisites import TUN, program, requires
+
+pytestmark = requires(TUN, program("nft"), program("iptables"), program("ip"))
+PROBES = {
+    (ip_address(address), protocol, port)
+    for address in ("192.0.2.1", "2001:db8::1")
+    for protocol, port in (("tcp", 80), ("tcp", 81), ("udp", 81))
+}
+UFW = """
+    for t in iptables-nft ip6tables-nft; do
+        $t -P INPUT DROP; $t -N user; $t -A INPUT -i lo -j ACCEPT
+        $t -A INPUT -m conntrack --ctstate INVALID -j DROP; $t -A INPUT -j user
+        $t -A user -i eth1 -j ACCEPT; $t -A user -p tcp -m multiport --dports 22,80 -j ACCEPT
+    done
+    iptables-nft -A user -s 10.0.0.0/8 -j ACCEPT; ip6tables-nft -A user -p udp --dport 81 -j ACCEPT
+"""
+ZONES = """ip link add eth1 type bridge; nft -f - <<END
+table inet zones {
+    set open { type inet_service; flags interval; elements = { 22, 70-80 }; }
+    chain public { tcp dport @open ct state new accept; meta nfproto ipv6 udp dport 81 accept; }
+    chain check { type filter hook prerouting priority 10; fib saddr . iif oif missing drop; }
+    chain input {
+        type filter hook input priority 10
+        iif eth1 accept; iifname vmap { "eth0" : jump public }; reject
+    }
+}
+END"""
+CLOSED = {(4, "tcp", 81), (4, "udp", 81), (6, "tcp", 81)}
+ONE_RULE = (
+    "nft 'table ip filter { chain c { type filter hook %s priority 0; tcp dport 80 drop; }; }'"
+)
+
+
+def denied(script: str) -> set[tuple[int, str, int]]:
+    def check() -> set[tuple[int, str, int]]:
+        subprocess.run(["sh", "-ec", script], check=True)
+        before = subprocess.check_output(["nft", "list", "ruleset"])
+        found = find_denied(PROBES, "eth0", ["lo", "eth0", "eth1"])
+        assert subprocess.check_output(["nft", "list", "ruleset"]) == before
+        return {(address.version, protocol, port) for address, protocol, port in found}
+
+    return netns.run_in_new_namespace(check)
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        pytest.param("true", set[object](), id="none"),
+        pytest.param(UFW, CLOSED, id="iptables"),
+        pytest.param(ZONES, CLOSED, id="nftables"),
+        pytest.param(ONE_RULE % "input", {(4, "tcp", 80)}, id="name of an iptables table"),
+        pytest.param(ONE_RULE % "prerouting", set[object](), id="before the input hook"),
+    ],
+)
+def test_ports_that_input_rules_deny_are_found(script: str, expected: set[object]) -> None:
+    assert denied(script) == expected
+
+
+def test_rules_that_cannot_be_copied_give_no_result() -> None:
+    with pytest.raises(OSError, match=r"nft: .*eth2"):
+        denied(ZONES.replace("eth1", "eth2"))
