@@ -95,6 +95,11 @@ class Node:
         self.mac = f"02:00:00:00:77:{host_number:02x}"
         self.disk = directory / f"{name}.disk"
         self.data_root = Path(f"{self.disk}.mount/hivewire")
+        self.environment: dict[str, str] = {}
+        """Additional environment variables of the next daemon."""
+        self._mac = f"02:00:00:00:77:{host_number:02x}"
+        self._disk = directory / f"{name}.disk"
+        self.data_root = Path(f"{self._disk}.mount/hivewire")
         self._machine: subprocess.Popen[bytes] | None = None
         self._daemon: subprocess.Popen[bytes] | None = None
         run("truncate", "--size", str(disk_bytes), self.disk)
@@ -246,6 +251,7 @@ class Node:
         env = {
             "PATH": os.environ["PATH"],
             "CONTAINERS_REGISTRIES_CONF": str(self.log.with_name("registries.conf")),
+            **self.environment,
         }
         with self.log.open("ab") as log:
             self._daemon = subprocess.Popen(

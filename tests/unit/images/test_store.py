@@ -165,6 +165,17 @@ async def test_login_is_sent_only_to_its_registry(
         await store.registry.inspect(private, login("127.0.0.1:1"))
 
 
+async def test_stored_image_is_used_after_credentials_expire(
+    store: ImageStore, registry: LoopbackRegistry
+) -> None:
+    name = f"{registry.address}/private/app"
+    valid, expired = (auth(username=USER, password=it)["X-Registry-Auth"] for it in (PASSWORD, "x"))
+    image = await store.ensure(f"{name}:1", valid)
+    assert await store.ensure(f"{name}:1", expired) == image
+    with pytest.raises(ImageError, match="docker login"):
+        await store.ensure(f"{name}:2", expired)
+
+
 async def test_restart_does_not_contact_the_registry(
     store: ImageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
