@@ -18,6 +18,8 @@ from msgspec import Struct
 from cluster.model.ids import FileId
 from cluster.model.units import parse_size_bytes
 
+NO_ENTRY_POINT = ("",)
+"""The entry point that removes the image's, as in Docker. An empty one keeps the image's."""
 ENGINE_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
 """The usual paths of the Docker socket.
 

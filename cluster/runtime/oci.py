@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster.images.image import ImageConfig
+from cluster.model.container import NO_ENTRY_POINT
 from cluster.runtime import prepare, ulimits
 from cluster.runtime.base import ExecSpec, RunSpec
 from cluster.runtime.capabilities import granted_capabilities, mask_of
@@ -67,6 +68,8 @@ def arguments(run_spec: RunSpec, image: ImageConfig) -> tuple[str, ...]:
 
     It is empty if neither has a command.
     """
+    if run_spec.entry_point == NO_ENTRY_POINT:
+        return run_spec.command or image.command
     if run_spec.entry_point:  # as in Docker, overriding the entry point also drops the image's Cmd
         return run_spec.arguments
     return (*image.entry_point, *(run_spec.command or image.command))

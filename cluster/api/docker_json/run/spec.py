@@ -31,7 +31,7 @@ from cluster.api.docker_json.run.settings import check_restart, check_settings, 
 from cluster.api.docker_json.service_view import task_spec_view
 from cluster.control.standalone import ConnectContainer, CreateContainer, UpdateContainer
 from cluster.images.manifest import is_digest
-from cluster.model.container import NodeNetwork, parse_tmpfs
+from cluster.model.container import NO_ENTRY_POINT, NodeNetwork, parse_tmpfs
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.ids import NetworkId
 from cluster.model.service import NetworkAttachmentSpec, Resources, TaskSpec
@@ -196,6 +196,8 @@ def _container(config: Fields, host: Fields) -> Json:
     for key in ("Command", "Args"):  # clients may send a string instead of a list
         if isinstance(container.get(key), str):
             container[key] = [container[key]]
+    if container.get("Command") == []:  # unlike null, this removes the image's entry point
+        container["Command"] = list(NO_ENTRY_POINT)
     if is_digest(f"sha256:{config.text('Image')}"):  # an ID, which is not a valid reference
         container["Image"] = f"sha256:{config.text('Image')}"
     if config.has("StopTimeout"):

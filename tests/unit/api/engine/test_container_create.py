@@ -17,9 +17,12 @@ from cluster.api.docker_json.request_keys import CONTAINER_CREATE, canonical
 from cluster.api.docker_json.run.settings import read_settings
 from cluster.api.docker_json.run.spec import read_run
 from cluster.control.standalone import ContainerRequest, decide
+from cluster.images.image import ImageConfig
 from cluster.model.container import Mount, MountKind, NodeNetwork
 from cluster.model.errors import ClusterError
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus, container_id
+from cluster.runtime import oci
+from cluster.runtime.base import RunSpec
 from cluster.state.changes import DeleteTask, PutTask, ReportStatus
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, filters
@@ -229,6 +232,19 @@ def test_run_options_are_converted_to_task_spec() -> None:
 def test_unsupported_run_option_is_rejected_by_name(host: dict[str, object], text: str) -> None:
     with pytest.raises(ClusterError, match=text):
         read_run(body(host))
+
+
+@pytest.mark.parametrize(
+    ("entry_point", "command", "expected"),
+    [(None, ["sh"], "init sh"), ([""], ["sh"], "sh"), ("", ["sh"], "sh"), ([], None, "serve")],
+)
+def test_empty_entry_point_removes_that_of_the_image(
+    entry_point: object, command: object, expected: str
+) -> None:
+    spec = read_run({"Image": "nginx", "Entrypoint": entry_point, "Cmd": command})
+    run_spec = RunSpec("t", "t", spec.image, spec.command, spec.entry_point)
+    image = ImageConfig(entry_point=("init",), command=("serve",))
+    assert " ".join(oci.arguments(run_spec, image)) == expected
 
 
 def test_tmpfs_options_are_applied_in_order() -> None:
