@@ -20,6 +20,8 @@ UNKNOWN_STATUS = 0
 """Counted for a response whose status code is invalid or cannot be located."""
 CLIENT_CLOSED = 499
 """nginx's status code for a request whose client left before the response."""
+_BOUNDS_MS = tuple(map(float, LATENCY_BOUNDS_MS))
+"""Comparing a float with an integer is slow."""
 _BUCKETS = len(LATENCY_BOUNDS_MS) + 1
 _Buckets = Annotated[tuple[Count, ...], Meta(min_length=_BUCKETS, max_length=_BUCKETS)]
 _Status = Annotated[int, Meta(ge=0, le=599)]
@@ -54,7 +56,7 @@ class TrafficCounter:
     def record(self, status: int, latency_ms: float, count: int = 1) -> None:
         """Count requests that have the same status and latency."""
         self.statuses[status] += count
-        self._latency_counts[bisect_left(LATENCY_BOUNDS_MS, latency_ms)] += count
+        self._latency_counts[bisect_left(_BOUNDS_MS, latency_ms)] += count
         self._latency_sum_ms += latency_ms * count
 
     def add(self, other: ServiceTraffic) -> None:

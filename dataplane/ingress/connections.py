@@ -174,7 +174,7 @@ class Connection:
 
     def count_response(self, status: int, now: float) -> None:
         """Count the response to a client's request, at monotonic time `now`."""
-        self.target.traffic.record(status, (now - (self.asked_at or now)) * 1000)
+        self.target.traffic.record(status, (now - (self.asked_at or now)) * 1e3)
         self.asked_at = 0.0
 
     def count_unanswered(self, now: float, *, has_replica_closed: bool) -> None:

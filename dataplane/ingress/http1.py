@@ -72,6 +72,8 @@ _HOST = re.compile(rb"([\w-][\w.-]*+|\[[0-9a-fA-F:.]++\])(?::\d{0,5})?")
 _VERSION = b"HTTP/1."
 _INTERIM = rb"HTTP/1\.[01] 1(?!01)[^\n]*+\n(?:[^\r][^\n]*+\n)*\r\n"
 _FINAL_STATUS = re.compile(rb"(?:%b)*HTTP/1\.[01] (101|[02-9]\d\d)" % _INTERIM)
+_COMMON_STATUSES = {b"HTTP/1.%d %d" % (v, it): it for v in (0, 1) for it in range(200, 600)}
+"""A lookup is several times faster than `_FINAL_STATUS`."""
 
 
 class MalformedRequestError(Exception):
@@ -211,7 +213,7 @@ class RequestRewriter:
                 self._stage = _Stage.OTHER_PROTOCOL
             self._status = None
 
-    def read_status_untrusted(self, data: bytes | memoryview) -> int | None:
+    def read_status_untrusted(self, data: memoryview) -> int | None:
         """Return a response's final status code, or None if the replica's next data is needed.
 
         Pass the data that follows a request. Unless the client pipelines, the response starts
@@ -219,7 +221,9 @@ class RequestRewriter:
         otherwise `UNKNOWN_STATUS`.
         """
         if self._response:
-            data, self._response = self._response + data[:RESPONSE_START_BYTES_MAX], b""
+            data, self._response = memoryview(self._response + data[:RESPONSE_START_BYTES_MAX]), b""
+        if status := _COMMON_STATUSES.get(data[:STATUS_BYTES].tobytes()):
+            return status
         if found := _FINAL_STATUS.match(data, 0, RESPONSE_START_BYTES_MAX):
             status = int(found[1])
             return status if status in STATUSES else UNKNOWN_STATUS
@@ -364,7 +368,7 @@ def _read_fields(head: bytes) -> dict[bytes, bytes]:
                 "duplicate Host, Upgrade, Content-Length or Transfer-Encoding header"
             )
     # A proxy behind this one would remove the headers that Connection lists.
-    if b"forwarded" in fields.get(b"connection", b"").lower():
+    if fields.get(b"connection", b"").lower().find(b"forwarded") >= 0:  # `in` is slower for bytes
         raise MalformedRequestError(
             "invalid HTTP request: the Connection header must not list Forwarded or X-Forwarded-*"
         )

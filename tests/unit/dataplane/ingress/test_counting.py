@@ -142,7 +142,7 @@ def test_status_does_not_depend_on_fragmentation(parts: list[bytes]) -> None:
     data, editor = b"".join(parts), rewriter()
     found = (editor.read_status_untrusted(memoryview(part)) for part in parts)
     status = next((it for it in found if it is not None), None)
-    assert status == rewriter().read_status_untrusted(data)
+    assert status == rewriter().read_status_untrusted(memoryview(data))
     assert status is not None or len(data) < RESPONSE_START_BYTES_MAX
 
 
@@ -150,4 +150,4 @@ def test_other_protocol_is_a_server_error_only_where_a_response_must_start() -> 
     editor = rewriter()
     for status in (502, UNKNOWN_STATUS):
         editor.feed_untrusted(GET)
-        assert editor.read_status_untrusted(b"SSH-2.0") == status
+        assert editor.read_status_untrusted(memoryview(b"SSH-2.0")) == status
