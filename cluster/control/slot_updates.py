@@ -62,7 +62,7 @@ from cluster.model.service import (
     TaskSpec,
     UpdateOrder,
 )
-from cluster.model.task import Task, TaskState, TaskStatus, is_ended, is_interruption
+from cluster.model.task import Task, TaskState, TaskStatus, is_ended, is_interruption, restart_count
 from cluster.model.volume import is_at_most_one
 from cluster.state.changes import Change, PutTask, SetDesiredState
 from cluster.state.snapshot import Snapshot
@@ -315,9 +315,18 @@ class SlotUpdates:
             service_labels=service.spec.labels,
             service_settings=service.spec.settings,
             history=history_after(before, spec, now),
+            earlier_restarts=restart_count(before) + self._has_failed(before) if before else 0,
             meta=Meta(created_at=max(now, begun_at, created_at), updated_at=now),
         )
         return PutTask(task)
+
+    def _has_failed(self, task: Task) -> bool:
+        """Return whether a task ended by itself or with its node, so its successor is a restart."""
+        if task.status.state is TaskState.COMPLETE and self._service.spec.mode.is_job:
+            return False
+        is_lost = task.serving_since > 0 and down_node(self._snapshot, task) is not None
+        has_exited = should_run(task) and task.status.state in SELF_TERMINATED
+        return is_lost or has_exited or is_interruption(task.status)
 
     def stop(self, task: Task) -> list[Change]:
         """Return the changes that shut a task down and keep it in the task history."""

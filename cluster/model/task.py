@@ -223,6 +223,16 @@ class Task:
     """Whether a standalone container waits for the addresses and ports of its next run."""
     generic_resources: tuple[GenericResource, ...] = ()
     """The units that the scheduler selected for `spec.generic_reservations` on the task's node."""
+    earlier_restarts: int = 0
+    """The restarts of the slot up to this task's creation. See `restart_count`."""
+
+
+def restart_count(task: Task) -> int:
+    """Return how often a task's slot was restarted, in place or by replacing a task that failed.
+
+    An update or a move neither raises nor resets the count.
+    """
+    return task.earlier_restarts + task.status.restarts
 
 
 def interface_layout(task: Task) -> tuple[str, ...]:

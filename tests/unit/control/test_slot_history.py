@@ -11,7 +11,7 @@ from cluster.allocation.issue import Issuer
 from cluster.control.slots import is_live
 from cluster.dispatch.assignments import assignment_of, view_of
 from cluster.model.ids import NodeId
-from cluster.model.task import Task, TaskState, TaskStatus
+from cluster.model.task import Task, TaskState, TaskStatus, restart_count
 from cluster.state.changes import ReportStatus
 from tests.unit.control.world import World
 
@@ -104,3 +104,23 @@ def test_local_restart_is_disallowed_when_the_service_needs_a_manager(
     assert may_restart()
     world.handle(f"{WEB} {option}")
     assert not may_restart()
+
+
+def test_restarts_count_failures_and_local_restarts_but_not_updates_or_moves(world: World) -> None:
+    for state in (TaskState.FAILED, TaskState.COMPLETE, TaskState.REJECTED):
+        end(world, state)
+        world.handle("run")
+    task = newest(world)
+    world.apply([ReportStatus(task.id, task.node, replace(task.status, restarts=2))])
+    for change in (f"{WEB} image=new", "node {node} availability=drain"):
+        task = newest(world)
+        world.handle(change.format(node=task.node) + "\nrun")
+        assert newest(world).id != task.id
+        assert restart_count(newest(world)) == 5
+
+
+def test_replacement_after_a_node_failure_is_a_restart(world: World) -> None:
+    world.handle("run")
+    assert restart_count(newest(world)) == 0
+    world.handle(f"{WEB} label.hivewire.replacement-delay=0s\nnode a state=down\nrun")
+    assert (newest(world).node != "a", restart_count(newest(world))) == (True, 1)
