@@ -134,6 +134,17 @@ class Cgroups:
                         return True
         return False
 
+    def read(self, name: str, file: str) -> str:
+        """Return a control file of task `name`, from the first of its cgroups that has the file.
+
+        Raises:
+            OSError: If none has it (`FileNotFoundError`), or the cgroup is being removed.
+        """
+        for parent in (*self.parents, *self.unlimited_parents):
+            with contextlib.suppress(FileNotFoundError):
+                return Path(f"{parent}/{name}/{file}").read_bytes().decode()
+        raise FileNotFoundError(file)
+
     def remove(self, name: str) -> None:
         """Remove the cgroups of task `name`, whose processes have exited. May block briefly."""
         for group in self._groups(name):
@@ -188,8 +199,10 @@ def _host_pids_max(settings: Path = KERNEL_SETTINGS) -> int:
 def _detect_unified(mount_point: Path, own_groups: Path) -> Cgroups | None:  # noqa: ARG001
     for root in (mount_point, mount_point / "unified"):
         controllers = root / "cgroup.controllers"
-        if controllers.exists() and set(CONTROLLERS) <= set(controllers.read_text().split()):
-            requested = " ".join(f"+{controller}" for controller in CONTROLLERS)
+        available = controllers.read_text().split() if controllers.exists() else []
+        if set(CONTROLLERS) <= set(available):
+            # No limit is set with `io`. It only counts each task's block I/O.
+            requested = " ".join(f"+{it}" for it in (*CONTROLLERS, "io") if it in available)
             (root / "cgroup.subtree_control").write_text(requested)
             parent = root / PARENT
             parent.mkdir(exist_ok=True)

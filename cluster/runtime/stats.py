@@ -1,26 +1,51 @@
-"""Lists the processes of a task and measures their resource usage, from /proc.
+"""Lists the processes of a task and measures its resource usage, from its cgroups and /proc.
 
-Works for all kinds of task, with or without cgroups. Each call scans all processes of the host, so
-call it in a thread.
+`UsageReader` is the only source of the usage that `docker stats`, `hivewire stats`, the dashboard
+and the metrics show. It reads nothing until it is asked. Without cgroups, it scans all processes of
+the host, as `processes_of` always does, so call that function in a thread.
 
 A task consists of the processes in its shim's PID namespace or, for a container, in the namespaces
 nested in it. This includes exec processes.
+
+Invariant: a value that cannot be measured is None, never 0.
+
+Sources: proc(5), and the kernel's admin-guide/cgroup-v1 and cgroup-v2.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
+import re
+import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import psutil
 
+from cluster.runtime.base import TaskUsage, Throttling, Traffic
+from cluster.runtime.cgroups import Cgroups
+
 COMMAND_BYTES_MAX = 8192
 """Size at which command lines are truncated. A task can make each one several MiB long."""
+INTERFACES_BYTES_MAX = 64 * 1024
+"""How much of a task's list of interfaces is read. With `NET_ADMIN`, it can create any number."""
 PROC = Path("/proc")
+REUSE_S = 0.5
+"""How long a measurement is reused, which bounds the work that any number of clients can cause."""
+READ_TIMEOUT_S = 4.0
+"""How long a caller waits. A read of /proc blocks while its process hangs in the kernel."""
+_NO_LIMIT_BYTES = 2**59
+"""Cgroup v1 shows the absence of a memory limit as a number above this one."""
+_SUMS = ("cpu_s", "system_s", "read_bytes", "written_bytes")
+"""The counters of `TaskUsage` that may be sums over the task's current processes."""
+_BlockIo = tuple[int | None, int | None]
+_Tree = tuple[Mapping[int, list[int]], dict[int, str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,31 +65,68 @@ class Process:
     """The command line, or the process name in brackets if the command line is empty."""
 
 
-@dataclass(frozen=True, slots=True)
-class Traffic:
-    """Traffic counters of one network interface."""
+class UsageReader:
+    """Measures tasks in a thread of its own, so that it delays no other work of the daemon."""
 
-    received_bytes: int
-    received_packets: int
-    sent_bytes: int
-    sent_packets: int
+    def __init__(self, cgroups: Cgroups, shim_of: Callable[[str], int]) -> None:
+        """Create a reader. `shim_of` returns the PID of a task's supervisor, or 0."""
+        self._cgroups = cgroups
+        self._shim_of = shim_of
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="usage")
+        self._caught_up: Future[None] | None = None
+        """Completes when the thread works again after a timeout. Until then, nothing is queued."""
+        self._recent: dict[str, TaskUsage | None] = {}
+        self._tree: _Tree = ({}, {})
+        self._recent_until = 0.0
+        """The monotonic time at which `_recent` and `_tree` expire."""
+        self._last: dict[str, tuple[TaskUsage, TaskUsage]] = {}
+        """Each task's last usage, as it was read and as it was returned."""
+
+    async def read(self, tasks: Sequence[str]) -> dict[str, TaskUsage]:
+        """See `Runtime.usage`."""
+        if self._caught_up and not self._caught_up.done():
+            return {}
+        try:
+            async with asyncio.timeout(READ_TIMEOUT_S):
+                return await asyncio.wrap_future(self._thread.submit(self._read, tasks))
+        except TimeoutError:
+            self._caught_up = self._thread.submit(lambda: None)
+            return {}
+
+    def forget(self, task: str) -> None:
+        """Discard the counters of a task whose processes have exited."""
+        self._last.pop(task, None)
+
+    def _read(self, tasks: Sequence[str]) -> dict[str, TaskUsage]:
+        if time.monotonic() > self._recent_until:
+            self._recent, self._tree = {}, ({}, {})
+        found = {task: self._measure(task) for task in tasks if task not in self._recent}
+        if not self._recent:
+            self._recent_until = time.monotonic() + REUSE_S
+        self._recent |= found
+        return {task: usage for task in tasks if (usage := self._recent[task])}
+
+    def _measure(self, task: str) -> TaskUsage | None:
+        if not (shim := self._shim_of(task)):
+            return None
+        try:
+            usage = _cgroup_usage(partial(self._cgroups.read, task))
+        except OSError:  # the task lacks a cgroup
+            if shim not in self._tree[1]:
+                self._tree = _read_tree()
+            usage = usage_of(shim, self._tree)
+        # A sum over processes drops when an exec process exits, but a counter must not.
+        last, total = self._last.get(task, (usage, usage))
+        sums = ((name, *(getattr(it, name) for it in (total, last, usage))) for name in _SUMS)
+        raised = {n: at + max(0, new - old) for n, at, old, new in sums if None not in (old, new)}
+        total = replace(usage, **raised)
+        self._last[task] = usage, total
+        return total
 
 
-@dataclass(frozen=True, slots=True)
-class TaskUsage:
-    """Current memory use and process count of a task, and its cumulative CPU time and traffic."""
-
-    user_s: float
-    system_s: float
-    memory_bytes: int
-    """Proportional set size (PSS), which divides shared pages among processes; see proc(5)."""
-    processes: int
-    traffic: Mapping[str, Traffic]
-
-
-def processes_of(shim: int) -> Sequence[Process]:
+def processes_of(shim: int, tree: _Tree | None = None) -> Sequence[Process]:
     """Return a task's processes, sorted by PID. `shim` is the PID of the task's supervisor."""
-    children, namespaces = _read_tree()
+    children, namespaces = tree or _read_tree()
     own = namespaces.get(shim)
     if own is None:
         return []
@@ -101,27 +163,80 @@ def _nested_pids(pid: int) -> list[bytes]:
     return status.partition(b"\nNSpid:")[2].partition(b"\n")[0].split()
 
 
-def usage_of(shim: int) -> TaskUsage:
-    """Return a task's resource usage. `shim` is the PID of the task's supervisor process."""
-    found = processes_of(shim)
+def usage_of(shim: int, tree: _Tree | None = None) -> TaskUsage:
+    """Return a task's usage from /proc alone. `shim` is the PID of the task's supervisor."""
+    found = processes_of(shim, tree)
     ended = _read(shim, own_time=False)
     counted = [*found, *([ended] if ended else [])]
     return TaskUsage(
-        user_s=sum(process.user_s for process in counted),
-        system_s=sum(process.system_s for process in counted),
-        memory_bytes=sum(_memory_bytes(process.pid) for process in found),
-        processes=len(found),
-        traffic=_traffic(found[0].pid) if found else {},
+        time.monotonic(),
+        sum(process.user_s + process.system_s for process in counted),
+        sum(process.system_s for process in counted),
+        sum(_memory_bytes(process.pid) for process in found),
+        len(found),
+        _traffic(found[0].pid) if found else {},
+        *_process_io(process.pid for process in found),
     )
 
 
-def host_cpu_s() -> float:
-    """Return the total time of all CPUs of the host since boot, including idle time."""
-    times = psutil.cpu_times()
-    return sum(times) - times.guest - times.guest_nice  # also included in `user` and `nice`
+def _cgroup_usage(read: Callable[[str], str]) -> TaskUsage:
+    """Return a task's usage, given a function that reads its cgroup files, of either version.
+
+    Raises:
+        OSError: If the task lacks a cgroup of the CPU, memory or PID controller.
+    """
+    cpu = _counters(read("cpu.stat"))
+    if "usage_usec" in cpu:
+        total_s, system_s = cpu["usage_usec"] / 1e6, cpu["system_usec"] / 1e6
+        used, limit = read("memory.current"), read("memory.max")
+    else:
+        total_s = int(read("cpuacct.usage")) / 1e9
+        system_s = _counters(read("cpuacct.stat"))["system"] / os.sysconf("SC_CLK_TCK")
+        used, limit = read("memory.usage_in_bytes"), read("memory.limit_in_bytes")
+    throttled_s = cpu.get("throttled_usec", 0) / 1e6 + cpu.get("throttled_time", 0) / 1e9
+    limit_bytes = int(limit.replace("max", str(_NO_LIMIT_BYTES)))
+    pids = [int(pid) for pid in read("cgroup.procs").split()]
+    try:
+        block_io: _BlockIo = _block_io(read("io.stat"), "rbytes=", "wbytes=")
+    except FileNotFoundError:
+        # The `blkio` controller of v1 is no substitute. It misses buffered writes, and on recent
+        # kernels all I/O to a device that has no limit.
+        block_io = _process_io(pids)
+    return TaskUsage(
+        time.monotonic(),
+        total_s,
+        system_s,
+        int(used),
+        int(read("pids.current")),
+        _traffic(pids[0]) if pids else {},
+        *block_io,
+        memory_details=_counters(read("memory.stat")),
+        memory_bytes_max=limit_bytes if limit_bytes < _NO_LIMIT_BYTES else None,
+        throttling=Throttling(cpu.get("nr_periods", 0), cpu.get("nr_throttled", 0), throttled_s),
+    )
 
 
-def _read_tree() -> tuple[Mapping[int, list[int]], dict[int, str]]:
+def _counters(text: str) -> dict[str, int]:
+    """Parse a cgroup file that has a name and a number on each line."""
+    return {name: int(number) for name, number in map(str.split, text.splitlines())}
+
+
+def _process_io(pids: Iterable[int]) -> _BlockIo:
+    """Return the bytes that processes and their exited children have read and written."""
+    text = ""
+    for pid in pids:
+        with contextlib.suppress(OSError):  # the process has exited, or access is denied
+            text += (PROC / f"{pid}/io").read_text()
+    return _block_io(text, "\nread_bytes: ", "\nwrite_bytes: ") if text else (None, None)
+
+
+def _block_io(text: str, *prefixes: str) -> _BlockIo:
+    """Sum the numbers that follow the prefix for bytes read, and the one for bytes written."""
+    read, written = (sum(map(int, re.findall(rf"{it}(\d+)", text))) for it in prefixes)
+    return read, written
+
+
+def _read_tree() -> _Tree:
     """Return the children and the PID namespace of every process, each by PID."""
     children, namespaces = defaultdict[int, list[int]](list), dict[int, str]()
     for pid in psutil.pids():
@@ -175,7 +290,8 @@ def _memory_bytes(pid: int) -> int:
 def _traffic(pid: int) -> dict[str, Traffic]:
     """Return the traffic of every interface but `lo` in a process's network namespace."""
     try:
-        lines = (PROC / str(pid) / "net/dev").read_text().splitlines()[2:]
+        with (PROC / f"{pid}/net/dev").open("rb") as file:  # names can contain almost any byte
+            lines = file.read(INTERFACES_BYTES_MAX).decode(errors="replace").split("\n")[2:-1]
     except OSError:
         return {}
     found: dict[str, Traffic] = {}

@@ -57,6 +57,7 @@ from cluster.runtime.base import (
     RunSpec,
     Streams,
     TaskRuntimeError,
+    TaskUsage,
     ignore,
 )
 from cluster.runtime.capabilities import granted_capabilities, needs_user_namespace
@@ -72,7 +73,7 @@ from cluster.runtime.shim import main as shim
 from cluster.runtime.shim.binds import TUN
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.layers import is_in_user_namespace
-from cluster.runtime.stats import command_pid, processes_of
+from cluster.runtime.stats import UsageReader, command_pid, processes_of
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 
 logger = logging.getLogger(__name__)
@@ -183,6 +184,7 @@ class SupervisedRuntime:
         self._cgroups = Cgroups.detect() if cgroups is None else cgroups
         self._launcher = Launcher() if launcher is None else launcher
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="runtime")
+        self._usage = UsageReader(self._cgroups, self.pid)
         self._standbys: set[str] = set()
         """Prepared tasks whose volumes are not attached yet.
 
@@ -311,6 +313,10 @@ class SupervisedRuntime:
         return await self._in_thread(
             lambda: command_pid(shim_pid(directory), directory / shim.ALIVE)
         )
+
+    async def usage(self, task_ids: Sequence[str]) -> dict[str, TaskUsage]:
+        """Return the resource usage of running tasks. See `Runtime.usage`."""
+        return await self._usage.read(task_ids) if task_ids else {}
 
     async def wait(self, task_id: str) -> Exit:
         """Wait for a task to exit, and return its exit status.
@@ -499,6 +505,7 @@ class SupervisedRuntime:
 
     async def _remove_cgroups(self, task_id: str) -> None:
         self._last_execs.pop(task_id, None)  # it lists them
+        self._usage.forget(task_id)
         await self._in_thread(partial(self._cgroups.remove, task_id))
 
     async def _prepare_mounts(self, run_spec: RunSpec, directory: Path) -> None:

@@ -30,6 +30,7 @@ from cluster.runtime.base import (
     RunSpec,
     Streams,
     TaskRuntimeError,
+    TaskUsage,
     ignore,
 )
 from cluster.runtime.prepare import signal_number
@@ -107,6 +108,11 @@ class MemoryRuntime:
         task = self._tasks.get(task_id)
         is_running = task is not None and task.is_started and not task.ended.is_set()
         return _FIRST_PID + list(self._tasks).index(task_id) if is_running else 0
+
+    async def usage(self, task_ids: Sequence[str]) -> dict[str, TaskUsage]:
+        """See `Runtime.usage`. A running task uses half a CPU and 1 MiB, and has no cgroups."""
+        now = asyncio.get_running_loop().time()
+        return {it: TaskUsage(now, now / 2, 0, 2**20, 1, {}) for it in task_ids if self.pid(it)}
 
     async def main_pid(self, task_id: str) -> int:
         """See `Runtime.main_pid`. Simulated tasks have no supervisor."""

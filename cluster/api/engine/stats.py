@@ -24,7 +24,8 @@ from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import stream
 from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.model.task import Task, container_id, task_name
-from cluster.runtime.stats import Process, TaskUsage, host_cpu_s, processes_of, usage_of
+from cluster.runtime.base import TaskUsage
+from cluster.runtime.stats import Process, processes_of
 
 SAMPLE_PERIOD_S = 1.0
 _TITLES = ["UID", "PID", "PPID", "C", "STIME", "TTY", "TIME", "CMD"]
@@ -72,13 +73,12 @@ async def _samples(
     backend: LocalNode, local: LocalTasks, task: Task, *, is_stream: bool
 ) -> AsyncIterator[Json]:
     """Yield two samples, or with `is_stream`, samples until the container exits."""
-    memory_max = task.spec.limits.memory_bytes or backend.engine_info().memory_bytes
+    host = backend.engine_info()
     earlier: Json = {}
     count = 0
-    while pid := local.runtime.pid(task.id):
-        usage = await asyncio.to_thread(usage_of, pid)
+    while usage := (await local.runtime.usage([task.id])).get(task.id):
         read_at = timestamp(backend.now())
-        cpu_stats = _cpu_stats(usage, host_cpu_s(), backend.engine_info().cpus)
+        cpu_stats = _cpu_stats(usage, host.cpus)
         yield {
             "id": container_id(task.id),
             "name": f"/{task_name(task)}",
@@ -86,7 +86,7 @@ async def _samples(
             "preread": earlier.get("read", timestamp(0)),
             "cpu_stats": cpu_stats,
             "precpu_stats": earlier.get("cpu_stats", {}),
-            **_view(usage, memory_max),
+            **_view(usage, host.memory_bytes),
         }
         count += 1
         if count > 1 and not is_stream:
@@ -109,24 +109,41 @@ async def first_pid(local: LocalTasks, task: Task) -> int:
     return min(found, key=lambda process: process.started_at).pid
 
 
-def _cpu_stats(usage: TaskUsage, host_cpu_s: float, cpus: int) -> Json:
-    return {
+def _cpu_stats(usage: TaskUsage, cpus: int) -> Json:
+    stats: Json = {
         "cpu_usage": {
-            "total_usage": int((usage.user_s + usage.system_s) * 1e9),
-            "usage_in_usermode": int(usage.user_s * 1e9),
+            "total_usage": int(usage.cpu_s * 1e9),
+            "usage_in_usermode": int(max(0, usage.cpu_s - usage.system_s) * 1e9),
             "usage_in_kernelmode": int(usage.system_s * 1e9),
         },
-        "system_cpu_usage": int(host_cpu_s * 1e9),
+        "system_cpu_usage": int(usage.measured_at * cpus * 1e9),  # includes idle time
         "online_cpus": cpus,
     }
+    if throttling := usage.throttling:
+        stats["throttling_data"] = {
+            "periods": throttling.periods,
+            "throttled_periods": throttling.throttled_periods,
+            "throttled_time": int(throttling.throttled_s * 1e9),
+        }
+    return stats
 
 
-def _view(usage: TaskUsage, memory_max: int) -> Json:
+def _view(usage: TaskUsage, host_memory_bytes: int) -> Json:
+    limit = min(usage.memory_bytes_max or host_memory_bytes, host_memory_bytes)
+    block_io = [
+        {"major": 0, "minor": 0, "op": operation, "value": size}  # the sum over all devices
+        for operation, size in (("read", usage.read_bytes), ("write", usage.written_bytes))
+        if size is not None
+    ]
     return {
         "num_procs": 0,
         "pids_stats": {"current": usage.processes},
-        "memory_stats": {"usage": usage.memory_bytes, "limit": memory_max, "stats": {}},
-        "blkio_stats": {"io_service_bytes_recursive": None},
+        "memory_stats": {
+            "usage": usage.memory_bytes,
+            "limit": limit,
+            "stats": usage.memory_details,
+        },
+        "blkio_stats": {"io_service_bytes_recursive": block_io or None},
         "networks": {
             name: {
                 "rx_bytes": traffic.received_bytes,

@@ -29,7 +29,7 @@ def test_v2_is_detected_and_limits_are_written(tmp_path: Path, own: Path) -> Non
     mount = unified(tmp_path, "cpuset cpu io memory pids")
     cgroups = Cgroups.detect(mount, own)
     assert cgroups == Cgroups(2, (mount / "hivewire",))
-    assert (mount / "cgroup.subtree_control").read_text() == "+memory +cpu +pids"
+    assert (mount / "cgroup.subtree_control").read_text() == "+memory +cpu +pids +io"
     group = mount / "hivewire" / "task"
     group.mkdir()
     for file in ("memory.max", "cpu.max", "pids.max"):
@@ -43,6 +43,12 @@ def test_v2_is_detected_and_limits_are_written(tmp_path: Path, own: Path) -> Non
     assert not cgroups.is_out_of_memory("task")
     (group / "memory.events").write_text("oom 1\noom_kill 1\n")
     assert cgroups.is_out_of_memory("task")
+
+
+def test_v2_is_used_without_the_io_controller(tmp_path: Path, own: Path) -> None:
+    mount = unified(tmp_path, "cpu memory pids")
+    assert Cgroups.detect(mount, own).version == 2
+    assert (mount / "cgroup.subtree_control").read_text() == "+memory +cpu +pids"
 
 
 def test_v1_cgroups_are_created_below_daemon_cgroup(tmp_path: Path, own: Path) -> None:
