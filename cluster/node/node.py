@@ -20,7 +20,7 @@ from random import Random
 
 from cluster.aio.local_events import LocalEvents
 from cluster.api.backend.cluster_store import RaftView
-from cluster.api.backend.exposition import MetricFamily
+from cluster.api.backend.exposition import MetricFamily, collect
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, Membership
 from cluster.api.dashboard.overview import ClusterView
@@ -48,6 +48,7 @@ from cluster.node.member.cluster_member import ClusterMember
 from cluster.node.member.lifecycle import MembershipLifecycle
 from cluster.node.metrics.catalog import families
 from cluster.node.metrics.process import read_process
+from cluster.node.metrics.tasks import TASKS
 from cluster.node.process.fd_limits import divide_fd_limit
 from cluster.node.storage.backup import format_key
 from cluster.node.storage.config import NodeConfig
@@ -278,9 +279,13 @@ class Node:
         filtered = None if running is None else await running.view().meter.filtered()
         tunnels = None if self._agent is None else await self._agent.tunnels()
         process = read_process(asyncio.get_running_loop())
-        return families(
-            process, agent, manager, tunnels, filtered, problems=ClusterView(self).problems()
-        )
+        problems = ClusterView(self).problems()
+        found = families(process, agent, manager, tunnels, filtered, problems=problems)
+        if running := self.agent():
+            local = running.local_tasks()
+            usage = await local.runtime.usage(list(local.assignment.tasks))
+            found += collect(TASKS, [(t, usage.get(t.id)) for t in local.assignment.tasks.values()])
+        return found
 
     async def swarm_init(self, request: InitRequest) -> NodeId:
         """Create a cluster with this node as its manager, and return the node ID."""

@@ -325,6 +325,8 @@ def _node_report(data: bytes) -> None:
         )
     with contextlib.suppress(ClusterError):
         reports.decode_untrusted(data, reports.ServiceReport)
+    with contextlib.suppress(ClusterError):
+        reports.decode_untrusted(data, reports.UsageReport)
 
 
 def _hello(data: bytes) -> None:

@@ -5,6 +5,7 @@ It is served on the API socket, and optionally on a dedicated TCP address.
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Annotated
@@ -17,6 +18,8 @@ from cluster.api.backend.local_node import LocalNode
 from cluster.api.http.routes import RouteTable
 
 PATH = "/metrics"
+SAMPLES_PER_TURN = 50
+"""After rendering a metric with more series than this, the event loop gets a turn."""
 _METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE"})
 
 routes = RouteTable()
@@ -68,7 +71,12 @@ async def metrics(backend: LocalNode, request: web.Request) -> web.Response:
     """
     is_openmetrics = "application/openmetrics-text" in request.headers.get("Accept", "")
     families = [*await backend.metrics(), *collect(API, request.app[REQUEST_STATS])]
+    text, end = "", render([], is_openmetrics=is_openmetrics)
+    for family in families:
+        text += render([family], is_openmetrics=is_openmetrics).removesuffix(end)
+        if len(family.samples) > SAMPLES_PER_TURN:
+            await asyncio.sleep(0)
     return web.Response(
-        body=render(families, is_openmetrics=is_openmetrics).encode(),
+        body=(text + end).encode(),
         headers={"Content-Type": OPEN_METRICS if is_openmetrics else TEXT},
     )

@@ -23,7 +23,7 @@ from cluster.api.dashboard.merge import ingress_tables, measured_tables
 from cluster.api.dashboard.reports import NodeReport
 from cluster.api.dashboard.rows import EventRow, NetworkRow, NodeRow, Source, Tables
 from cluster.api.dashboard.sampling import PERIOD_S, report_node
-from cluster.api.dashboard.state import ServiceRows, network_row, node_row
+from cluster.api.dashboard.state import ServiceRows, network_row, node_row, volume_rows
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
 from cluster.api.engine.events import EventHistory
 from cluster.control.problems import lost_nodes
@@ -194,6 +194,7 @@ class _Model:
             "networks": self._networks,
             "services": rows.services,
             "tasks": rows.tasks,
+            "volumes": volume_rows(known.snapshot),
             "events": self._timeline,
         }
 

@@ -93,12 +93,36 @@ class NodeReport(Struct, frozen=True):
     links: dict[str, Link]
 
 
+class Usage(Struct, frozen=True):
+    """A task's resource usage. None means unknown, except for the limit."""
+
+    cpu: Number | None
+    """The CPUs in use since the previous report: 1 is one fully used CPU."""
+    throttled: Number | None
+    """The share of that interval's CPU periods in which the task reached its limit, from 0 to 1."""
+    memory_bytes: Number
+    """Memory without the inactive page cache."""
+    memory_bytes_max: Number | None
+    """The memory limit, or None if none is enforced."""
+    read_bytes: Number | None
+    """Bytes read from block devices since the task started. `written_bytes` is the opposite."""
+    written_bytes: Number | None
+    processes: Number
+
+
+class UsageReport(Struct, frozen=True):
+    """The resource usage of a node's running tasks, by task ID, for `hivewire stats`."""
+
+    tasks: dict[str, Usage]
+
+
 class Replica(Struct, frozen=True):
-    """A task's health and last log line, which is a row of a service's `replicas` table."""
+    """A task's health, last log line and usage, which is a row of a service's `replicas` table."""
 
     health: Text
     check_output: Text
     last_line: Text
+    usage: Usage | None = None
 
 
 class Line(Struct, frozen=True):
@@ -124,7 +148,7 @@ class ServiceReport(Struct, frozen=True):
     certificate_expires_at: Number | None
 
 
-Report = TypeVar("Report", NodeReport, ServiceReport)
+Report = TypeVar("Report", NodeReport, ServiceReport, UsageReport)
 
 
 def decode_untrusted(line: bytes, kind: type[Report]) -> Report:

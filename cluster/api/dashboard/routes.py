@@ -1,4 +1,4 @@
-"""The dashboard's routes under `/hivewire/ui/`, and the node reports at `/hivewire/report`.
+"""The dashboard's routes under `/hivewire/ui/`, `/hivewire/stats`, and the nodes' reports.
 
 The dashboard's streams use server-sent events. Each event has the form `{"now": UNIX_TIME,
 "changes": {TABLE: {KEY: ROW}}}`. The first event contains all rows. Later events contain the
@@ -18,15 +18,17 @@ import msgspec
 from aiohttp import web
 
 from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.backend.local_node import require_agent
 from cluster.api.dashboard.actions import perform_untrusted
 from cluster.api.dashboard.detail import watch_service
 from cluster.api.dashboard.overview import REPORT_PATH, Overview
 from cluster.api.dashboard.rows import Tables, Viewer, changes
-from cluster.api.dashboard.sampling import report_node, report_service
+from cluster.api.dashboard.sampling import report_node, report_service, report_usage
+from cluster.api.dashboard.usage import watch_usage
 from cluster.api.http.access import is_read_only
 from cluster.api.http.allowlist import DASHBOARD, visible
 from cluster.api.http.reader_slots import ReaderSlots
-from cluster.api.http.request import json_response, read_body_untrusted
+from cluster.api.http.request import json_response, query_flag, read_body_untrusted
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import Write, stream_written
 from cluster.model.errors import NotFoundError, UnavailableError
@@ -39,7 +41,8 @@ STREAMS_MAX = {"cluster": 32, "service": 8, "report": 32}
 """The maximum number of open streams of each kind that this node serves.
 
 The kinds are the dashboard's cluster overview, its page for one service, and this node's own
-measurements. The limit for service pages is lower, because each one connects to every node.
+measurements. The limit for service pages is lower, because each one connects to every node. So does
+`hivewire stats`, which counts as a service page.
 """
 _CLUSTER_READERS = PerServer(lambda: ReaderSlots("dashboards", total_max=30, each_max=8))
 _SERVICE_READERS = PerServer(lambda: ReaderSlots("service pages", total_max=6, each_max=4))
@@ -102,6 +105,30 @@ async def stream_service(backend: StoreLocalAndRemote, request: web.Request) -> 
         )
 
 
+@routes.get("/hivewire/stats")
+async def stream_usage(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
+    """Stream the resource usage and restarts of all tasks as JSON lines.
+
+    Each line is a list of `UsageRow`. The query parameter `stack` selects a stack, and `stream=0`
+    ends the response after the first line.
+
+    Raises:
+        UnavailableError: If the node is not in a cluster or is still starting.
+    """
+    require_agent(backend)
+    slots = request.app[OVERVIEW].connection_slots
+
+    async def run(write: Write) -> None:
+        async def send(rows: object) -> bool:
+            await write(msgspec.json.encode(rows) + b"\n")
+            return "stream" not in request.query or query_flag(request, "stream")
+
+        await watch_usage(backend, slots, request.query.get("stack", ""), send)
+
+    with _SERVICE_READERS.of(request).held(request):
+        return await _stream(request, "service", run, "application/x-ndjson")
+
+
 @routes.post(f"{PREFIX}/actions")
 async def act(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
     """Perform the dashboard action in the request body.
@@ -117,8 +144,9 @@ async def act(backend: StoreLocalAndRemote, request: web.Request) -> web.Respons
 async def stream_reports(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
     """Stream this node's measurements for the dashboard as JSON lines.
 
-    If the path names a service, the reports describe that service's tasks on this node.
-    Otherwise, they describe the node's load and traffic.
+    If the path names a service, the reports describe that service's tasks on this node. With
+    the query parameter `usage`, they give the resource usage of all of its tasks. Otherwise, they
+    describe the node's load and traffic.
     """
 
     async def run(write: Write) -> None:
@@ -127,6 +155,8 @@ async def stream_reports(backend: StoreLocalAndRemote, request: web.Request) -> 
 
         if service := request.match_info.get("id"):
             await report_service(backend, service, send)
+        elif query_flag(request, "usage"):
+            await report_usage(backend, send)
         else:
             await report_node(backend, send)
 

@@ -90,6 +90,8 @@ class TaskRow(Struct, frozen=True):
     """The task's IPv6 address in each dual-stack network, by network ID."""
     ports: tuple[str, ...] = ()
     """The task's host-mode ports, or all published ports of a guest."""
+    restarts: int | None = None
+    """See `restart_count`. It is None on a worker, for the tasks of other nodes."""
 
 
 class Update(Struct, frozen=True):
@@ -135,6 +137,7 @@ class ServiceRow(Struct, frozen=True):
     """The service's IPv6 VIP in each dual-stack network, by network ID."""
     is_routed: bool = False
     """Whether the service's own settings use HAProxy. Sharing a hostname also does."""
+    stack: str = ""
 
 
 class NetworkRow(Struct, frozen=True):
@@ -150,6 +153,18 @@ class NetworkRow(Struct, frozen=True):
     is_attachable: bool
     mtu: int
     """The MTU of the tasks' interfaces in bytes. A node with a smaller link reduces it."""
+
+
+class VolumeRow(Struct, frozen=True):
+    """A volume on one node in the `volumes` table, if a service's replica is or was bound to it."""
+
+    name: str
+    node: str
+    """The node's name, which is known even if the node was removed."""
+    service: str
+    """The service's name, or "" for a stale copy. The service may have been removed."""
+    state: str
+    """One of `bound`, `moving` and `stale copy`, or the node's state, such as `node down`."""
 
 
 class Ingress(Struct, frozen=True):

@@ -1,8 +1,8 @@
 """Measures this node's load, traffic and services for the dashboard.
 
-`report_node` and `report_service` send reports periodically until they are canceled, which happens
-when the client disconnects. The longer a report takes to produce, the longer they pause before the
-next one. The dashboard therefore uses only a small share of the node's CPU.
+The `report_` functions send reports periodically until they are canceled, which happens when the
+client disconnects. The longer a report takes to produce, the longer they pause before the next one.
+The dashboard therefore uses only a small share of the node's CPU.
 """
 
 from __future__ import annotations
@@ -28,10 +28,12 @@ from cluster.api.dashboard.reports import (
     Replica,
     ServiceReport,
     Traffic,
+    Usage,
+    UsageReport,
 )
 from cluster.api.swarm.log_collector import has_output
 from cluster.model.ids import TaskId
-from cluster.runtime.base import TaskRuntimeError
+from cluster.runtime.base import TaskRuntimeError, TaskUsage
 from dataplane.driver import NamespaceCounters, port_target, vip_target
 from dataplane.floating.driver import AddressState
 from dataplane.http_traffic import LATENCY_BOUNDS_MS, ServiceTraffic
@@ -45,6 +47,7 @@ The first report is sent sooner, after `FIRST_PERIOD_S`.
 """
 FIRST_PERIOD_S = 0.5
 SERVICE_PERIOD_S = 1.0
+USAGE_PERIOD_S = 1.0
 PERIOD_S_MAX = 5.0
 PAUSE_FACTOR = 30
 """The pause after a measurement, as a multiple of the time that the measurement took.
@@ -171,7 +174,7 @@ async def report_service(
     """
     clock = asyncio.get_running_loop().time
     async with TaskGroup() as group:
-        output = _LogTail(group)
+        output, usage_meter = _LogTail(group), _UsageMeter()
         sent, sent_at, meter, read_at = None, 0.0, None, 0.0
         backends: Mapping[str, set[frozenset[str]]] = {}
         while True:
@@ -179,6 +182,7 @@ async def report_service(
             agent, local = _local(backend)
             tasks = local.with_guests.tasks.values()
             own = [task.id for task in tasks if task.service == service and has_output(task)]
+            usage = await usage_meter.sample(local, own)
             output.follow(local, own)
             targets = [t for t, s in _owners(agent, local).of_target.items() if s == service]
             if agent.meter != meter or began > read_at + PERIOD_S_MAX:
@@ -186,7 +190,7 @@ async def report_service(
                 backends = await meter.backends([t for t in targets if "/" in t])
             report = ServiceReport(
                 {target: sorted(map(sorted, sets)) for target, sets in backends.items()},
-                {task: _replica(local, task, output.last[task]) for task in own},
+                {task: _replica(local, task, output.last[task], usage.get(task)) for task in own},
                 output.take(),
                 _certificate_expiry(agent, service),
             )
@@ -195,6 +199,46 @@ async def report_service(
                 sent, sent_at = report, clock()
                 await send(report)
             await asyncio.sleep(pause_s)
+
+
+async def report_usage(backend: LocalNode, send: Callable[[UsageReport], Awaitable[None]]) -> None:
+    """Periodically send the resource usage of this node's tasks, until canceled.
+
+    Raises:
+        UnavailableError: If the node is not in a cluster or is still starting.
+    """
+    clock, meter, is_first = asyncio.get_running_loop().time, _UsageMeter(), True
+    while True:
+        began, local = clock(), require_agent(backend).local_tasks()
+        usage = await meter.sample(local, local.assignment.tasks)
+        pause_s = USAGE_PERIOD_S if is_first else _pause_s(USAGE_PERIOD_S, clock() - began)
+        if not (is_first and usage):  # rates need two samples
+            await send(UsageReport(usage))
+        is_first = False
+        await asyncio.sleep(pause_s)
+
+
+class _UsageMeter:
+    """Measures local tasks, and derives rates from its previous measurement."""
+
+    def __init__(self) -> None:
+        self._last: Mapping[str, TaskUsage] = {}
+
+    async def sample(self, local: LocalTasks, tasks: Iterable[TaskId]) -> dict[str, Usage]:
+        before, self._last = self._last, await local.runtime.usage(list(tasks))
+        return {task: usage_between(before.get(task, it), it) for task, it in self._last.items()}
+
+
+def usage_between(old: TaskUsage, new: TaskUsage) -> Usage:
+    """Return a task's usage. The rates are unknown if no time has passed or it was restarted."""
+    cpu = throttled = None
+    if new.measured_at > old.measured_at and new.cpu_s >= old.cpu_s:
+        cpu = round((new.cpu_s - old.cpu_s) / (new.measured_at - old.measured_at), 4)
+        if old.throttling and new.throttling:
+            count = max(0, new.throttling.throttled_periods - old.throttling.throttled_periods)
+            throttled = round(count / max(1, new.throttling.periods - old.throttling.periods), 2)
+    sizes = (new.working_set_bytes, new.memory_bytes_max, new.read_bytes, new.written_bytes)
+    return Usage(cpu, throttled, *sizes, new.processes)
 
 
 class _LogTail:
@@ -230,10 +274,10 @@ def _certificate_expiry(agent: AgentView, service: str) -> float | None:
     return min((agent.expiries[name] for name in names if name in agent.expiries), default=None)
 
 
-def _replica(local: LocalTasks, task: TaskId, last_line: str) -> Replica:
+def _replica(local: LocalTasks, task: TaskId, last_line: str, usage: Usage | None) -> Replica:
     report = local.health(task)
     output = report.results[-1].output.strip() if report.results else ""
-    return Replica(report.health.value, output[:TEXT_LENGTH_MAX], last_line)
+    return Replica(report.health.value, output[:TEXT_LENGTH_MAX], last_line, usage)
 
 
 def _pause_s(period_s: float, took_s: float) -> float:

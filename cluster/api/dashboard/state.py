@@ -21,6 +21,7 @@ from cluster.api.dashboard.rows import (
     ServiceRow,
     TaskRow,
     Update,
+    VolumeRow,
 )
 from cluster.api.dashboard.timeline import failures
 from cluster.control.ipam.addresses import capacity
@@ -29,6 +30,7 @@ from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, slot_key
 from cluster.model.access import describe_access
 from cluster.model.ids import NetworkId, NodeId, ServiceId
+from cluster.model.labels import STACK_LABEL
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeState, Severity, node_name
 from cluster.model.problems import Problem
@@ -46,10 +48,13 @@ from cluster.model.task import (
     has_failed,
     is_ended,
     replica_name,
+    restart_count,
 )
 from cluster.state.https import acme_certificates
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
+from cluster.state.volume_moves import locked_nodes
+from cluster.state.volumes import all_bindings
 
 _Networks = Mapping[NetworkId, Network]
 _FAILED = ("failed", "rejected")
@@ -98,6 +103,25 @@ def network_row(network: Network) -> NetworkRow:
     )
 
 
+def volume_rows(snapshot: Snapshot) -> dict[str, VolumeRow]:
+    """Return the rows of bound volumes and of stale copies. A worker knows neither."""
+    rows = [
+        VolumeRow(volume, node_name(snapshot.nodes[node]), "", "stale copy")
+        for volume, nodes in snapshot.stale_copies.items()
+        for node in nodes
+        if node in snapshot.nodes
+    ]
+    for it in all_bindings(snapshot):
+        node = snapshot.nodes.get(it.node)
+        state = "moving" if it.node in locked_nodes(snapshot, it.volume) else "bound"
+        if node is None or node.state is not NodeState.READY:
+            state = f"node {node.state if node else 'removed'}"
+        rows.append(
+            VolumeRow(it.volume, node_name(node) if node else it.node_name, it.service, state)
+        )
+    return {f"{row.name} {row.node} {row.service}": row for row in rows}
+
+
 def task_rows(
     tasks: Collection[Task], networks: _Networks, lost: Collection[str], now: float
 ) -> dict[str, TaskRow]:
@@ -133,6 +157,7 @@ def task_rows(
             guest="" if task.guest is None else task.guest.kind.value,
             addresses6=_addresses6(addresses, networks) if has_ipv6 else {},
             ports=tuple(map(_describe_port, ports)),
+            restarts=restart_count(task) if task.spec.image else None,
         )
     return rows
 
@@ -296,6 +321,7 @@ def _service_row(
         anti_spoofing=spec.settings.anti_spoofing,
         vips6=_addresses6(vips, snapshot.networks),
         is_routed=spec.https is not None and spec.https.needs_haproxy,
+        stack=spec.labels.get(STACK_LABEL, ""),
     )
 
 

@@ -151,16 +151,18 @@ DASHBOARD = _tree(
     "", "viewer source nodes networks ingress floating loads links traffic balancers expiries logs",
     services=MapOf(_tree(
         "name image mode version ready desired level aliases ports hostnames certificate allow "
-        "can_roll_back anti_spoofing balance is_routed", "networks vips6",
+        "can_roll_back anti_spoofing balance is_routed stack", "networks vips6",
         problem=HEADLINE, update=_tree("state started_at done", message=HEADLINE),
     )),
     tasks=MapOf(_tree(
-        "name service node state level since is_serving guest ports", "addresses addresses6",
+        "name service node state level since is_serving guest ports restarts",
+        "addresses addresses6",
         problem=REASON,
     )),
     problems=MapOf(_tree("kind severity subject remedy node services", cause=HEADLINE)),
+    volumes=MapOf(_tree("name node service state")),
     events=MapOf(_tree("at lane subject", text=HEADLINE)),
-    replicas=MapOf(_tree("health last_line")),
+    replicas=MapOf(_tree("health last_line", "usage")),
 )  # fmt: skip
 """The dashboard's tables."""
 EVENT_ATTRIBUTES = _tree(
@@ -196,7 +198,7 @@ _ROUTES = {
     "/hivewire/doctor": _tree("Node Check Severity Text"),
     "/services/{id}/logs /tasks/{id}/logs /containers/{id}/logs /hivewire/services/{id}/access-log "
     "/containers/{id}/stats /metrics /_ping /version /plugins /plugins/{id:.+}/json /hivewire/ui/ "
-    "/hivewire/ui/app.js /hivewire/ui/app.css /hivewire/ui/icon.svg": ANY_KEYS,
+    "/hivewire/ui/app.js /hivewire/ui/app.css /hivewire/ui/icon.svg /hivewire/stats": ANY_KEYS,
 }  # fmt: skip
 VISIBLE: Mapping[str, KeyTree] = {
     path: tree for paths, tree in _ROUTES.items() for path in paths.split()

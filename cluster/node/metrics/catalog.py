@@ -30,6 +30,7 @@ from cluster.node.metrics.gossip import GOSSIP
 from cluster.node.metrics.https_proxy import HTTP_ROUTING, HTTPS_PROXY
 from cluster.node.metrics.manager import CLUSTER, NETWORKS, PORT, RAFT, SESSIONS
 from cluster.node.metrics.process import PROCESS, ProcessStats
+from cluster.node.metrics.tasks import TASKS
 from dataplane.driver import FilteredPackets
 
 CATALOG: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
@@ -39,6 +40,7 @@ CATALOG: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
     ("Gossip", GOSSIP),
     ("Session with a manager", SESSION),
     ("Tasks and data plane", (*WORKER, *FILTERS, *DRIVER, *GUEST_TUNNELS)),
+    ("Resource usage of tasks", TASKS),
     ("Tunnels of encrypted networks", TUNNELS),
     ("DNS", DNS),
     ("HTTPS proxy", HTTPS_PROXY),

@@ -32,12 +32,14 @@ from cluster.allocation.tokens import new_key
 from cluster.api.backend.exposition import collect, render
 from cluster.api.dashboard import merge, reports
 from cluster.api.dashboard.state import ServiceRows, node_row
+from cluster.api.dashboard.usage import usage_rows
 from cluster.api.docker_json.fields import as_list, as_object
 from cluster.api.docker_json.run.spec import read_run, validate_container
 from cluster.api.engine.event_diff import event_view, events_between
 from cluster.ca.authority import authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import new_request
-from cluster.cli.commands import top
+from cluster.cli.commands import stats, top
+from cluster.client.json_object import JsonObject
 from cluster.control import guests
 from cluster.control.batch import decide_all
 from cluster.control.problems import Observations, find_problems
@@ -126,6 +128,7 @@ SPEC = read_run({
         "Dns": ["192.0.2.53"], "ExtraHosts": ["db:host-gateway"],
     },
 })  # fmt: skip
+USAGE = reports.Usage(0.5, 0.5, 1.0, 2.0, 1.0, 1.0, 1.0)
 SAMPLES: list[Any] = [
     m.Hello(REGISTRATION),
     m.ChallengeAck(),
@@ -173,10 +176,11 @@ SAMPLES: list[Any] = [
     ),
     reports.ServiceReport(
         {port_target("tcp", 8080): [["10.0.0.9"]]},
-        {TASK: reports.Replica("healthy", "", "")},
+        {TASK: reports.Replica("healthy", "", "", USAGE)},
         [reports.Line(TASK, START, "line")],
         START,
     ),
+    reports.UsageReport({TASK: USAGE}),
 ]
 FROM_MANAGERS = {
     r.JoinResponse, r.RenewResponse, r.RaftJoinRequest, r.RaftJoinResponse, r.LivenessReport,
@@ -322,6 +326,10 @@ def display(message: object) -> None:
             check_dashboard(BASE, {WORKER: message}, {})
         case reports.ServiceReport():
             check_dashboard(BASE, {}, {WORKER: message})
+        case reports.UsageReport():
+            rows = usage_rows(BASE, "", {WORKER: message})
+            for row in JsonObject(msgspec.to_builtins(rows)).items():
+                assert all(text.isprintable() for text in stats.table_row(row).values())
         case _:
             pytest.fail(f"no consumer for {message}")
 

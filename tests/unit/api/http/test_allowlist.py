@@ -18,6 +18,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.api.backend.node_context import LocalState, Membership
+from cluster.api.dashboard import usage
 from cluster.api.docker_json.request_keys import (
     ANY_KEYS,
     CONTAINER_CREATE,
@@ -191,6 +192,7 @@ async def manager(
         return connection
 
     monkeypatch.setattr(backend, "connect_node", connect)
+    monkeypatch.setattr(usage, "POLL_S", 0.01)
     plant_cluster_objects(backend, monkeypatch)
     async with serve(backend, tmp_path / "s"):
         plant_local_objects(backend, monkeypatch)
