@@ -97,9 +97,6 @@ class Node:
         self.data_root = Path(f"{self.disk}.mount/hivewire")
         self.environment: dict[str, str] = {}
         """Additional environment variables of the next daemon."""
-        self._mac = f"02:00:00:00:77:{host_number:02x}"
-        self._disk = directory / f"{name}.disk"
-        self.data_root = Path(f"{self._disk}.mount/hivewire")
         self._machine: subprocess.Popen[bytes] | None = None
         self._daemon: subprocess.Popen[bytes] | None = None
         run("truncate", "--size", str(disk_bytes), self.disk)
