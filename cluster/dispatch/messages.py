@@ -274,6 +274,8 @@ def decode_from_node_untrusted(data: bytes) -> NodeMessage:
                     f"{STATUSES_MAX}"
                 )
             return replace(message, statuses=tuple(map(_validated_report, message.statuses)))
+        case _:
+            return message
 
 
 def decode_from_manager_untrusted(data: bytes) -> ManagerMessage:
