@@ -114,7 +114,8 @@ class Relay:
 
     def answer(self, client: Connection, response: bytes) -> None:
         """Send a final response to a client and start closing its connection."""
-        client.count_response(status_of(response), self._connections.now)
+        if (status := status_of(response)) is not None:
+            client.count_response(status, self._connections.now)
         if client.held is not None:
             self._connections.close(client)
             return

@@ -33,9 +33,9 @@ def unavailable(error: str) -> bytes:
     return f"{status}Proxy-Status: hivewire; error={error}\r\n".encode() + _LAST
 
 
-def status_of(response: bytes) -> int:
-    """Return the status code of one of this module's responses."""
-    return int(response.split(maxsplit=2)[1])
+def status_of(response: bytes) -> int | None:
+    """Return the status code of one of this module's responses, or None for a TLS alert."""
+    return int(response.split(maxsplit=2)[1]) if response.startswith(b"HTTP/") else None
 
 
 class PlainRequest:
