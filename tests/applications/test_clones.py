@@ -41,6 +41,7 @@ def wait_for_error(node: Node, *parts: str) -> None:
 
 def wait_until_refused(copy: Node, original: Node, manager: Node) -> None:
     wait_for_error(copy, "is a clone", original.address, "swarm leave", "node accept-host")
+    assert len(errors(copy)) == 1
     wait_for_error(manager, original.name, original.address, copy.address)
     sockets = copy.run("ss --no-header --all --numeric --tcp --udp state listening state closed")
     assert ":7946" not in sockets

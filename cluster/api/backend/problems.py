@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from cluster.api.backend.cluster_store import Reachability
 from cluster.api.backend.interfaces import StoreAndLocal
+from cluster.api.backend.node_context import LocalState
 from cluster.control.problems import PATIENCE_S, Observations, find_problems
 from cluster.model.problems import Problem
 from cluster.state.snapshot import Snapshot
@@ -22,7 +23,7 @@ def current_problems(
         hostname=backend.engine_info().hostname,
         faults=backend.board.current(),
         conditions=view.conditions if view else frozenset(),
-        error=membership.error,
+        error="" if membership.state is LocalState.HELD else membership.error,  # a fault says why
         disconnected_at=view.disconnected_at if view else None,
         info=view.info if view else None,
         silent=silent_nodes(backend),
