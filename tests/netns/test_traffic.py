@@ -159,18 +159,34 @@ async def test_connection_is_retried_on_another_replica_when_unanswered(
     netns.run_in_namespace(
         three.sandbox(WEB[1]), lambda: subprocess.run(command, check=True)
     )  # "b" stays in the rotation, like a replica that hangs or is partitioned
-    for entry in three.nodes:
-        answers = await asyncio.gather(*(_hello_with_retries(three.client, entry) for _ in WEB))
-        assert {answer.split()[0] for answer in answers} == {"a", "c"}, entry
+
+    async def check(place: Path, address: IPv4Address, port: int) -> None:
+        answers = await asyncio.gather(*(_hello_with_retries(place, address, port) for _ in WEB))
+        assert {answer.split()[0] for answer in answers} == {"a", "c"}, address
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(check(three.sandbox(WEB[0]), VIP, TCP_PORT))
+        for entry in three.nodes:
+            await check(three.client, underlay(entry), PUBLISHED)
 
 
-async def _hello_with_retries(place: Path, node: int) -> str:
+async def test_idle_vip_connection_keeps_the_default_conntrack_timeout(three: Lab) -> None:
+    await three.apply(WORLD)
+    command = ["nft", "list", "ct", "timeout", "ip", "hivewire", "unanswered"]
+    listed = netns.run_in_namespace(
+        three.sandbox(WEB[0]), lambda: subprocess.check_output(command, text=True)
+    )
+    assert "syn_sent" in listed
+    assert "established" not in listed, "nft lists the values that differ from the defaults"
+
+
+async def _hello_with_retries(place: Path, address: IPv4Address, port: int) -> str:
     client = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_STREAM)
     client.setblocking(False)
     loop = asyncio.get_running_loop()
     with client:
         async with asyncio.timeout(20):  # two or three SYN retransmissions take 3 or 7 s
-            await loop.sock_connect(client, (str(underlay(node)), PUBLISHED))
+            await loop.sock_connect(client, (str(address), port))
             return (await loop.sock_recv(client, 100)).decode()
 
 

@@ -81,21 +81,6 @@ _BALANCE = "fib daddr type local meta l4proto . th dport vmap @ports"
 _Elements = Mapping[str, frozenset[str]]
 """The elements of nftables sets and maps in nft syntax, by name."""
 
-_TIMEOUT = "unanswered"
-_SYN_SENT_S = 2
-"""Conntrack timeout for an unanswered SYN. Clients retransmit after 1 s and after another 2 s (RFC
-6298), so the second retransmission is load-balanced again.
-"""
-
-
-def _timeout_block(others: Sequence[tuple[str, int]], family: Family) -> list[str]:
-    """Return the conntrack timeout policy's definition. `others` is `KernelFeatures.timeouts_s`."""
-    policy = {**dict(others), "syn_sent": _SYN_SENT_S}
-    values = ", ".join(f"{state} : {seconds}" for state, seconds in policy.items())
-    head = [f" ct timeout {_TIMEOUT} {{", "  protocol tcp", f"  l3proto {family.ip}"]
-    return [*head, f"  policy = {{ {values} }}", " }"]
-
-
 HASH_PROBE = "table ip hivewire_probe {\n chain c {\n  meta mark set jhash ip saddr mod 2\n }\n}\n"
 SOCKET_PROBE = "table ip hivewire_probe {\n chain c {\n  socket transparent 1\n }\n}\n"
 EGRESS_HOOK_PROBE = (
@@ -115,7 +100,7 @@ def timeouts_probe(others: Sequence[tuple[str, int]] = ()) -> str:
     Args:
         others: The (TCP state, seconds) pairs to include in the policy.
     """
-    return "\n".join(["table ip hivewire_probe {", *_timeout_block(others, IPV4), "}\n"])
+    return "\n".join(["table ip hivewire_probe {", *nft.timeout_block(others, IPV4.ip), "}\n"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +185,7 @@ def _target(port: PublishedPort, kernel: KernelFeatures, family: Family) -> nft.
     # Refusing would affect all addresses, also those at which the host's programs listen.
     if (port.access.addresses or port.reserved) and not port.backends:
         return None
-    limits = {Protocol.TCP: f"ct timeout set {_TIMEOUT} "} if kernel.has_timeouts else {}
+    limits = {Protocol.TCP: f"{nft.LIMIT_UNANSWERED} "} if kernel.has_timeouts else {}
     return nft.Target(
         chain=port_chain(port.protocol, port.port),
         key=f"{port.protocol} . {port.port}",
@@ -267,7 +252,7 @@ def _tables(
             family.table,
             [
                 *first,
-                *(_timeout_block(kernel.timeouts_s, family) if kernel.has_timeouts else ()),
+                *(nft.timeout_block(kernel.timeouts_s, family.ip) if kernel.has_timeouts else ()),
                 *_set_blocks(_sets(family), _elements(rules, family)),
                 *access_rules.blocks(),
                 *nft.balancer_blocks(_balancer(family), targets[family], rotation),

@@ -59,6 +59,12 @@ Only the first packet of a connection is counted. Unlike counters in the targets
 survive a change of backends and list only the targets in use. The kernel limits each set to 65,535
 elements.
 """
+LIMIT_UNANSWERED = "ct timeout set unanswered"
+"""An nftables statement that applies the policy of `timeout_block` to a new TCP connection."""
+_SYN_SENT_S = 2
+"""Conntrack timeout for an unanswered SYN. Clients retransmit after 1 s and after another 2 s (RFC
+6298), so the second retransmission is load-balanced again.
+"""
 TARGETS_MAX = 64
 """Maximum number of VIPs or published ports that one nftables transaction adds or changes.
 
@@ -223,6 +229,19 @@ def datagrams_block(name: str = DATAGRAMS, *, is_new: bool) -> list[str]:
     """
     elements = [] if is_new else ["  elements = { udp }"]
     return [f" set {name} {{", "  type inet_proto", "  size 1", "  flags dynamic", *elements, " }"]
+
+
+def timeout_block(others: Sequence[tuple[str, int]], ip: str) -> list[str]:
+    """Return the lines that define the conntrack timeout policy for load-balanced connections.
+
+    Args:
+        others: (TCP state, seconds) pairs. Omitted states get the kernel's defaults.
+        ip: The table's family, `ip` or `ip6`.
+    """
+    policy = {**dict(others), "syn_sent": _SYN_SENT_S}
+    values = ", ".join(f"{state} : {seconds}" for state, seconds in policy.items())
+    head = [" ct timeout unanswered {", "  protocol tcp", f"  l3proto {ip}"]
+    return [*head, f"  policy = {{ {values} }}", " }"]
 
 
 def chain_block(name: str, rules: Sequence[str], hook: str = "") -> list[str]:

@@ -15,6 +15,7 @@ import errno
 import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from dataplane.diff import SetRules, SetServices
@@ -161,16 +162,17 @@ class RuleWriter:
     ) -> _TableUpdate:
         rotation, delta = self._rotation, vip_rules.delta if is_writable else vip_messages.delta
         difference = () if before is None else delta(before, after, rotation)
+        full = partial(vip_rules.full, has_timeouts=self._kernel.has_timeouts)
         build: _Transactions = ()
         if not difference and is_writable and len(after.vips) <= TARGETS_MAX:
-            build = (vip_rules.full(after, rotation, is_new=is_new),)  # each takes a process
+            build = (full(after, rotation, is_new=is_new),)  # each takes a process
         elif not difference:
             empty = vip_rules.emptied(after)
-            build = (vip_rules.full(empty, 0, is_new=is_new), *delta(empty, after, rotation))
+            build = (full(empty, 0, is_new=is_new), *delta(empty, after, rotation))
         return _TableUpdate(
             difference,
             build,
-            lambda: vip_rules.full(after, rotation),
+            lambda: full(after, rotation),
             is_large=len(after.targets[IPV4]) >= _LARGE_TARGETS,
             has_ipv6=IPV6 in after.targets,
         )

@@ -3,6 +3,10 @@
 The rules are in the output hook of the sandbox's own namespace. Backends therefore see the client's
 real address, replies need not pass through a load balancer, and a service can call itself.
 
+As for published ports, an unanswered SYN has a short conntrack timeout, so that its retransmission
+goes to another backend. The other states keep the kernel's defaults, as in any new namespace. The
+host's values may be shorter, and would end idle connections.
+
 The embedded DNS resolver cannot listen on port 53, because a task that is a name server must be
 able to bind 0.0.0.0:53. /etc/resolv.conf cannot specify another port, so a DNAT rule redirects
 queries to the resolver's port, as in Docker. Every sandbox thus has a table, even without services.
@@ -42,7 +46,7 @@ def _balancer(family: Family) -> nft.Balancer:
     return nft.Balancer(family.table, VIPS, family.address_type, REJECTED)
 
 
-def _hooks(family: Family) -> list[str]:
+def _hooks(family: Family, *, has_timeouts: bool) -> list[str]:
     ip, counted = family.ip, f"{{ ct original {family.ip} daddr counter }}"
     resolver, sink, is_unserved = _TO_RESOLVER, str(REJECT_ADDRESS), f"ip daddr {REJECT_ADDRESS}"
     if family.is_ipv6:  # it has only one loopback address
@@ -54,17 +58,20 @@ def _hooks(family: Family) -> list[str]:
         f"{ip} daddr @rejected dnat to {sink}",
     ]
     is_balanced = f"ct status dnat {ip} daddr != {family.loopback}"
+    limits = [f"{is_balanced} meta l4proto tcp {nft.LIMIT_UNANSWERED}"] if has_timeouts else []
     guest = nft.chain_block(
         "guest_nat",
         [f'iifname != "{GUEST_DEVICE}" accept', *balance],
         "type nat hook prerouting priority -100",
     )
     return [
+        *(nft.timeout_block((), ip) if has_timeouts else ()),
         *(() if family.is_ipv6 else guest),
         *nft.chain_block("output_nat", [*resolver, *balance], "type nat hook output priority -100"),
         *nft.chain_block(
             "postrouting_nat",
             [
+                *limits,
                 f"{is_balanced} {nft.NOTE_DATAGRAMS}",
                 f"{is_balanced} add @{nft.BALANCED} {counted}",
                 f"{is_unserved} add @{nft.REFUSED} {counted}",
@@ -106,7 +113,7 @@ def render(services: tuple[VirtualService, ...], previous: Rendered | None = Non
     targets = {IPV4: tuple([it for it in vips if ":" not in it.key])}
     if ipv6 := tuple([it for it in vips if ":" in it.key]):
         targets[IPV6] = ipv6
-    example = _tables(dict.fromkeys(targets, (nft.EXAMPLE,)), (), 0)
+    example = _tables(dict.fromkeys(targets, (nft.EXAMPLE,)), (), 0, has_timeouts=True)
     return Rendered(services, vips, targets, nft.digest(example, [it.description for it in vips]))
 
 
@@ -120,17 +127,20 @@ def _target(service: VirtualService) -> nft.Target:
     return nft.Target(vip_chain(vip), vip, "", backends, may_be_datagrams=False)
 
 
-def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
+def full(
+    rendered: Rendered, rotation: int, *, is_new: bool = False, has_timeouts: bool = True
+) -> str:
     """Return nftables commands that atomically replace a sandbox's table.
 
     Args:
         rendered: The desired contents, from `render`.
         rotation: Offset of the backend at which each round robin starts.
         is_new: Whether the sandbox has just been created, so it has no UDP flows to flush.
+        has_timeouts: See `KernelFeatures`. It is constant, so the digest need not cover it.
     """
     generation = nft.chain_block(nft.generation_chain(rendered.digest), [])
     flags = [*nft.datagrams_block(is_new=is_new), *nft.datagrams_block(UNBALANCED, is_new=is_new)]
-    return _tables(rendered.targets, [*generation, *flags], rotation)
+    return _tables(rendered.targets, [*generation, *flags], rotation, has_timeouts=has_timeouts)
 
 
 def _generation(verb: str, rendered: Rendered) -> list[str]:
@@ -138,12 +148,20 @@ def _generation(verb: str, rendered: Rendered) -> list[str]:
 
 
 def _tables(
-    targets: Mapping[Family, Sequence[nft.Target]], first: Sequence[str], rotation: int
+    targets: Mapping[Family, Sequence[nft.Target]],
+    first: Sequence[str],
+    rotation: int,
+    *,
+    has_timeouts: bool,
 ) -> str:
     return "".join(
         nft.replace_table(
             family.table,
-            [*first, *nft.balancer_blocks(_balancer(family), vips, rotation), *_hooks(family)],
+            [
+                *first,
+                *nft.balancer_blocks(_balancer(family), vips, rotation),
+                *_hooks(family, has_timeouts=has_timeouts),
+            ],
         )
         for family, vips in targets.items()
     )
