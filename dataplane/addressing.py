@@ -51,7 +51,8 @@ Overlay networks get higher IDs.
 """
 GATEWAY_HOSTS = range(2, 254)
 """Values of the last address byte that a node may assign to tasks from its own /24 subnet."""
-_INGRESS_HOST = 254
+INGRESS_HOST = 254
+"""The last byte of every node's address on the ingress VXLAN."""
 _WIREGUARD_POOL = IPv4Network("240.16.0.0/16")
 """Addresses inside the WireGuard tunnels. The range is reserved (RFC 1112), so it cannot contain a
 node's data-path address.
@@ -92,12 +93,12 @@ def gateway_address(index: int, pool: IPv4Network) -> IPv4Address:
 
 def ingress_address(index: int, pool: IPv4Network) -> IPv4Address:
     """Return the address of node `index` on the ingress VXLAN."""
-    return gateway_subnet(index, pool).network_address + _INGRESS_HOST
+    return gateway_subnet(index, pool).network_address + INGRESS_HOST
 
 
 def is_ingress_address(address: IPv4Address, pool: IPv4Network) -> bool:
     """Return whether `address` is that of some node on the ingress VXLAN."""
-    return address in pool and address.packed[-1] == _INGRESS_HOST
+    return address in pool and address.packed[-1] == INGRESS_HOST
 
 
 def return_address(pool: IPv4Network) -> IPv4Address:
@@ -106,7 +107,7 @@ def return_address(pool: IPv4Network) -> IPv4Address:
     A reply must travel back over the ingress VXLAN to the node that the client connected to. Routes
     use this one address to stand for that node, whichever it is. No node actually has the address.
     """
-    return pool.network_address + _INGRESS_HOST
+    return pool.network_address + INGRESS_HOST
 
 
 def ingress_mac(index: int) -> str:

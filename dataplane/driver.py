@@ -7,7 +7,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from ipaddress import IPv6Address
 from pathlib import Path
-from typing import Annotated, Protocol, TypeVar
+from typing import Annotated, NamedTuple, Protocol, TypeVar
 
 from dataplane.addressing import Address
 from dataplane.guests import GuestStatus, GuestTarget
@@ -137,6 +137,15 @@ class PathMtus:
     """Size of the largest packet that this node's tunnels send."""
     measured: Mapping[int, int] = field(default_factory=dict[int, int])
     """Size of the largest probe that was answered, by node index. 0 means that none was."""
+
+
+class PeerPath(NamedTuple):
+    """The tunnel to another node: WireGuard if `is_encrypted`, and otherwise plain VXLAN."""
+
+    node: str
+    """The other node's ID."""
+    node_index: int
+    is_encrypted: bool
 
 
 def vip_target(network: str, vip: str) -> str:
@@ -275,6 +284,15 @@ class Driver(Protocol):
         """Probe the path MTU to each peer in the plan. Return None if it cannot be measured.
 
         This takes several seconds if probes are lost.
+        """
+        ...
+
+    async def probe_paths(
+        self, paths: Collection[PeerPath], wait_s: float
+    ) -> Mapping[PeerPath, bool]:
+        """Send a probe on each path, wait `wait_s`, and return whether each was answered.
+
+        A path is omitted if this node failed to send its probe.
         """
         ...
 

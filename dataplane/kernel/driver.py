@@ -19,7 +19,7 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Container, Mapping
+from collections.abc import Awaitable, Callable, Collection, Container, Mapping
 from collections.abc import Set as AbstractSet
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -51,11 +51,12 @@ from dataplane.driver import (
     DriverStats,
     Listener,
     PathMtus,
+    PeerPath,
     T,
     TunnelStats,
 )
 from dataplane.guests import GuestStatus, GuestTarget
-from dataplane.kernel import encryption, ipv6, names, pmtu, resets, sandboxes
+from dataplane.kernel import encryption, ipv6, names, path_probes, pmtu, resets, sandboxes
 from dataplane.kernel.deferred_flows import DeferredFlows
 from dataplane.kernel.executor import Executor, OperationFailures, subject
 from dataplane.kernel.features import detect_features
@@ -341,6 +342,15 @@ class KernelDriver:
             logger.warning("path MTU probe failed: error=%s", error)
             return None
         return PathMtus(desired, longest)
+
+    async def probe_paths(
+        self, paths: Collection[PeerPath], wait_s: float
+    ) -> Mapping[PeerPath, bool]:
+        """Probe the tunnels to other nodes (see `Driver.probe_paths`)."""
+        if (rules := self._enforced) is None:
+            await asyncio.sleep(wait_s)
+            return {}
+        return await path_probes.probe(self._directory, self._node, rules.base.pool, paths, wait_s)
 
     def sandbox_path(self, sandbox_id: str) -> Path:
         """Return the path of the sandbox's network namespace, for use with setns(2)."""

@@ -50,6 +50,11 @@ The device is renamed once it is in its overlay network's namespace.
 """
 PORT_PREFIX = "hv"
 """Name prefix of the end of a task's veth pair that is outside the task. 12 hex digits follow."""
+PROBE_PORT = 7946
+"""The TCP port that a node refuses at its own addresses inside the tunnels (see `path_probes`).
+
+It equals the default gossip port, which a firewall that restricts outbound traffic already allows.
+"""
 
 MARK = 0x48570000
 """Base value of the firewall marks for connections that another node forwarded to a local task.

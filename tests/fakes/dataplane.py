@@ -8,7 +8,7 @@ fails (see `obstacles`) does not affect the others.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Container
+from collections.abc import Callable, Collection, Container, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from ipaddress import IPv4Address
@@ -22,6 +22,7 @@ from dataplane.driver import (
     DriverStats,
     Listener,
     PathMtus,
+    PeerPath,
     T,
     Tunnel,
     TunnelStats,
@@ -55,6 +56,8 @@ class MemoryDriver:
         """See `Driver.has_reachable_ports`."""
         self.tunnel_key = b""
         """See `Driver.tunnel_key`; a dummy key while the plan uses encryption."""
+        self.blocked: set[PeerPath] = set()
+        """The paths on which probes get no reply."""
         self._directory = run_directory
         self._state = NodeState()
         self._services: dict[Address, RoundRobin[Address]] = {}
@@ -88,6 +91,14 @@ class MemoryDriver:
 
     async def measure_paths(self) -> PathMtus | None:
         """See `Driver.measure_paths`. There is no network to measure."""
+
+    async def probe_paths(
+        self, paths: Collection[PeerPath], wait_s: float
+    ) -> Mapping[PeerPath, bool]:
+        """See `Driver.probe_paths`."""
+        results = {path: path not in self.blocked for path in paths}
+        await asyncio.sleep(wait_s)
+        return results
 
     def _balance(self, plan: NodePlan) -> None:
         services = {

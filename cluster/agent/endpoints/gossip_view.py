@@ -114,6 +114,8 @@ class DecodedRecords:
     """Nodes within the grace period of a planned daemon restart."""
     known: Mapping[str, frozenset[NodeId]] = field(default_factory=dict[str, frozenset[NodeId]])
     """Like `applied`, for the nodes whose access policies must account for starting tasks."""
+    relay_only: frozenset[NodeId] = frozenset()
+    """The nodes that respond to this node's gossip only through other nodes."""
 
 
 def merge_cached(

@@ -255,8 +255,12 @@ class GossipWatcher:
             return  # the trusted keys changed, which triggered another refresh
         if len(unread) > VERIFIED_PER_REFRESH_MAX:
             self._due.set()
-        reading = reader.reading(self.gossip_view, scopes)
-        reading = replace(reading, unresponsive=frozenset(unresponsive), restarting=restarting)
+        reading = replace(
+            reader.reading(self.gossip_view, scopes),
+            unresponsive=frozenset(unresponsive),
+            restarting=restarting,
+            relay_only=frozenset({NodeId(it.node_id) for it in members if it.is_relay_only}),
+        )
         self._with_dead = with_lost(
             reading, {n: m.data_address for n, m in dead.items()}, self._with_dead
         )

@@ -30,6 +30,7 @@ from cluster.agent.endpoints.gossip_watcher import COALESCE_S, GossipWatcher
 from cluster.agent.endpoints.host_probe import HostProbe
 from cluster.agent.endpoints.listener_monitor import ListenerMonitor
 from cluster.agent.endpoints.local_records import endpoint_values
+from cluster.agent.endpoints.path_monitor import PathMonitor
 from cluster.agent.endpoints.publisher import Gossip, Publication, Publisher
 from cluster.agent.plan import planner
 from cluster.agent.plan.access_plan import restricted_networks
@@ -225,7 +226,7 @@ class _Broken:
 class PlanLoop:
     """Computes and applies the node's data plane plan, and publishes its endpoints in gossip."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0915  (one statement per attribute)
         self,
         node: NodeId,
         *,
@@ -273,6 +274,7 @@ class PlanLoop:
         self._changed = asyncio.Event()
         self._taken = HostPortMonitor(self._list_host_ports, self._changed.set)
         self._listeners = ListenerMonitor(driver.task_listeners, self._on_listeners_change)
+        self._paths = PathMonitor(driver.probe_paths, lambda: self.reading, self._changed.set)
         self._proxy_ports = proxy_ports
         """The HTTPS proxy's own ports, which do not count as conflicts."""
         self._served: tuple[HttpsRoutes | None, float] = (None, 0.0)
@@ -435,6 +437,7 @@ class PlanLoop:
         async with TaskGroup() as group:
             group.create_task(self._taken.run())
             group.create_task(self._listeners.run())
+            group.create_task(self._paths.run())
             group.create_task(self._watcher.run())
             group.create_task(self._watch_acks())
             group.create_task(
@@ -533,12 +536,14 @@ class PlanLoop:
             taken=without_reservations(self._taken.ports, local.assignment),
             listening=self._listeners.ports,
             unsettled=frozenset(self._unsettled),
+            broken=self._paths.broken,
             has_reachable_ports=self._driver.has_reachable_ports,
         )
         planned = planner.plan(view, self._memo)
         if planned is None:
             return None
         self._conflicts = planned.conflicts
+        self._paths.watch(planned.paths)
         if planned.yielded != self._skipped_ports:
             self._skipped_ports = planned.yielded
             ports = [f"{number}/{protocol}" for protocol, number in sorted(planned.yielded)]

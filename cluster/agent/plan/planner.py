@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from ipaddress import IPv4Address, IPv4Network, ip_address
 
 from cluster.agent.endpoints.dual_stack import (
@@ -45,7 +45,7 @@ from cluster.agent.plan.port_access import Port
 from cluster.agent.plan.port_plan import Gateway, local_claims, plan_ports
 from cluster.agent.plan.readiness import Reachable, reachable_services
 from cluster.agent.plan.scope_plan import Scope, plan_scope
-from cluster.agent.plan.traffic import TrafficStatus, traffic_status
+from cluster.agent.plan.traffic import TrafficStatus, traffic_status, with_unreachable
 from cluster.allocation.build import gateway_address, ingress_ports
 from cluster.allocation.records import (
     INGRESS_SCOPE,
@@ -61,7 +61,7 @@ from cluster.model.task import Attachment, Task, can_use_ipv6
 from cluster.runtime.capabilities import NET_ADMIN, granted_capabilities, needs_user_namespace
 from dataplane.access import IPV4, IPV6
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, wireguard_address
-from dataplane.driver import Listener
+from dataplane.driver import Listener, PeerPath
 from dataplane.memo import Memo, subset
 from dataplane.plan import (
     EncryptedPeer,
@@ -106,6 +106,8 @@ class PlanInputs:
     listening: PortsByTask = field(default_factory=dict[TaskId, TaskPorts])
     unsettled: Collection[NodeId] = ()
     """The nodes whose drain has just begun or ended."""
+    broken: frozenset[PeerPath] = frozenset()
+    """The paths on which this node's probes get no reply."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,9 +129,11 @@ class PlanResult:
     known: frozenset[tuple[str, TaskId]] = frozenset()
     """The starting tasks that this node's access policies account for, each with its network."""
     reachable: Reachable = Reachable()
+    paths: frozenset[PeerPath] = frozenset()
+    """The paths on which this node would send new connections if none were broken."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class _Nodes:
     """The values that depend only on the cluster's nodes and their liveness."""
 
@@ -138,7 +142,6 @@ class _Nodes:
     statuses: Mapping[NodeId, TrafficStatus]
     members: frozenset[NodeId]
     """The live cluster members. A removed node's allocations are no longer valid."""
-    avoided: frozenset[NodeId]
     gateways: Mapping[NodeId, Gateway]
     tunnels: Mapping[NodeId, Address]
     """The data path addresses of the other members whose daemon or host is up."""
@@ -146,6 +149,10 @@ class _Nodes:
     peers: tuple[Peer, ...]
     encryption: WireGuardConfig | None
     underlay: Underlay
+
+    @cached_property
+    def avoided(self) -> frozenset[NodeId]:
+        return frozenset(peer for peer, it in self.statuses.items() if it is TrafficStatus.AVOIDED)
 
 
 def planned_records(reading: DecodedRecords) -> DecodedRecords:
@@ -199,7 +206,7 @@ def _plan(memo: Memo, view: PlanInputs) -> PlanResult | None:
         proxy_ports=proxy_ports(info),
         tls_nodes=tls_nodes(info, view.unsettled),
         excluded_nodes=frozenset(it.index for it in info.nodes if it.is_tls_excluded),
-        avoided=_avoided_addresses(scopes.values() if nodes.avoided else ()),
+        avoided=_avoided_addresses(scopes.values() if nodes.avoided or view.broken else ()),
     )
     # The kernel cannot pass IPv6 clients to IPv4 tasks, and serves no ports on a rootless node.
     versions = [IPV4] * (not view.has_reachable_ports) + [IPV6] * info.serves_ipv6
@@ -212,7 +219,7 @@ def _plan(memo: Memo, view: PlanInputs) -> PlanResult | None:
         memo.call("", _replicas, memo, ingress) if info.https else {},
         {number for protocol, number in ports if protocol == Protocol.TCP},
         plain=memo.call("", plain_ports, memo, made.ports, versions),
-        statuses=nodes.statuses,
+        statuses=_reachable_in(view, INGRESS_SCOPE, nodes).statuses,
         unsettled=view.unsettled,
     )
     conflicts = sum(scope.conflicts for scope in scopes.values())
@@ -225,7 +232,43 @@ def _plan(memo: Memo, view: PlanInputs) -> PlanResult | None:
     reachable = memo.call(
         "", reachable_services, view.node, ingress.endpoints, own.assignment, view.phases, yielded
     )
-    return PlanResult(made, draining, conflicts, yielded, served, known=known, reachable=reachable)
+    owners = [(_is_encrypted(view, key), it.owners) for key, it in scopes.items()]
+    paths = memo.call("", _paths, nodes, owners, has_hostnames=bool(info.https))
+    return PlanResult(made, draining, conflicts, yielded, served, known, reachable, paths)
+
+
+def _is_encrypted(view: PlanInputs, scope: str) -> bool:
+    """Return whether the WireGuard probes stand for a scope's traffic, or else the VXLAN probes.
+
+    The latter need an unencrypted ingress network. Without one, WireGuard stands for every scope.
+    """
+    network = view.assignment.networks.get(NetworkId(scope))
+    return view.info.is_ingress_encrypted or (network is not None and network.spec.is_encrypted)
+
+
+def _reachable_in(view: PlanInputs, scope: str, nodes: _Nodes) -> _Nodes:
+    """Return `nodes`, with the peers avoided that a scope's traffic cannot reach."""
+    is_encrypted = _is_encrypted(view, scope)
+    broken = {it.node for it in view.broken if it.is_encrypted == is_encrypted}
+    return replace(nodes, statuses=with_unreachable(nodes.statuses, broken)) if broken else nodes
+
+
+def _paths(
+    nodes: _Nodes, owners: Iterable[tuple[bool, Collection[NodeId]]], *, has_hostnames: bool
+) -> frozenset[PeerPath]:
+    """Return the paths to the endpoints' owners, and to the nodes that HTTPS is forwarded to."""
+    own = nodes.own
+    proxies = [
+        it.id
+        for it in nodes.infos.values()
+        if has_hostnames and it.terminates_tls
+        if not own.terminates_tls or (it.has_haproxy and not own.has_haproxy)
+    ]
+    return frozenset(
+        PeerPath(peer, nodes.infos[peer].index, is_encrypted)
+        for is_encrypted, peers in (*owners, (nodes.underlay.is_ingress_encrypted, proxies))
+        for peer in nodes.tunnels.keys() & peers
+    )
 
 
 def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes | None:
@@ -242,7 +285,6 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
         infos,
         statuses,
         members=frozenset(reading.live.keys() & infos.keys()),
-        avoided=frozenset(peer for peer, it in statuses.items() if it is TrafficStatus.AVOIDED),
         gateways={it.id: (it.index, gateway_subnet(it.index, pool)) for it in info.nodes},
         tunnels=tunnels,
         encrypted_tunnels={peer: wireguard_address(infos[peer].index) for peer in tunnels},
@@ -316,7 +358,7 @@ def _scopes(
             key,
             _scope,
             memo,
-            nodes,
+            _reachable_in(view, key, nodes),
             assignment.networks[key].spec.name if key in assignment.networks else "",
             local.get(key, ()),
             reading.endpoints.get(key, ()),

@@ -54,6 +54,7 @@ class Scope:
     endpoints: Sequence[Endpoint] = ()
     draining: Sequence[TaskId] = ()
     conflicts: int = 0
+    owners: frozenset[NodeId] = frozenset()
 
 
 def plan_scope(
@@ -99,6 +100,7 @@ def plan_scope(
         [endpoint for it in groups.values() for endpoint in it.endpoints],
         [task for it in groups.values() for task in it.draining],
         sum([it.resolved.conflicts for it in groups.values()]),
+        frozenset[NodeId]().union(*[it.owners for it in groups.values()]),
     )
 
 

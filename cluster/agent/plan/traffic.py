@@ -3,11 +3,14 @@
 `traffic_status` is the only function that turns a node's liveness into a routing decision. It
 avoids a suspected node only if that node also fails this node's own probes. A malicious node
 therefore cannot divert traffic merely by reporting another node as suspect.
+
+Whether a live node can be reached depends on the network's tunnel, so the planner applies
+`with_unreachable` separately for VXLAN and for WireGuard.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from enum import IntEnum, auto
 
@@ -21,7 +24,7 @@ class TrafficStatus(IntEnum):
 
     ACTIVE = auto()
     AVOIDED = auto()
-    """The node may have failed. Open connections to its tasks continue.
+    """The node may have failed, or cannot be reached. Open connections to its tasks continue.
 
     It gets new connections only for services that have no serving replica on a healthy node.
     """
@@ -41,6 +44,16 @@ def traffic_status(peer: NodeId, reading: DecodedRecords) -> TrafficStatus:
     if peer in reading.unresponsive or peer in reading.lost:
         return TrafficStatus.AVOIDED
     return TrafficStatus.ACTIVE
+
+
+def with_unreachable(
+    statuses: Mapping[NodeId, TrafficStatus], unreachable: Collection[str]
+) -> dict[NodeId, TrafficStatus]:
+    """Return the statuses, with unreachable nodes avoided even during a planned restart."""
+    return {
+        peer: max(status, TrafficStatus.AVOIDED) if peer in unreachable else status
+        for peer, status in statuses.items()
+    }
 
 
 def mark_avoided(endpoints: list[Endpoint], avoided: Collection[NodeId]) -> list[Endpoint]:

@@ -10,7 +10,7 @@ address, which must therefore belong to the node whose key has authenticated the
 from __future__ import annotations
 
 from dataplane.addressing import INGRESS_VNI, ingress_mac, wireguard_address
-from dataplane.kernel.names import TABLE
+from dataplane.kernel.names import PROBE_PORT, TABLE
 from dataplane.kernel.rules import nft
 from dataplane.state import EncryptionState
 
@@ -47,6 +47,8 @@ def _body(encryption: EncryptionState) -> list[str]:
     rules = [
         f"{is_member} {_VNI} != {INGRESS_VNI} accept",
         f"{is_member} {_SENDER} @senders accept",
+        f"tcp dport {PROBE_PORT} reject with tcp reset",  # see `path_probes`
+        f"tcp sport {PROBE_PORT} tcp flags & rst == rst accept",
     ]
     hook = "type filter hook input priority 0; policy drop"
     return [

@@ -28,8 +28,15 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from dataplane.addressing import Address, Prefix, ingress_address
-from dataplane.kernel.names import GATEWAY_DEVICE, INGRESS_DEVICE, INSIDE_GROUP, MARK, MARK_MASK
+from dataplane.addressing import INGRESS_HOST, Address, Prefix, ingress_address
+from dataplane.kernel.names import (
+    GATEWAY_DEVICE,
+    INGRESS_DEVICE,
+    INSIDE_GROUP,
+    MARK,
+    MARK_MASK,
+    PROBE_PORT,
+)
 from dataplane.kernel.rules import nft
 from dataplane.kernel.rules.family import Family
 from dataplane.plan import Protocol
@@ -134,6 +141,12 @@ def drop_forged_sources(base: Base, family: Family) -> list[str]:
     ]
 
 
+def answer_probes(base: Base, family: Family) -> list[str]:
+    """Return the prerouting rules that answer `path_probes`, before DNAT and any input filter."""
+    own = f"iifname {TUNNEL} ip daddr {ingress_address(base.index, base.pool)}"
+    return [] if family.is_ipv6 else [f"{own} tcp dport {PROBE_PORT} reject with tcp reset"]
+
+
 def blocks(rules: IngressRules, family: Family, proxy_matches: Iterable[str]) -> list[str]:
     """Return the lines of nftables text that define the chains of the node's packet filter.
 
@@ -195,8 +208,10 @@ def _output(family: Family) -> list[str]:
 
 
 def _proxies_only(family: Family, matches: Iterable[str]) -> list[str]:
+    probes = f"ip daddr & 0.0.0.255 == 0.0.0.{INGRESS_HOST} tcp dport {PROBE_PORT} accept"
     return [
         "ct status dnat accept",  # a published port
+        *(() if family.is_ipv6 else (probes,)),  # see `answer_probes`
         f"{family.icmp} type echo-request accept",  # path MTU probes
         # Not `!= ... goto refuse`, which would not match a socket that the kernel owns.
         *(f"{match} accept" for match in matches),

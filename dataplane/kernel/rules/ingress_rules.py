@@ -332,7 +332,11 @@ def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[
         # A NAT chain sees only the first packet of a connection, which keeps the check cheap.
         *nft.chain_block(
             "prerouting_nat",
-            [*filter_rules.drop_forged_sources(rules.base, family), *_balance(family)],
+            [
+                *filter_rules.drop_forged_sources(rules.base, family),
+                *filter_rules.answer_probes(rules.base, family),
+                *_balance(family),
+            ],
             "type nat hook prerouting priority -100",
         ),
         *nft.chain_block("output_nat", _balance(family), "type nat hook output priority -100"),

@@ -27,6 +27,7 @@ class Ether:
         self.awaited: set[NodeId] = set()
         """The nodes that are in every scope, but none of whose records have arrived."""
         self.unresponsive: set[NodeId] = set()
+        self.relay_only: set[NodeId] = set()
         self.watchers: set[asyncio.Event] = set()
         self.notes: dict[str, NotesByNode] = {}
         """The notes of each sender."""
@@ -108,9 +109,19 @@ class EtherPeer:
         return self._ether.note(self._node, node_id, topic)
 
     def members(self) -> Sequence[MemberView]:
-        silent = self._ether.unresponsive
+        silent, relayed = self._ether.unresponsive, self._ether.relay_only
         return [
-            MemberView(node, state, "192.0.2.9", 7946, "", 1, 0.0, is_unresponsive=node in silent)
+            MemberView(
+                node,
+                state,
+                "192.0.2.9",
+                7946,
+                "",
+                1,
+                0.0,
+                is_relay_only=node in relayed,
+                is_unresponsive=node in silent,
+            )
             for node, state in self._ether.states.items()
         ]
 

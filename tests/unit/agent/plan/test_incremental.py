@@ -27,6 +27,7 @@ from cluster.model.assignment import DirectoryEntry, HttpsInfo, PathInfo, Routin
 from cluster.model.ids import FileId, NodeId, ServiceId, TaskId
 from cluster.model.service import EndpointMode, PublishMode
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
+from dataplane.driver import PeerPath
 from dataplane.memo import Memo
 from dataplane.plan import Protocol
 from tests.operations import count_calls
@@ -101,7 +102,10 @@ def with_random_records(rng: Random, reading: DecodedRecords) -> DecodedRecords:
 
 
 def changed(rng: Random, view: PlanInputs) -> PlanInputs:
-    match rng.randrange(8):
+    match rng.randrange(9):
+        case 8:
+            paths = (PeerPath(it, INDEX[it], is_encrypted=False) for it in (B, C))
+            return replace(view, broken=frozenset(it for it in paths if rng.random() < 0.5))
         case 0:
             entries = {
                 key: DirectoryEntry(

@@ -1,4 +1,4 @@
-"""New connections avoid suspected nodes; open connections keep their routes."""
+"""New connections avoid replicas that may not answer; open connections keep their routes."""
 
 from __future__ import annotations
 
@@ -11,11 +11,16 @@ from cluster.agent.plan.planner import PlanInputs, plan
 from cluster.agent.plan.traffic import TrafficStatus, traffic_status
 from cluster.allocation.records import Phase
 from cluster.model.ids import NodeId
+from cluster.model.network import ENCRYPTED_OPTION
 from cluster.model.service import EndpointMode
-from tests.unit.agent.objects import B, C, endpoint
+from dataplane.driver import PeerPath
+from tests.unit.agent.objects import NET, WEB, B, C, endpoint
+from tests.unit.agent.plan.test_incremental import site
 from tests.unit.agent.plan.test_planner import ONE, losing, names, overlay, planned, view
 
 ONLY_B = frozenset({B})
+VXLAN_TO_B, VXLAN_TO_C = PeerPath(B, 2, is_encrypted=False), PeerPath(C, 3, is_encrypted=False)
+WIREGUARD_TO_B = PeerPath(B, 2, is_encrypted=True)
 OWN, ON_B, ON_C = "10.0.1.11", "10.0.1.12", "10.0.1.13"
 
 
@@ -82,3 +87,59 @@ def test_planned_restart_keeps_traffic_after_the_daemon_is_declared_dead() -> No
     seen = losing(endpoint(C, 3), lost={B: "192.0.2.2"}, words=(endpoint(B, 2),))
     seen = replace(seen, reading=replace(seen.reading, restarting=ONLY_B))
     assert overlay(seen) == overlay(view(endpoint(B, 2), endpoint(C, 3), live={B: "", C: ""}))
+
+
+def breaking(seen: PlanInputs, *paths: PeerPath) -> PlanInputs:
+    return replace(seen, broken=frozenset(paths))
+
+
+def probed(seen: PlanInputs) -> frozenset[PeerPath]:
+    result = plan(seen)
+    assert result is not None
+    return result.paths
+
+
+def port_backends(seen: PlanInputs) -> list[int]:
+    return [backend.node_index for backend in planned(seen).ports[0].backends]
+
+
+def test_unreachable_node_is_avoided_like_a_suspect_even_during_its_restart() -> None:
+    healthy = view(endpoint(B, 2), endpoint(C, 3))
+    restarting = replace(healthy, reading=replace(healthy.reading, restarting=ONLY_B))
+    for seen in (healthy, restarting):
+        assert planned(breaking(seen, VXLAN_TO_B)) == planned(suspecting(healthy, B))
+
+
+def test_unreachable_replicas_are_used_when_no_other_serves() -> None:
+    healthy = replace(view(endpoint(B, 2), endpoint(C, 3)), phases={ONE.id: Phase.DRAINING})
+    assert planned(breaking(healthy, VXLAN_TO_B, VXLAN_TO_C)) == planned(healthy)
+
+
+def test_broken_tunnel_affects_only_the_networks_that_use_it() -> None:
+    seen = view(endpoint(B, 2))
+    network = seen.assignment.networks[NET]
+    network = replace(network, spec=replace(network.spec, options={ENCRYPTED_OPTION: ""}))
+    seen = replace(seen, assignment=replace(seen.assignment, networks={NET: network}))
+    assert probed(seen) == {VXLAN_TO_B, WIREGUARD_TO_B}, "C has no backends"
+    no_wireguard, no_vxlan = breaking(seen, WIREGUARD_TO_B), breaking(seen, VXLAN_TO_B)
+    assert (backends(no_wireguard), port_backends(no_wireguard)) == ([OWN], [1, 2])
+    assert (backends(no_vxlan), port_backends(no_vxlan)) == ([OWN, ON_B], [1])
+    assert probed(no_wireguard) == probed(seen)
+    encrypted = replace(seen, info=replace(seen.info, is_ingress_encrypted=True))
+    assert probed(encrypted) == {WIREGUARD_TO_B}
+
+
+@pytest.mark.parametrize("is_routed", [False, True])
+def test_https_is_forwarded_only_to_reachable_nodes(*, is_routed: bool) -> None:
+    seen = view()
+    own, *others = (replace(it, terminates_tls=True) for it in seen.info.nodes)
+    info = replace(seen.info, nodes=(own, *others), https=(site(WEB, is_routed=is_routed),))
+    assert probed(replace(seen, info=info)) == {VXLAN_TO_B}
+    routers = (replace(it, has_haproxy=True) for it in others)
+    nodes = (replace(own, terminates_tls=is_routed, has_haproxy=False), *routers)
+    seen = replace(seen, info=replace(info, nodes=nodes))
+    assert probed(seen) == {VXLAN_TO_B, VXLAN_TO_C}
+    result = plan(breaking(seen, VXLAN_TO_C))
+    assert result is not None
+    (route,) = result.https_routes.ports[0].routes
+    assert [str(it.address) for it in route.backends] == ["100.64.2.254"]

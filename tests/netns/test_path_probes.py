@@ -1,0 +1,87 @@
+"""The peer's kernel answers probes exactly while the tunnel works in both directions."""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from dataplane.addressing import GATEWAY_POOL, ingress_address
+from dataplane.driver import PeerPath
+from dataplane.kernel import netns, path_probes
+from dataplane.kernel.names import NETNS_DIRECTORY, PROBE_PORT
+from dataplane.plan import VXLAN_PORT, Protocol
+from tests.netns.conftest import NEEDS_TUNNELS
+from tests.netns.lab import Lab, lab
+from tests.netns.test_dual_stack import shell
+from tests.netns.test_encryption import enable_encryption
+from tests.netns.test_pmtu import firewall
+from tests.netns.world import TCP_PORT, WIREGUARD_PORT, Replica, World, underlay
+
+WEB = (Replica("a", 1, 11), Replica("b", 2, 12))
+WORLD = World(2, WEB, WEB, ports=((Protocol.TCP, PROBE_PORT, TCP_PORT),))
+"""Publishes the port of the probes, which must not lead them to a task."""
+VXLAN, WIREGUARD = (PeerPath("2", 2, is_encrypted=it) for it in (False, True))
+INPUT = "type filter hook input priority 0"
+
+
+async def answered(made: Lab, *expected: PeerPath) -> set[PeerPath]:
+    """Return the paths from node 1 that answer, waiting longer until the expected ones do."""
+    node, found = made.nodes[1], set[PeerPath]()
+    for wait_s in (0.05, 0.5, 2.0, 8.0):
+        results = await path_probes.probe(
+            node.directory / NETNS_DIRECTORY,
+            node.namespace,
+            GATEWAY_POOL,
+            (VXLAN, WIREGUARD),
+            wait_s,
+        )
+        found = {path for path, is_answered in results.items() if is_answered}
+        if found.issuperset(expected):
+            break
+    return found
+
+
+@pytest.mark.slow
+@NEEDS_TUNNELS
+async def test_probes_tell_vxlan_from_wireguard_in_either_direction(short_path: Path) -> None:
+    async with lab(short_path, nodes=2) as made:
+        await enable_encryption(made, replace(WORLD, keys=()))
+        await made.serve(*WEB)
+        await made.nodes[2].kill()
+        assert await answered(made, VXLAN, WIREGUARD) == {VXLAN, WIREGUARD}
+        for node in made.nodes.values():
+            for port, other in ((VXLAN_PORT, WIREGUARD), (WIREGUARD_PORT, VXLAN)):
+                firewall(node.namespace, f"chain c {{ {INPUT}; udp dport {port} reject; }}")
+                assert await answered(made, other) == {other}
+                shell(node.namespace, "nft delete table inet t")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), ("bare-kernel",)], ids=["full", "minimal"])
+async def test_probes_pass_strict_firewalls_and_open_nothing(
+    tmp_path: Path, options: tuple[str, ...]
+) -> None:
+    async with lab(tmp_path, nodes=2, options=options) as made:
+        await made.apply(replace(WORLD, ports=()))
+        allowed = f"ct state established,related accept; udp dport {VXLAN_PORT} accept"
+        for node in made.nodes.values():
+            shell(node.namespace, "echo 1 >/proc/sys/net/ipv4/icmp_echo_ignore_all")
+            firewall(node.namespace, f"chain c {{ {INPUT}; policy drop; {allowed}; }}")
+        assert await answered(made, VXLAN) == {VXLAN}
+
+        for node in made.nodes.values():
+            shell(node.namespace, "nft delete table inet t")
+        peer = made.nodes[2].namespace
+        with netns.run_in_namespace(peer, lambda: socket.create_server(("", PROBE_PORT))):
+            assert connects(made.nodes[1].namespace, str(underlay(2))), "gossip is not affected"
+            for place in (made.nodes[1].namespace, made.sandbox(WEB[0])):
+                assert not connects(place, str(ingress_address(2, GATEWAY_POOL)), timeout_s=0.1)
+
+
+def connects(place: Path, address: str, timeout_s: float = 5.0) -> bool:
+    with netns.open_socket_in(place, socket.AF_INET, socket.SOCK_STREAM) as client:
+        client.settimeout(timeout_s)
+        return not client.connect_ex((address, PROBE_PORT))
