@@ -359,6 +359,16 @@ class Driver(Protocol):
         """
         ...
 
+    def changed_listeners(
+        self, expected: Mapping[str, Collection[Listener]]
+    ) -> Mapping[str, AbstractSet[Listener]]:
+        """Return `task_listeners` for several sandboxes, by ID. This blocks.
+
+        A sandbox is omitted if it has some `expected` sockets and they all exist, which is cheap to
+        check. It is also omitted if its sockets cannot be listed completely.
+        """
+        ...
+
     def host_listeners(self, ignored: Container[tuple[str, int, int]]) -> AbstractSet[Listener]:
         """Return the listening sockets of the host. This blocks briefly.
 

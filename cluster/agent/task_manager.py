@@ -33,11 +33,13 @@ from cluster.agent.tasks.container_runner import ContainerRunner, LocalContainer
 from cluster.agent.tasks.files import Contents
 from cluster.agent.tasks.guest_runner import GuestRunner
 from cluster.agent.tasks.health_monitor import HealthChecks
+from cluster.agent.tasks.listener_watch import ListenerWatch
 from cluster.agent.tasks.local_task import LocalTask, Port
 from cluster.agent.tasks.run_spec import NodeFacts
 from cluster.agent.tasks.runner import TaskRunner
 from cluster.agent.tasks.table import TaskTable, may_overlap
 from cluster.aio.task_group import TaskGroup
+from cluster.allocation.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId, TaskId
 from cluster.model.standalone import RESTARTING, ProcessHistory
@@ -218,6 +220,7 @@ class TaskManager:
             on_yield=on_yield,
         )
         """Maintains the tasks' data plane and endpoints. Other classes only read its state."""
+        self._listeners = ListenerWatch(self._tasks, driver, self.changed)
         self.drains = self.network.drains
         self.containers = LocalContainers(self._tasks, self)
 
@@ -241,6 +244,7 @@ class TaskManager:
                 if self._received is not None:
                     self._take(self._received)
                 group.create_task(self.network.run())
+                group.create_task(self._listeners.run())
                 group.create_task(self._save_changes())
                 group.create_task(record_uptime(self._directory, self.now))
         finally:
@@ -306,7 +310,7 @@ class TaskManager:
     def has_last_replica(self) -> bool:
         """Whether this node has the only serving replica of a service that could run elsewhere."""
         endpoints = (it for scope in self.network.reading.endpoints.values() for it in scope)
-        served = {it.record.service for it in endpoints if it.is_backend}
+        served = {it.record.service for it in endpoints if it.record.phase is Phase.SERVING}
         return not served.issuperset(self._tasks.movable_services())
 
     def statuses(self) -> dict[TaskId, TaskStatus]:

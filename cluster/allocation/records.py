@@ -57,6 +57,13 @@ class Phase(IntEnum):
     SERVING = 1
     DRAINING = 2
     """The task is about to stop. It is still reachable, but must not get new connections."""
+    NOT_LISTENING = 3
+    """Like `SERVING`, but the task gets new connections only if all other replicas are avoided."""
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether the task has started and is not stopping, whether or not it listens."""
+        return self in (Phase.SERVING, Phase.NOT_LISTENING)
 
 
 class RecordKey(NamedTuple):

@@ -81,6 +81,8 @@ class ProcessHistory(Struct, frozen=True, omit_defaults=True):
     """Restarts by the restart policy since the user last started the container (`RestartCount`)."""
     backoff_s: float = 0.0
     """The delay before the last of these restarts."""
+    opened: tuple[tuple[str, int], ...] = ()
+    """The watched (protocol, port) pairs on which a replica has listened since its last start."""
 
 
 class GuestKind(StrEnum):

@@ -19,6 +19,8 @@ STATUS_TEXT_LENGTH_MAX = 1024
 """Maximum length, in characters, of the message and of the error in a task status."""
 TIMESTAMP_S_MAX = 2**63 / 1e9
 """The latest valid timestamp (year 2262), because Linux stores time as 64-bit nanoseconds."""
+NOT_LISTENING = "not listening on "
+"""The start of the status message of a running replica that refuses connections."""
 NODE_RESTARTED = "node restarted"
 """Status message of a task whose process was gone after a reboot."""
 NODE_SHUT_DOWN = "node shut down"
@@ -264,6 +266,11 @@ def sanitized_status(status: TaskStatus) -> TaskStatus:
         ),
     )
     return status if safe == status else safe
+
+
+def is_not_listening(status: TaskStatus) -> bool:
+    """Return whether the status reports a running replica that refuses connections."""
+    return status.state is TaskState.RUNNING and status.message.startswith(NOT_LISTENING)
 
 
 def is_interruption(status: TaskStatus) -> bool:

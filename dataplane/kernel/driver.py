@@ -64,8 +64,8 @@ from dataplane.kernel.guests.namespaces import inspect_target
 from dataplane.kernel.host import conntrack_shares, forwarding, forwarding6, tables
 from dataplane.kernel.host.sandbox_shares import SandboxShares
 from dataplane.kernel.host.uplink import device_mtu
-from dataplane.kernel.listeners import open_ports, own_listeners, task_listeners
-from dataplane.kernel.netns import run_in_namespace
+from dataplane.kernel.listeners import changed_listeners, open_ports, own_listeners, task_listeners
+from dataplane.kernel.netns import run_in_namespace, run_in_turn
 from dataplane.kernel.observe import observe
 from dataplane.kernel.repairs import SandboxRepairs
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
@@ -371,6 +371,14 @@ class KernelDriver:
     def task_listeners(self, sandbox_id: str) -> AbstractSet[Listener]:
         """Return the listening sockets of a sandbox (see `Driver.task_listeners`)."""
         return self.run_in_sandbox(sandbox_id, task_listeners).keys()
+
+    def changed_listeners(
+        self, expected: Mapping[str, Collection[Listener]]
+    ) -> Mapping[str, AbstractSet[Listener]]:
+        """Check the sockets of several sandboxes on one thread (see `Driver.changed_listeners`)."""
+        ids = {self.sandbox_path(it): it for it in expected}
+        found = run_in_turn(ids, lambda path: changed_listeners(expected[ids[path]]))
+        return {ids[path]: it for path, it in found.items() if it is not None}
 
     def open_ports(self, sandbox_id: str) -> AbstractSet[tuple[str, int]]:
         """Return the listening (protocol, port) pairs of a sandbox.

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import struct
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from functools import lru_cache
 from ipaddress import ip_address
 from itertools import islice
@@ -20,7 +20,7 @@ from socket import AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP
 
 from dataplane.access import IPV4, IPV6
 from dataplane.driver import Listener
-from dataplane.kernel.netlink.channel import NETLINK_SOCK_DIAG, Channel
+from dataplane.kernel.netlink.channel import NETLINK_SOCK_DIAG, Channel, NetlinkError
 from dataplane.kernel.netlink.codec import MalformedNetlinkError, Message, Received
 from dataplane.kernel.netns import run_in_namespace
 
@@ -32,6 +32,9 @@ _SOCK_DIAG_BY_FAMILY = 20
 _REQUEST = struct.Struct("=BBBxI48x")
 """Layout of `inet_diag_req_v2`: family, protocol, extensions and states. The socket ID is unused.
 """
+_LOOKUP = struct.Struct("=BB6x2s2s16s16s4x8s")
+"""The same request for one socket: family, protocol, two ports, two addresses and a cookie."""
+_ANY_COOKIE = b"\xff" * 8
 _RESPONSE = struct.Struct("=BBBB2s2x16s44xI")
 """Layout of `inet_diag_msg`: family, state, timer, retransmissions, port (big-endian), address and
 inode.
@@ -41,6 +44,7 @@ _KINDS = (("tcp", IPPROTO_TCP, _TCP_LISTEN), ("udp", IPPROTO_UDP, _TCP_CLOSE))
 """The (protocol name, protocol number, socket state) triples to query. The kernel reports
 unconnected UDP sockets as closed.
 """
+_NUMBERS = {name: number for name, number, _ in _KINDS}
 _SCTP_CHARS_MAX = 1 << 20
 _SCTP_ENDPOINTS = Path("/proc/thread-self/net/sctp/eps")
 """Lists SCTP sockets if the module is loaded. sock_diag would load it, even where it is unused."""
@@ -113,6 +117,33 @@ def _programs(inodes: frozenset[int]) -> dict[int, tuple[str, str]]:
 def task_listeners() -> dict[Listener, int]:
     """Return `own_listeners` for a task's namespace, up to `TASK_SOCKETS_MAX` of each kind."""
     return own_listeners(TASK_SOCKETS_MAX)
+
+
+def changed_listeners(expected: Collection[Listener]) -> set[Listener] | None:
+    """Return `task_listeners`, or None if all of `expected` exist or there are too many to list.
+
+    Looking up a socket is much cheaper than a dump, which scans the tables of the whole host. If
+    `expected` is empty, the sockets are always listed.
+    """
+    with Channel(NETLINK_SOCK_DIAG) as channel:
+        if expected and all(_exists(channel, it) for it in expected):
+            return None
+    found = set(task_listeners())
+    return found if len(found) < TASK_SOCKETS_MAX else None
+
+
+def _exists(channel: Channel, listener: Listener) -> bool:
+    if (protocol := _NUMBERS.get(listener.protocol)) is None:
+        return False
+    family = AF_INET if listener.address.version == IPV4 else AF_INET6
+    port, address = listener.port.to_bytes(2), listener.address.packed
+    # Both ends are set, because the kernel takes the first for TCP and the second for UDP.
+    request = _LOOKUP.pack(family, protocol, port, port, address, address, _ANY_COOKIE)
+    try:
+        channel.query(Message(_SOCK_DIAG_BY_FAMILY, 0, request))
+    except NetlinkError:
+        return False
+    return True
 
 
 def own_listeners(count_max: int | None = None, ignored: Sockets = ()) -> dict[Listener, int]:

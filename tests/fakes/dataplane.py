@@ -143,6 +143,17 @@ class MemoryDriver:
         """See `Driver.task_listeners`. Tasks listen only on IPv4."""
         return {Listener(*port, IPv4Address(0)) for port in self.open_ports(sandbox_id)}
 
+    def changed_listeners(
+        self, expected: Mapping[str, Collection[Listener]]
+    ) -> Mapping[str, AbstractSet[Listener]]:
+        """See `Driver.changed_listeners`."""
+        if self.listening is None:
+            return {}
+        found = {key: self.task_listeners(key) for key in expected}
+        return {
+            key: it for key, it in found.items() if not (expected[key] and it >= {*expected[key]})
+        }
+
     def host_listeners(self, ignored: Container[tuple[str, int, int]]) -> AbstractSet[Listener]:
         """See `Driver.host_listeners`."""
         found = (Listener(protocol, port, IPv4Address(0)) for protocol, port in self.taken)

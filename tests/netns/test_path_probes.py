@@ -1,16 +1,18 @@
-"""The peer's kernel answers probes exactly while the tunnel works in both directions."""
+"""The kernel shows whether a tunnel works in both directions, and whether a socket listens."""
 
 from __future__ import annotations
 
 import socket
 from dataclasses import replace
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
 
 from dataplane.addressing import GATEWAY_POOL, ingress_address
-from dataplane.driver import PeerPath
+from dataplane.driver import Listener, PeerPath
 from dataplane.kernel import netns, path_probes
+from dataplane.kernel.listeners import changed_listeners
 from dataplane.kernel.names import NETNS_DIRECTORY, PROBE_PORT
 from dataplane.plan import VXLAN_PORT, Protocol
 from tests.netns.conftest import NEEDS_TUNNELS
@@ -85,3 +87,30 @@ def connects(place: Path, address: str, timeout_s: float = 5.0) -> bool:
     with netns.open_socket_in(place, socket.AF_INET, socket.SOCK_STREAM) as client:
         client.settimeout(timeout_s)
         return not client.connect_ex((address, PROBE_PORT))
+
+
+@pytest.mark.parametrize("address", ["0.0.0.0", "127.0.0.1", "::", "::1", "::ffff:127.0.0.1"])
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+def test_sockets_are_listed_only_if_an_expected_one_is_missing(
+    tmp_path: Path, protocol: str, address: str
+) -> None:
+    place, listener = tmp_path / "namespace", Listener(protocol, TCP_PORT, ip_address(address))
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+
+    def check() -> None:
+        kind = socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM
+        with socket.socket(family, kind) as server:
+            server.bind((address, TCP_PORT))
+            if protocol == "tcp":
+                server.listen()
+            assert changed_listeners(()) == {listener}
+            assert changed_listeners([listener]) is None
+            assert changed_listeners([listener, replace(listener, port=1)]) == {listener}
+        assert changed_listeners([listener]) == set()
+
+    netns.create_namespace(place)
+    try:
+        shell(place, "ip link set lo up")
+        netns.run_in_namespace(place, check)
+    finally:
+        netns.delete_namespace(place)

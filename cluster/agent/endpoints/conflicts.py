@@ -77,12 +77,12 @@ def supersede(endpoints: Collection[Endpoint]) -> list[Endpoint]:
     """
     latest: dict[tuple[ServiceId, str], int] = {}
     for record in (endpoint.record for endpoint in endpoints):
-        if record.phase is Phase.SERVING:
+        if record.phase.is_serving:
             slot = _slot(record)
             latest[slot] = max(record.allocation, latest.get(slot, 0))
     return [
         replace(endpoint, record=replace(endpoint.record, phase=Phase.DRAINING))
-        if endpoint.record.phase is Phase.SERVING
+        if endpoint.record.phase.is_serving
         and endpoint.record.allocation < latest[_slot(endpoint.record)]
         else endpoint
         for endpoint in endpoints

@@ -21,7 +21,7 @@ from dataplane.driver import Listener
 from dataplane.dual_stack import gateway_pool6
 from dataplane.plan import Network, PublishedPort
 
-_EPHEMERAL_PORT_MIN = 32768
+EPHEMERAL_PORT_MIN = 32768
 """UDP sockets from this port on are taken for those of clients (see `ip_local_port_range`)."""
 
 
@@ -50,7 +50,7 @@ def task_ports(listeners: Iterable[Listener]) -> TaskPorts:
         port, address = (listener.protocol, listener.port), listener.address
         if isinstance(address, IPv6Address):
             address = address.ipv4_mapped or address
-        is_client = listener.protocol == "udp" and listener.port >= _EPHEMERAL_PORT_MIN
+        is_client = listener.protocol == "udp" and listener.port >= EPHEMERAL_PORT_MIN
         if address.is_loopback:
             continue
         if isinstance(address, IPv6Address) and address.is_unspecified:

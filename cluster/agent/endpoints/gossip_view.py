@@ -22,7 +22,6 @@ from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY
 from cluster.allocation.records import (
     EndpointRecord,
     MalformedRecordError,
-    Phase,
     decode_body_untrusted,
     decode_untrusted,
 )
@@ -71,12 +70,15 @@ class Endpoint:
     (`traffic.mark_avoided`).
     """
     is_passed_over: bool = False
-    """Whether load balancers skip this task for one on this node (`traffic.prefer_local`)."""
+    """Whether load balancers skip this task for one that listens, or for one on this node.
+
+    Unlike `is_avoided`, this does not affect DNS (see `traffic`).
+    """
 
     @property
     def is_backend(self) -> bool:
         """Whether load balancers send new connections to this endpoint."""
-        return self.record.phase is Phase.SERVING and not (self.is_avoided or self.is_passed_over)
+        return self.record.phase.is_serving and not (self.is_avoided or self.is_passed_over)
 
 
 @dataclass(frozen=True, slots=True)

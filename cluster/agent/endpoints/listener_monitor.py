@@ -87,7 +87,10 @@ class ListenerMonitor:
         if schedule.phase is Phase.DRAINING and before is not None:
             return False
         with contextlib.suppress(OSError):  # the sandbox does not exist yet, or no longer
-            self._ports[task] = found = task_ports(self._list_sockets(task))
+            found = task_ports(self._list_sockets(task))
+            if schedule.phase.is_serving and before is not None and found == TaskPorts():
+                return False  # a replica that has stopped listening keeps its AAAA records
+            self._ports[task] = found
             if found.ipv4_only and not (before and before.ipv4_only):
                 protocol, port = min(found.ipv4_only)
                 logger.info(

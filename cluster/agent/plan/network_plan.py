@@ -164,7 +164,7 @@ def _names(
         records = {
             a: e.record for a, e in endpoints.items() if e.record.is_standalone == is_standalone
         }
-        serving = {a: record for a, record in records.items() if record.phase is Phase.SERVING}
+        serving = {a: record for a, record in records.items() if record.phase.is_serving}
         for name, found in (_named(resolved, records) | _named(resolved, serving)).items():
             # Clustered applications read their membership from `tasks.NAME`: it must not flap.
             usable = found if name.startswith("tasks.") else (found - avoided or found)

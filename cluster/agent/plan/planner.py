@@ -393,7 +393,7 @@ def _scope(
             it
             for it in stranded
             if it.owner in nodes.avoided
-            and it.record.phase is Phase.SERVING
+            and it.record.phase.is_serving
             and it.record.service not in served
         ]
     return plan_scope(

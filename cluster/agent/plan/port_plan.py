@@ -83,7 +83,7 @@ def _host_claims(
 ) -> list[Claim]:
     claims: list[Claim] = [*port_access.in_host_mode(task, service, address)]
     # A container's ports have no other backend, and must work when `docker start` returns.
-    is_serving = phase is Phase.SERVING or (phase is Phase.STARTING and is_container(task))
+    is_serving = phase.is_serving or (phase is Phase.STARTING and is_container(task))
     if address is not None and (is_serving or phase is not Phase.STARTING):
         for port in published_ports(task.host_ports or (), PublishMode.HOST):
             backend = IngressBackend(index, address, port.target) if is_serving else None

@@ -15,6 +15,7 @@ from dataclasses import replace
 from enum import IntEnum, auto
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
+from cluster.allocation.records import Phase
 from cluster.model.ids import NodeId
 from cluster.model.labels import Balance
 
@@ -57,26 +58,29 @@ def with_unreachable(
 
 
 def mark_avoided(endpoints: list[Endpoint], avoided: Collection[NodeId]) -> list[Endpoint]:
-    """Return the endpoints, with those on possibly failed nodes excluded from load balancing.
+    """Return the endpoints, with those that may not answer excluded from load balancing.
 
-    An endpoint is excluded by setting its `is_avoided`. That happens only if a healthy node has a
-    serving replica of the same service with the same ports.
+    An endpoint on an avoided node gets `is_avoided`, and one that does not listen gets
+    `is_passed_over`. That happens only if a healthy node has a listening replica of the same
+    service with the same ports.
 
     Args:
         endpoints: All task endpoints of one network.
         avoided: The nodes that may have failed (`TrafficStatus.AVOIDED`).
     """
-    if not avoided:
+    if not avoided and Phase.NOT_LISTENING not in [it.record.phase for it in endpoints]:
         return endpoints
     # During an update, the replicas of one service can publish different ports.
     served = {
         (it.record.service, it.record.ports)
         for it in endpoints
-        if it.is_backend and it.owner not in avoided
+        if it.record.phase is Phase.SERVING and it.owner not in avoided
     }
     return [
-        replace(it, is_avoided=True)
-        if it.is_backend and it.owner in avoided and (it.record.service, it.record.ports) in served
+        replace(it, is_avoided=it.owner in avoided, is_passed_over=it.owner not in avoided)
+        if it.is_backend
+        and (it.owner in avoided or it.record.phase is Phase.NOT_LISTENING)
+        and (it.record.service, it.record.ports) in served
         else it
         for it in endpoints
     ]

@@ -17,7 +17,7 @@ from cluster.allocation.records import Phase
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.standalone import ProcessHistory
-from cluster.model.task import HealthReport, Task, TaskState, TaskStatus, is_ended
+from cluster.model.task import HealthReport, Task, TaskState, TaskStatus, is_ended, is_not_listening
 from cluster.runtime.base import Exit, Runtime
 from dataplane.guests import GuestStatus
 
@@ -98,6 +98,7 @@ class LocalTask:
             # Only managers may set this state. After a restore from a backup, they have lost it.
             status = replace(status, state=TaskState.SHUTDOWN)
         is_ahead = _progress(self.task.status) < _progress(status)
+        is_ahead |= is_not_listening(self.task.status) != is_not_listening(status)
         return status if is_ahead and not self.is_outdated else None
 
     @property
@@ -122,6 +123,8 @@ class LocalTask:
                 return Phase.STARTING
             case TaskState.RUNNING if self.has_process and self.is_draining:
                 return Phase.DRAINING
+            case TaskState.RUNNING if self.has_process and is_not_listening(self.status):
+                return Phase.NOT_LISTENING
             case TaskState.RUNNING if self.has_process or self.task.guest is not None:
                 return Phase.STARTING if self.status.is_opening else Phase.SERVING
             case _:

@@ -28,7 +28,6 @@ from cluster.agent.tasks.health import Probe, failure_message, probe_of
 from cluster.agent.tasks.local_restart import ExitCause, restart_delay_s, restarted
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.run_spec import build_run_spec
-from cluster.allocation.records import Phase
 from cluster.model.container import HealthCheck
 from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.task import NODE_SHUT_DOWN, Health, HealthReport, TaskState, TaskStatus, is_ended
@@ -385,7 +384,7 @@ class TaskRunner:
         local.is_started, local.exit = True, None
         local.status = replace(local.status, pid=pid)
         now = max(self._context.now(), local.history.finished_at)  # the clock can be set back
-        local.history = structs.replace(local.history, started_at=now, exit_code=0)
+        local.history = structs.replace(local.history, started_at=now, exit_code=0, opened=())
         self._emit_exit()
         self._context.emit(local.task, "start", {})
         self._begin_checks(probe)
@@ -549,7 +548,7 @@ class TaskRunner:
 
     async def _drain(self) -> None:
         local = self.local
-        was_serving = local.phase is Phase.SERVING
+        was_serving = local.phase is not None and local.phase.is_serving
         local.is_draining = True  # also keeps a task that is not listening yet from serving
         self._context.changed(local.task.id)
         if was_serving:

@@ -24,6 +24,7 @@ from cluster.model.task import (
     can_use_ipv6,
     container_id,
     is_ended,
+    is_not_listening,
     sanitized_status,
 )
 from cluster.model.text import printable
@@ -128,7 +129,8 @@ def _status(task: Task, snapshot: Snapshot) -> Json:
         "State": state_name(status.state),
         "Message": status.message,
     }
-    if error := status.error or _taken_ports(task, snapshot):
+    closed = status.message if is_not_listening(status) else ""
+    if error := status.error or closed or _taken_ports(task, snapshot):
         view["Err"] = error
     if task.node and status.state >= TaskState.STARTING:
         view["ContainerStatus"] = {

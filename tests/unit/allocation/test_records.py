@@ -147,7 +147,7 @@ def test_body_with_an_invalid_field_is_rejected(bad: EndpointRecord) -> None:
     [
         encode(Phase.SERVING, b"x" * RECORD_BYTES_MAX, b""),
         encode(Phase.SERVING, b"x", b"x" * (TOKEN_BYTES + 1)),
-        msgspec.msgpack.encode([1, 3, b"", b""]),
+        msgspec.msgpack.encode([1, len(Phase), b"", b""]),
         msgspec.msgpack.encode([7, 1, b"", b""]),
         b"\x92\x02\xc4\x00",
     ],

@@ -90,7 +90,8 @@ async def test_monitor_polls_on_phase_changes_and_periodically() -> None:
         await changed.wait()
         running.cancel()
     sockets.clear()
-    monitor.watch({TASK: Phase.DRAINING})
-    assert monitor.ports == {TASK: TaskPorts(ipv6=WEB, has_ipv6_server=True)}
+    for phase in (Phase.NOT_LISTENING, Phase.DRAINING):
+        monitor.watch({TASK: phase})
+        assert monitor.ports == {TASK: TaskPorts(ipv6=WEB, has_ipv6_server=True)}
     monitor.watch({})
     assert monitor.ports == {}

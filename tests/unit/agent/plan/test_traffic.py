@@ -143,3 +143,26 @@ def test_https_is_forwarded_only_to_reachable_nodes(*, is_routed: bool) -> None:
     assert result is not None
     (route,) = result.https_routes.ports[0].routes
     assert [str(it.address) for it in route.backends] == ["100.64.2.254"]
+
+
+def test_replica_without_listener_keeps_its_names_and_routes_but_gets_no_connections() -> None:
+    closed = view(endpoint(B, 2, Phase.NOT_LISTENING), endpoint(C, 3))
+    healthy = view(endpoint(B, 2), endpoint(C, 3))
+    assert backends(closed) == [OWN, ON_C]
+    assert replace(overlay(closed), services=()) == replace(overlay(healthy), services=())
+    assert port_backends(replace(healthy, phases={ONE.id: Phase.NOT_LISTENING})) == [2]
+
+
+def test_dnsrr_name_keeps_a_replica_without_listener() -> None:
+    replicas = (
+        replace(it, record=replace(it.record, mode=EndpointMode.DNSRR, vip=None, aliases=("rr",)))
+        for it in (endpoint(B, 2, Phase.NOT_LISTENING), endpoint(C, 3))
+    )
+    assert names(view(*replicas))["rr"] == [ON_B, ON_C]
+
+
+def test_all_replicas_are_used_when_each_is_unreachable_or_does_not_listen() -> None:
+    seen = view(endpoint(B, 2), endpoint(C, 3, Phase.NOT_LISTENING))
+    seen = replace(breaking(seen, VXLAN_TO_B), phases={ONE.id: Phase.NOT_LISTENING})
+    assert backends(seen) == [OWN, ON_B, ON_C]
+    assert port_backends(seen) == [1, 2]

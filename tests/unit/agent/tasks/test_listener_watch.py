@@ -1,0 +1,162 @@
+"""A replica that stops listening loses its traffic, but keeps running."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from ipaddress import ip_address
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from cluster.agent.task_manager import TaskManager
+from cluster.agent.tasks.listener_watch import watched_sockets
+from cluster.agent.tasks.local_task import Port
+from cluster.allocation.records import Phase
+from cluster.model.assignment import Assignment
+from cluster.model.container import ContainerOptions
+from cluster.model.service import EndpointMode
+from cluster.model.task import Task, TaskState
+from dataplane.driver import Listener
+from tests.unit.agent.bench import Bench
+from tests.unit.agent.objects import (
+    NET,
+    B,
+    assignment,
+    desire,
+    info,
+    published,
+    record,
+    service,
+    signed,
+    task,
+)
+from tests.unit.agent.test_nodes import backends
+from tests.unit.agent.test_task_costs import replicas
+from tests.unit.agent.test_task_manager import ONE, phase_of
+from tests.unit.virtual_time import virtual
+
+HTTP, HTTPS, ADMIN = ("tcp", 80), ("tcp", 443), ("tcp", 9000)
+NONE = frozenset[Port]()
+
+
+def publishing(*targets: int, replica: Task = ONE) -> Assignment:
+    ports = (replace(published(8000 + it), target_port=it) for it in targets)
+    return assignment(replica, services=(service(EndpointMode.VIP, *ports),))
+
+
+@asynccontextmanager
+async def running(bench: Bench, told: Assignment) -> AsyncGenerator[TaskManager]:
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(told)
+        await asyncio.sleep(7)
+        yield task_manager
+
+
+@virtual
+async def test_replica_is_passed_over_while_its_listener_is_closed(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, B)
+    bench.driver.listening = {HTTP}
+    bench.ether.say(B, NET, task(2).id, signed(B, record(2)))
+    async with running(bench, publishing(80)):
+        pid, names = bench.status(ONE.id).pid, bench.driver.plan.networks[0].names
+        bench.driver.listening = NONE
+        await asyncio.sleep(6.1)
+        assert backends(bench) == {"10.0.1.12"}
+        assert bench.driver.plan.networks[0].names == names
+        assert bench.driver.plan.ports[0].backends, "the port has no other replica"
+        await asyncio.sleep(600)
+        assert bench.status(ONE.id).message == "not listening on 80/tcp"
+        bench.driver.listening = {HTTP}
+        await asyncio.sleep(3.1)
+        assert backends(bench) == {"10.0.1.11", "10.0.1.12"}
+        assert (bench.status(ONE.id).message, bench.status(ONE.id).pid) == ("started", pid)
+
+
+@pytest.mark.parametrize(
+    ("targets", "before", "after", "closed"),
+    [
+        ((80,), {HTTP, ADMIN}, {HTTP}, ""),
+        ((80,), {HTTP, ADMIN}, {ADMIN}, "80/tcp"),
+        ((80,), {ADMIN}, {ADMIN}, "80/tcp"),
+        ((80, 443), {HTTP}, {HTTP}, ""),
+        ((80, 443), {HTTP, HTTPS}, {HTTP}, "443/tcp"),
+        ((), NONE, NONE, ""),
+        ((), {HTTP, ADMIN}, {ADMIN}, ""),
+        ((), {HTTP}, NONE, "any port"),
+        ((), {("udp", 53)}, NONE, "any port"),
+        ((), {("udp", 40000)}, NONE, ""),
+    ],
+)
+@virtual
+async def test_only_declared_ports_or_else_any_port_are_watched(
+    tmp_path: Path, targets: tuple[int, ...], before: set[Port], after: set[Port], closed: str
+) -> None:
+    bench = Bench(tmp_path)
+    bench.driver.listening = before
+    async with running(bench, publishing(*targets)):
+        bench.driver.listening = after
+        await asyncio.sleep(33)
+        assert bench.status(ONE.id).message.partition("not listening on ")[2] == closed
+        assert phase_of(bench) is (Phase.NOT_LISTENING if closed else Phase.SERVING)
+
+
+def test_socket_on_loopback_does_not_count() -> None:
+    found = [Listener(*HTTP, ip_address(it)) for it in ("127.0.0.11", "::1")]
+    assert not watched_sockets(found, {HTTP})
+    assert not watched_sockets(found, NONE)
+
+
+@virtual
+async def test_router_and_new_target_port_and_brief_rebind_are_no_faults(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    bench.driver.listening = NONE
+    router = task(options=ContainerOptions(capabilities_added=("CAP_NET_ADMIN",)))
+    async with running(bench, publishing(80, replica=router)) as task_manager:
+        await asyncio.sleep(40)
+        for listening, duration_s in (({HTTP}, 60), (NONE, 2.9), ({HTTP}, 10)):
+            bench.driver.listening = listening
+            await asyncio.sleep(duration_s)
+        task_manager.set_assignment(publishing(443, replica=router))
+        await asyncio.sleep(70)
+    assert not [it for _, it in bench.reports if "not listening" in it.message]
+
+
+@virtual
+async def test_open_and_closed_listeners_are_remembered_across_restarts(tmp_path: Path) -> None:
+    bench, told = Bench(tmp_path), publishing()
+    bench.driver.listening = {HTTP}
+    async with running(bench, told):
+        pass
+    bench.driver.listening = NONE
+    async with running(bench, told):
+        assert phase_of(bench) is Phase.NOT_LISTENING
+    bench.reports.clear()
+    async with bench.task_manager() as task_manager:
+        await asyncio.sleep(0.5)
+        assert phase_of(bench) is Phase.NOT_LISTENING
+        running_copy = replace(task_manager.statuses()[ONE.id], message="started")
+        task_manager.set_assignment(publishing(replica=replace(ONE, status=running_copy)))
+        assert bench.status(ONE.id).message == "not listening on any port"
+        task_manager.set_assignment(desire(told, TaskState.SHUTDOWN, 1))
+        await asyncio.sleep(4)
+        assert task_manager.stats().drains == 1
+
+
+@pytest.mark.parametrize("listening", [{HTTP}, NONE], ids=["servers", "clients"])
+@virtual
+async def test_idle_tasks_are_listed_once_a_minute(tmp_path: Path, listening: set[Port]) -> None:
+    bench, count = Bench(tmp_path), 5
+    bench.driver.listening = listening
+    async with running(bench, replicas(count)):
+        await asyncio.sleep(30)
+        driver, reports = bench.driver, len(bench.reports)
+        with mock.patch.object(driver, "changed_listeners", wraps=driver.changed_listeners) as call:
+            await asyncio.sleep(60)
+        assert call.call_count <= 20
+        assert sum(not it for each in call.call_args_list for it in each.args[0].values()) == count
+        assert len(bench.reports) == reports
