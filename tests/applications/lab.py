@@ -97,6 +97,8 @@ class Node:
         self.data_root = Path(f"{self.disk}.mount/hivewire")
         self.environment: dict[str, str] = {}
         """Additional environment variables of the next daemon."""
+        self.daemon_wrapper: Sequence[str] = ()
+        """A command that executes the daemon, for example as another user."""
         self._machine: subprocess.Popen[bytes] | None = None
         self._daemon: subprocess.Popen[bytes] | None = None
         run("truncate", "--size", str(disk_bytes), self.disk)
@@ -237,6 +239,7 @@ class Node:
     def start_daemon(self, *options: str) -> None:
         """Start the daemon and wait for its API."""
         command = [
+            *self.daemon_wrapper,
             HIVEWIRE,
             "daemon",
             "--config=/dev/null",
