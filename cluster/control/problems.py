@@ -21,7 +21,7 @@ from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, creation_time, is_live, should_run, slot_key
 from cluster.model.assignment import ClusterInfo
 from cluster.model.health import Fault, FaultKind, safe_identifier
-from cluster.model.ids import NodeId, ServiceId, TaskId
+from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.node import (
     Condition,
     Feature,
@@ -127,7 +127,7 @@ def _local_problems(
     """Yield the local node's problems from its own data, which is newer than the managers'."""
     own = snapshot.nodes.get(NodeId(seen.node))
     local = seen.node, node_name(own) if own else seen.hostname
-    yield from _reported(local, seen, snapshot, lost)
+    yield from _reported(local, seen, snapshot, lost, seen.info)
     if seen.error:
         yield _of_node("node-error", *local, error=seen.error)
     if seen.lacks_leader:  # no service may look healthy on the basis of an outdated state
@@ -141,14 +141,17 @@ def _reported(
     report: NodeDescription | Observations,
     snapshot: Snapshot,
     lost: frozenset[str],
+    info: ClusterInfo | None,
 ) -> Iterator[Problem]:
     """Yield the conditions and faults of the node whose ID and name are `about`."""
+    info = info or ClusterInfo(ClusterId(""))
+    ports = {"vxlan_port": info.data_path_port, "wireguard_port": info.encrypted_path_port}
     if report.conditions:
         yield _of_node("low-resources", *about, shortages=describe_conditions(report.conditions))
     for fault in report.faults:
         if fault.subject not in lost:  # otherwise, that node's own problem is the cause
             subject, services = _resolve(fault.subject, snapshot)
-            yield _of_node(fault.kind, *about, services, subject=safe_identifier(subject))
+            yield _of_node(fault.kind, *about, services, subject=safe_identifier(subject), **ports)
 
 
 def _resolve(subject: str, snapshot: Snapshot) -> tuple[str, list[ServiceId]]:
@@ -183,7 +186,7 @@ def _node_problems(
     if node.state is NodeState.DOWN:
         return  # its last report is outdated
     if node.id != seen.node:
-        yield from _reported(about, node.description, snapshot, lost)
+        yield from _reported(about, node.description, snapshot, lost, seen.info)
     is_encrypted = seen.info is not None and seen.info.is_ingress_encrypted
     needed = Feature.ENCRYPTION if is_encrypted else Feature.CLEAR_NETWORKS
     if needed not in node.description.features:  # see `scheduler.filters`

@@ -37,6 +37,9 @@ class FaultKind(StrEnum):
     ADDRESS_NOT_HELD = "address-not-held"
 
     # Traffic between nodes and to replicas.
+    VXLAN_BROKEN = "vxlan-broken"
+    WIREGUARD_BROKEN = "wireguard-broken"
+    NOT_LISTENING = "not-listening"
 
     # HTTP and certificates.
     SERVER_ERRORS = "server-errors"

@@ -14,6 +14,7 @@ from cluster.model.text import printable
 
 WARNING, ERROR = Severity.WARNING, Severity.ERROR
 _LOGS = "Read `hivewire service logs {service}` and `hivewire service ps --no-trunc {service}`"
+_BETWEEN = "in both directions between {node} and {subject}, and run `hivewire doctor` on both"
 _ACME = "Point {hostname} at the cluster in DNS and open port 443, or remove it from the service"
 
 KINDS: Mapping[str, tuple[Severity, str, str]] = {
@@ -46,7 +47,21 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     FaultKind.ADDRESS_HELD: (Severity.OK, "", ""),
     FaultKind.ADDRESS_NOT_HELD: (Severity.OK, "", ""),
     # Traffic between nodes and to replicas.
-    #
+    FaultKind.VXLAN_BROKEN: (
+        ERROR,
+        "cannot reach {subject} through VXLAN, so it avoids the replicas there if it can",
+        "Allow {vxlan_port}/udp " + _BETWEEN,
+    ),
+    FaultKind.WIREGUARD_BROKEN: (
+        ERROR,
+        "cannot reach {subject} through WireGuard, so it avoids the replicas there if it can",
+        "Allow {wireguard_port}/udp " + _BETWEEN,
+    ),
+    FaultKind.NOT_LISTENING: (
+        ERROR,
+        "runs replica {subject}, which does not listen and is avoided if another one does",
+        "Find the port with `hivewire service ps`, and the cause with `hivewire service logs`",
+    ),
     # HTTP and certificates.
     FaultKind.SERVER_ERRORS: (
         ERROR,
@@ -252,6 +267,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
 
 The cause continues a sentence that begins with the problem's subject, which for a fault is the node
 that reports it. In both texts, `{node}` is that node's name and `{subject}` is `Fault.subject`.
+`{vxlan_port}` and `{wireguard_port}` are the cluster's data path ports.
 Neither text ends with a period. Read-only users see a cause only up to its first colon, so an error
 message comes after one. A fault with the severity `OK` is only evidence for a rule.
 """

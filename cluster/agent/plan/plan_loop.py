@@ -342,12 +342,20 @@ class PlanLoop:
         return bool(self._publisher.published.scopes)
 
     def faults(self) -> Iterator[Fault]:
-        """Yield the parts of the plan that are not in effect at this moment."""
+        """Yield the parts of the plan that are not in effect, and those that do not answer."""
         if self._error:
             yield Fault(FaultKind.DATA_PLANE_FAILED)
         yield from (Fault(FaultKind.TASK_NETWORK_FAILED, task) for task in self._broken)
         for protocol, number in self._skipped_ports:
             yield Fault(FaultKind.PORT_TAKEN, f"{number}/{protocol}")
+        for path in self._paths.broken:
+            # If the peer itself has failed, its tunnel is not to blame.
+            if path.node in self.reading.live and path.node not in self.reading.unresponsive:
+                kind = FaultKind.WIREGUARD_BROKEN if path.is_encrypted else FaultKind.VXLAN_BROKEN
+                yield Fault(kind, path.node)
+        for task, phase in self._local.phases.items() if self._local else ():
+            if phase is Phase.NOT_LISTENING:
+                yield Fault(FaultKind.NOT_LISTENING, task)
 
     def sandbox(self, task: TaskId) -> Path | None:
         """Return the path of a task's network namespace, or None if it is not ready."""

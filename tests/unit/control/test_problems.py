@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from cluster.control.problems import PATIENCE_S, RECENT_S, Observations, find_problems
 from cluster.model.acme_certificate import AcmeCertificate
+from cluster.model.assignment import ClusterInfo
 from cluster.model.health import (
     FAULTS_PER_KIND_MAX,
     LASTING_S,
@@ -21,7 +22,7 @@ from cluster.model.health import (
     bounded_faults,
 )
 from cluster.model.https import Https
-from cluster.model.ids import NodeId
+from cluster.model.ids import ClusterId, NodeId
 from cluster.model.problems import BREAKS_LINKS, KINDS, Problem
 from cluster.model.task import TaskState, TaskStatus
 from cluster.state.changes import ReportStatus
@@ -175,3 +176,17 @@ def test_only_a_lasting_fault_is_reported() -> None:
     assert timer.lasting(faults, LASTING_S) == faults
     assert not timer.lasting([], LASTING_S + 1)
     assert not timer.lasting(faults, LASTING_S + 2)
+
+
+@pytest.mark.parametrize(
+    ("kind", "port"), [(FaultKind.VXLAN_BROKEN, 1234), (FaultKind.WIREGUARD_BROKEN, 5678)]
+)
+def test_remedy_for_a_broken_tunnel_names_the_port_and_both_nodes(
+    kind: FaultKind, port: int
+) -> None:
+    world = world_of(WEB + "node b")
+    report(world, "b", Fault(kind, "a"))
+    info = ClusterInfo(ClusterId(""), data_path_port=1234, encrypted_path_port=5678)
+    (found,) = problems(world, info=info)
+    assert f"Allow {port}/udp in both directions between b and a" in found.remedy
+    assert (found.node, found.services) == ("b", tuple(world.snapshot.services))

@@ -13,6 +13,7 @@ import pytest
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords
 from cluster.agent.endpoints.path_monitor import PathMonitor
+from cluster.model.health import Fault, FaultKind
 from cluster.model.ids import NodeId
 from dataplane.driver import PeerPath
 from tests.operations import count_calls
@@ -133,6 +134,14 @@ async def test_node_avoids_a_replica_while_its_tunnel_is_broken(tmp_path: Path) 
         bench.driver.blocked.add(PeerPath(B, 2, is_encrypted=False))
         await asyncio.sleep(8)
         assert backends(bench) == {"10.0.1.11"}
+        assert list(task_manager.network.faults()) == [Fault(FaultKind.VXLAN_BROKEN, B)]
+        bench.ether.unresponsive.add(B)
+        bench.ether.wake()
+        await asyncio.sleep(0.1)
+        assert not list(task_manager.network.faults()), "the node has failed, not its tunnel"
+        bench.ether.unresponsive.clear()
+        bench.ether.wake()
         bench.driver.blocked.clear()
         await asyncio.sleep(5)
         assert backends(bench) == {"10.0.1.11", "10.0.1.12"}
+        assert not list(task_manager.network.faults())

@@ -18,6 +18,7 @@ from cluster.agent.tasks.local_task import Port
 from cluster.allocation.records import Phase
 from cluster.model.assignment import Assignment
 from cluster.model.container import ContainerOptions
+from cluster.model.health import Fault, FaultKind
 from cluster.model.service import EndpointMode
 from cluster.model.task import Task, TaskState
 from dataplane.driver import Listener
@@ -62,19 +63,21 @@ async def test_replica_is_passed_over_while_its_listener_is_closed(tmp_path: Pat
     bench = Bench(tmp_path, B)
     bench.driver.listening = {HTTP}
     bench.ether.say(B, NET, task(2).id, signed(B, record(2)))
-    async with running(bench, publishing(80)):
+    async with running(bench, publishing(80)) as task_manager:
         pid, names = bench.status(ONE.id).pid, bench.driver.plan.networks[0].names
         bench.driver.listening = NONE
         await asyncio.sleep(6.1)
         assert backends(bench) == {"10.0.1.12"}
         assert bench.driver.plan.networks[0].names == names
         assert bench.driver.plan.ports[0].backends, "the port has no other replica"
+        assert list(task_manager.network.faults()) == [Fault(FaultKind.NOT_LISTENING, ONE.id)]
         await asyncio.sleep(600)
         assert bench.status(ONE.id).message == "not listening on 80/tcp"
         bench.driver.listening = {HTTP}
         await asyncio.sleep(3.1)
         assert backends(bench) == {"10.0.1.11", "10.0.1.12"}
         assert (bench.status(ONE.id).message, bench.status(ONE.id).pid) == ("started", pid)
+        assert not list(task_manager.network.faults())
 
 
 @pytest.mark.parametrize(
