@@ -64,6 +64,11 @@ def read_frames(data: bytes, start: int) -> Iterator[tuple[int, bytes]]:
         number += 1
 
 
+def size_of(payload: bytes) -> int:
+    """Return the size in bytes of the frame that holds `payload`."""
+    return _end_of(0, len(payload))
+
+
 def _length_at(data: bytes, offset: int, number: int) -> int | None:
     """Return the payload length of frame `number` at `offset`, or None if its header is invalid."""
     end = offset + _HEADER.size

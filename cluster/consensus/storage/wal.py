@@ -25,14 +25,18 @@ from cluster.consensus.errors import SafetyViolationError, StorageError
 from cluster.consensus.members import NO_OP, Entry, Member
 from cluster.consensus.storage.encryption import FileCipher, fresh_salt
 from cluster.consensus.storage.files import AppendFile, Directory
-from cluster.consensus.storage.frames import encode_frame, read_frames
+from cluster.consensus.storage.frames import HEADER_BYTES as FRAME_HEADER_BYTES
+from cluster.consensus.storage.frames import encode_frame, read_frames, size_of
 from cluster.consensus.storage.headers import HEADER_BYTES, FileKind, encode_header, read_header
 
 FILE_NAME = "log"
-_NEW_NAME = "log.new"
+NEW_NAME = "log.new"
 _REWRITE_FRAME_BYTES = 1024 * 1024
 _ZERO_FILL_BYTES = 256 * 1024
-"""Number of zeros written ahead of the frames, enough for hundreds of syncs at little cost."""
+"""Number of zeros written ahead of the frames, enough for hundreds of syncs at little cost.
+
+They also reveal a truncated file (see `_load`), so raising this number changes the format.
+"""
 _PURPOSE = b"log"
 
 
@@ -354,6 +358,11 @@ def create_log(
 
 
 def _load(directory: Directory, data_key: bytes) -> _Replay:
+    """Replay the log file.
+
+    A truncated file looks like a torn write, but lacks the zeros that were synced ahead of its
+    frames. Their extent follows from the frames' sizes, as in `files.DiskFile.append`.
+    """
     if not exists(directory):
         raise StorageError("failed to load the Raft state: this manager has no log file")
     data = directory.read(FILE_NAME)
@@ -361,6 +370,7 @@ def _load(directory: Directory, data_key: bytes) -> _Replay:
         data_key, salt=read_header(FileKind.LOG, "the Raft log", data), purpose=_PURPOSE
     )
     replay = _Replay()
+    end, written_size, synced_size = HEADER_BYTES, 0, 0
     for number, payload in read_frames(data, HEADER_BYTES):
         try:
             records = _decoder.decode(cipher.decrypt(number, payload))
@@ -370,6 +380,15 @@ def _load(directory: Directory, data_key: bytes) -> _Replay:
             ) from error
         for record in records:
             replay.apply(record)
+        end += size_of(payload)
+        synced_size = written_size  # the previous frame was synced before this one was written
+        # The first write ends with a commit record, and was synced before the file got its name.
+        if end > written_size and (written_size or isinstance(records[-1], _Commit)):
+            written_size = end + _ZERO_FILL_BYTES
+            synced_size = synced_size or written_size
+    is_followed_by_zeros = data.startswith(bytes(FRAME_HEADER_BYTES), end)
+    if not synced_size or (len(data) < synced_size and not is_followed_by_zeros):
+        raise StorageError(f"the Raft log is corrupt: it was truncated to {len(data)} bytes")
     return replay
 
 
@@ -383,13 +402,13 @@ def _write_new(
     """
     salt = fresh_salt()
     cipher = FileCipher(data_key, salt=salt, purpose=_PURPOSE)
-    file = directory.create(_NEW_NAME, zero_fill_bytes=_ZERO_FILL_BYTES)
+    file = directory.create(NEW_NAME, zero_fill_bytes=_ZERO_FILL_BYTES)
     frames = [encode_header(FileKind.LOG, salt)]
     for number, batch in enumerate(_batches(records)):
         frames.append(encode_frame(number, cipher.encrypt(number, _encode(batch))))
     file.append(b"".join(frames))
     file.sync()
-    directory.replace(_NEW_NAME, FILE_NAME)
+    directory.replace(NEW_NAME, FILE_NAME)
     return file, cipher, len(frames) - 1
 
 

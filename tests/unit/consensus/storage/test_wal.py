@@ -245,3 +245,18 @@ def test_logs_with_the_same_content_and_key_have_different_ciphertext() -> None:
     new_log(first)
     new_log(second)
     assert first.read(FILE_NAME)[HEADER_BYTES:] != second.read(FILE_NAME)[HEADER_BYTES:]
+
+
+def test_truncated_log_is_not_taken_for_a_torn_write(disk: SimDirectory) -> None:
+    log = new_log(disk)
+    for index in range(3, 40):  # exceeds the first zero fill
+        log.append(b"x" * 10_000, index, 1)
+        log.sync()
+    data = disk.read(FILE_NAME)
+    end = len(data.rstrip(b"\0"))
+    for size in (HEADER_BYTES, 100, 1000, end // 2, end - 20_000, end - 1):
+        disk.create(FILE_NAME).append(data[:size])
+        with pytest.raises(StorageError, match="truncated"):
+            Wal(disk, data_key=KEY)
+    disk.create(FILE_NAME).append(data[: end + 100])  # only zeros are lost
+    assert Wal(disk, data_key=KEY).entries == log.entries
