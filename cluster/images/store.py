@@ -397,9 +397,20 @@ class ImageStore:
 
         Raises:
             ImageError: If the image is invalid.
-            FileNotFoundError: If a blob was collected.
+            FileNotFoundError: If a blob was collected, or was corrupt and has been deleted.
         """
         manifest = self.manifest(digest)
+        try:
+            return await self._unpack(digest, manifest, layout, on_progress)
+        except ImageError as error:
+            # A stored blob is never downloaded again, so a corrupt one would fail every pull.
+            if await asyncio.to_thread(sum, map(self.remove_if_corrupt, manifest.layers)):
+                raise FileNotFoundError("a stored blob was corrupt") from error
+            raise
+
+    async def _unpack(
+        self, digest: str, manifest: Manifest, layout: Path, on_progress: OnProgress
+    ) -> str:
         diff_ids = read_description_untrusted(self.read_blob(manifest.config)).diff_ids
         names = chains(diff_ids)
         if len(names) != len(manifest.layers):
@@ -473,6 +484,16 @@ class ImageStore:
                 f"stored blob {digest} is corrupt or larger than {MANIFEST_BYTES_MAX} bytes"
             )
         return content
+
+    def remove_if_corrupt(self, blob: str) -> bool:
+        """Delete a stored blob that does not match its digest, and return whether it did so."""
+        path = self.blob(blob)
+        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+            if f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}" != blob:
+                logger.warning("stored blob is corrupt, will fetch it again: blob=%s", blob)
+                path.unlink(missing_ok=True)
+                return True
+        return False
 
 
 def _damaged(reference: Reference) -> ImageError:

@@ -24,7 +24,6 @@ from cluster.images.manifest import (
     read_manifest_untrusted,
     read_platform_manifests_untrusted,
 )
-from cluster.images.peers.holdings import remove_if_corrupt
 from cluster.images.peers.pace import Download, Pace, paced
 from cluster.images.reference import Reference
 from cluster.images.staging import Staging
@@ -177,7 +176,7 @@ class _ImageDownload:
 
     async def _stage(self, blob: str, size_bytes_max: int) -> None:
         if self._staging.reuse(blob):
-            if not await asyncio.to_thread(remove_if_corrupt, self._store, blob):
+            if not await asyncio.to_thread(self._store.remove_if_corrupt, blob):
                 return
             self._staging.path(blob).unlink()
         attempts = await self._load_attempts()

@@ -6,16 +6,12 @@ The functions read files, so call them in a thread.
 from __future__ import annotations
 
 import contextlib
-import hashlib
-import logging
 from collections.abc import Collection, Iterator
 from typing import BinaryIO
 
 from cluster.images.image import ImageError
 from cluster.images.store import ImageStore
 from cluster.model.errors import NotFoundError
-
-logger = logging.getLogger(__name__)
 
 
 def open_blob(store: ImageStore, image: str, blob: str) -> BinaryIO:
@@ -42,17 +38,6 @@ def complete_images(store: ImageStore, images: Collection[str]) -> set[str]:
 def blobs_of_images(store: ImageStore, images: Collection[str]) -> set[str]:
     """Return the digests of all blobs that belong to the stored ones of `images`."""
     return {blob for _, blobs in _blobs_by_image(store, images) for blob in blobs}
-
-
-def remove_if_corrupt(store: ImageStore, blob: str) -> bool:
-    """Delete a stored blob that does not match its digest, and return whether it was deleted."""
-    path = store.blob(blob)
-    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-        if f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}" != blob:
-            logger.warning("stored blob is corrupt, will fetch it again: blob=%s", blob)
-            path.unlink(missing_ok=True)
-            return True
-    return False
 
 
 def _blobs_by_image(store: ImageStore, images: Collection[str]) -> Iterator[tuple[str, set[str]]]:

@@ -16,7 +16,7 @@ from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.task_group import TaskGroup
 from cluster.images.image import ImageError
 from cluster.images.peers.fetch import PeerFetcher
-from cluster.images.peers.holdings import blobs_of_images, complete_images, remove_if_corrupt
+from cluster.images.peers.holdings import blobs_of_images, complete_images
 from cluster.images.reference import parse_reference
 from cluster.images.store import PULLS_MAX, ImageStore
 from cluster.model.ids import NodeId
@@ -118,5 +118,5 @@ class CopyKeeper:
                 images = set(map(digest_of, self._assigned or ()))
                 for blob in await asyncio.to_thread(blobs_of_images, self._store, images):
                     with self._barrier(blob):
-                        await asyncio.to_thread(remove_if_corrupt, self._store, blob)
+                        await asyncio.to_thread(self._store.remove_if_corrupt, blob)
             await asyncio.sleep(VERIFY_S)

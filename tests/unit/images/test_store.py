@@ -221,3 +221,13 @@ async def test_silence_is_remembered_until_the_registry_answers_or_a_minute_ends
     assert [await waited_s("a.test/x", it) for it in (1, 5, 3600)] == [1, 5, 10]
     slow = [await waited_s("a.test/x", 5) for _ in range(32)]
     assert (slow[0], slow[-1]) == (2, 5), "a slow registry is not given up for good"
+
+
+async def test_damaged_blobs_are_downloaded_again(store: ImageStore) -> None:
+    image = await store.ensure("nginx:1.27")
+    entry = store.catalog.find(parse_reference("nginx:1.27"))
+    assert entry is not None
+    store.blob(store.manifest(entry.manifest).layers[-1]).write_bytes(b"garbage")
+    for path in (*store.directory.glob("layers/*.blob"), store.blob(entry.config)):
+        path.write_bytes(b"\xff")
+    assert await store.ensure("nginx:1.27") == image
