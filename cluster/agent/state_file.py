@@ -26,6 +26,7 @@ import msgspec
 
 from cluster.agent.endpoints.gossip_view import GossipView
 from cluster.linux.atomic_file import write_private
+from cluster.linux.damage import DamagedFileError, read_derived, reading
 from cluster.linux.state_version import text_header
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import TaskId
@@ -96,11 +97,9 @@ def check_level(directory: Path) -> None:
     Raises:
         NewerStateError: If this release would ignore settings of the saved tasks.
     """
-    try:
-        info = _parse((directory / "state").read_bytes(), _LevelOnly).info
-    except (OSError, ValueError):
-        return
-    check_readable(0 if info is None else info.level)
+    state = read_derived(directory / "state", lambda data: _parse(data, _LevelOnly))
+    if state is not None and state.info is not None:
+        check_readable(state.info.level)
 
 
 class StateFile:
@@ -113,13 +112,12 @@ class StateFile:
 
     def load(self) -> AgentState:
         """Return the last saved state, or an empty state if the file is missing or corrupt."""
-        try:
-            data = self._path.read_bytes()
-        except FileNotFoundError:
+        if not self._path.exists():
             return AgentState()
         try:
-            state = _parse(data, AgentState)
-        except ValueError as error:
+            with reading(self._path) as data:
+                state = _parse(data, AgentState)
+        except DamagedFileError as error:
             aside = self._path.with_suffix(".corrupt")
             self._path.replace(aside)
             logger.warning(

@@ -7,6 +7,7 @@ it writes `node.crt.next` and `node.key.next`, which commits the change, and the
 
 from __future__ import annotations
 
+import ssl
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -21,6 +22,8 @@ from cluster.ca.certificates import (
 )
 from cluster.ca.errors import CertificateError
 from cluster.linux.atomic_file import next_of, sync_directory, write_next, write_private
+from cluster.linux.damage import read_derived, reading
+from cluster.linux.file_tree import remove_tree
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +53,7 @@ class CertificateDirectory:
     @property
     def is_encrypted(self) -> bool:
         """Whether the private key on disk requires a passphrase."""
-        return self.exists() and b"ENCRYPTED" in self._read(self.key_path)
+        return b"ENCRYPTED" in (read_derived(self.key_path, bytes) or b"")
 
     def save(self, credentials: Credentials) -> None:
         """Store the credentials and sync them to disk, replacing certificate and key atomically.
@@ -106,11 +109,29 @@ class CertificateDirectory:
             raise CertificateError(f"{self.certificate_path}: {error}") from error
         return credentials, claimed
 
+    def check(self) -> PeerIdentity:
+        """Return the identity like `load_at_any_time`, but name the file that is unusable.
+
+        Raises:
+            DamagedFileError: If a file is missing or malformed, or the files do not match.
+        """
+        with reading(self.certificate_path):
+            self._recover()
+        with reading(self.certificate_path, CertificateError) as certificate:
+            identity = read_identity_untrusted(certificate)
+        with reading(self.key_path, CertificateError) as key:
+            if not is_key_of(decrypt_key(key, self.passphrase), certificate):
+                raise CertificateError("it does not match the node's certificate")
+        with reading(self.ca_path, CertificateError) as roots:
+            verify_untrusted(certificate, roots, identity.not_after)
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(self.ca_path)  # stricter
+        return identity
+
     def remove(self) -> None:
         """Delete the CA bundle, certificate and key, including any partly written replacements."""
         for path in (self.ca_path, self.certificate_path, self.key_path):
             for each in (path, next_of(path)):
-                each.unlink(missing_ok=True)
+                remove_tree(each)
         if self.path.exists():
             sync_directory(self.path)
 

@@ -30,7 +30,7 @@ from cluster.consensus.config import RaftConfig
 from cluster.consensus.core import CoreStats, RaftCore
 from cluster.consensus.deadlines import Deadlines
 from cluster.consensus.driver import Driver
-from cluster.consensus.errors import StorageError, VoterRemovedError
+from cluster.consensus.errors import StorageError, VoterRemovedError, loading
 from cluster.consensus.members import Address, Member
 from cluster.consensus.membership import Membership
 from cluster.consensus.messages import (
@@ -49,7 +49,8 @@ from cluster.consensus.recovery import RecoveredState
 from cluster.consensus.requests import RequestForwarder, fail
 from cluster.consensus.sessions import Sessions, StateMachine
 from cluster.consensus.storage.files import Directory, DiskDirectory
-from cluster.consensus.storage.snapshots import SnapshotStore
+from cluster.consensus.storage.snapshots import SnapshotStore, newest_name
+from cluster.consensus.storage.wal import FILE_NAME
 from cluster.model.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError
 
 _log = logging.getLogger(__name__)
@@ -137,7 +138,8 @@ class RaftNode:
             )
         self._node_id = node_id
         self._stalled_s = config.election_timeout_s_min
-        self._wal = load_wal(disk, node_id=node_id, cluster_id=cluster_id, data_key=data_key)
+        with loading(FILE_NAME):
+            self._wal = load_wal(disk, node_id=node_id, cluster_id=cluster_id, data_key=data_key)
         self._mesh = Mesh(
             identity=self._wal.identity,
             address=address,
@@ -151,16 +153,17 @@ class RaftNode:
             pause_reading=self._mesh.pause_reading,
             resume_reading=self._mesh.resume_reading,
         )
-        self._core = RaftCore(
-            config=config,
-            wal=self._wal,
-            snapshots=SnapshotStore(disk, data_key=data_key, chunk_bytes=config.chunk_bytes),
-            sessions=sessions,
-            sender=self._mesh,
-            background=self._in_background,
-            rng=rng,
-            address=address,
-        )
+        with loading(newest_name(disk)):
+            self._core = RaftCore(
+                config=config,
+                wal=self._wal,
+                snapshots=SnapshotStore(disk, data_key=data_key, chunk_bytes=config.chunk_bytes),
+                sessions=sessions,
+                sender=self._mesh,
+                background=self._in_background,
+                rng=rng,
+                address=address,
+            )
         self._membership = Membership(
             node_id=node_id, core=self._core, mesh=self._mesh, driver=self._driver
         )

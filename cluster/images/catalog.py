@@ -16,6 +16,7 @@ import msgspec
 
 from cluster.images.reference import Reference, parse_reference
 from cluster.linux.atomic_file import write_private
+from cluster.linux.damage import read_derived
 from cluster.linux.state_version import encode_json
 from cluster.model.errors import InvalidArgumentError
 
@@ -88,9 +89,10 @@ class Catalog:
 
 def _read(path: Path) -> Entry | None:
     """Read an entry, or return None if the file is missing, corrupt or in an obsolete format."""
-    try:
-        entry = msgspec.json.decode(path.read_bytes(), type=Entry)
-        _ = entry.reference
-    except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError, InvalidArgumentError):
-        return None
+    return read_derived(path, _decode, InvalidArgumentError)
+
+
+def _decode(content: bytes) -> Entry:
+    entry = msgspec.json.decode(content, type=Entry)
+    _ = entry.reference
     return entry

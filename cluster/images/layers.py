@@ -23,6 +23,7 @@ from cluster.images.image import ImageError
 from cluster.images.locks import locked
 from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
+from cluster.linux.damage import read_derived
 from cluster.linux.file_tree import remove_tree
 
 UNPACK_TIMEOUT_S = 3600.0
@@ -88,10 +89,8 @@ class Layers:
         `blob` is the digest of a downloaded layer archive. Only the most recently verified archive
         of each layer is remembered.
         """
-        with contextlib.suppress(FileNotFoundError):
-            verified = (self._directory / f"{chain}.blob").read_bytes()
-            return verified == blob.encode() and self.has(chain)
-        return False
+        verified = read_derived(self._directory / f"{chain}.blob", bytes.decode)
+        return verified == blob and self.has(chain)
 
     async def add(self, chain: str, below: Sequence[str], source: LayerSource) -> None:
         """Verify a layer's archive, and unpack it unless the layer is already stored.

@@ -18,6 +18,7 @@ import msgspec
 from cluster.images.image import Image
 from cluster.images.reference import Reference, parse_reference
 from cluster.linux.atomic_file import write_private
+from cluster.linux.damage import read_derived
 from cluster.linux.state_version import encode_json
 
 
@@ -96,7 +97,5 @@ class CopyLeases:
 
 
 def _read(link: Path) -> Image | None:
-    try:
-        return msgspec.json.decode(link.read_bytes(), type=Image)
-    except (FileNotFoundError, NotADirectoryError, msgspec.MsgspecError):
-        return None  # the lease expired, or a power loss truncated the file
+    """Return a lease's image, or None if the lease has expired or its file is damaged."""
+    return read_derived(link, lambda content: msgspec.json.decode(content, type=Image))

@@ -4,7 +4,8 @@ A JSON file has the version in its field `version`, and a binary file in its hea
 standard formats, such as certificates and image blobs, have the version of their directory.
 
 Invariants:
-- A well-formed file without a version is from an earlier release. It is never treated as corrupt.
+- A well-formed file without a version is from an earlier release, unless the caller knows that this
+  release has used its directory. It is then damaged. A file with another version never is.
 - `check` only reads. It runs before anything is changed, so the code that decodes a file can ignore
   the version.
 """
@@ -13,14 +14,19 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
+
+from cluster.linux.damage import reading
+
+T = TypeVar("T")
 
 FORMAT = 2
 """Version of all state files and backups. Increment it when one of them changes incompatibly."""
 
 _TEXT_HEADER = re.compile(rb"hivewire [a-z]+ (\d+)\n")
-_ENCRYPTED_HEADER = re.compile(rb"HW[A-Z-]{6}(.{8})", re.DOTALL)
+_ENCRYPTED_HEADER = re.compile(rb"HW[A-Z-]{6}\0{6}(.{2})", re.DOTALL)
 """The start of the header that `cluster.consensus.storage.headers` writes."""
 _HEADER_BYTES_MAX = 32
 
@@ -46,23 +52,40 @@ def encode_json(value: object) -> bytes:
     return msgspec.json.encode({"version": FORMAT, **msgspec.to_builtins(value)})
 
 
+def read_json(path: Path, kind: type[T]) -> T:
+    """Return the value that `encode_json` has stored in a file.
+
+    Raises:
+        DamagedFileError: If the file is missing or damaged, or lacks the current version.
+    """
+    with reading(path) as content:
+        if msgspec.json.decode(content, type=_Versioned).version != FORMAT:
+            raise ValueError(f"it does not have format version {FORMAT}")
+        return msgspec.json.decode(content, type=kind)
+
+
 def text_header(kind: str) -> bytes:
     """Return the first line of an unencrypted binary file. `kind` is one lowercase word."""
     return f"hivewire {kind} {FORMAT}\n".encode()
 
 
-def check(path: Path) -> None:
+def check(path: Path, *, may_be_old: bool = True) -> None:
     """Check a file's version. A missing, unreadable or corrupt file is left to its reader.
 
     Raises:
-        StateVersionError: If the file has another version, or none.
+        StateVersionError: If the file has another version, or has none and `may_be_old`.
     """
+    version = version_of(path)
+    if version not in (None, FORMAT) and (version or may_be_old):
+        raise StateVersionError(path, version or 0)
+
+
+def version_of(path: Path) -> int | None:
+    """Return a file's version, 0 if it has none, or None if it is missing or damaged."""
     try:
-        version = _read_version(path)
-    except (OSError, ValueError):  # msgspec's errors are ValueErrors
-        return
-    if version != FORMAT:
-        raise StateVersionError(path, version)
+        return _read_version(path) if path.is_file() else None
+    except (OSError, ValueError, RecursionError):  # msgspec's errors are ValueErrors
+        return None
 
 
 def _read_version(path: Path) -> int:

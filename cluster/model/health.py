@@ -46,6 +46,10 @@ class FaultKind(StrEnum):
     TLS_SECRET_EXPIRED = "tls-secret-expired"  # noqa: S105
 
     # State files.
+    IDENTITY_DAMAGED = "identity-damaged"
+    GOSSIP_KEY_DAMAGED = "gossip-key-damaged"
+    RAFT_DAMAGED = "raft-damaged"
+    VOLUME_OPTIONS_LOST = "volume-options-lost"
 
     # The node's identity.
     NODE_CLONED = "node-cloned"

@@ -77,7 +77,38 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "Replace the secret in its label hivewire.https.tls: `hivewire secret update SECRET FILE`",
     ),
     # State files.
-    #
+    FaultKind.IDENTITY_DAMAGED: (
+        ERROR,
+        "cannot take part in the cluster, because {subject} in its data root is damaged or missing",
+        (
+            "Restore the file from a copy. Otherwise run `hivewire swarm leave --force` on {node}, "
+            "which stops its tasks, and join again; if it is the only manager, copy its data root "
+            "first, and run `hivewire swarm restore BACKUP` instead of joining"
+        ),
+    ),
+    FaultKind.GOSSIP_KEY_DAMAGED: (
+        WARNING,
+        "uses a temporary gossip key, because {subject} in its data root is damaged",
+        "Delete the file, and restart the daemon on {node}",
+    ),
+    FaultKind.RAFT_DAMAGED: (
+        ERROR,
+        "does not vote as a manager, because {subject} in its data root is damaged or missing",
+        (
+            "On another manager, run `hivewire node demote {node}` (without a quorum, after "
+            "`hivewire swarm init --force-new-cluster`), and once this problem is gone, `hivewire "
+            "node promote {node}`. If it is the only manager, copy its data root, then run "
+            "`hivewire swarm leave --force` and `hivewire swarm restore BACKUP`"
+        ),
+    ),
+    FaultKind.VOLUME_OPTIONS_LOST: (
+        ERROR,
+        "does not mount volume {subject}, whose options were lost when volumes.json was damaged",
+        (
+            "On {node}, restore volumes.json from a copy, or run `hivewire volume create "
+            "{subject}` with the volume's original --opt and --label options, which keeps its data"
+        ),
+    ),
     # The node's identity.
     FaultKind.NODE_CLONED: (
         ERROR,

@@ -23,24 +23,22 @@ from cluster.aio.task_group import TaskGroup, causes
 from cluster.aio.timed_loop import TimedLoop
 from cluster.api import tcp_port
 from cluster.api.server import serve
-from cluster.ca.errors import CertificateError
 from cluster.images.gc import GarbageCollector
 from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
+from cluster.node.member.agent import TASKS_DIRECTORY
 from cluster.node.node import Node
 from cluster.node.process import egress, http_log, memory_tuning, open_files, rootless, systemd
 from cluster.node.storage import directories, state_file
 from cluster.node.storage.config import NodeConfig
-from cluster.node.storage.state_file import CorruptMembershipError
 from cluster.runtime import seccomp
 from cluster.runtime.features import missing_programs
+from cluster.runtime.supervised import kill_lost_shims
 from dataplane.kernel import preflight
 from dataplane.kernel.host import firewalls, tables
 from dataplane.kernel.netns import run_in_namespace
 
 logger = logging.getLogger(__name__)
 
-EXIT_STORAGE = 70
-"""Exit code for a corrupt membership file or certificate (EX_SOFTWARE in sysexits.h)."""
 EXIT_CONFIG = 78
 """Exit code for a configuration or host that the daemon cannot run with (EX_CONFIG)."""
 _GROUP_TRAVERSES = stat.S_IRWXU | stat.S_IXGRP
@@ -51,7 +49,7 @@ def run_daemon(config: NodeConfig) -> None:
     """Run a node until SIGTERM or SIGINT. The caller must have run `directories.check`.
 
     Raises:
-        SystemExit: With `EXIT_STORAGE` or `EXIT_CONFIG`, after logging a fatal error.
+        SystemExit: With `EXIT_CONFIG`, after logging a fatal error.
     """
     try:
         if problems := [*preflight.missing(), *seccomp.missing()]:
@@ -65,18 +63,16 @@ def run_daemon(config: NodeConfig) -> None:
             logger.info("kernel limit raised: name=%s value=%d", name, value)
         files_max = open_files.raise_limit()
         _make_directories(config)
+        directories.make_replaceable(config.data_root, config.run_root, config.image_root)
         with hold_data_root(config.data_root):
             directories.write_versions(config.data_root, config.run_root)
+            kill_lost_shims(config.data_root / TASKS_DIRECTORY)
             if config.node_namespace is not None:
                 egress.open_first(config.node_namespace)
             with asyncio.Runner(loop_factory=TimedLoop) as runner:
                 runner.run(_run(config, files_max))
-            if config.node_namespace is not None and state_file.load(config.data_root) is None:
+            if config.node_namespace is not None and not state_file.is_member(config.data_root):
                 rootless.release(config.run_root)
-    except* (CorruptMembershipError, CertificateError) as failures:
-        for failure in causes(failures):
-            logger.critical("failed to load the node's identity: error=%s", failure)
-        sys.exit(EXIT_STORAGE)
     except* (OSError, ClusterError) as errors:
         for error in causes(errors):
             logger.critical("failed to run the daemon: error=%s", error)
@@ -102,6 +98,7 @@ async def _run(config: NodeConfig, files_max: int) -> None:
     )
     async with serving, TaskGroup() as group:
         running = [node.run(), GarbageCollector(node.images).run(node.now)]
+        running.append(node.volumes.report_damage(node.board))
         if config.node_namespace is not None:
             running += [egress.keep(config.node_namespace), rootless.keep(config.run_root)]
         tasks = [group.create_task(it) for it in running]

@@ -89,12 +89,7 @@ class Node:
         )
 
     async def run(self) -> None:
-        """Run the node's cluster components whenever it is in a cluster, until canceled.
-
-        Raises:
-            CorruptMembershipError: If the membership file is unreadable.
-            CertificateError: If this node's certificate or key is unusable.
-        """
+        """Run the node's cluster components whenever it is in a cluster, until canceled."""
         await self._lifecycle.run()
 
     async def announce_restart(self) -> None:

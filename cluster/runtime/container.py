@@ -14,6 +14,7 @@ import contextlib
 import os
 import shutil
 from collections.abc import Callable
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Protocol
@@ -23,10 +24,11 @@ import msgspec
 from cluster.images.image import Image, ImageError, OnProgress
 from cluster.images.inventory import is_image_id
 from cluster.linux.atomic_file import write_private
+from cluster.linux.damage import read_derived
 from cluster.linux.state_version import encode_json
 from cluster.model.local_image import unconfirmed_message
 from cluster.runtime import oci, prepare
-from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError
+from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError, ignore
 from cluster.runtime.id_map import unmapped_user_error
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.rootfs import is_kernel_path
@@ -132,10 +134,11 @@ class ContainerDriver:
         except ImageError as error:
             raise TaskRuntimeError(str(error)) from error
 
-    async def hold_again(self, task_id: str, directory: Path) -> None:
-        """Protect an exited task's image from removal again, before the task is restarted.
+    async def hold_again(self, run_spec: RunSpec, directory: Path) -> None:
+        """Protect a task's image from removal again, after a restart of the task or the daemon.
 
-        The earlier protection ended when the task exited.
+        The protection ends when the task exits, or when its record of the image is damaged. Such a
+        record is rebuilt from the stored image that the task's reference resolves to.
 
         Raises:
             TaskRuntimeError: If the image is no longer stored.
@@ -144,11 +147,10 @@ class ContainerDriver:
             (directory / ENDED_IMAGE).rename(directory / IMAGE)
         image = image_of(directory)
         if image is None or self._images is None:
-            raise TaskRuntimeError(
-                f"task {task_id} was not prepared: no image is recorded for it on this node"
-            )
+            await self.prepare(replace(run_spec, is_restart=True), directory, ignore)
+            return
         try:
-            await self._images.hold(task_id, image, directory / IMAGE)
+            await self._images.hold(run_spec.task_id, image, directory / IMAGE)
         except ImageError as error:
             raise TaskRuntimeError(str(error)) from error
 
@@ -228,12 +230,7 @@ def image_of(directory: Path, record: str = IMAGE) -> Image | None:
     Returns None if the file is unavailable. The default file is renamed when the task exits, so the
     result is None from then on.
     """
-    try:
-        return _decode_image((directory / record).read_bytes())
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-    except msgspec.DecodeError:
-        return None  # truncated by a power loss, which also stopped the task
+    return read_derived(directory / record, _decode_image)
 
 
 @lru_cache(maxsize=64)

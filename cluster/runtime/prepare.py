@@ -13,7 +13,8 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.linux.state_version import encode_json
+from cluster.linux.damage import DamagedFileError
+from cluster.linux.state_version import encode_json, read_json
 from cluster.model.container import HOST_IMAGE, find_signal
 from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.id_map import has_group, has_user, is_host_root
@@ -160,8 +161,8 @@ def pinned_user(directory: Path, layers: Sequence[str], name: str, groups: Seque
         TaskRuntimeError: If the user or a group cannot be resolved.
     """
     record = directory / _USER
-    with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
-        return User(*msgspec.json.decode(record.read_bytes(), type=_UserFile).user)
+    with contextlib.suppress(DamagedFileError):
+        return User(*read_json(record, _UserFile).user)
     try:
         found = find_user(layers, name, groups)
     except rootfs.StartError as error:

@@ -44,6 +44,7 @@ from typing import Protocol, TypeVar
 from cluster.images.image import Image
 from cluster.linux import syscalls
 from cluster.linux.atomic_file import sync_directory
+from cluster.linux.damage import open_files, read_derived
 from cluster.linux.file_tree import remove_tree
 from cluster.model.container import Mount, MountKind, is_container_image, is_engine_socket
 from cluster.model.errors import ClusterError
@@ -285,15 +286,18 @@ class SupervisedRuntime:
                 self._launching.discard(run_spec.task_id)
         return shim_pid(directory)
 
-    async def renew_socket(self, run_spec: RunSpec) -> None:
-        """Mount this daemon's API socket into a running task again, after a daemon restart.
-
-        A restart creates a new socket, while a task that bind-mounts the Docker socket still has
-        the old one.
+    async def resume(self, run_spec: RunSpec) -> None:
+        """Renew a running task's API socket and its record of the image. See `Runtime.resume`.
 
         Raises:
-            TaskRuntimeError: If the socket cannot be replaced.
+            TaskRuntimeError: If the socket or the record cannot be replaced.
         """
+        directory = self._task_directory(run_spec.task_id)
+        if is_container_image(run_spec.image) and self.image(run_spec.task_id) is None:
+            try:
+                await self._containers.hold_again(run_spec, directory)
+            except OSError as error:
+                raise TaskRuntimeError(f"failed to record the task's image: {error}") from error
         targets = [mount.target for mount in run_spec.mounts if is_engine_socket(mount)]
         if not targets or self._mounts is None:
             return
@@ -413,7 +417,7 @@ class SupervisedRuntime:
         self._check_device_access(run_spec)
         try:
             if is_container_image(run_spec.image):
-                await self._containers.hold_again(task_id, directory)
+                await self._containers.hold_again(run_spec, directory)
             await self._remove_cgroups(task_id)
             async with self._layer_lock:
                 self._reclaimed.discard(task_id)
@@ -574,13 +578,12 @@ class SupervisedRuntime:
     def _exit(self, task_id: str) -> Exit:
         if reason := self._evictions.get(task_id):
             return Exit(128 + signal.SIGKILL, reason)
-        try:
-            text = (self._task_directory(task_id) / shim.EXIT).read_text()
-        except FileNotFoundError:
+        code = read_derived(self._task_directory(task_id) / shim.EXIT, int)
+        if code is None:
             return Exit(128 + signal.SIGKILL, "the task was killed together with its shim")
         if self._cgroups.is_out_of_memory(task_id):
-            return Exit(int(text), OUT_OF_MEMORY)
-        return Exit(int(text))
+            return Exit(code, OUT_OF_MEMORY)
+        return Exit(code)
 
     def _abandon(self, directory: Path) -> None:
         """Clean up after a failed start, except for the task's cgroups."""
@@ -593,6 +596,23 @@ class SupervisedRuntime:
             with contextlib.suppress(ProcessLookupError):
                 syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
             os.close(pidfd)
+
+
+def kill_lost_shims(directory: Path) -> None:
+    """Kill the tasks in a runtime's `directory` whose lock file was deleted or replaced.
+
+    They count as exited, so they would otherwise keep running next to their replacements.
+    """
+    lost = tuple(
+        f"/{task.name}/{shim.ALIVE} (deleted)"
+        for task in directory.glob("*/")
+        if not (task / shim.EXIT).exists() and not shim_pid(task)
+    )
+    for pid, path in open_files() if lost else ():
+        if path.endswith(lost):
+            logger.warning("killing a task whose lock file is gone: path=%s", path)
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
 
 
 def _with_tun(run_spec: RunSpec) -> Sequence[Mount]:

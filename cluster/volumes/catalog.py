@@ -14,6 +14,9 @@ Invariants:
   migrating from Docker or restoring a backup.
 - The anonymous volumes that were created for a task are deleted with it, unless they are marked as
   kept. No other volume is ever deleted automatically.
+- If the JSON file is damaged or lost, the options of all volumes are unknown. Such a volume is only
+  listed, until `create` declares it again. The first declaration renames the damaged file, and
+  nothing is written before it.
 """
 
 from __future__ import annotations
@@ -28,13 +31,17 @@ from pathlib import Path
 import msgspec
 
 from cluster.linux.atomic_file import sync_directory, write_private
+from cluster.linux.damage import DamagedFileError
+from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
-from cluster.linux.state_version import encode_json
+from cluster.linux.state_version import encode_json, read_json
 from cluster.model.errors import ConflictError, NotFoundError
 from cluster.volumes.driver import check_name
+from cluster.volumes.plan import MountPoint
 
 ANONYMOUS = "com.docker.volume.anonymous"
 """Docker's label for an anonymous volume."""
+_DAMAGED_FILE = "volumes.json.damaged"
 _NAME_BYTES = 32
 _MODE = 0o755
 """Mode of a new volume's directory, as in Docker."""
@@ -58,6 +65,8 @@ class Volume:
     """Options of the `local` driver; see `driver.backing`."""
     is_being_filled: bool = False
     """Whether copying an image's files into the volume has started but not finished."""
+    is_unknown: bool = False
+    """Whether the labels and options were lost, so that the data may really be elsewhere."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,8 +93,14 @@ class VolumeRequest:
 
 
 class _File(msgspec.Struct):
-    volumes: list[Volume] = msgspec.field(default_factory=list[Volume])
-    uses: dict[str, list[VolumeRef]] = msgspec.field(default_factory=dict[str, list[VolumeRef]])
+    volumes: list[Volume]
+    uses: dict[str, list[VolumeRef]]
+
+
+class _TaskMounts(msgspec.Struct):
+    """The file `mounts.json`, which the runtime writes into a task's directory."""
+
+    mounts: list[MountPoint]
 
 
 def data_directory(data_root: Path, name: str) -> Path:
@@ -113,7 +128,7 @@ class Catalog:
         self._now = now
         self._volumes: dict[str, Volume] = {}
         self._uses: dict[str, list[VolumeRef]] = {}
-        self._is_loaded = False
+        self._is_loaded = self._is_damaged = False
         self._loading = threading.Lock()
         with suppress(OSError):  # a user may have created it; `save` reports a failure
             self.docker_root.chmod(_ROOT_MODE)
@@ -127,15 +142,24 @@ class Catalog:
         self._load()
         return [volume for _, volume in sorted(self._volumes.items())]
 
+    def unknown(self) -> Sequence[str]:
+        """Return the names of the volumes with unknown options, and notice a restored file."""
+        with self._loading:
+            if not self._is_loaded or self._is_frozen:
+                self._read()
+        return [volume.name for volume in self._volumes.values() if volume.is_unknown]
+
     def find(self, name: str) -> Volume:
         """Return the volume with the given name.
 
         Raises:
             NotFoundError: If it does not exist.
+            ConflictError: If its options are unknown.
         """
         self._load()
         if name not in self._volumes:
             raise NotFoundError(f"get {name}: no such volume")
+        self._check_known(name)
         return self._volumes[name]
 
     def users(self, name: str) -> list[str]:
@@ -146,6 +170,8 @@ class Catalog:
     def create(self, name: str, labels: Mapping[str, str], options: Mapping[str, str]) -> Volume:
         """Create a volume, or return the existing one with that name unchanged.
 
+        A volume whose options are unknown gets the given ones, and keeps its files.
+
         Args:
             name: Name of the volume. If empty, an anonymous volume with a random name is created.
             labels: Labels of a new volume.
@@ -153,8 +179,11 @@ class Catalog:
 
         Raises:
             InvalidArgumentError: If the name is invalid.
+            ConflictError: If the volume is new, and the catalog's file is damaged.
         """
         self._load()
+        if (found := self._volumes.get(name)) and found.is_unknown:
+            self._volumes[name] = Volume(name, found.created_at, dict(labels), dict(options))
         volume = self._added(VolumeRequest("", name, labels, options))
         self.save()
         return volume
@@ -246,6 +275,7 @@ class Catalog:
         """
         check_name(move)
         self._load()
+        self._check_known("")
         self.save()
         check_space(self.docker_root, size_bytes)
         self._open_moves.add(move)
@@ -293,10 +323,12 @@ class Catalog:
             and requested.name in ("", held.volume)
             and held.volume in self._volumes
         ):
+            self._check_known(held.volume)
             return held
         return VolumeRef(requested.target, self._added(requested).name, is_own=not requested.name)
 
     def _added(self, requested: VolumeRequest) -> Volume:
+        self._check_known(requested.name)
         labels = dict(requested.labels)
         if requested.name:
             check_name(requested.name)
@@ -317,28 +349,62 @@ class Catalog:
         with self._loading:
             if not self._is_loaded:
                 self._read()
+                self._is_loaded = True
 
     def _read(self) -> None:
-        kept = _File()
-        if self._path.exists():
+        kept, is_damaged = _File([], {}), False
+        if self._path.exists() or self._deleted.exists():  # `save` creates them in this order
             try:
-                kept = msgspec.json.decode(self._path.read_bytes(), type=_File)
-            except msgspec.MsgspecError as error:
-                raise OSError(f"failed to parse {self._path}: {error}") from error
+                kept = read_json(self._path, _File)
+            except DamagedFileError:
+                kept, is_damaged = _File([], self._uses_of_tasks()), True
+        found = {it.parent.name: it.parent for it in self._directories.glob("*/_data")}
         noted = {volume.name: volume for volume in kept.volumes}
-        for data in self._directories.glob("*/_data"):
-            name = data.parent.name
-            self._volumes[name] = noted.get(name) or Volume(name, data.parent.stat().st_mtime)
-        self._uses = kept.uses
-        self._is_loaded = True
+        self._volumes = {
+            name: noted.get(name) or Volume(name, path.stat().st_mtime, is_unknown=is_damaged)
+            for name, path in found.items()
+        }
+        self._uses, self._is_damaged = kept.uses, is_damaged
+
+    def _uses_of_tasks(self) -> dict[str, list[VolumeRef]]:
+        """Rebuild the uses from the tasks' mounts. No volume is then deleted with its task."""
+        uses: dict[str, list[VolumeRef]] = {}
+        for path in self._path.parent.glob("tasks/*/mounts.json"):
+            with suppress(DamagedFileError):
+                uses[path.parent.name] = [
+                    VolumeRef(mount.target, name)
+                    for mount in read_json(path, _TaskMounts).mounts
+                    if Path(mount.source) == self.data(name := Path(mount.source).parent.name)
+                ]
+        return uses
+
+    @property
+    def _is_frozen(self) -> bool:
+        """Whether the damaged file must stay in place, because no volume has been declared yet."""
+        return self._is_damaged and {it.is_unknown for it in self._volumes.values()} == {True}
+
+    def _check_known(self, name: str) -> None:
+        """Refuse a volume whose options are unknown, and any other while the catalog is frozen."""
+        if self._is_frozen or (name in self._volumes and self._volumes[name].is_unknown):
+            raise ConflictError(
+                f"failed to use volume {name or 'on this node'}: {self._path} was damaged, and the "
+                "options of its volumes are unknown; `hivewire doctor` shows the remedy"
+            )
 
     def save(self) -> None:
         """Write the loaded catalog to disk, and create missing directories."""
+        if self._is_frozen:
+            return
         kept = _File(list(self._volumes.values()), self._uses)
         self._directories.mkdir(mode=0o711, parents=True, exist_ok=True)
         self.docker_root.chmod(_ROOT_MODE)
-        self._deleted.mkdir(mode=0o700, exist_ok=True)  # impossible later, on a full disk
+        if self._is_damaged and self._path.exists():
+            self._deleted.mkdir(mode=0o700, exist_ok=True)  # so that a crash shows a lost file
+            remove_tree(self._path.with_name(_DAMAGED_FILE))
+            self._path.rename(self._path.with_name(_DAMAGED_FILE))
         write_private(self._path, encode_json(kept))
+        self._is_damaged = False
+        self._deleted.mkdir(mode=0o700, exist_ok=True)  # impossible later, on a full disk
         for name in self._volumes:
             data = self.data(name)
             if not data.is_dir():

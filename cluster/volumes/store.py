@@ -28,12 +28,15 @@ from cluster.aio.local_events import LocalEvents
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import measure_tree, remove_tree
 from cluster.model.errors import FailedPreconditionError
+from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.volumes.catalog import Catalog, Volume, VolumeRequest
 from cluster.volumes.driver import DRIVER, BoundDirectory, FileSystem, backing
 
 MOUNT_TIMEOUT_S = 60.0
 """Timeout for mounting a volume whose server does not respond. Docker has no such timeout."""
 COPY_TIMEOUT_S = 3600.0
+RECHECK_S = 2.0
+"""Interval between checks for volumes with unknown options, while there are any."""
 
 T = TypeVar("T")
 
@@ -77,6 +80,16 @@ class VolumeStore:
     def mount_point(self, volume: Volume) -> Path:
         """Return the host directory that holds a volume's files."""
         return self._catalog.data(volume.name)
+
+    async def report_damage(self, board: FaultBoard) -> None:
+        """Report the volumes whose options are unknown, and return once there are none."""
+        while True:
+            with suppress(OSError):
+                names = await self._in_thread(self._catalog.unknown)
+                board.set("volumes", [Fault(FaultKind.VOLUME_OPTIONS_LOST, it) for it in names])
+                if not names:
+                    return
+            await asyncio.sleep(RECHECK_S)
 
     async def volumes(self) -> Sequence[Volume]:
         """Return all volumes, sorted by name."""

@@ -113,7 +113,7 @@ class HaproxyController(SidecarController):
         self._admitted: dict[str, Admitted] = {}
         """By hostname. A file keeps it, because restrictions can change while no daemon runs."""
         self._admitted_path = self._directory / "admitted.json"
-        with contextlib.suppress(OSError, msgspec.DecodeError):
+        with contextlib.suppress(OSError, ValueError):
             saved = self._admitted_path.read_bytes()
             self._admitted = msgspec.json.decode(saved, type=dict[str, Admitted])
         self._channel: Channel | None = None

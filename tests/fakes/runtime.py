@@ -128,7 +128,7 @@ class MemoryRuntime:
             raise TaskRuntimeError(f"container {run_spec.task_id} is not running")
         return _Exec(_Task(spec.command, self._clock_ns))
 
-    async def renew_socket(self, run_spec: RunSpec) -> None:
+    async def resume(self, run_spec: RunSpec) -> None:
         """Do nothing, because simulated tasks have no mounts."""
 
     def announce_client(self, task_id: str) -> None:

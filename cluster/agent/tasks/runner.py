@@ -120,17 +120,17 @@ class TaskRunner:
         if local.history.finished_at >= local.history.started_at:  # the start was not saved
             local.history = structs.replace(local.history, started_at=self._context.now())
         self._begin_checks(probe)
-        self._context.spawn(self._renew_socket())
+        self._context.spawn(self._resume())
         local.status = replace(local.status, pid=self._context.runtime.pid(local.task.id))
         if local.status.is_opening:
             self._context.spawn(self._await_open_ports())
 
-    async def _renew_socket(self) -> None:
+    async def _resume(self) -> None:
         try:
-            await self._context.runtime.renew_socket(self._run_spec())
+            await self._context.runtime.resume(self._run_spec())
         except TaskRuntimeError as error:
             logger.warning(
-                "failed to restore the task's Engine API socket: task=%s error=%s",
+                "failed to restore the task's Engine API socket or image record: task=%s error=%s",
                 self.local.task.id,
                 error,
             )

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from cluster.consensus.errors import StorageError
+from cluster.consensus.errors import WrongKeyError
 
 SALT_BYTES = 16
 DATA_KEY_BYTES = 32
@@ -43,14 +43,14 @@ class FileCipher:
         """Authenticate and decrypt the block with the given number.
 
         Raises:
-            StorageError: If the key or the block number is wrong, or the data is corrupt.
+            WrongKeyError: If the key or the block number is wrong, or the data is corrupt.
         """
         try:
             return self._cipher.decrypt(
                 number.to_bytes(_NONCE_BYTES, "big"), ciphertext, self._purpose
             )
         except InvalidTag:
-            raise StorageError(
+            raise WrongKeyError(
                 f"failed to decrypt the {self._purpose.decode()}: wrong key, or damaged file"
             ) from None
 

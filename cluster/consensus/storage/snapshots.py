@@ -224,6 +224,11 @@ def newest_index(directory: Directory) -> int:
     return max((int(index) for index in names if index.isdigit()), default=0)
 
 
+def newest_name(directory: Directory) -> str:
+    """Return the name of the newest snapshot file, or `snapshot` if there is none."""
+    return _name(index) if (index := newest_index(directory)) else "snapshot"
+
+
 def remove_all(directory: Directory) -> None:
     """Delete all snapshot files in a directory, including incomplete ones."""
     for name in directory.names():

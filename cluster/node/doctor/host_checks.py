@@ -56,7 +56,7 @@ def check_without_daemon(data_root: Path) -> list[Finding]:
     hostname = socket.gethostname()
     found = check_host(hostname)
     found += conditions.diagnose_samples(hostname, conditions.measure(data_root, None))
-    is_member = (data_root / state_file.FILE_NAME).exists()
+    is_member = state_file.is_member(data_root)
     if is_member:
         text = (
             "this host is a cluster member, but its daemon is not running: start `hivewire daemon`"
@@ -68,7 +68,7 @@ def check_without_daemon(data_root: Path) -> list[Finding]:
 
 def check_before_joining(hostname: str, config: NodeConfig) -> list[Finding]:
     """Return findings on port conflicts that would prevent joining, or none if already a member."""
-    if (config.data_root / state_file.FILE_NAME).exists():
+    if state_file.is_member(config.data_root):
         return []
     return _check_ports(hostname, () if config.gossip_port == GOSSIP_PORT else _GOSSIP)
 

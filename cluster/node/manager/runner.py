@@ -22,6 +22,7 @@ from cluster.ca.tls import TlsContexts
 from cluster.consensus.bootstrap import Bootstrap, InitialState, Join
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.node import NodeStats, RaftNode
+from cluster.consensus.storage import wal
 from cluster.consensus.storage.reserve import ReservedDirectory
 from cluster.control.liveness import LivenessInputs
 from cluster.dispatch.admission import INDEX_MAX, Admission
@@ -33,6 +34,7 @@ from cluster.dispatch.requests import LivenessReport
 from cluster.dispatch.reverse_tunnel import NodeConnector, TunnelBroker
 from cluster.dispatch.sessions.reporter import RaftStatus
 from cluster.dispatch.sessions.server import ServerStats, SessionServer
+from cluster.linux.damage import DamagedFileError
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.host_port import host_port, split_host_port
 from cluster.model.ids import NodeId
@@ -44,6 +46,7 @@ from cluster.node.manager.voter_cleanup import remove_stale_voters
 from cluster.node.process import open_files
 from cluster.node.process.fd_limits import FdBudget
 from cluster.node.storage.bootstrap import (
+    BOOTSTRAP_FILE,
     RAFT_DIRECTORY,
     data_key,
     delete_bootstrap,
@@ -124,6 +127,7 @@ class Manager:
 
         Raises:
             StorageError: If the Raft log is corrupt.
+            DamagedFileError: If a file is missing or unreadable.
         """
         self._keystore = keystore
         self._data_root = keystore.root
@@ -139,6 +143,7 @@ class Manager:
         """Set once this manager is a Raft voter and has caught up with the leader."""
         self.replica = Replica()
         directory = keystore.root / RAFT_DIRECTORY
+        initial, key = self._initial(directory), data_key(keystore)  # before any file is changed
         disk = ReservedDirectory(directory)
         self.raft = RaftNode(
             node_id=record.node,
@@ -148,8 +153,8 @@ class Manager:
             address=(record.address, record.control_port),
             machine=self.replica,
             client_context=lambda: contexts.raft,
-            data_key=data_key(keystore),
-            initial=self._initial(directory),
+            data_key=key,
+            initial=initial,
             rng=rng,
             locate=locate,
         )
@@ -291,10 +296,12 @@ class Manager:
         return [manager for manager in self._other_managers() if manager.node in connected]
 
     def _initial(self, directory: Path) -> InitialState | None:
-        if any(directory.iterdir()):
+        if (directory / wal.FILE_NAME).exists():
             return None
         if load_bootstrap(self._data_root):
             return Bootstrap()
+        if all(node == self._record.node for node, _ in self._record.managers):
+            raise DamagedFileError(directory / wal.FILE_NAME, "it is missing")
         return Join(
             {str(node): split_host_port(address) for node, address in self._record.managers}
         )
@@ -309,10 +316,9 @@ class Manager:
             except ClusterError as error:
                 logger.info("failed to join Raft as a voter, retrying: error=%s", error)
                 await asyncio.sleep(RAFT_JOIN_RETRY_S)
-        first = load_bootstrap(self._data_root)
-        if first:
+        if (self._data_root / BOOTSTRAP_FILE).exists():
             if self.replica.snapshot().cluster is None:
-                await self.proposer.propose(first)
+                await self.proposer.propose(load_bootstrap(self._data_root))
             delete_bootstrap(self._data_root)
 
     async def _apply_autolock(self) -> None:

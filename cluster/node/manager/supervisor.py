@@ -2,7 +2,7 @@
 
 A manager that cannot write to its disk must stop voting so that another can lead. It is restarted
 from the state on disk once writes succeed again. A manager that was removed from Raft restarts with
-an empty state.
+an empty state. One with damaged files stays stopped, so that it neither votes nor changes them.
 
 Invariant: at most one manager runs at a time, and its writes have finished before the next one
 reads the disk.
@@ -17,9 +17,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 from cluster.aio.task_group import TaskGroup, causes
-from cluster.consensus.errors import StorageError, VoterRemovedError
+from cluster.consensus.errors import StorageError, VoterRemovedError, WrongKeyError
+from cluster.consensus.storage import wal
+from cluster.linux.damage import DamagedFileError
+from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.node.manager.runner import Manager
-from cluster.node.storage.bootstrap import delete_manager_state
+from cluster.node.storage.bootstrap import RAFT_DIRECTORY, delete_manager_state
+from cluster.node.storage.keystore import DATA_KEY
 
 logger = logging.getLogger(__name__)
 
@@ -36,16 +40,20 @@ _PROBE_FILE = "room"
 class ManagerSupervisor:
     """Runs this node's manager and restarts it after disk failures or removal from Raft."""
 
-    def __init__(self, new_manager: Callable[[], Manager], data_root: Path) -> None:
+    def __init__(
+        self, new_manager: Callable[[], Manager], data_root: Path, board: FaultBoard
+    ) -> None:
         """Initialize the supervisor without starting a manager.
 
         Args:
             new_manager: Creates a manager from the state on disk. May raise StorageError or
                 OSError.
             data_root: Directory that must be writable before a failed manager is restarted.
+            board: Receives the fault for a damaged file.
         """
         self._new_manager = new_manager
         self._data_root = data_root
+        self._board = board
         self.manager: Manager | None = None
         """The running manager, or None before the first start and after a failure."""
         self.error = ""
@@ -58,7 +66,7 @@ class ManagerSupervisor:
     async def run(self) -> None:
         """Run the manager, restarting it when necessary, until canceled."""
         while True:
-            can_begin = False
+            can_begin, damaged = False, ""
             try:
                 self.manager = self._new_manager()
                 self.started.set()
@@ -71,10 +79,13 @@ class ManagerSupervisor:
                 delete_manager_state(self._data_root)
                 can_begin = True
             except* (StorageError, OSError) as failures:
-                self._record_failure(causes(failures))
+                damaged = self._damaged_file(causes(failures)[0])
+                self._record_failure(causes(failures), is_damaged=bool(damaged))
             finally:
                 self.manager = None
             self.started.set()
+            if damaged:
+                await self._report_until_canceled(damaged)
             while not can_begin:
                 await asyncio.sleep(RETRY_S)
                 can_begin = await asyncio.to_thread(has_free_space, self._data_root)
@@ -88,11 +99,30 @@ class ManagerSupervisor:
             self.error = ""
             self.ready.set()
 
-    def _record_failure(self, failures: list[BaseException]) -> None:
+    def _damaged_file(self, failure: BaseException) -> str:
+        """Return the damaged file's path in the data root, or "" if the failure is not damage."""
+        match failure:
+            case DamagedFileError():
+                return str(failure.path.relative_to(self._data_root))
+            case WrongKeyError(damaged_file=wal.FILE_NAME):  # its checksums have matched
+                return DATA_KEY
+            case StorageError() if failure.damaged_file:
+                return f"{RAFT_DIRECTORY}/{failure.damaged_file}"
+            case _:
+                return ""
+
+    async def _report_until_canceled(self, name: str) -> None:
+        self._board.set("raft files", [Fault(FaultKind.RAFT_DAMAGED, name)])
+        try:
+            await asyncio.Event().wait()
+        finally:
+            self._board.set("raft files", [])
+
+    def _record_failure(self, failures: list[BaseException], *, is_damaged: bool) -> None:
+        outlook = "the manager restarts automatically when the disk is writable again"
         error = (
             f"the manager on this node has stopped: {'; '.join(map(str, failures))}; tasks "
-            "keep running, and the manager restarts automatically when the disk is writable "
-            "again"
+            f"keep running, and {'`hivewire doctor` shows the remedy' if is_damaged else outlook}"
         )
         if error != self.error:
             logger.error("manager failed: error=%s", error)

@@ -23,7 +23,7 @@ from cluster.dispatch.messages import ManagerAddress
 from cluster.images.store import ImageStore
 from cluster.model.assignment import ClusterInfo
 from cluster.model.errors import ClusterError, UnavailableError
-from cluster.model.health import FaultBoard
+from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.model.node import NodeDescription, Role
 from cluster.node.manager.backup_schedule import keep_backups
 from cluster.node.manager.runner import Manager
@@ -174,6 +174,8 @@ class ClusterMember:
                 clock=self._clock,
                 rng=self._rng,
             )
+            if self._keystore.has(GOSSIP_SECRET) and not self._keystore.read(GOSSIP_SECRET):
+                self.board.set(GOSSIP_SECRET, [Fault(FaultKind.GOSSIP_KEY_DAMAGED, GOSSIP_SECRET)])
             shutdown: ShutdownCoordinator = ShutdownCoordinator(
                 self.record.node, self.agent, lambda: self.manager
             )
@@ -183,6 +185,7 @@ class ClusterMember:
                 self._supervisor = ManagerSupervisor(
                     partial(self._new_manager, self.agent, contexts, peers),
                     self._config.data_root,
+                    self.board,
                 )
                 self._supervisor_task = group.create_task(self._supervisor.run())
                 if self._config.backups is not None:
@@ -314,6 +317,7 @@ class ClusterMember:
 
     async def close(self) -> None:
         """Release the agent's resources, leaving tasks and networks running."""
+        self.board.set(GOSSIP_SECRET, [])
         if self.agent is not None:
             await self.agent.close()
 

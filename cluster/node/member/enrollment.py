@@ -19,6 +19,7 @@ from cluster.ca.files import Credentials
 from cluster.consensus.errors import StorageError
 from cluster.dispatch.join import find_manager, join, with_port
 from cluster.dispatch.messages import Registration
+from cluster.linux.damage import DamagedFileError
 from cluster.model.errors import (
     FailedPreconditionError,
     ForbiddenError,
@@ -26,7 +27,7 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.model.host_port import host_port, split_host_port
-from cluster.model.ids import NodeId
+from cluster.model.ids import ID_LENGTH, ClusterId, NodeId
 from cluster.model.node import ENCRYPTION_NEEDS, ROOTLESS_IPV6, Feature, NodeDescription, Role
 from cluster.node.member import addresses
 from cluster.node.member import description as facts
@@ -36,6 +37,13 @@ from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
 from cluster.node.storage.state_file import MembershipRecord
 from dataplane.kernel.host.uplink import node_addresses, own_networks
+
+_NOBODY = MembershipRecord(
+    cluster=ClusterId("0" * ID_LENGTH), node=NodeId("0" * ID_LENGTH), listen="127.0.0.1:1",
+    address="127.0.0.1", control_port=1, data_address="127.0.0.1", device="", data_device="",
+    managers=(),
+)  # fmt: skip
+"""Stands in for a damaged membership file while the node leaves its cluster."""
 
 
 class Enrollment:
@@ -259,17 +267,24 @@ class Enrollment:
             recovery.restore(self._keystore, record, backup, self._clock())
         except StorageError as failure:
             raise FailedPreconditionError(f"failed to restore the backup: {failure}") from failure
-        self._keystore.write(GOSSIP_SECRET, backup.gossip_secret)
+        if backup.gossip_secret:
+            self._keystore.write(GOSSIP_SECRET, backup.gossip_secret)
         self._certificates.save(backup.credentials)
         state_file.save(data_root, record)
         return record.node
 
-    def discard_identity(self, record: MembershipRecord) -> None:
-        """Replace a locked manager's encrypted keys with a throwaway worker key and certificate.
+    def discard_identity(self) -> None:
+        """Replace a locked or damaged identity with that of a throwaway worker.
 
-        This lets a manager leave the cluster without the unlock key. To stop its tasks, the node
-        must start its components, and they need a readable certificate and key.
+        This lets the node leave the cluster without its keys. To stop its tasks, the node must
+        start its components, and they need a readable membership, certificate and key.
         """
+        root, record = self._config.data_root, _NOBODY
+        try:
+            record = state_file.load(root) or record
+        except DamagedFileError:
+            state_file.delete(root)
+            state_file.save(root, record)
         throwaway_ca, request, now = new_root_ca(self._clock()), new_request(), self._clock()
         certificate = issue(
             throwaway_ca,

@@ -2,7 +2,8 @@
 
 The member restarts when the node's role, address, trusted CAs or voter status changes. Tasks keep
 running meanwhile. `init`, `join` and `restore` create a membership through `enrollment`, and
-`leave` deletes it.
+`leave` deletes it. While a file of the node's identity is damaged, no member runs, and nothing but
+`leave` changes those files.
 
 Invariant: at most one of these operations changes the membership at a time, and the member does not
 restart while it leaves.
@@ -18,11 +19,13 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-from cluster.aio.task_group import TaskGroup
+from cluster.aio.task_group import TaskGroup, causes
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
 from cluster.api.http.errors import ALREADY_IN_SWARM, BUSY, NOTHING_TO_RECOVER, NodeRoleError
+from cluster.ca.errors import CertificateError
 from cluster.dispatch.admission import check_networks
+from cluster.linux.damage import DamagedFileError
 from cluster.model.errors import (
     ClusterError,
     FailedPreconditionError,
@@ -57,6 +60,8 @@ ADDRESSES_SETTLE_S = 0.5
 While an address is being replaced, the interface briefly has none, which must not count as an
 error.
 """
+RECHECK_S = 2.0
+"""Interval at which a node with a damaged identity checks whether the file has been restored."""
 
 NewMember = Callable[[MembershipRecord, KeyStore, Callable[[], None]], ClusterMember]
 """Factory for a `ClusterMember`, the components that run while this node is in a cluster.
@@ -86,7 +91,7 @@ class MembershipLifecycle:
             new_member: Creates the member for each start or restart.
             clock: Returns the Unix time in seconds.
             rng: Generates the IDs of a new cluster.
-            board: Receives the fault of a locked manager.
+            board: Receives the faults of a locked manager and of a damaged identity.
         """
         self.member: ClusterMember | None = None
         self.present = asyncio.Event()
@@ -97,6 +102,8 @@ class MembershipLifecycle:
         self._keystore = KeyStore(config.data_root)
         self._enrollment = Enrollment(config, self._keystore, engine, clock, rng)
         self._board = board
+        self._damage = ""
+        """Why this node's identity is unusable, or "" if it is intact."""
         self._locked: MembershipRecord | None = None
         """The membership of a manager that is waiting for `swarm unlock`."""
         self._restarting: MembershipRecord | None = None
@@ -116,15 +123,15 @@ class MembershipLifecycle:
         """Run the node's cluster components whenever it is in a cluster, until canceled.
 
         On a manager that is locked (autolock), they start only after `swarm unlock`.
-
-        Raises:
-            CorruptMembershipError: If the membership file is unreadable.
-            CertificateError: If this node's certificate or key is unusable.
         """
         while True:
             self._changed.clear()
             await self._run_pending_work()
-            record = state_file.load(self._config.data_root)
+            try:
+                record = self._load_identity()
+            except DamagedFileError as error:
+                await self._wait_while_damaged(error)
+                continue
             if record is None or self._keystore.is_locked:
                 if record is not None:
                     logger.warning("this manager is locked: run `docker swarm unlock`")
@@ -146,9 +153,11 @@ class MembershipLifecycle:
 
     def _membership(self) -> Membership:
         member = self.member
+        if self._damage:
+            return Membership(LocalState.DAMAGED, error=self._damage)
         if self._locked is not None:
             return Membership(LocalState.LOCKED, self._locked.node, address=self._locked.address)
-        if member is None and (self._config.data_root / state_file.FILE_NAME).exists():
+        if member is None and state_file.is_member(self._config.data_root):
             following = self._restarting
             return Membership(LocalState.PENDING, following.node if following else None)
         if member is None:
@@ -223,7 +232,7 @@ class MembershipLifecycle:
         return node
 
     async def leave(self) -> None:
-        """Stop all tasks and delete the membership. Also works on a locked manager.
+        """Stop all tasks and delete the membership. Also works if it is locked or damaged.
 
         Raises:
             NodeRoleError: If another change of the membership is in progress.
@@ -237,8 +246,8 @@ class MembershipLifecycle:
                 self._changed.set()  # after a failure, the member is only partly running
 
     async def _leave(self) -> None:
-        if self._locked is not None:
-            self._enrollment.discard_identity(self._locked)
+        if self._locked is not None or self._damage:
+            self._enrollment.discard_identity()
             self._changed.set()
         if (self._config.data_root / state_file.FILE_NAME).exists():
             await self.present.wait()
@@ -257,12 +266,36 @@ class MembershipLifecycle:
 
         Raises:
             InvalidArgumentError: If the key is wrong.
-            UnavailableError: If the manager is not ready in time.
+            UnavailableError: If the manager is not ready in time, or its identity is damaged.
         """
         if self._locked is not None:
             self._keystore.open(key)
             self._changed.set()
+            try:
+                self._keystore.check(self._locked)
+            except DamagedFileError as error:
+                raise UnavailableError(_describe_damage(error)) from error
             await self._wait_until_ready(INIT_TIMEOUT_S)
+
+    def _load_identity(self) -> MembershipRecord | None:
+        """Return the membership, if any. Raises `DamagedFileError` if no member can run with it."""
+        record = state_file.load(self._config.data_root)
+        if record is not None:
+            self._keystore.check(record)
+        self._damage = ""
+        self._board.set("identity files", [])
+        return record
+
+    async def _wait_while_damaged(self, error: DamagedFileError) -> None:
+        """Report a damaged identity, and wait until it is worth checking again."""
+        if not self._damage:
+            logger.error("failed to load the node's identity, tasks keep running: error=%s", error)
+        self._damage, self._locked, self._restarting = _describe_damage(error), None, None
+        name = str(error.path.relative_to(self._config.data_root))
+        self._board.set("identity files", [Fault(FaultKind.IDENTITY_DAMAGED, name)])
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RECHECK_S):
+                await self._changed.wait()
 
     async def _run_pending_work(self) -> None:
         if self._pending_work is None:
@@ -294,6 +327,11 @@ class MembershipLifecycle:
                 self.present.clear()
                 running.cancel()
                 following.cancel()
+        except* CertificateError as errors:  # the files were damaged while the member ran
+            logger.error("failed to load the node's certificate: error=%s", causes(errors)[0])  # noqa: TRY400
+            self._restarting, self.member = member.record, None
+            self.present.clear()
+            await asyncio.sleep(RECHECK_S)
         finally:
             await member.close()
 
@@ -382,3 +420,7 @@ class MembershipLifecycle:
                 'continue in the background. Use the "docker info" command to see the current '
                 "swarm status of your node."
             ) from None
+
+
+def _describe_damage(error: DamagedFileError) -> str:
+    return f"{error}; tasks keep running, and `hivewire doctor` shows the remedy"

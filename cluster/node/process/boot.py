@@ -25,4 +25,4 @@ def boot_id(run_root: Path) -> str:
     marker = run_root / _MARKER
     if not marker.exists():
         write_private(marker, secrets.token_hex(16).encode())
-    return f"{_KERNEL_BOOT_ID.read_text().strip()}/{marker.read_text()}"
+    return f"{_KERNEL_BOOT_ID.read_text().strip()}/{marker.read_text(errors='replace')}"

@@ -16,6 +16,7 @@ Source: user_namespaces(7), unshare(1), nsenter(1), pasta(1).
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
 import logging
 import os
@@ -27,6 +28,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn, TextIO
 
+from cluster.linux.damage import open_files, remove_impostors
 from cluster.linux.user_namespace import user_namespace
 from cluster.model.errors import FailedPreconditionError
 from dataplane.kernel.netns import delete_namespace
@@ -77,6 +79,7 @@ def enter(run_root: Path, command: Sequence[str]) -> NoReturn:
         )
     run_root.mkdir(mode=0o700, parents=True, exist_ok=True)
     node = run_root.resolve() / NODE_FILE
+    remove_impostors(run_root, [HOLDER_FILE])
     with (run_root / HOLDER_FILE).open("a+") as file:
         holder = _find_holder(file) or _start_holder(file, node)
     into = ["nsenter", "--target", str(holder), "--user", "--mount", "--preserve-credentials"]
@@ -138,7 +141,15 @@ def _find_holder(file: TextIO) -> int:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         file.seek(0)
-        return int(file.read())
+        with contextlib.suppress(OSError, ValueError):
+            if Path(f"/proc/{(holder := int(file.read()))}/comm").read_text() == "sleep\n":
+                return holder
+        # The file is damaged, but the holder has it open.
+        path = str(Path(file.name).resolve())
+        holder = next((pid for pid, name in open_files() if name == path), 0)
+        if not holder:
+            raise FailedPreconditionError(f"failed to find the process that locks {path}") from None
+        return _record(file, holder)
     return 0
 
 
@@ -181,7 +192,11 @@ def _hold(file: TextIO, command: Sequence[str]) -> int:
             holder.kill()
             raise FailedPreconditionError("failed to create the namespaces for the rootless daemon")
         time.sleep(_POLL_S)
+    return _record(file, holder.pid)
+
+
+def _record(file: TextIO, holder: int) -> int:
     file.truncate(0)
-    file.write(str(holder.pid))
+    file.write(str(holder))
     file.flush()
-    return holder.pid
+    return holder

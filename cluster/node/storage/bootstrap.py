@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import shutil
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -14,7 +13,10 @@ from cluster.ca.authority import authority_of, new_join_tokens, node_id_of_reque
 from cluster.ca.certificates import new_request, new_root_ca
 from cluster.ca.files import Credentials
 from cluster.ca.unlock_keys import KEY_BYTES
+from cluster.consensus.storage import wal
 from cluster.linux.atomic_file import sync_directory, write_private
+from cluster.linux.damage import DamagedFileError, reading
+from cluster.linux.file_tree import remove_tree
 from cluster.linux.state_version import text_header
 from cluster.model.cluster import BACKUP_KEY_BYTES, Cluster
 from cluster.model.host_port import host_port
@@ -23,7 +25,7 @@ from cluster.model.network import ENCRYPTED_OPTION, INGRESS_NETWORK_NAME, Networ
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.node.storage.keystore import DATA_KEY, KeyStore
 from cluster.state.changes import ABSENT, Change, PutCluster, PutNetwork, PutNode
-from cluster.state.codec import decode_changes, encode_changes
+from cluster.state.codec import CorruptStateError, decode_changes, encode_changes
 
 _HEADER = text_header("bootstrap")
 BOOTSTRAP_FILE = "bootstrap"
@@ -124,30 +126,50 @@ def save_bootstrap(data_root: Path, changes: tuple[Change, ...]) -> None:
 
 
 def load_bootstrap(data_root: Path) -> tuple[Change, ...]:
-    """Return a new cluster's initial objects from `save_bootstrap`, or () if none are saved."""
-    try:
-        return decode_changes((data_root / BOOTSTRAP_FILE).read_bytes().removeprefix(_HEADER))
-    except FileNotFoundError:
+    """Return a new cluster's initial objects from `save_bootstrap`, or () if none are saved.
+
+    Raises:
+        DamagedFileError: If they cannot be decoded.
+    """
+    if not (data_root / BOOTSTRAP_FILE).exists():
         return ()
+    with reading(data_root / BOOTSTRAP_FILE, CorruptStateError) as content:
+        return decode_changes(content.removeprefix(_HEADER))
 
 
 def delete_bootstrap(data_root: Path) -> None:
     """Delete the file with a new cluster's initial objects, once they are committed to Raft."""
-    (data_root / BOOTSTRAP_FILE).unlink(missing_ok=True)
+    remove_tree(data_root / BOOTSTRAP_FILE)
     sync_directory(data_root)
 
 
 def delete_manager_state(data_root: Path) -> None:
     """Delete this node's copy of the cluster state, including the secrets and the CA key."""
     for name in (DATA_KEY, BOOTSTRAP_FILE):  # first, because the log is unreadable without its key
-        (data_root / name).unlink(missing_ok=True)
-    shutil.rmtree(data_root / RAFT_DIRECTORY, ignore_errors=True)
+        remove_tree(data_root / name)
+    remove_tree(data_root / RAFT_DIRECTORY, ignore_errors=True)
 
 
 def data_key(keystore: KeyStore) -> bytes:
-    """Return the encryption key of this manager's Raft log, creating it if necessary."""
-    key = keystore.read(DATA_KEY)
-    if not key:
-        key = secrets.token_bytes(DATA_KEY_BYTES)
-        keystore.write(DATA_KEY, key)
+    """Return the encryption key of this manager's Raft log, creating it for a new manager.
+
+    The log's temporary file is created before the key, and stays until it becomes the log. A key
+    without either therefore proves that the log was lost, and not merely never written.
+
+    Raises:
+        DamagedFileError: If the key or one of Raft's files is missing or unreadable.
+    """
+    directory = keystore.root / RAFT_DIRECTORY
+    log, new_log = directory / wal.FILE_NAME, directory / wal.NEW_NAME
+    files = [*directory.glob(wal.FILE_NAME), *directory.glob("snapshot-*[0-9]")]
+    if not files and not keystore.has(DATA_KEY):
+        directory.mkdir(mode=0o700, exist_ok=True)
+        new_log.touch(0o600)
+        sync_directory(directory)
+        keystore.write(DATA_KEY, secrets.token_bytes(DATA_KEY_BYTES))
+    if not (key := keystore.read(DATA_KEY)):
+        raise DamagedFileError(keystore.root / DATA_KEY, "it is missing or does not hold a key")
+    for path in files if new_log.exists() else {log, *files}:
+        with reading(path):
+            pass
     return key

@@ -1,4 +1,4 @@
-"""Refuses a node's directories if a release with another format has written them.
+"""Prepares a node's directories, or refuses them if a release with another format has written them.
 
 Invariant: `check` runs before the daemon changes any file or kernel state, and only reads. The
 release that wrote the state can therefore continue with it, and with its running tasks.
@@ -10,7 +10,8 @@ from pathlib import Path
 
 from cluster.linux import state_version
 from cluster.linux.atomic_file import write_private
-from cluster.linux.state_version import StateVersionError
+from cluster.linux.damage import remove_impostors
+from cluster.linux.state_version import FORMAT, StateVersionError, version_of
 
 VERSION_FILE = "version.json"
 """Holds the version of the files in a data root or run root that have none of their own."""
@@ -20,6 +21,22 @@ VERSIONED_FILES = (
     "tasks/*/image", "tasks/*/ended-image", "tasks/*/mounts.json", "tasks/*/user.json",
 )  # fmt: skip
 """Patterns of the files in a data root that have their own version."""
+REPLACEABLE_FILES = (
+    VERSION_FILE, "daemon.lock", "room", "*.next", "certificates/*.next", "raft/spare-*",
+    "raft/*.new", "worker/*", "tasks/*/*image", "tasks/*/*.json", "tasks/*/*.next", "tasks/*/exit",
+    "tasks/*/alive", "tasks/*/restartable", "tasks/*/output*", "tasks/*/host*", "tasks/*/*.conf",
+)  # fmt: skip
+"""Patterns of the files in a data root that the daemon rebuilds or can do without."""
+REPLACEABLE_IMAGE_FILES = (
+    "lock", "names.lock", "names/*", "blobs/sha256/*", "layers/*.size", "layers/*.blob",
+    "layers/*.lock", "pulls/*.lock",
+)  # fmt: skip
+REPLACEABLE_RUN_FILES = (
+    VERSION_FILE, "boot-id", "forwarding*-*.json", "hivewire.sock", "dns.log", "dns-*.sock",
+    "proxy*.log", "proxy*.sock", "collector.log", "collector.sock", "wireguard.log",
+    "wireguard.sock", "haproxy/*.*", "wg-*/log", "wg-*/sock",
+)  # fmt: skip
+"""A custom run root may also hold the files of other programs, which these must not match."""
 
 
 def check(data_root: Path, run_root: Path, image_root: Path) -> None:
@@ -32,9 +49,10 @@ def check(data_root: Path, run_root: Path, image_root: Path) -> None:
         OSError: If a directory is inaccessible.
     """
     paths = [path for pattern in VERSIONED_FILES for path in data_root.glob(pattern)]
+    is_current = (data_root / VERSION_FILE).exists() or FORMAT in map(version_of, paths)
     for path in (*paths, *image_root.glob("names/*.json"), run_root / VERSION_FILE):
-        state_version.check(path)
-    if (data_root / VERSION_FILE).exists():
+        state_version.check(path, may_be_old=not is_current)
+    if is_current:
         return  # the run root is temporary, so a cleanup job may have deleted its version file
     # Network namespaces mean that old tasks may still be running, and writing to the volumes.
     for root, used in ((data_root, "certificates"), (data_root, "tasks"), (run_root, "netns")):
@@ -42,12 +60,19 @@ def check(data_root: Path, run_root: Path, image_root: Path) -> None:
             raise StateVersionError(root / used)
 
 
+def make_replaceable(data_root: Path, run_root: Path, image_root: Path) -> None:
+    """Delete whatever would keep a replaceable file from being written. Call `check` first."""
+    remove_impostors(data_root, REPLACEABLE_FILES)
+    remove_impostors(run_root, REPLACEABLE_RUN_FILES)
+    remove_impostors(image_root, REPLACEABLE_IMAGE_FILES)
+
+
 def write_versions(*roots: Path) -> None:
-    """Create the version file in each directory that has none. Call `check` first.
+    """Write the version file in each directory that has no valid one. Call `check` first.
 
     Raises:
         OSError: If a file cannot be written.
     """
     for root in roots:
-        if not (root / VERSION_FILE).exists():
+        if version_of(root / VERSION_FILE) != FORMAT:
             write_private(root / VERSION_FILE, state_version.encode_json({}))

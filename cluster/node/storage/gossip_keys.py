@@ -3,7 +3,8 @@
 The keys are derived from a secret that the node generates once. They sign the data that the node
 gossips. They are independent of its TLS certificate, so that data does not have to be signed again
 when the certificate is renewed. If the secret is lost, the node generates a new one and sends the
-new public keys when it next connects to a manager.
+new public keys when it next connects to a manager. A damaged file is kept, and the new secret then
+lasts only until the next restart.
 """
 
 from __future__ import annotations
@@ -23,12 +24,8 @@ _SECRET_BYTES = 32
 
 def load(keystore: KeyStore) -> SecretKeys:
     """Return this node's gossip keys, generating a new secret if none is readable."""
-    try:
-        secret = keystore.read(GOSSIP_SECRET)
-    except OSError:
-        secret = b""
-    if len(secret) != _SECRET_BYTES:
-        secret = secrets.token_bytes(_SECRET_BYTES)
+    secret = keystore.read(GOSSIP_SECRET) or secrets.token_bytes(_SECRET_BYTES)
+    if not keystore.has(GOSSIP_SECRET):
         try:
             keystore.write(GOSSIP_SECRET, secret)
         except OSError as error:  # for example, the disk is full

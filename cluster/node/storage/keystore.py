@@ -5,27 +5,35 @@ cluster's unlock key, so rotating the unlock key changes only one file. A manage
 file at startup waits for `swarm unlock`.
 
 Invariant: `lock` exists while any secret is encrypted. If a crash interrupts a change, the next
-`open` or `lock_with` completes it.
+`open` or `lock_with` completes it. A damaged secret is never rewritten.
 """
 
 from __future__ import annotations
 
+import os
 import secrets
+from contextlib import suppress
 from pathlib import Path
 
+from cluster.ca.errors import CertificateError
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.unlock_keys import KEY_BYTES, parse_unlock_key
 from cluster.consensus.errors import StorageError
 from cluster.consensus.storage.encrypted_files import decrypt_file, encrypt_file
-from cluster.consensus.storage.headers import FileKind
+from cluster.consensus.storage.headers import FileKind, read_header
 from cluster.linux.atomic_file import sync_directory, write_private
+from cluster.linux.damage import DamagedFileError, read_derived, reading
+from cluster.linux.file_tree import remove_tree
 from cluster.model.errors import InvalidArgumentError
+from cluster.node.storage import state_file
 
 LOCK_FILE = "lock"
 CERTIFICATES_DIRECTORY = "certificates"
 GOSSIP_SECRET = "gossip.secret"  # noqa: S105  (a file's name)
 DATA_KEY = "raft.key"
 """Name of the file with the encryption key of a manager's Raft log and snapshots."""
+_LOCK_BYTES = 80
+"""Size of the lock file: a header, a key and an authentication tag."""
 
 
 class KeyStore:
@@ -51,6 +59,24 @@ class KeyStore:
             _is_encrypted(self._content(name)) for name in (GOSSIP_SECRET, DATA_KEY)
         )
 
+    def check(self, record: state_file.MembershipRecord) -> None:
+        """Check the files that identify this node, as far as is possible without the unlock key.
+
+        Raises:
+            DamagedFileError: If the lock file, a certificate or the private key is unusable, or if
+                the certificate is not that of the node in `record`.
+        """
+        if self.is_locked or (self.certificates.is_encrypted and not self._key):
+            with reading(self.root / LOCK_FILE, StorageError) as content:
+                read_header(FileKind.SECRET, LOCK_FILE, content)
+                if len(content) != _LOCK_BYTES:
+                    raise ValueError(f"it has {len(content)} bytes instead of {_LOCK_BYTES}")
+            return
+        owner = self.certificates.check()
+        if (owner.node, owner.cluster) != (record.node, record.cluster):
+            reason = f"the certificate belongs to node {owner.node} in cluster {owner.cluster}"
+            raise DamagedFileError(self.root / state_file.FILE_NAME, reason)
+
     def open(self, unlock_key: str) -> None:
         """Unlock the store for this process with the unlock key (`SWMKEY-1-...`).
 
@@ -65,7 +91,8 @@ class KeyStore:
                 "swarm could not be unlocked: invalid key provided"
             ) from error
         self._take_key(key)
-        self._reencrypt(key)
+        with suppress(CertificateError):  # `check` reports it
+            self._reencrypt(key)
         self._unlock_key = parsed_key
 
     def lock_with(self, unlock_key: bytes) -> None:
@@ -95,15 +122,14 @@ class KeyStore:
         self.certificates.remove()
         self.delete(GOSSIP_SECRET, DATA_KEY, LOCK_FILE)
 
-    def read(self, name: str) -> bytes:
-        """Return the decrypted secret in the file `name`, or empty bytes if it does not exist.
+    def has(self, name: str) -> bool:
+        """Return whether the file `name` exists, even if it is damaged."""
+        return os.path.lexists(self.root / name)
 
-        Raises:
-            OSError: If the file is unreadable.
-            StorageError: If the secret cannot be decrypted.
-        """
-        content = self._content(name)
-        return _decrypt(content, self._key) if _is_encrypted(content) else content
+    def read(self, name: str) -> bytes:
+        """Return the decrypted secret in the file `name`, or b"" if it is missing or damaged."""
+        secret = read_derived(self.root / name, self._decode, StorageError) or b""
+        return secret if len(secret) == KEY_BYTES and any(secret) else b""
 
     def write(self, name: str, secret: bytes) -> None:
         """Store a secret atomically in the file `name`, encrypted if autolock is enabled.
@@ -121,12 +147,14 @@ class KeyStore:
             OSError: If a file cannot be deleted.
         """
         for name in names:
-            (self.root / name).unlink(missing_ok=True)
+            remove_tree(self.root / name)
         sync_directory(self.root)
 
     def _content(self, name: str) -> bytes:
-        path = self.root / name
-        return path.read_bytes() if path.exists() else b""
+        return read_derived(self.root / name, bytes) or b""
+
+    def _decode(self, content: bytes) -> bytes:
+        return _decrypt(content, self._key) if _is_encrypted(content) else content
 
     def _take_key(self, key: bytes) -> None:
         self._key = key

@@ -20,6 +20,7 @@ from cluster.consensus.errors import StorageError
 from cluster.consensus.recovery import RecoveredState, replay_log, write_recovery_snapshot
 from cluster.consensus.sessions import Sessions
 from cluster.consensus.storage.files import DiskDirectory
+from cluster.linux.damage import DamagedFileError
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId
 from cluster.model.labels import VOLUMES_MISSING_LABEL
@@ -65,7 +66,7 @@ def force_new_cluster(keystore: KeyStore, record: MembershipRecord, now: float) 
         )
         _revive(keystore, record, remains, replica, now)
         state_file.save(keystore.root, record)
-    except StorageError as failure:
+    except (StorageError, DamagedFileError) as failure:
         raise FailedPreconditionError(
             f"failed to force a new cluster: {failure}; try another manager"
         ) from failure

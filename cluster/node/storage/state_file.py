@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ipaddress
+import os
 from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
@@ -9,14 +11,12 @@ from pathlib import Path
 import msgspec
 
 from cluster.linux.atomic_file import sync_directory, write_private
-from cluster.linux.state_version import encode_json
+from cluster.linux.file_tree import remove_tree
+from cluster.linux.state_version import encode_json, read_json
+from cluster.model.host_port import split_host_port
 from cluster.model.ids import ClusterId, NodeId
 
 FILE_NAME = "node.json"
-
-
-class CorruptMembershipError(Exception):
-    """The membership file exists but is unreadable or invalid, so an operator must intervene."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,20 +69,30 @@ class MembershipRecord:
         """
         return not (self.device or ip_address(self.address).is_loopback)
 
+    def __post_init__(self) -> None:
+        """Raise `ValueError` for an invalid address, so that a file with one counts as damaged."""
+        for address in (self.address, self.data_address):
+            ipaddress.ip_address(address)
+        split_host_port(self.listen)
+
+
+def is_member(data_root: Path) -> bool:
+    """Return whether this node is in a cluster, even if its membership file is damaged or lost.
+
+    An interrupted join leaves a certificate behind, and an interrupted leave the agent's directory.
+    Only a member has both.
+    """
+    witnesses = (data_root / "certificates" / "node.crt", data_root / "worker")
+    return os.path.lexists(data_root / FILE_NAME) or all(map(os.path.lexists, witnesses))
+
 
 def load(data_root: Path) -> MembershipRecord | None:
     """Return the membership stored in `data_root`, or None if this node is not in a cluster.
 
     Raises:
-        CorruptMembershipError: If the file is unreadable or invalid.
+        DamagedFileError: If the file is lost, unreadable or invalid.
     """
-    path = data_root / FILE_NAME
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=MembershipRecord)
-    except FileNotFoundError:
-        return None
-    except (OSError, msgspec.MsgspecError) as error:
-        raise CorruptMembershipError(f"failed to read {path}: {error}") from error
+    return read_json(data_root / FILE_NAME, MembershipRecord) if is_member(data_root) else None
 
 
 def save(data_root: Path, record: MembershipRecord) -> None:
@@ -92,5 +102,5 @@ def save(data_root: Path, record: MembershipRecord) -> None:
 
 def delete(data_root: Path) -> None:
     """Delete the membership file, if it exists."""
-    (data_root / FILE_NAME).unlink(missing_ok=True)
+    remove_tree(data_root / FILE_NAME)
     sync_directory(data_root)

@@ -39,7 +39,7 @@ def host_settings(run_directory: Path) -> HostForwarding:
         return HostForwarding(is_enabled=True)
     try:
         return msgspec.json.decode(saved_path(run_directory).read_bytes(), type=HostForwarding)
-    except msgspec.DecodeError:
+    except ValueError:  # the file is damaged
         return HostForwarding()
     except FileNotFoundError:
         current = _current()

@@ -157,7 +157,7 @@ def _load(run_directory: Path) -> _Settings | None:
         return msgspec.json.decode(_path(run_directory).read_bytes(), type=_Settings)
     except FileNotFoundError:
         return None
-    except msgspec.DecodeError:
+    except ValueError:  # the file is damaged
         return _Settings(is_pending=False)
 
 

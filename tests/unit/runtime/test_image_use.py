@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import signal
 from pathlib import Path
 
+from cluster.linux import syscalls
 from cluster.runtime.base import RunSpec
 from cluster.runtime.container import image_of
-from cluster.runtime.supervised import SupervisedRuntime
+from cluster.runtime.launcher import wait_for_exit
+from cluster.runtime.supervised import SupervisedRuntime, kill_lost_shims
+from tests.unit.runtime.harness import Harness
 
 
 async def test_image_is_leased_until_task_exits(
@@ -34,3 +39,31 @@ async def test_task_is_removed_when_a_power_loss_truncated_its_files(
     assert container_runtime.image("t1") is None
     await container_runtime.remove("t1")
     assert await container_runtime.adopt() == []
+
+
+async def test_damaged_image_record_of_running_task_is_rebuilt(harness: Harness) -> None:
+    task = await harness.start("container")
+    (record,) = harness.root.parent.glob("state/tasks/*/image")
+    record.write_bytes(b"\xff")
+    await harness.runtime.resume(task)
+    assert await harness.execute(task, "echo alive") == "alive\n"
+
+
+async def test_task_with_damaged_exit_code_counts_as_killed(harness: Harness) -> None:
+    task = await harness.start("host", "exit 0")
+    await harness.runtime.wait(task.task_id)
+    (path,) = harness.root.parent.glob("state/tasks/*/exit")
+    for content in (b"", b"\0\0", b"\xff"):
+        path.write_bytes(content)
+        assert (await harness.runtime.wait(task.task_id)).code == 128 + signal.SIGKILL
+
+
+async def test_task_whose_lock_file_is_gone_does_not_run_unnoticed(harness: Harness) -> None:
+    lost, other = await harness.start("container"), await harness.start("container")
+    tasks = harness.root.parent / "state/tasks"
+    pidfd = syscalls.pidfd_open(harness.runtime.pid(lost.task_id))
+    (tasks / lost.task_id / "alive").unlink()
+    kill_lost_shims(tasks)
+    async with asyncio.timeout(10):
+        await wait_for_exit(pidfd)
+    assert harness.runtime.pid(other.task_id)

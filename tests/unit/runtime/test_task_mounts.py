@@ -250,7 +250,7 @@ async def test_api_socket_is_renewed_in_running_task(node: Node) -> None:
     await node.runtime.start(task, None)
     api.unlink()
     api.write_text("the new API")
-    await node.runtime.renew_socket(task)
+    await node.runtime.resume(task)
     client = await node.runtime.attach(task.task_id)
     await client.close_input()
     assert b"".join([data async for _, data in client.output()]) == b"the new API"

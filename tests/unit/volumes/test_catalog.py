@@ -10,7 +10,10 @@ from pathlib import Path
 import pytest
 
 from cluster.model.errors import ConflictError, NotFoundError
+from cluster.runtime.prepare import save_mounts
 from cluster.volumes.catalog import ANONYMOUS, Catalog, Volume, VolumeRequest
+from cluster.volumes.plan import MountPoint
+from tests.state_files import DAMAGES, fingerprint, put_back
 from tests.unit.power_loss import SyncedFiles
 
 CHURN = """
@@ -120,3 +123,62 @@ def test_install_never_replaces_a_volume(tmp_path: Path) -> None:
         catalog.install("move", Volume("db", 2.0))
 
     assert open_catalog(tmp_path).find("db") == existing
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_volumes_are_neither_used_nor_removed_while_their_options_are_unknown(
+    tmp_path: Path, damage: str
+) -> None:
+    path, options = tmp_path / "volumes.json", {"type": "tmpfs", "device": "tmpfs"}
+    open_catalog(tmp_path).attach("task", [VolumeRequest("/data", "db", options=options)])
+    content = path.read_bytes()
+    DAMAGES[damage](path)
+    before, catalog = fingerprint(path), open_catalog(tmp_path)
+    assert catalog.unknown() == ["db"]
+    for refused in (
+        lambda: catalog.attach("other", [VolumeRequest("/data", "db")]),
+        lambda: catalog.remove("db"),
+        lambda: catalog.create("new", {}, {}),
+        lambda: catalog.open_staging("move", 0),
+    ):
+        with pytest.raises(ConflictError, match=r"volumes\.json was damaged"):
+            refused()
+    catalog.release("task")
+    catalog.save()
+    assert fingerprint(path) == before
+    put_back(path, content)
+    assert catalog.unknown() == []
+    assert catalog.find("db").options == options
+
+
+def test_volumes_are_declared_again_one_by_one_and_keep_their_files_and_users(
+    tmp_path: Path,
+) -> None:
+    first, requested = open_catalog(tmp_path), [VolumeRequest("/log")]
+    anonymous = first.attach("task", requested)["/log"].name
+    first.create("db", {}, {})
+    (first.data("db") / "rows").write_text("rows")
+    (tmp_path / "tasks/task").mkdir(parents=True)
+    save_mounts(tmp_path / "tasks/task", [MountPoint("/log", str(first.data(anonymous)), ())])
+    (tmp_path / "volumes.json").write_text("damaged")
+    open_catalog(tmp_path).create("db", {"a": "b"}, {})
+    assert (tmp_path / "volumes.json.damaged").read_text() == "damaged"
+
+    catalog = open_catalog(tmp_path)
+    assert catalog.unknown() == [anonymous]
+    assert catalog.find("db").labels == {"a": "b"}
+    assert (catalog.data("db") / "rows").read_text() == "rows"
+    with pytest.raises(ConflictError, match="was damaged"):
+        catalog.attach("task", requested)
+    catalog.create(anonymous, {}, {})
+    assert catalog.attach("task", requested)["/log"].name == anonymous
+    with pytest.raises(ConflictError, match="in use"):
+        catalog.remove(anonymous)
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_damaged_catalog_without_volumes_is_rebuilt(tmp_path: Path, damage: str) -> None:
+    open_catalog(tmp_path).save()
+    DAMAGES[damage](tmp_path / "volumes.json")
+    made = open_catalog(tmp_path).create("db", {"a": "b"}, {})
+    assert open_catalog(tmp_path).find("db") == made

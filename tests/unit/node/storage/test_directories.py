@@ -97,11 +97,14 @@ def test_file_is_accepted_only_with_the_current_version(
 
 
 @pytest.mark.parametrize("name", ["node.json", "volumes.json", "images/names/a.json"])
-def test_file_without_a_version_is_old(tmp_path: Path, name: str) -> None:
-    directories.write_versions(tmp_path)
+def test_file_without_a_version_is_old_unless_this_release_has_used_the_directory(
+    tmp_path: Path, name: str
+) -> None:
     write(tmp_path, name, b'{"a": 1}')
     with pytest.raises(StateVersionError, match=r"earlier release .*version missing"):
         check(tmp_path)
+    directories.write_versions(tmp_path)
+    check(tmp_path)  # the file's reader takes it for damaged
 
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 99, b'{"a":', b"\xffgarbage"])

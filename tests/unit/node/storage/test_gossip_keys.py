@@ -20,18 +20,10 @@ def test_secret_persists_until_deleted(tmp_path: Path) -> None:
     assert gossip_keys.load(KeyStore(tmp_path)).public != first
 
 
-def test_truncated_secret_is_replaced(tmp_path: Path) -> None:
-    (tmp_path / FILE).write_bytes(b"half")
-    fresh = gossip_keys.load(KeyStore(tmp_path)).public
-
-    assert gossip_keys.load(KeyStore(tmp_path)).public == fresh
-
-
-@pytest.mark.parametrize("name", [FILE, f"{FILE}.next"])
-def test_keys_are_generated_when_the_file_is_inaccessible(
-    tmp_path: Path, name: str, caplog: pytest.LogCaptureFixture
+def test_keys_are_generated_when_the_file_cannot_be_written(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (tmp_path / name).mkdir()
+    (tmp_path / f"{FILE}.next").mkdir()
 
     assert gossip_keys.load(KeyStore(tmp_path)).public
     assert "failed to save the gossip key" in caplog.text

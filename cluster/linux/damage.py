@@ -1,0 +1,83 @@
+"""Reads state files that may be damaged, and tells damage apart from a shortage of resources.
+
+A file is damaged if it is missing, is not a regular file, cannot be read or cannot be decoded. The
+caller decides what follows (see "Damaged files" in docs/design/on-disk-layout.md): `read_derived`
+is for a file that can be rebuilt, and `reading` for one that must be kept and reported.
+"""
+
+from __future__ import annotations
+
+import errno
+import glob
+import os
+import stat
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TypeVar
+
+from cluster.linux.file_tree import remove_tree
+
+T = TypeVar("T")
+
+_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC, errno.EROFS)
+"""Errors that say nothing about the file that is being read."""
+
+
+class DamagedFileError(OSError):
+    """A state file is unusable."""
+
+    def __init__(self, path: Path, reason: object) -> None:
+        super().__init__(f"{path} is damaged: {reason}")
+        self.path = path
+
+
+@contextmanager
+def reading(path: Path, *errors: type[Exception]) -> Generator[bytes]:
+    """Yield a file's content to a block that decodes it.
+
+    Args:
+        path: A file that should exist.
+        *errors: The decoder's exceptions, besides `ValueError`, which includes those of msgspec.
+
+    Raises:
+        DamagedFileError: If the file cannot be read, or the block rejects it.
+        OSError: If this process lacks descriptors or memory.
+    """
+    failures: tuple[type[Exception], ...] = (OSError, ValueError, RecursionError, *errors)
+    try:
+        if not stat.S_ISREG(path.stat().st_mode):  # opening a FIFO would block
+            raise ValueError("it is not a regular file")
+        yield path.read_bytes()
+    except failures as error:
+        if isinstance(error, OSError) and error.errno in _SHORTAGES:
+            raise
+        raise DamagedFileError(path, error) from error
+
+
+def read_derived(path: Path, decode: Callable[[bytes], T], *errors: type[Exception]) -> T | None:
+    """Return a decoded file, or None if it is missing or damaged. See `reading`."""
+    with suppress(DamagedFileError), reading(path, *errors) as content:
+        return decode(content)
+    return None
+
+
+def remove_impostors(root: Path, patterns: Iterable[str]) -> None:
+    """Delete the directories and FIFOs that match glob patterns meant for files, if possible.
+
+    Unlike a file with damaged content, they cannot simply be overwritten.
+    """
+    for path in [path for pattern in patterns for path in root.glob(pattern)]:
+        if path.is_dir() or path.is_fifo():
+            remove_tree(path, ignore_errors=True)
+
+
+def open_files() -> Iterator[tuple[int, str]]:
+    """Yield the PID and the path of every descriptor of other processes that this one may inspect.
+
+    This finds a process whose lock file is damaged. A deleted file's path ends in ` (deleted)`.
+    """
+    for link in map(Path, glob.iglob("/proc/[0-9]*/fd/*")):  # noqa: PTH207  (it ignores errors)
+        with suppress(OSError):
+            if (pid := int(link.parts[2])) != os.getpid():
+                yield pid, str(link.readlink())
