@@ -49,7 +49,7 @@ def assert_named(lab: Lab, kind: str, listing: str) -> str:
     wait_until(f"the manager knows {kind}", lambda: kind in kinds(m1), seconds=60)
     findings = json.loads(m1.api.call("GET", "/hivewire/doctor"))
     text: str = next(it["Text"] for it in findings if it["Check"] == kind)
-    words = " ".join(text.split()[2:5])
+    words = " ".join(text.partition(". ")[0].split()[2:5])
     assert words in m1.hivewire(listing)
     assert words in m1.hivewire("top --once")
     return text

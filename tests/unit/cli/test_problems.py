@@ -19,6 +19,7 @@ async def test_all_views_show_the_same_problem(shell: Shell) -> None:
     assert cause in await shell.run("doctor", code=1)
     assert cause in await shell.run("service", "ls")
     assert cause in await shell.run("node", "ls")
+    assert (await shell.run("top")).count(cause) == 2  # the node's row and the service's
     assert cause in await shell.run("node", "inspect", "n1", "--format", "{{.Status.Message}}")
 
 
