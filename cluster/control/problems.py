@@ -47,6 +47,7 @@ SLOW_START_S = 300.0
 """The same for a task that starts without an error, while other replicas of its service serve."""
 RECENT_S = 45.0
 """How long a restart or a rollback remains a problem, so that a crash loop never looks healthy."""
+_NO_DATA_PLANE = Fault(FaultKind.DATA_PLANE_FAILED)
 _IMAGE_ERROR = re.compile(r"No such image|manifest|\bpull\b|registry")
 _Slots = list[tuple[Task, Task | None]]
 _Diagnosis = tuple[str, Task, str]
@@ -149,9 +150,12 @@ def _reported(
     if report.conditions:
         yield _of_node("low-resources", *about, shortages=describe_conditions(report.conditions))
     for fault in report.faults:
-        if fault.subject not in lost:  # otherwise, that node's own problem is the cause
-            subject, services = _resolve(fault.subject, snapshot)
-            yield _of_node(fault.kind, *about, services, subject=safe_identifier(subject), **ports)
+        peer = snapshot.nodes.get(NodeId(fault.subject))
+        if peer and (peer.id in lost or _NO_DATA_PLANE in peer.description.faults):
+            continue  # that node's own problem is the cause, and not the link to it
+        affected = about[0] if fault == _NO_DATA_PLANE else fault.subject
+        subject, services = _resolve(affected, snapshot)
+        yield _of_node(fault.kind, *about, services, subject=safe_identifier(subject), **ports)
 
 
 def _resolve(subject: str, snapshot: Snapshot) -> tuple[str, list[ServiceId]]:

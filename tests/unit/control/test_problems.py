@@ -151,6 +151,15 @@ def test_fault_affects_the_services_of_its_subject_while_both_nodes_are_up() -> 
     assert kinds(world, silent=frozenset("a")) == "node-unreachable replica-lost"
 
 
+def test_failed_data_plane_explains_broken_links_and_affects_the_nodes_services() -> None:
+    world = world_of(WEB + "node b")
+    report(world, "b", Fault(FaultKind.VXLAN_BROKEN, "a"))
+    assert kinds(world) == FaultKind.VXLAN_BROKEN
+    report(world, "a", Fault(FaultKind.DATA_PLANE_FAILED))
+    (found,) = problems(world)
+    assert (found.subject, found.services) == ("node a", tuple(world.snapshot.services))
+
+
 @given(st.lists(st.builds(Fault, st.sampled_from(FaultKind), st.text() | st.just("a"))))
 def test_any_report_yields_only_bounded_problems_of_its_node(faults: list[Fault]) -> None:
     world = world_of("node a\nnode b")
