@@ -91,7 +91,7 @@ class AcmeCertificates:
                 asyncio.Event(),  # only the timer repeats the lookups
                 self._replica.snapshot,
                 control.failing,
-                self._look_up_all,
+                self._look_up,
                 next_wakeup_s=lambda _: LOOKUP_INTERVAL_S,
                 retry_after_s=LOOKUP_INTERVAL_S,
             )
@@ -118,26 +118,26 @@ class AcmeCertificates:
     async def _perform(
         self, http: aiohttp.ClientSession, actions: Sequence[AcmeCertificate | DeleteCertificate]
     ) -> None:
+        # After a failure, the other loop does the lookups.
+        due = (it for it in actions if isinstance(it, AcmeCertificate))
+        first = [it for it in due if not (it.order or it.error or it.is_unresolved)]
+        unresolved = await self._look_up(first)
         for action in actions:
             if isinstance(action, DeleteCertificate):
                 await self._proposer.propose([action])
-                continue
-            cluster = await self._cluster_with_key()
-            changed = action
-            if action.order is None and not action.is_unresolved:
-                changed = await self._look_up(action)
-            if changed is action:
-                changed = await self._step(http, cluster, action)
-            await self._store(changed)
+            elif action.name not in unresolved:
+                await self._store(await self._step(http, await self._cluster_with_key(), action))
 
-    async def _look_up_all(self, certificates: Sequence[AcmeCertificate]) -> None:
-        for certificate in certificates:
-            if (changed := await self._look_up(certificate)) is not certificate:
+    async def _look_up(self, certificates: Sequence[AcmeCertificate]) -> set[str]:
+        """Look up the hostnames concurrently, and store and return those whose state changes."""
+        answers = await asyncio.gather(*(self._has_record(it.name) for it in certificates))
+        names = set[str]()
+        for certificate, has_record in zip(certificates, answers, strict=True):
+            changed = control.looked_up(certificate, self._clock(), has_record=has_record)
+            if changed is not certificate:
                 await self._store(changed)
-
-    async def _look_up(self, certificate: AcmeCertificate) -> AcmeCertificate:
-        has_record = await self._has_record(certificate.name)
-        return control.looked_up(certificate, self._clock(), has_record=has_record)
+                names.add(changed.name)
+        return names
 
     async def _store(self, changed: AcmeCertificate) -> None:
         stored = self._replica.snapshot().certificates.get(changed.name)
