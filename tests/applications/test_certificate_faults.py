@@ -21,8 +21,8 @@ pytestmark = [
     requires(LOCAL_CLUSTER, *map(program, ("pebble", "pebble-challtestsrv", "openssl"))),
     pytest.mark.timeout(400),
 ]
-GOOD, LATE, MOVED = "good.test", "late.test", "moved.test"
-VALIDITY_S = 120
+GOOD, LATE, MOVED, OLD = "good.test", "late.test", "moved.test", "old.test"
+VALIDITY_S = 100
 
 
 def states(api: Api) -> dict[str, str]:
@@ -53,16 +53,19 @@ def test_each_hostname_fails_and_recovers_alone(tmp_path: Path) -> None:
 
         configure_acme(pebble, api)
         pebble.set_record(GOOD, node.address)
+        pebble.set_record(OLD, node.address)
         pebble.set_record(MOVED, pebble.address)  # nothing answers the challenges there
-        labels = {**LABELS, "hivewire.https": f"{GOOD},{LATE},{MOVED}"}
+        labels = {**LABELS, "hivewire.https": f"{GOOD},{LATE},{MOVED},{OLD}"}
         api.call("POST", "/services/create", {**SERVICE, "Labels": labels})
         wait_until_served(GOOD)
+        wait_until_served(OLD)
         failure, log = f"retrying: name={MOVED}", layout.log(node)
         wait_until("both challenge types fail", lambda: log.read_text().count(failure) == 2)
-        assert states(api) == {GOOD: "issued", LATE: "failed", MOVED: "failed"}
-        assert pebble.orders() == 3  # none for the hostname without a record
+        assert states(api) == {GOOD: "issued", LATE: "failed", MOVED: "failed", OLD: "issued"}
+        assert pebble.orders() == 4  # none for the hostname without a record
         assert doctor(layout, LATE)
 
+        pebble.set_record(OLD, None)
         pebble.set_record(LATE, node.address)
         wait_until_served(LATE)
         pebble.set_record(MOVED, None)
@@ -70,13 +73,13 @@ def test_each_hostname_fails_and_recovers_alone(tmp_path: Path) -> None:
         update(api)
         wait_until_served(MOVED)
         assert log.read_text().count(failure) == 2
-        assert not doctor(layout, ".test")
+        assert doctor(layout, LATE) == doctor(layout, MOVED) == []
 
-        pebble.set_record(LATE, None)
         for state in ("renewal-failed", "expired"):
-            wait_for_state(LATE, state)
-            assert doctor(layout, LATE)
+            wait_for_state(OLD, state)
+            assert doctor(layout, OLD)
         assert b"task" in get(layout, node, GOOD, trusted)  # its first certificate has expired too
-        pebble.set_record(LATE, node.address)
-        wait_until_served(LATE)
+        pebble.set_record(OLD, node.address)
+        wait_until_served(OLD)
+        assert not doctor(layout, ".test")
         assert_recovered(layout)

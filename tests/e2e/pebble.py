@@ -142,6 +142,7 @@ def running_pebble_at(
     environment = {
         **os.environ,
         "PEBBLE_VA_SLEEPTIME": str(validation_s),
+        "PEBBLE_VA_NOSLEEP": "0" if validation_s else "1",
         "PEBBLE_WFE_NONCEREJECT": "0",
         "PEBBLE_AUTHZREUSE": "0",
     }
