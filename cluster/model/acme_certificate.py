@@ -97,7 +97,7 @@ class AcmeCertificate:
     service_updated_at: float = 0.0
     """The latest update of the hostname's services that an attempt has followed."""
     is_unresolved: bool = False
-    """Whether the hostname had no DNS record when the leader last looked it up."""
+    """Whether the hostname did not resolve when the leader last looked it up."""
     failed_challenge: ChallengeType | None = None
     """The challenge type that last failed validation. The next order tries the other type."""
     error: str = ""

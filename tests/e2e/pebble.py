@@ -28,6 +28,19 @@ _POST = """
 import sys, urllib.request
 urllib.request.urlopen(sys.argv[1], sys.argv[2].encode(), timeout=5)
 """
+_RECURSIVE_RESOLVER = """
+import socket, sys
+server, upstream = socket.socket(type=socket.SOCK_DGRAM), socket.socket(type=socket.SOCK_DGRAM)
+server.bind((sys.argv[1], 53))
+upstream.connect((sys.argv[1], 8053))
+while True:
+    query, client = server.recvfrom(4096)
+    upstream.send(query)
+    answer = bytearray(upstream.recv(4096))
+    answer[3] |= 0x80
+    server.sendto(answer, client)
+"""
+"""Relays to Pebble's name server, and sets the flag RA, without which glibc ignores NODATA."""
 
 
 @dataclass(frozen=True)
@@ -87,9 +100,7 @@ def running_pebble_without_records(
     inside = ["nsenter", f"--target={supervisor_of(layout)}", *namespaces()]
     (resolv_conf := layout.directory / "resolv.conf").write_text(f"nameserver {UNDERLAY_GATEWAY}\n")
     subprocess.run([*inside, "--mount", "mount", "-B", resolv_conf, "/etc/resolv.conf"], check=True)
-    return running_pebble_at(
-        UNDERLAY_GATEWAY, "", directory, inside=inside, dns_port=53, validity_s=validity_s
-    )
+    return running_pebble_at(UNDERLAY_GATEWAY, "", directory, inside=inside, validity_s=validity_s)
 
 
 @contextmanager
@@ -101,23 +112,22 @@ def running_pebble_at(
     inside: Sequence[str] = (),
     validation_s: int = 0,
     tls_port: int = 443,
-    dns_port: int = 8053,
     validity_s: int = 0,
 ) -> Generator[Pebble]:
     """Run Pebble during the block.
 
     Args:
         address: IPv4 address on which Pebble listens.
-        target: Address of the node to which all names resolve, or empty for none.
+        target: Address of the node to which all names resolve, or empty for none. Port 53 of
+            `address` then serves the records too.
         directory: Directory for Pebble's configuration, key and log.
         inside: Command prefix that enters the network namespace of `address`.
         validation_s: Maximum artificial delay before each validation.
         tls_port: Port at which Pebble validates tls-alpn-01 challenges.
-        dns_port: Port of Pebble's name server.
         validity_s: Lifetime of the certificates, or 0 for Pebble's default.
     """
     certificate, key = directory / "pebble.pem", directory / "pebble.key"
-    name, dns = f"subjectAltName=IP:{address}", f"{address}:{dns_port}"
+    name, dns = f"subjectAltName=IP:{address}", f"{address}:8053"
     subprocess.run(
         [*_SELF_SIGNED, "-addext", name, "-keyout", key, "-out", certificate], check=True
     )
@@ -138,6 +148,7 @@ def running_pebble_at(
         *("-http01", "", "-https01", "", "-tlsalpn01", ""),
     ]
     server = ["pebble", "-config", str(directory / "pebble.json"), "-dnsserver", dns]
+    relays = [] if target else [[sys.executable, "-c", _RECURSIVE_RESOLVER, address]]
     # By default Pebble rejects some nonces, and the retries would distort request counts.
     environment = {
         **os.environ,
@@ -149,7 +160,7 @@ def running_pebble_at(
     with (directory / "pebble.log").open("wb") as log:
         running = [
             subprocess.Popen([*inside, *command], env=environment, stdout=log, stderr=log)
-            for command in (resolver, server)
+            for command in (resolver, server, *relays)
         ]
         try:
             pebble = Pebble(inside, address, certificate, directory / "pebble.log")

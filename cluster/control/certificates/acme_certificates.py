@@ -151,6 +151,8 @@ def looked_up(
     if has_record is False and not certificate.is_unresolved:
         retry_at = max(certificate.retry_at, now + UNRESOLVED_WAIT_S)
         return replace(certificate, is_unresolved=True, retry_at=retry_at, error=NO_RECORD)
+    if has_record is None and certificate.error and not certificate.is_unresolved:
+        return replace(certificate, is_unresolved=True)  # as for a domain that is not delegated yet
     if has_record and certificate.is_unresolved:  # the delay lets the record reach all name servers
         return replace(
             certificate,

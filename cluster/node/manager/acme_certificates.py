@@ -259,7 +259,7 @@ def _log(before: AcmeCertificate, after: AcmeCertificate, now: float) -> None:
     elif after.file != before.file:
         logger.info("certificate issued: name=%s", name)
     elif after.order is None:
-        logger.info("hostname has a DNS record now: name=%s", name)
+        logger.info("hostname looked up: name=%s resolves=%s", name, not after.is_unresolved)
     elif after.order.is_answered:
         logger.info("certificate ordered, waiting for ACME validation: name=%s", name)
     else:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from cluster.control.certificates.acme_certificates import (
     REFUSED_RETRY_S,
     RETRY_S,
@@ -145,8 +147,10 @@ def test_hostname_without_dns_record_is_ordered_eventually_or_on_update() -> Non
     assert due(updated(state(waiting), 4), 5)
 
 
-def test_new_dns_record_ends_the_backoff() -> None:
-    waiting = failed(looked_up(NEW, 0, has_record=False), "no", 0, is_refused=True)
+@pytest.mark.parametrize("had_record", [False, None])
+def test_new_dns_record_ends_the_backoff(had_record: bool | None) -> None:
+    waiting = looked_up(failed(NEW, "no", 0, is_refused=True), 0, has_record=had_record)
+    assert due_at(5 + RETRY_S, waiting) == []
     (watched,) = failing(state(waiting))
     assert due_at(5 + RETRY_S, looked_up(watched, 5, has_record=True))
     assert failing(state(waiting, names="")) == failing(state(ISSUED)) == []
