@@ -105,7 +105,11 @@ class Cluster:
         return {name: it.result() for name, it in found.items()}
 
     def is_balanced(self) -> bool:
-        return all(it.keys() == NODES for it in self.results(len(NODES) ** 2).values())
+        """Return True if all routes reach all replicas. Otherwise, raise `ConnectionError`."""
+        results = self.results(len(NODES) ** 2)
+        if any(it.keys() != NODES for it in results.values()):
+            raise ConnectionError(results)
+        return True
 
     def problems(self) -> str:
         """Return the manager's findings about tunnels and listeners."""
@@ -124,6 +128,7 @@ def cluster(request: pytest.FixtureRequest) -> Generator[Cluster]:
                 node.daemon_wrapper = ("unshare", "--map-user=1000", "--map-group=1000")
                 node.daemon_options = ("--run-root=/run/hivewire",)
             node.power_on()
+            node.run("echo 80 >/proc/sys/net/ipv4/ip_unprivileged_port_start")
         m1, *workers = lab.nodes
         m1.hivewire(f"swarm init --advertise-addr {m1.address} {'--encrypt' * (kind != 'plain')}")
         token = m1.docker("swarm join-token --quiet worker")
@@ -141,7 +146,7 @@ def deploy(lab: Lab, *, is_dual_stack: bool) -> list[Route]:
     pair = authority().issue("*.shop.test")
     m1.docker(f"network create --driver overlay {'--ipv6' * is_dual_stack} net")
     m1.docker("secret create pair -", stdin=(pair.chain + pair.key).decode())
-    m1.hivewire("swarm update --tls-constraint node.hostname!=w1")
+    m1.hivewire(f"swarm update --tls-constraint node.id!={m1.api.nodes()['w1'].id}")
     command = shlex.join(closable(PYTHON, "-ISc", _SERVER))
     for name, options in (
         ("web", "--network net -p 8080:80"),
@@ -190,18 +195,22 @@ def injected(cluster: Cluster, fault: str) -> Generator[Sequence[str]]:
 def test_no_connection_fails_from_ten_seconds_after_a_fault(cluster: Cluster, fault: str) -> None:
     m1 = cluster.lab["m1"]
     tasks = {it.id for it in m1.tasks("web")}
-    with injected(cluster, fault) as texts:
+    with injected(cluster, fault) as texts, ThreadPoolExecutor(1) as clients:
         started = time.monotonic()
         time.sleep(HEALED_S)
-        results = cluster.results(CONNECTIONS)
-        assert all(it.keys() == NODES - {"w3"} for it in results.values()), results
+        load = clients.submit(cluster.results, CONNECTIONS)
         wait_until(
             f"doctor says {texts}",
             lambda: all(map(cluster.problems().__contains__, texts)),
-            seconds=max(1.0, started + REPORTED_S - time.monotonic()),
+            seconds=REPORTED_S - HEALED_S,
             interval_s=1.0,
         )
         logger.info("reported within %.1f s:\n%s", time.monotonic() - started, cluster.problems())
+        logger.info("results: %s", load.result())
+        for name, found in load.result().items():
+            # Connections that are forwarded to m1 still reach w3.
+            has_detour = name == "forwarded" and fault != "listener"
+            assert found.keys() == (NODES if has_detour else NODES - {"w3"}), name
         if fault == "listener":
             assert "not listening on 80/tcp" in m1.docker("service ps --no-trunc web")
     repaired = time.monotonic()
