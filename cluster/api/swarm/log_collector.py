@@ -255,7 +255,7 @@ class _NodeReader:
         self.failed.append(self.cursors.pop(task).task)
 
     async def read(self, slots: LogSlots) -> bool:
-        """Make one request, and return whether it was a poll that read all existing lines.
+        """Make one request, and return whether to wait before the next.
 
         Raises:
             ClusterError: If the node is down, is unreachable, or sends an invalid response.
@@ -281,7 +281,7 @@ class _NodeReader:
             return False
         finally:
             self._timeout = None
-        return not self._is_streaming
+        return not self._is_streaming or bool(self.cursors)
 
     def opened(self, node_time_ns: int) -> None:
         for cursor in (self.cursors[task] for task in self._requested):
@@ -308,16 +308,28 @@ class _NodeReader:
             del self.cursors[event.task]
         else:
             cursor.start_at(0)  # the tail applies only to the first poll
+            if self._is_streaming:
+                self._requested.discard(event.task)
+                self._reconnect_for_new_tasks()
 
     async def _request(self) -> None:
         cursors = self.cursors
         self._requested = set(cursors)
-        self._final = {t for t in cursors if self._is_streaming or not self._may_grow(cursors[t])}
+        self._final = {task for task in cursors if self._is_final(cursors[task])}
         options: dict[TaskId, LogOptions] = {}
         for task, cursor in cursors.items():
             cursor.skipped = 0 if cursor.seen else None
             options[task] = replace(cursor.options, follow=self._is_streaming)
         await read_node_logs(self._backend, self.node, NodeLogQuery(options), self)
+
+    def _is_final(self, cursor: _Cursor) -> bool:
+        """Return whether the end of a log in the next response is its real end.
+
+        A node also reports the end of a log whose process has not started yet.
+        """
+        task = self._backend.snapshot().tasks.get(cursor.task.id)
+        is_starting = task is not None and task.status.state is TaskState.STARTING
+        return (self._is_streaming and not is_starting) or not self._may_grow(cursor)
 
     def _may_grow(self, cursor: _Cursor) -> bool:
         """Return whether the log is followed and its task may still write to it."""

@@ -33,11 +33,12 @@ from cluster.model.assignment import Assignment
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import Role
-from cluster.model.task import LogOptions, LogStream, Task
+from cluster.model.task import LogOptions, LogStream, Task, TaskState, TaskStatus
 from cluster.runtime.base import LogLine
 from cluster.runtime.logs import read_logs
 from cluster.runtime.shim.log_format import STDOUT, LogWriter
 from cluster.state.changes import PutNode
+from cluster.state.tasks import tasks_of
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import Caller
 from tests.unit.polling import wait_until
@@ -55,6 +56,7 @@ class Cluster:
         self.open_logs = self.lines_read = 0
         self.tunnels: list[socket.socket] = []
         self.tunnels_max = 0
+        self.requests: list[str] = []
         self.responses: dict[NodeId, bytes | None] = {}
         """Replaces a node's response. None makes the node unreachable."""
         self.peers: list[socket.socket] = []
@@ -84,9 +86,10 @@ class Cluster:
     async def logs(
         self, task_id: str, *, follow: bool, tail: int | None, since_ns: int
     ) -> AsyncGenerator[LogLine]:
+        self.requests.append(task_id)
         log = read_logs(
             self.directory / task_id,
-            is_ended=lambda: False,
+            is_ended=lambda: not (self.directory / task_id).exists(),
             follow=follow,
             tail=tail,
             since_ns=since_ns,
@@ -241,6 +244,25 @@ async def test_following_resumes_after_the_node_reconnects(
         cluster.write(task, 2, 3)
         del cluster.responses[W1]
         await client.expect(task, *range(2 if tail == 0 else 0, 4))
+
+
+@pytest.mark.parametrize("others", [0, 1])
+async def test_task_is_followed_although_its_process_has_not_started(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, others: int
+) -> None:
+    """Until then, the task's node reports the end of its log."""
+    late, *running, _ = await cluster.deploy(1 + others)
+    snapshot = cluster.manager.snapshot()
+    tasks = tasks_of([replace(late, status=TaskStatus(TaskState.STARTING)), *running])
+    monkeypatch.setattr(cluster.manager, "snapshot", lambda: replace(snapshot, tasks=tasks))
+    for task in running:
+        cluster.write(task, 5)
+    async with cluster.collect([late, *running], FOLLOW) as client:
+        await wait_until(lambda: cluster.requests.count(late.id) > 1)
+        cluster.write(late, 0, 1)
+        await client.expect(late, 0, 1)
+        for task in running:
+            await client.expect(task, 5)
 
 
 async def test_new_task_shares_the_tunnel_to_its_node(cluster: Cluster) -> None:
