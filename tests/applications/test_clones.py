@@ -49,6 +49,15 @@ def wait_until_refused(copy: Node, original: Node, manager: Node) -> None:
     assert "hivewire" not in copy.run("nft list tables")
 
 
+def wait_until_registered(moved: Node, manager: Node) -> None:
+    def address() -> str:
+        return str(
+            json.loads(manager.api.call("GET", f"/nodes/{moved.hostname}"))["Status"]["Addr"]
+        )
+
+    wait_until("the new address is registered", lambda: address() == moved.address)
+
+
 def sessions_started(node: Node) -> str:
     lines = node.api.call("GET", "/metrics").decode().splitlines()
     return next(it for it in lines if it.startswith("hivewire_session_started_total"))
@@ -139,8 +148,27 @@ def test_moved_hosts_run_once_accepted_without_a_manager(lab: Lab) -> None:
         worker.hivewire("node accept-host")
         wait_until("the worker gossips", lambda: ":7946" in worker.run("ss -Hlnu"))
         manager.power_on()
-        wait_until(
-            "the worker has registered its new address",
-            lambda: worker.address.encode() in manager.api.call("GET", "/nodes/w1"),
-        )
+        wait_until_registered(worker, manager)
         assert_recovered(replace(lab, nodes=[manager, worker]))
+
+
+def test_host_stops_its_tasks_if_it_returns_after_its_copy_was_accepted(lab: Lab) -> None:
+    manager, previous = lab.nodes
+    manager.docker(
+        "service create --detach --name web --constraint node.hostname==w1 --publish 8080:80 web"
+    )
+    manager.wait_running("web", 1)
+    count_sandboxes = "ls /run/hivewire/netns | wc --lines"
+    assert previous.run(count_sandboxes) != "0"
+    previous.disconnect()
+    with lab.cloned("w1") as moved:
+        moved.power_on()
+        wait_for_error(moved, "node accept-host")
+        moved.hivewire("node accept-host")
+        wait_until_registered(moved, manager)
+        previous.reconnect()
+
+        wait_for_error(previous, "is a clone", moved.address)
+        wait_until("its networks are removed", lambda: previous.run(count_sandboxes) == "0")
+        assert not previous.run("ps -e -o pidns= | sort --unique | tail --lines=+2")
+        assert_recovered(replace(lab, nodes=[manager, moved]))
