@@ -135,8 +135,8 @@ class ServiceRow(Struct, frozen=True):
     """The value of the label `hivewire.balance`."""
     vips6: dict[str, str] = {}
     """The service's IPv6 VIP in each dual-stack network, by network ID."""
-    is_routed: bool = False
-    """Whether the service's own settings use HAProxy. Sharing a hostname also does."""
+    counts_responses: bool = False
+    """Whether the proxies are known to parse its HTTP, so that no responses means no requests."""
     stack: str = ""
 
 

@@ -320,7 +320,8 @@ def _service_row(
         balance=spec.settings.traffic.balance.value,
         anti_spoofing=spec.settings.anti_spoofing,
         vips6=_addresses6(vips, snapshot.networks),
-        is_routed=spec.https is not None and spec.https.needs_haproxy,
+        counts_responses=spec.https is not None
+        and not (spec.https.is_passthrough or spec.https.backend_protocol == "bytes"),
         stack=spec.labels.get(STACK_LABEL, ""),
     )
 

@@ -2,17 +2,33 @@
 import { effect, signal } from "@preact/signals";
 import { render } from "preact";
 import { Confirmation } from "./actions";
-import { follow, isSignedOut, now, signIn } from "./client";
+import { CONNECTING, follow, isSignedOut, now, signIn } from "./client";
 import { EventsView } from "./events";
 import { clock, duration, plural } from "./format";
 import { MapView } from "./map";
 import { NetworksView, NetworkView } from "./networks";
 import { NodesView } from "./nodes";
-import { Badge } from "./parts";
+import { Badge, levelOf } from "./parts";
 import { ServiceView } from "./service";
-import { cluster, connectionError, isVisible, nodes, problems, source } from "./store";
+import { StacksView } from "./stacks";
+import {
+  cluster,
+  connectionError,
+  coverage,
+  isLive,
+  isVisible,
+  nodes,
+  problems,
+  source,
+} from "./store";
 
-const TABS = { "#/": "Map", "#/nodes": "Nodes", "#/network": "Networks", "#/events": "Events" };
+const TABS = {
+  "#/": "Map",
+  "#/stacks": "Stacks",
+  "#/nodes": "Nodes",
+  "#/network": "Networks",
+  "#/events": "Events",
+};
 const THEME_KEY = "hivewire theme";
 const route = signal("#/");
 
@@ -59,22 +75,27 @@ function View() {
   const [, view, id] = /^#\/(\w+)(?:\/(\w+))?$/.exec(route.value) ?? [];
   if (view === "service" && id) return <ServiceView key={id} id={id} />;
   if (view === "network") return id ? <NetworkView id={id} /> : <NetworksView />;
+  if (view === "stacks") return <StacksView />;
   if (view === "nodes") return <NodesView />;
   return view === "events" ? <EventsView /> : <MapView />;
 }
 
 function Status() {
-  if (connectionError.value || source.value?.stale_since)
-    return <Badge level="critical">Not live</Badge>;
-  if (!nodes.value.length) return null;
+  if (connectionError.value === CONNECTING) return <Badge level="ended">Connecting</Badge>;
+  if (!isLive.value) return <Badge level="critical">Not live</Badge>;
   const [worst] = problems.value;
+  if (!worst && !nodes.value.length) return null;
   return (
     <>
       <small>live from {source.value?.name}</small>
       <a href="#/">
-        <Badge level={worst?.level ?? "ok"}>
-          {worst ? plural(problems.value.length, "problem") : "No problems"}
-        </Badge>
+        {worst ? (
+          <Badge level={levelOf(worst)}>{plural(problems.value.length, "problem")}</Badge>
+        ) : source.value?.is_manager ? (
+          <Badge level="ok">No problems</Badge>
+        ) : (
+          <Badge level="ended">Partial view</Badge>
+        )}
       </a>
       <Coverage />
     </>
@@ -82,8 +103,7 @@ function Status() {
 }
 
 function Coverage() {
-  const up = nodes.value.filter((node) => node.level !== "critical").length;
-  const reporting = cluster.loads.value.size;
+  const { up, reporting } = coverage.value;
   return reporting < up ? (
     <small>
       rates from {reporting} of {up} nodes
@@ -92,6 +112,7 @@ function Coverage() {
 }
 
 function Notices() {
+  if (connectionError.value === CONNECTING) return null;
   if (connectionError.value) {
     return (
       <p class="notice critical">

@@ -8,6 +8,9 @@ const RETRY_MS = 1000;
 /** The daemon sends a heartbeat every two seconds. */
 const SILENCE_MS_MAX = 8000;
 
+/** The error of a stream until its first event. The tables may be from an earlier stream. */
+export const CONNECTING = "connecting";
+
 export type Table<Row> = Signal<ReadonlyMap<string, Row>>;
 type Tables = Record<string, Table<unknown>>;
 type Changes = Record<string, Record<string, unknown>>;
@@ -40,6 +43,7 @@ export async function request(path: string, options: RequestInit): Promise<Respo
 /** Keeps the tables up to date, and reconnects, until the returned function is called. */
 export function follow(path: string, tables: Tables, error: Signal<string>): () => void {
   const stop = new AbortController();
+  error.value = CONNECTING;
   void (async () => {
     while (!stop.signal.aborted) {
       try {

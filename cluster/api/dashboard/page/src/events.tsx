@@ -1,9 +1,9 @@
 // Updates, faults and rates on one time axis, and the same events as a list.
 import { signal } from "@preact/signals";
 import { now } from "./client";
-import { clock, count, date, duration } from "./format";
+import { clock, count, date, duration, UNKNOWN } from "./format";
 import { Badge, Panel, Table } from "./parts";
-import { events, samples } from "./store";
+import { events, hasResponses, samples, services } from "./store";
 
 const LEVELS = { update: "warning", fault: "critical", change: "ended" } as const;
 const SPANS_S = [120, 900, 3600, 86400];
@@ -26,13 +26,14 @@ export const EventsView = () => (
     </div>
     <Panel
       title="Timeline"
-      hint="Rates are measured only while this page is visible. Errors are connections that had no available replica or failed in the HTTPS proxy."
+      hint="Rates are measured only while this page is visible. Rejected connections had no available replica, or failed in the HTTPS proxy."
     >
       <div class="timeline">
         <Marks label="Updates" lane="update" />
         <Marks label="Faults" lane="fault" />
         <Marks label="Changes" lane="change" />
-        <Rate label="Errors/s" field="errors" />
+        <Rate label="Rejected connections/s" field="errors" />
+        {services.value.some(hasResponses) && <Rate label="HTTP 5xx/s" field="serverErrors" />}
         <Rate label="Connections/s" field="connections" />
         <Axis />
       </div>
@@ -72,7 +73,13 @@ function Marks({ label, lane }: { label: string; lane: keyof typeof LEVELS }) {
   );
 }
 
-function Rate({ label, field }: { label: string; field: "errors" | "connections" }) {
+function Rate({
+  label,
+  field,
+}: {
+  label: string;
+  field: "errors" | "serverErrors" | "connections";
+}) {
   const shown = samples.value.filter((sample) => percent(sample.at) >= 0);
   const peak = Math.max(0, ...shown.map((sample) => sample[field]));
   const areas = shown.map((sample, i) => {
@@ -83,7 +90,7 @@ function Rate({ label, field }: { label: string; field: "errors" | "connections"
   return (
     <>
       <span>
-        {label} <small>peak {count(peak)}</small>
+        {label} <small>peak {shown.length ? count(peak) : UNKNOWN}</small>
       </span>
       <svg
         class={`rate ${field}`}

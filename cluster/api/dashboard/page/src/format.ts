@@ -8,9 +8,22 @@ export const clock = (at: number) => time.format(valid(at));
 export const date = (at: number) => day.format(valid(at));
 export const plural = (n: number, noun: string) => `${n} ${noun}${n === 1 ? "" : "s"}`;
 
-export function byteRate(bytes = 0): string {
-  const power = Math.min(3, Math.floor(Math.log10(Math.max(1, bytes + 0.5)) / 3));
-  return `${Number((bytes / 1000 ** power).toPrecision(3))} ${["B", "kB", "MB", "GB"][power]}/s`;
+export const UNKNOWN = "unknown";
+export const byteRate = (value = 0) => `${bytes(value)}/s`;
+export const percent = (share: number) => `${Number((share * 100).toFixed(1))}%`;
+/** Formats a value that is missing if it was not measured. */
+export const known = (value: number | null | undefined, format: (value: number) => string) =>
+  value == null ? UNKNOWN : format(value);
+
+export function bytes(value: number): string {
+  const power = Math.min(3, Math.floor(Math.log10(Math.max(1, value + 0.5)) / 3));
+  return `${Number((value / 1000 ** power).toPrecision(3))} ${["B", "kB", "MB", "GB"][power]}`;
+}
+
+/** Uses binary units, as memory limits do. */
+export function memory(value: number): string {
+  const [size, unit] = value < 2 ** 30 ? [value / 2 ** 20, "MiB"] : [value / 2 ** 30, "GiB"];
+  return `${Number(size.toFixed(1))} ${unit}`;
 }
 
 export function duration(seconds: number): string {

@@ -1,13 +1,13 @@
 // The default view: current problems, and a graph of services and networks.
 import { signal, useSignal } from "@preact/signals";
 import { useLayoutEffect, useMemo, useRef } from "preact/hooks";
-import { byteRate, count } from "./format";
+import { byteRate, count, UNKNOWN } from "./format";
 import { hubsOf, INGRESS, layout, wire, type Box } from "./layout";
 import type { Service, Task, Traffic } from "./model";
-import { Ago, Dots, Figures, Panel, mostSevereFirst } from "./parts";
+import { Ago, Dots, Figures, Panel, Problems, mostSevereFirst } from "./parts";
 import * as store from "./store";
 
-const { cluster } = store;
+const { cluster, rate } = store;
 const [PROBLEMS_MAX, EVENTS_MAX] = [8, 5];
 /** Only the busiest wires are animated, because the browser repaints each one continuously. */
 const MOVING_MAX = 40;
@@ -50,12 +50,13 @@ function Totals() {
   return (
     <Figures
       of={{
-        "Nodes up": `${nodes.filter((node) => node.level !== "critical").length}/${nodes.length}`,
+        "Nodes up": `${store.coverage.value.up}/${nodes.length}`,
         Services: services.length,
         Replicas: `${store.sum(services, (s) => s.ready)}/${store.sum(services, (s) => s.desired)}`,
-        "Connections/s": count(totals.connections),
-        "Errors/s": count(totals.errors),
-        Sent: byteRate(totals.bytes),
+        "Connections/s": rate(totals.connections),
+        "Rejected connections/s": rate(totals.errors),
+        "HTTP 5xx/s": services.some(store.hasResponses) ? rate(totals.serverErrors) : UNKNOWN,
+        Sent: rate(totals.bytes, byteRate),
       }}
     />
   );
@@ -66,19 +67,12 @@ function Attention() {
   const shown = showsAll.value ? problems : problems.slice(0, PROBLEMS_MAX);
   return (
     <Panel title="Needs attention">
-      {!problems.length && <p class="hint">There are no known problems.</p>}
-      <ul class="problems">
-        {shown.map((row) => (
-          <li key={row.id}>
-            <a class={`notice ${row.level}`} href={row.href}>
-              <strong>
-                <i class="dot" /> {row.name}
-              </strong>{" "}
-              {row.problem}
-            </a>
-          </li>
-        ))}
-      </ul>
+      {!store.isLive.value ? (
+        <p class="hint">The data is not live, so the current problems are unknown.</p>
+      ) : (
+        !problems.length && <p class="hint">This node knows of no problems.</p>
+      )}
+      <Problems of={shown} />
       {shown.length < problems.length && (
         <button onClick={() => (showsAll.value = true)}>Show all {problems.length}</button>
       )}
@@ -197,7 +191,7 @@ function Hub({ id, box }: { id: string; box: Box }) {
     <>
       <Name text={network?.name ?? "outside"} />
       <small>
-        {byteRate(bytes)}
+        {rate(bytes, byteRate)}
         {network?.is_encrypted && " · encrypted"}
       </small>
     </>

@@ -8,14 +8,24 @@ export interface StatusRow {
   level: Level;
   problem: string;
 }
+/** See cluster/model/problems.py. */
+export interface Problem {
+  id: string;
+  severity: "warning" | "error";
+  subject: string;
+  cause: string;
+  remedy: string;
+  node: string;
+  services: string[];
+}
 export interface Node extends StatusRow {
   role: string;
   state: string;
   availability: string;
   address: string;
   version: string;
-  cpus: number;
-  memory_bytes: number;
+  cpus: number | null;
+  memory_bytes: number | null;
 }
 export interface Task extends StatusRow {
   service: string;
@@ -27,6 +37,7 @@ export interface Task extends StatusRow {
   guest: string;
   addresses6: Record<string, string>;
   ports: string[];
+  restarts: number | null;
 }
 export interface Service extends StatusRow {
   image: string;
@@ -38,7 +49,8 @@ export interface Service extends StatusRow {
   aliases: string[];
   ports: string[];
   hostnames: string[];
-  is_routed: boolean;
+  counts_responses: boolean;
+  stack: string;
   certificate: string;
   update: { state: string; message: string; started_at: number; done: number } | null;
   can_roll_back: boolean;
@@ -56,6 +68,13 @@ export interface Network {
   is_encrypted: boolean;
   is_attachable: boolean;
   mtu: number;
+}
+export interface Volume {
+  id: string;
+  name: string;
+  node: string;
+  service: string;
+  state: string;
 }
 export interface Ingress {
   serves_ipv6: boolean;
@@ -112,6 +131,15 @@ export interface Replica {
   health: string;
   check_output: string;
   last_line: string;
+  usage: Usage | null;
+}
+export interface Usage {
+  cpu: number | null;
+  throttled: number | null;
+  memory_bytes: number;
+  memory_bytes_max: number | null;
+  read_bytes: number | null;
+  written_bytes: number | null;
 }
 export interface Line {
   id: string;

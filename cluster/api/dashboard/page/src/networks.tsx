@@ -12,6 +12,7 @@ import {
   liveTasks,
   networks,
   nodeName,
+  rate,
   services,
   sum,
 } from "./store";
@@ -104,7 +105,7 @@ export function NetworkView({ id }: { id: string }) {
                 <td>
                   <a href={`#/service/${service.id}`}>{service.name}</a>
                 </td>
-                <td>{byteRate(cluster.traffic.value.get(service.id)?.networks?.[id])}</td>
+                <td>{rate(cluster.traffic.value.get(service.id)?.networks?.[id], byteRate)}</td>
               </tr>
             ))}
           </Table>
@@ -155,7 +156,11 @@ function Usage({ network }: { network: Network }) {
         {plural(vips.length, "virtual IP")}
       </p>
       <p class="hint">
-        {byteRate(sum(cluster.loads.value.values(), (load) => load.tunnels[id]))} between nodes
+        Between nodes:{" "}
+        {rate(
+          sum(cluster.loads.value.values(), (load) => load.tunnels[id]),
+          byteRate,
+        )}
       </p>
     </>
   );

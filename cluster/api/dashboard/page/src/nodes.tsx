@@ -4,8 +4,8 @@ import { useMemo } from "preact/hooks";
 import { ActionButton } from "./actions";
 import { byteRate, count, plural } from "./format";
 import type { Level, Link, Node, Task } from "./model";
-import { Badge, Bar, Panel, Table, mostSevereFirst } from "./parts";
-import { byLevel, cluster, floating, nodes, tasksOfNode } from "./store";
+import { Badge, Bar, Panel, Problems, Table, mostSevereFirst } from "./parts";
+import { byLevel, cluster, floating, nodes, problems, tasksOfNode } from "./store";
 
 const LEVELS: Record<string, Level> = { alive: "ok", relayed: "warning", suspect: "warning" };
 
@@ -47,7 +47,7 @@ function NodeCard({ node }: { node: Node }) {
   const load = cluster.loads.value.get(node.id);
   const held = floating.value.filter(({ holders }) => holders.includes(node.id));
   const isActive = node.availability === "active";
-  const used = (share: number, total: number, unit: string) =>
+  const used = (share: number, total: number | null, unit: string) =>
     `${Math.round(share * 100)}%${total ? ` of ${count(total)} ${unit}` : ""}`;
   return (
     <section class={`panel node ${node.level}`}>
@@ -77,18 +77,15 @@ function NodeCard({ node }: { node: Node }) {
           .join(" · ")}
       </p>
       {held.length > 0 && <p class="hint">Holds {held.map(({ name }) => name).join(", ")}</p>}
-      {node.problem && (
-        <p class="notice">
-          {node.name} {node.problem}
-        </p>
-      )}
+      <Problems of={problems.value.filter((problem) => problem.node === node.id)} />
+      {!load && <p class="hint">Its load and traffic are unknown.</p>}
       {load && (
         <>
           <Bar label="CPU" share={load.cpu} text={used(load.cpu, node.cpus, "cores")} />
           <Bar
             label="Memory"
             share={load.memory}
-            text={used(load.memory, node.memory_bytes / 2 ** 30, "GiB")}
+            text={used(load.memory, (node.memory_bytes ?? 0) / 2 ** 30, "GiB")}
           />
           <p class="hint">
             {byteRate(load.received_bytes)} in · {byteRate(load.sent_bytes)} out

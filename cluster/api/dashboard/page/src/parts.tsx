@@ -3,7 +3,7 @@ import type { ComponentChildren } from "preact";
 import { useMemo } from "preact/hooks";
 import { now } from "./client";
 import { duration } from "./format";
-import type { Level, Task } from "./model";
+import type { Level, Problem, Task } from "./model";
 import { byLevel, byName } from "./store";
 
 type Children = { children: ComponentChildren };
@@ -24,6 +24,33 @@ export const Panel = ({ title, hint, children }: { title: string; hint?: string 
     {children}
   </section>
 );
+
+export const levelOf = (problem: Problem): Level =>
+  problem.severity === "error" ? "critical" : "warning";
+
+function pageOf({ node, services }: Problem): string {
+  if (node) return "#/nodes";
+  return services.length ? `#/service/${services[0]}` : "#/network";
+}
+
+/** Problems with their causes and remedies. A remedy has its commands in backticks. */
+export const Problems = ({ of }: { of: Problem[] }) =>
+  of.length ? (
+    <ul class="problems">
+      {of.map((problem) => (
+        <li key={problem.id} class={`notice ${levelOf(problem)}`}>
+          <i class="dot" />{" "}
+          <a href={pageOf(problem)}>
+            <strong>{problem.subject}</strong>
+          </a>{" "}
+          {problem.cause}.
+          <p class="remedy">
+            {problem.remedy.split("`").map((text, i) => (i % 2 ? <code>{text}</code> : text))}.
+          </p>
+        </li>
+      ))}
+    </ul>
+  ) : null;
 
 export const Figures = ({ of }: { of: Record<string, string | number> }) => (
   <dl class="figures">

@@ -2,13 +2,35 @@
 import { signal, useSignal, useSignalEffect } from "@preact/signals";
 import { useLayoutEffect, useMemo, useRef } from "preact/hooks";
 import { ActionButton } from "./actions";
-import { follow, table } from "./client";
-import { byteRate, clock, count, date } from "./format";
-import type { Balancer, Line, Replica, Service } from "./model";
+import { CONNECTING, follow, table } from "./client";
+import { byteRate, bytes, clock, count, date, known, memory, percent, UNKNOWN } from "./format";
+import type { Balancer, Line, Replica, Service, Task } from "./model";
 import { Guests, NetworkLink } from "./networks";
-import { Ago, Badge, Bar, Facts, Figures, Lines, Panel, Table, mostSevereFirst } from "./parts";
+import {
+  Ago,
+  Badge,
+  Bar,
+  Facts,
+  Figures,
+  Lines,
+  Panel,
+  Problems,
+  Table,
+  mostSevereFirst,
+} from "./parts";
 import { Responses } from "./responses";
-import { cluster, compare, isVisible, nodeName, services, tasksOfService } from "./store";
+import { Volumes } from "./stacks";
+import {
+  cluster,
+  compare,
+  hasResponses,
+  isVisible,
+  nodeName,
+  problems,
+  rate,
+  services,
+  tasksOfService,
+} from "./store";
 
 const [REPLICAS_MAX, ENDED_MAX, NAMES_MAX] = [50, 5, 6];
 const newDetail = () => ({
@@ -35,10 +57,13 @@ export function ServiceView({ id }: { id: string }) {
   return (
     <>
       {service ? <Summary service={service} /> : <h1>Container {container!.name}</h1>}
-      {error.value && (
-        <p class="notice warning">Health, load balancers and logs are not live: {error.value}</p>
+      {error.value && error.value !== CONNECTING && (
+        <p class="notice warning">
+          Health, usage, load balancers and logs are not live: {error.value}
+        </p>
       )}
-      <Replicas id={id} detail={detail} />
+      <Replicas id={id} detail={detail} isLive={!error.value} />
+      {service && <Volumes of={service.name} />}
       {service && (
         <div class="split">
           <Balancers detail={detail} />
@@ -60,6 +85,7 @@ function Summary({ service }: { service: Service }) {
         <div>
           <h1>{name}</h1>
           <p class="hint">
+            {service.stack && `stack ${service.stack} · `}
             {service.mode}
             {service.image && ` · image ${service.image}`}
           </p>
@@ -67,12 +93,14 @@ function Summary({ service }: { service: Service }) {
         <Figures
           of={{
             Replicas: `${service.ready}/${desired}`,
-            "Connections/s": count(traffic.connections),
-            ...(service.hostnames.length ? { "Requests/s": count(traffic.requests) } : {}),
-            "Errors/s": count(traffic.errors),
-            ...(service.allow ? { "Denied packets/s": count(traffic.denied) } : {}),
-            Received: byteRate(traffic.received_bytes),
-            Sent: byteRate(traffic.sent_bytes),
+            "Connections/s": rate(traffic.connections),
+            "Rejected connections/s": rate(traffic.errors),
+            ...(hasResponses(service)
+              ? { "Requests/s": rate(traffic.requests) }
+              : { "HTTP 5xx/s": UNKNOWN }),
+            ...(service.allow ? { "Denied packets/s": rate(traffic.denied) } : {}),
+            Received: rate(traffic.received_bytes, byteRate),
+            Sent: rate(traffic.sent_bytes, byteRate),
           }}
         />
         <div class="buttons">
@@ -104,8 +132,8 @@ function Summary({ service }: { service: Service }) {
           )}
         </div>
       </div>
-      {service.problem && <p class={`notice ${service.level}`}>{service.problem}</p>}
-      {(service.is_routed || traffic.responses) && <Responses traffic={traffic} />}
+      <Problems of={problems.value.filter((problem) => problem.services.includes(id))} />
+      {hasResponses(service) && <Responses traffic={traffic} />}
       {update && (
         <Panel title={`Update: ${update.state.replace("_", " ")}`}>
           <Bar
@@ -122,49 +150,99 @@ function Summary({ service }: { service: Service }) {
   );
 }
 
-function Replicas({ id, detail }: { id: string; detail: Detail }) {
+function Replicas({ id, detail, isLive }: { id: string; detail: Detail; isLive: boolean }) {
   const max = useSignal(REPLICAS_MAX);
   const live = mostSevereFirst(tasksOfService.value.get(id));
   const ended = [...cluster.tasks.value.values()]
     .filter((task) => task.service === id && task.level === "ended")
     .sort((a, b) => b.since - a.since);
   return (
-    <Panel title="Replicas">
-      <Table label="Replicas" head={["Replica", "State", "Node", "Since", "Health", "Last output"]}>
-        {[...live.slice(0, max.value), ...ended.slice(0, ENDED_MAX)].map((task) => {
-          const replica = detail.replicas.value.get(task.id);
-          const health =
-            replica?.health === "none"
-              ? "no health check"
-              : [replica?.health, plain(replica?.check_output)].filter(Boolean).join(": ");
+    <>
+      <Panel title="Replicas">
+        <Table
+          label="Replicas"
+          head={["Replica", "State", "Node", "Since", "Health", "Last output"]}
+        >
+          {[...live.slice(0, max.value), ...ended.slice(0, ENDED_MAX)].map((task) => {
+            const replica = detail.replicas.value.get(task.id);
+            const health =
+              replica?.health === "none"
+                ? "no health check"
+                : [replica?.health, plain(replica?.check_output)].filter(Boolean).join(": ");
+            return (
+              <tr key={task.id} class={task.level}>
+                <th scope="row" title={task.id}>
+                  {task.name}
+                </th>
+                <td>
+                  <Badge level={task.level}>{task.state}</Badge>
+                </td>
+                <td>
+                  {nodeName(task.node)}
+                  <small>
+                    <Lines of={task.ports.map((port) => port.split(" ")[0])} />
+                  </small>
+                </td>
+                <td>
+                  <Ago at={task.since} />
+                </td>
+                <td class="text">{task.problem || (task.level !== "ended" && health)}</td>
+                <td class="text">
+                  <code class="excerpt">{plain(replica?.last_line)}</code>
+                </td>
+              </tr>
+            );
+          })}
+        </Table>
+        {live.length > max.value && (
+          <button onClick={() => (max.value = Infinity)}>Show all {live.length}</button>
+        )}
+      </Panel>
+      <ResourceUsage
+        tasks={live.slice(0, max.value)}
+        replicas={isLive ? detail.replicas.value : undefined}
+      />
+    </>
+  );
+}
+
+function ResourceUsage(props: { tasks: Task[]; replicas?: ReadonlyMap<string, Replica> }) {
+  const head = [
+    "Replica",
+    "Node",
+    "CPU",
+    "Throttled",
+    "Memory",
+    "Disk read",
+    "Disk written",
+    "Restarts",
+  ];
+  if (!props.tasks.length) return null;
+  return (
+    <Panel
+      title="Resource usage"
+      hint="100% is one CPU. Throttled is the share of 100 ms periods in which a replica reached its CPU limit."
+    >
+      <Table label="Resource usage" head={head}>
+        {props.tasks.map((task) => {
+          const usage = props.replicas?.get(task.id)?.usage;
           return (
-            <tr key={task.id} class={task.level}>
-              <th scope="row" title={task.id}>
-                {task.name}
-              </th>
+            <tr key={task.id}>
+              <th scope="row">{task.name}</th>
+              <td>{nodeName(task.node)}</td>
+              <td>{known(usage?.cpu, percent)}</td>
+              <td>{known(usage?.throttled, percent)}</td>
               <td>
-                <Badge level={task.level}>{task.state}</Badge>
+                {known(usage?.memory_bytes, memory)}
+                {!!usage?.memory_bytes_max && ` of ${memory(usage.memory_bytes_max)}`}
               </td>
-              <td>
-                {nodeName(task.node)}
-                <small>
-                  <Lines of={task.ports.map((port) => port.split(" ")[0])} />
-                </small>
-              </td>
-              <td>
-                <Ago at={task.since} />
-              </td>
-              <td class="text">{task.problem || (task.level !== "ended" && health)}</td>
-              <td class="text">
-                <code class="excerpt">{plain(replica?.last_line)}</code>
-              </td>
+              <td>{known(usage?.read_bytes, bytes)}</td>
+              <td>{known(usage?.written_bytes, bytes)}</td>
+              <td>{known(task.restarts, String)}</td>
             </tr>
           );
         })}
       </Table>
-      {live.length > max.value && (
-        <button onClick={() => (max.value = Infinity)}>Show all {live.length}</button>
-      )}
     </Panel>
   );
 }
@@ -217,7 +295,7 @@ function Balancers({ detail }: { detail: Detail }) {
 
 function Addresses({ service, detail }: { service: Service; detail: Detail }) {
   const expiresAt = Math.min(...detail.expiries.value.values());
-  const rate = (from: Service, to: Service) => cluster.traffic.value.get(from.id)?.calls?.[to.id];
+  const calls = (from: Service, to: Service) => cluster.traffic.value.get(from.id)?.calls?.[to.id];
   const peers = (rateOf: (other: Service) => number | undefined) =>
     services.value.filter(rateOf).map((other) => (
       <>
@@ -240,8 +318,8 @@ function Addresses({ service, detail }: { service: Service; detail: Detail }) {
     Balancing: networks.length || service.ports.length ? [service.balance] : [],
     "Allowed callers": service.allow ? [[...service.allow, "its own replicas"].join(", ")] : [],
     "Anti-spoofing": service.anti_spoofing === null ? [] : [service.anti_spoofing ? "on" : "off"],
-    Calls: peers((other) => rate(service, other)),
-    "Called by": peers((other) => rate(other, service)),
+    Calls: peers((other) => calls(service, other)),
+    "Called by": peers((other) => calls(other, service)),
   };
   const isEmpty = Object.values(facts).every((values) => !values.length);
   return (

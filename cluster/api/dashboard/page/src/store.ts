@@ -1,20 +1,24 @@
 // The cluster's tables, and the derived values that several views share.
 import { computed, effect, signal } from "@preact/signals";
 import { now, table } from "./client";
+import { count, UNKNOWN } from "./format";
 import type * as m from "./model";
 
 const SAMPLE_S = 2;
 const SAMPLES_MAX = 1800;
+const DOWN_STATES = ["down", "unreachable"];
 
 export const cluster = {
   source: table<m.Source>(),
   viewer: table<{ may_act: boolean }>(),
+  problems: table<m.Problem>(),
   nodes: table<m.Node>(),
   networks: table<m.Network>(),
   ingress: table<m.Ingress>(),
   floating: table<m.Floating>(),
   services: table<m.Service>(),
   tasks: table<m.Task>(),
+  volumes: table<m.Volume>(),
   events: table<m.Event>(),
   traffic: table<m.Traffic>(),
   loads: table<m.Load>(),
@@ -46,46 +50,44 @@ export const tasksOfService = grouped("service");
 export const tasksOfNode = grouped("node");
 export const guests = computed(() => liveTasks.value.filter((task) => task.guest).sort(byName));
 export const floating = computed(() => [...cluster.floating.value.values()].sort(byName));
+/** The daemon numbers them, errors first. The page has no diagnosis of its own. */
 export const problems = computed(() =>
-  [
-    ...failing(nodes.value, (row) => ({ name: `Node ${row.name}`, href: "#/nodes" })),
-    ...failing(floating.value, (row) => ({ name: `Address ${row.name}`, href: "#/network" })),
-    ...failing(services.value, (row) => ({ href: `#/service/${row.id}` })),
-    ...failing(guests.value, (row) => ({
-      name: `Guest ${row.name}`,
-      problem: [`is ${row.state}`, row.problem].filter(Boolean).join(": "),
-      href: `#/service/${row.id}`,
-    })),
-  ].sort(byLevel),
+  [...cluster.problems.value.values()].sort((a, b) => compare(a.id, b.id)),
 );
+export const isLive = computed(() => !connectionError.value && !source.value?.stale_since);
 export const totals = computed(() => {
   const rows = [...cluster.traffic.value.values()];
   return {
     connections: sum(rows, (row) => row.connections),
     errors: sum(rows, (row) => row.errors),
+    serverErrors: sum(rows, (row) => row.responses?.["5xx"]),
     bytes: sum(rows, (row) => row.sent_bytes),
   };
 });
+export const coverage = computed(() => ({
+  up: nodes.value.filter((node) => !DOWN_STATES.includes(node.state)).length,
+  reporting: cluster.loads.value.size,
+}));
+/** Formats a sum over all nodes. While some do not report, it is only a lower bound. */
+export function rate(value: number | undefined, format: (value?: number) => string = count) {
+  const { up, reporting } = coverage.value;
+  if (connectionError.value || !reporting) return UNKNOWN;
+  if (reporting >= up) return format(value);
+  return value ? `≥ ${format(value)}` : UNKNOWN;
+}
+/** Whether the status codes and the latency of a service's responses are measured. */
+export const hasResponses = (service: m.Service) =>
+  service.counts_responses || !!cluster.traffic.value.get(service.id)?.responses;
 export const nodeName = (id: string) => cluster.nodes.value.get(id)?.name ?? "–";
 
 /** The totals sampled while this page was visible. The daemon keeps no history of rates. */
-export const samples = signal<{ at: number; connections: number; errors: number }[]>([]);
+export const samples = signal<({ at: number } & typeof totals.value)[]>([]);
 effect(() => {
   const [at, kept] = [now.value, samples.peek()];
   if (cluster.loads.peek().size && at >= (kept.at(-1)?.at ?? 0) + SAMPLE_S) {
     samples.value = [...kept.slice(1 - SAMPLES_MAX), { at, ...totals.peek() }];
   }
 });
-
-type Link = { href: string };
-
-/** Returns the rows that have a problem, each with the fields that `describe` adds or replaces. */
-function failing<Row extends m.StatusRow>(
-  rows: Row[],
-  describe: (row: Row) => Link & Partial<m.StatusRow>,
-): (m.StatusRow & Link)[] {
-  return rows.filter((row) => row.level !== "ok").map((row) => ({ ...row, ...describe(row) }));
-}
 
 /** Groups the live tasks. An unchanged group stays the same array, and is not rendered again. */
 function grouped(field: "service" | "node") {

@@ -133,7 +133,9 @@ test("services appear with their traffic", async () => {
 
 test("the only unhealthy replica among twenty services is listed first", async () => {
   writeFileSync(`${shared}/outage`, "");
-  await see("main a >> nth=0", /shop_payments\.2 on \w+ is unhealthy.*database timeout/);
+  await see("main li >> nth=0", /failing health check in shop_payments\.2 on.*database timeout/);
+  await see(".remedy code", "hivewire service logs shop_payments");
+  await see("[role=status]", "1 problem");
   assert.equal(await page.locator(".card.critical").count(), 1);
   await inspect("map");
 });
@@ -145,6 +147,8 @@ test("the service view shows health, logs, callers and load balancer endpoints",
   for (const node of ["m1", "w1", "w2"]) await see("tr", new RegExp(`^${node}.*3/3 in sync`));
   await see("[role=log]", "response:200");
   await see(".facts", "Called byshop_gateway");
+  await see("[aria-label='Resource usage'] tr", /^shop_payments\.2\w\d[\d.]+%.* MiB.*0$/);
+  await see(".figures", "HTTP 5xx/sunknown");
   await inspect("service");
 });
 
@@ -152,6 +156,18 @@ test("a network lists the endpoints of all nodes", async () => {
   await follow(".facts a", "shop_back");
   await see("main", "11 endpoints on 3 nodes, 8 virtual IPs");
   await inspect("network");
+});
+
+test("services are grouped by stack, with their volumes", async () => {
+  await hivewire(
+    "service create --detach --name db --constraint node.hostname==w2 " +
+      "--mount type=volume,source=data,target=/mnt host sleep 1000",
+  );
+  await follow("nav a", "Stacks");
+  await see("[aria-label='Other services'] tr", /^db1\/10/);
+  await see("[aria-label=Volumes] tr", "dataw2dbbound");
+  assert.equal(await page.locator("[aria-label='Stack shop'] tbody tr").count(), 20);
+  await inspect("stacks");
 });
 
 test("a service is scaled by keyboard, after confirmation", async (t) => {
@@ -167,7 +183,7 @@ test("a service is scaled by keyboard, after confirmation", async (t) => {
 test("an update fails, and is rolled back", async (t) => {
   await follow("nav a", "Map");
   const update = () => hivewire("service update --detach --image /missing shop_admin");
-  await shows(t, update, '"paused"', ".problems .critical", "shop_admin.*update paused");
+  await shows(t, update, '"paused"', ".problems .critical", "shop_admin.*is paused");
   await follow(".card", "shop_admin");
   await see("[role=log]", "<b>listening</b>");
   await follow("button", "Roll back");
@@ -199,7 +215,7 @@ test("networks, ports and policies are shown, however long their settings are", 
     "service create --detach --name intruder --network shop_back " +
       `--constraint node.hostname==m1 --stop-grace-period 100ms host sh ${shared}/call`,
   );
-  await see(".figures", /Denied packets\/s(?!0R)/);
+  await see(".figures", /Denied packets\/s(≥ )?(?!0R)\d/);
   await page.getByRole("combobox").selectOption("intruder");
   await see("code", "hivewire network diagnose intruder vault");
   await inspect("policy");
@@ -224,13 +240,17 @@ test("a killed node is shown as down", async (t) => {
   const kill = () => hivewire(`local kill w2 --tasks --dir ${directory}`);
   await shows(t, kill, '"down"', ".node.critical", "w2 is down");
   await see(".matrix tr", /^w1.*dead/);
+  await see(".node.critical .remedy", "hivewire node rm --force w2");
   await inspect("nodes");
+  await follow("nav a", "Stacks");
+  await see("[aria-label=Volumes] tr", "dataw2dbnode down");
 });
 
 test("the address and the guest of a dead node are problems", ROOT_ONLY, async () => {
   await follow("nav a", "Map");
-  await see(".problems .critical", "Address 198.18.0.200 has no holder");
-  await follow(".problems a", "Guest legacy is lost");
+  await see(".problems .critical", "address 198.18.0.200 has no holder");
+  await see(".problems .critical", "guest legacy is lost");
+  await follow(".problems a", "guest legacy");
   await see("h1", "Guest legacy");
 });
 
@@ -248,6 +268,10 @@ test("no exceptions or content security policy violations have occurred", () => 
 test("a worker shows its local state and its age when no manager is reachable", async () => {
   await hivewire(`local kill m1 --dir ${directory}`);
   await see(".notice", "No connection");
+  await follow("nav a", "Map");
+  await see("[role=status]", "Not live");
+  await see("main", "the current problems are unknown");
+  await see(".figures", "Rejected connections/sunknown");
   await page.goto(servers[1].link.href);
   await see(".notice", /cannot reach a manager.*at least \d+ \w+ old/);
   await follow(".card", "shop_web");

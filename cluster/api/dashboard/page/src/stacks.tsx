@@ -1,0 +1,106 @@
+// The services grouped by stack, and the volumes that their replicas are bound to.
+import { known, UNKNOWN } from "./format";
+import type { Level, Service } from "./model";
+import { Badge, Panel, Table } from "./parts";
+import { percentile } from "./responses";
+import { byName, cluster, compare, hasResponses, rate, services, source } from "./store";
+
+const HEAD = [
+  "Service",
+  "Replicas",
+  "Restarts",
+  "Conn/s",
+  "HTTP 5xx/s",
+  "95th percentile",
+  "Problem",
+];
+const LEVELS: Record<string, Level> = { bound: "ok", moving: "warning", "stale copy": "ended" };
+
+export function StacksView() {
+  const stacks = [...new Set(services.value.map(({ stack }) => stack))];
+  const restarts = restartsByService();
+  return (
+    <>
+      <h1>Stacks</h1>
+      {!stacks.length && <p class="hint">No services yet.</p>}
+      {stacks
+        .sort((a, b) => Number(!a) - Number(!b) || compare(a, b))
+        .map((stack) => (
+          <Panel key={stack} title={stack || "Other services"}>
+            <div class="stack">
+              <Table label={stack ? `Stack ${stack}` : "Other services"} head={HEAD}>
+                {services.value
+                  .filter((service) => service.stack === stack)
+                  .map((service) => (
+                    <Row key={service.id} service={service} restarts={restarts.get(service.id)} />
+                  ))}
+              </Table>
+            </div>
+          </Panel>
+        ))}
+      <Volumes />
+    </>
+  );
+}
+
+/** Sums the counts of each service's slots. A slot's newest task has the highest count. */
+function restartsByService(): Map<string, number> {
+  const [slots, sums] = [new Map<string, number>(), new Map<string, number>()];
+  if (!source.value?.is_manager) return sums;
+  for (const { service, name, node, restarts } of cluster.tasks.value.values()) {
+    const isGlobal = cluster.services.value.get(service)?.mode.startsWith("global");
+    const slot = `${service} ${isGlobal ? node : name}`;
+    const added = Math.max(0, (restarts ?? 0) - (slots.get(slot) ?? 0));
+    slots.set(slot, (slots.get(slot) ?? 0) + added);
+    sums.set(service, (sums.get(service) ?? 0) + added);
+  }
+  return sums;
+}
+
+function Row({ service, restarts }: { service: Service; restarts?: number }) {
+  const traffic = cluster.traffic.value.get(service.id) ?? {};
+  return (
+    <tr class={service.level}>
+      <th scope="row">
+        <a href={`#/service/${service.id}`}>{service.name}</a>
+      </th>
+      <td>
+        <Badge level={service.level}>
+          {service.ready}/{service.desired}
+        </Badge>
+      </td>
+      <td data-label="restarts">{known(restarts, String)}</td>
+      <td data-label="conn/s">{rate(traffic.connections)}</td>
+      <td data-label="5xx/s">
+        {hasResponses(service) ? rate(traffic.responses?.["5xx"]) : UNKNOWN}
+      </td>
+      <td data-label="p95">{percentile(traffic.latencies, 0.95)}</td>
+      <td class="text">{service.problem}</td>
+    </tr>
+  );
+}
+
+/** Lists all volumes, or those of the service with the given name. */
+export function Volumes({ of }: { of?: string }) {
+  const volumes = [...cluster.volumes.value.values()].filter((it) => !of || it.service === of);
+  if (!volumes.length) return null;
+  return (
+    <Panel
+      title="Volumes"
+      hint="A replica runs only on the node that has its volume. “hivewire volume ls” also lists the volumes that no replica is bound to."
+    >
+      <Table label="Volumes" head={["Name", "Node", "Service", "State"]}>
+        {volumes.sort(byName).map(({ id, name, node, service, state }) => (
+          <tr key={id}>
+            <th scope="row">{name}</th>
+            <td>{node}</td>
+            <td>{service || "–"}</td>
+            <td>
+              <Badge level={LEVELS[state] ?? "critical"}>{state}</Badge>
+            </td>
+          </tr>
+        ))}
+      </Table>
+    </Panel>
+  );
+}
