@@ -97,8 +97,10 @@ def find_problems(
         found += (_of_service("hostname-not-served", it.service, error=it.problem) for it in barred)
     for key in snapshot.tasks.by_service.keys() - snapshot.services.keys():
         task = snapshot.tasks.get(TaskId(key))
-        if task and task.guest and guest_state(task) == "disconnected" and should_run(task):
-            found.append(problem("guest-disconnected", f"guest {task.service_name}", "", (key,)))
+        if task and task.guest and should_run(task):
+            state = "lost" if task.node in lost else guest_state(task)
+            if state in ("lost", "disconnected"):
+                found.append(problem(f"guest-{state}", f"guest {task.service_name}", "", (key,)))
     if seen.info is not None:
         found += _ingress_problems(seen.info, snapshot, lost)
     wrong = (it for it in found if it.severity is not Severity.OK)

@@ -223,6 +223,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "has several holders, which do not hear each other",
         "Check that the holders in `hivewire address ls` share one layer-2 segment",
     ),
+    "guest-lost": (
+        ERROR,
+        "is lost, because its node does not respond",
+        "Restore the node, or attach the guest to another one",
+    ),
     "guest-disconnected": (
         WARNING,
         "is disconnected",
