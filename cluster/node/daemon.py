@@ -32,7 +32,7 @@ from cluster.node.storage import directories, state_file
 from cluster.node.storage.config import NodeConfig
 from cluster.runtime import seccomp
 from cluster.runtime.features import missing_programs
-from cluster.runtime.supervised import kill_lost_shims
+from cluster.runtime.supervised import repair_lock_files
 from dataplane.kernel import preflight
 from dataplane.kernel.host import firewalls, tables
 from dataplane.kernel.netns import run_in_namespace
@@ -66,7 +66,7 @@ def run_daemon(config: NodeConfig) -> None:
         directories.make_replaceable(config.data_root, config.run_root, config.image_root)
         with hold_data_root(config.data_root):
             directories.write_versions(config.data_root, config.run_root)
-            kill_lost_shims(config.data_root / TASKS_DIRECTORY)
+            repair_lock_files(config.data_root / TASKS_DIRECTORY)
             if config.node_namespace is not None:
                 egress.open_first(config.node_namespace)
             with asyncio.Runner(loop_factory=TimedLoop) as runner:

@@ -28,6 +28,7 @@ from pathlib import Path
 
 import psutil
 
+from cluster.linux.damage import read_derived
 from cluster.runtime.base import TaskUsage, Throttling, Traffic
 from cluster.runtime.cgroups import Cgroups
 
@@ -155,6 +156,17 @@ def command_pid(shim: int, record: Path) -> int:
                 if _nested_pids(child.pid)[depth - 1 : depth] == [inner]:
                     return child.pid
     return 0
+
+
+def repair_command_pid(shim: int, record: Path) -> None:
+    """Write the file that `command_pid` and exec read again, if it is damaged.
+
+    The command is the shim's oldest child, because the others are orphans that it has adopted.
+    """
+    if read_derived(record, int) is None:
+        with contextlib.suppress(OSError, psutil.Error, ValueError):  # the task may just be ending
+            _, pid = min((it.create_time(), it.pid) for it in psutil.Process(shim).children())
+            record.write_bytes(_nested_pids(pid)[len(_nested_pids(shim)) - 1])
 
 
 def _nested_pids(pid: int) -> list[bytes]:

@@ -74,7 +74,7 @@ from cluster.runtime.shim import main as shim
 from cluster.runtime.shim.binds import TUN
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.layers import is_in_user_namespace
-from cluster.runtime.stats import UsageReader, command_pid, processes_of
+from cluster.runtime.stats import UsageReader, command_pid, processes_of, repair_command_pid
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 
 logger = logging.getLogger(__name__)
@@ -598,18 +598,20 @@ class SupervisedRuntime:
             os.close(pidfd)
 
 
-def kill_lost_shims(directory: Path) -> None:
-    """Kill the tasks in a runtime's `directory` whose lock file was deleted or replaced.
+def repair_lock_files(directory: Path) -> None:
+    """Deal with the damaged lock files of the tasks in a runtime's `directory`.
 
-    They count as exited, so they would otherwise keep running next to their replacements.
+    The command's PID is written again. A task whose file was deleted or replaced is killed: it
+    counts as exited, so it would otherwise keep running next to its replacement.
     """
-    lost = tuple(
-        f"/{task.name}/{shim.ALIVE} (deleted)"
-        for task in directory.glob("*/")
-        if not (task / shim.EXIT).exists() and not shim_pid(task)
-    )
+    lost: list[str] = []
+    for task in directory.glob("*/"):
+        if supervisor := shim_pid(task):
+            repair_command_pid(supervisor, task / shim.ALIVE)
+        elif not (task / shim.EXIT).exists():
+            lost.append(f"/{task.name}/{shim.ALIVE} (deleted)")
     for pid, path in open_files() if lost else ():
-        if path.endswith(lost):
+        if path.endswith(tuple(lost)):
             logger.warning("killing a task whose lock file is gone: path=%s", path)
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

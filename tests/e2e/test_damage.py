@@ -29,7 +29,7 @@ from tests.e2e.lab import (
 )
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 from tests.recovery import assert_recovered
-from tests.state_files import DAMAGES, fingerprint, put_back, replaceable, unclassified
+from tests.state_files import DAMAGES, put_back, replaceable, unclassified
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow, pytest.mark.timeout(240)]
 VICTIM = "m3"
@@ -120,21 +120,6 @@ def test_every_file_is_classified(layout: Layout, assert_db_runs_on: Callable[[]
     assert unclassified(root, root / "run", layout.images) <= of_local_cluster
 
 
-@pytest.mark.parametrize("damage", ["garbage", "object", "directory"])
-def test_replaceable_files_are_rebuilt_while_tasks_run(
-    layout: Layout, docker: Docker, assert_db_runs_on: Callable[[], None], damage: str
-) -> None:
-    with stopped(layout, VICTIM) as root:
-        for path in replaceable(root, root / "run", layout.images):
-            if damage != "directory" or path.name != "alive":  # that would restart the task
-                DAMAGES[damage](path)
-    assert_db_runs_on()
-    assert not damage_reports(layout, VICTIM)
-    assert docker("run", "--rm", "alpine", "echo", "hello").endswith("hello")
-    if damage == "directory":
-        assert_recovered(layout)
-
-
 def test_volumes_raft_and_gossip_key_are_kept_until_their_remedies(
     layout: Layout, docker: Docker, assert_db_runs_on: Callable[[], None]
 ) -> None:
@@ -142,14 +127,14 @@ def test_volumes_raft_and_gossip_key_are_kept_until_their_remedies(
         paths = [root / name for name in ("volumes.json", "raft/log", "gossip.secret")]
         for path in paths:
             DAMAGES["truncated"](path)
-        before = list(map(fingerprint, paths))
+        before = list(map(Path.read_bytes, paths))
     wait_for_report(layout, VICTIM, "raft/log", "gossip.secret", "volume create idle")
     assert_db_runs_on()
     assert not swarm_info(layout, VICTIM)["ControlAvailable"]
     hivewire(layout, VICTIM, "volume prune --all --force")
     assert "was damaged" in docker("run", "--rm", "-v", "idle:/v", "alpine", "true", code=125)
     assert (root / "docker/volumes/idle/_data").exists()
-    assert list(map(fingerprint, paths)) == before
+    assert list(map(Path.read_bytes, paths)) == before
 
     for command in ("volume create --label a=b idle", "volume create data"):
         hivewire(layout, VICTIM, command)
@@ -164,6 +149,21 @@ def test_volumes_raft_and_gossip_key_are_kept_until_their_remedies(
     assert not damage_reports(layout, VICTIM)
     assert managers(api_of(layout, VICTIM)) == {"m1", "m2", VICTIM}
     assert_db_runs_on()
+
+
+@pytest.mark.parametrize("damage", ["garbage", "object", "directory"])
+def test_replaceable_files_are_rebuilt_while_tasks_run(
+    layout: Layout, docker: Docker, assert_db_runs_on: Callable[[], None], damage: str
+) -> None:
+    with stopped(layout, VICTIM) as root:
+        for path in replaceable(root, root / "run", layout.images):
+            if damage != "directory" or path.name != "alive":  # that would restart the task
+                DAMAGES[damage](path)
+    assert_db_runs_on()
+    assert not damage_reports(layout, VICTIM)
+    assert docker("run", "--rm", "alpine", "echo", "hello").endswith("hello")
+    if damage == "directory":
+        assert_recovered(layout)
 
 
 def test_identity_is_restored_from_a_copy_or_replaced_by_joining_again(

@@ -10,7 +10,7 @@ from cluster.linux import syscalls
 from cluster.runtime.base import RunSpec
 from cluster.runtime.container import image_of
 from cluster.runtime.launcher import wait_for_exit
-from cluster.runtime.supervised import SupervisedRuntime, kill_lost_shims
+from cluster.runtime.supervised import SupervisedRuntime, repair_lock_files
 from tests.unit.runtime.harness import Harness
 
 
@@ -41,10 +41,12 @@ async def test_task_is_removed_when_a_power_loss_truncated_its_files(
     assert await container_runtime.adopt() == []
 
 
-async def test_damaged_image_record_of_running_task_is_rebuilt(harness: Harness) -> None:
+async def test_damaged_records_of_running_task_are_rebuilt(harness: Harness) -> None:
     task = await harness.start("container")
     (record,) = harness.root.parent.glob("state/tasks/*/image")
-    record.write_bytes(b"\xff")
+    for path in (record, record.with_name("alive")):
+        path.write_bytes(b"\xff" * 9)
+    repair_lock_files(record.parent.parent)
     await harness.runtime.resume(task)
     assert await harness.execute(task, "echo alive") == "alive\n"
 
@@ -63,7 +65,7 @@ async def test_task_whose_lock_file_is_gone_does_not_run_unnoticed(harness: Harn
     tasks = harness.root.parent / "state/tasks"
     pidfd = syscalls.pidfd_open(harness.runtime.pid(lost.task_id))
     (tasks / lost.task_id / "alive").unlink()
-    kill_lost_shims(tasks)
+    repair_lock_files(tasks)
     async with asyncio.timeout(10):
         await wait_for_exit(pidfd)
     assert harness.runtime.pid(other.task_id)
