@@ -47,6 +47,7 @@ SLOW_START_S = 300.0
 """The same for a task that starts without an error, while other replicas of its service serve."""
 RECENT_S = 45.0
 """How long a restart or a rollback remains a problem, so that a crash loop never looks healthy."""
+_STOPPING_DAMAGE = (FaultKind.IDENTITY_DAMAGED, FaultKind.RAFT_DAMAGED)
 _NO_DATA_PLANE = Fault(FaultKind.DATA_PLANE_FAILED)
 _IMAGE_ERROR = re.compile(r"No such image|manifest|\bpull\b|registry")
 _Slots = list[tuple[Task, Task | None]]
@@ -131,7 +132,8 @@ def _local_problems(
     own = snapshot.nodes.get(NodeId(seen.node))
     local = seen.node, node_name(own) if own else seen.hostname
     yield from _reported(local, seen, snapshot, lost, seen.info)
-    if seen.error:
+    is_explained = any(it.kind in _STOPPING_DAMAGE for it in seen.faults)
+    if seen.error and not is_explained:
         yield _of_node("node-error", *local, error=seen.error)
     if seen.lacks_leader:  # no service may look healthy on the basis of an outdated state
         yield _of_node("no-leader", *local, snapshot.services)

@@ -63,6 +63,7 @@ def damage_reports(layout: Layout, node: str) -> str:
 def wait_for_report(layout: Layout, node: str, *words: str) -> None:
     text = wait_until("doctor reports the damage", lambda: damage_reports(layout, node))
     assert all(word in text for word in words), text
+    assert "node-error" not in text, "the damage is reported once"
 
 
 def swarm_info(layout: Layout, node: str) -> dict[str, object]:
