@@ -67,4 +67,4 @@ def test_only_manager_is_restored_on_another_host(tmp_path: Path) -> None:
         assert {**preserved_state(api), "tasks": None} == {**before, "tasks": None}
         wait_until("the worker is back, too", lambda: states(api)["w1"] == "ready")
         wait_until("all replicas answer", lambda: serves(layout, api))
-        assert_recovered(layout, without=["w2"])
+        assert_recovered(layout)
