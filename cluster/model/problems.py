@@ -145,8 +145,9 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         ERROR,
         "knows no leader, so nothing is changed or replaced, and its view may be outdated",
         (
-            "Start, unlock or reconnect a majority of the managers. Only if they are lost for "
-            "good, run `hivewire swarm init --force-new-cluster`"
+            "Start, unlock or reconnect a majority of the managers. If their addresses have "
+            "changed, run `hivewire swarm join ADDRESS` on {node} with another manager's. Only if "
+            "they are lost for good, run `hivewire swarm init --force-new-cluster`"
         ),
     ),
     "no-manager": (
@@ -154,7 +155,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "has no session with a manager, so it receives no changes and its view may be outdated",
         (
             "Run `hivewire doctor` on {node}, which tests the managers' control ports, and on a "
-            "manager"
+            "manager. If their addresses have changed, run `hivewire swarm join ADDRESS` on {node}"
         ),
     ),
     "node-down": (

@@ -76,6 +76,10 @@ def test_join_restores_the_quorum_after_all_addresses_have_changed(lab: Lab) -> 
     m1.docker("node promote w1 w2")
     wait_until("all are managers", lambda: m1.docker("node ls").count("Reachable") == 2, seconds=60)
     boot_elsewhere(lab.nodes)
+    wait_until(
+        "doctor names the remedy",
+        lambda: b"on w1 with another manager's" in others[0].api.call("GET", "/hivewire/doctor"),
+    )
     for node in others:
         node.api.call("POST", "/swarm/join", {"RemoteAddrs": [m1.address]})
     assert_moved(lab)
