@@ -36,7 +36,7 @@ USER_HEADER = "Hivewire-User"
 NODE_PATH = "/hivewire/nodes/{node}/{path:.+}"
 READ_ONLY = frozenset({*VISIBLE, NODE_PATH})
 """Paths that a read-only user may GET. For `NODE_PATH`, the other node applies the allowlist."""
-_CHECKED_BY_HANDLER = ("/swarm/init", "/networks/create")
+_CHECKED_BY_HANDLER = ("/swarm/init", "/swarm/join", "/networks/create")
 """The routes whose rule or refusal depends on the request's body."""
 
 

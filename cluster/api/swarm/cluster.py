@@ -22,7 +22,7 @@ from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.ignored_settings import ignored_cluster_warnings
 from cluster.api.docker_json.request_keys import SWARM_SPEC, SWARM_UNLOCK, canonical, warnings_field
 from cluster.api.http.errors import NodeRoleError
-from cluster.api.http.node_states import CREATE, RECOVER, require
+from cluster.api.http.node_states import CREATE, JOIN, RECOVER, require
 from cluster.api.http.request import (
     check_version,
     fresh_snapshot,
@@ -123,6 +123,7 @@ async def join(backend: StoreAndMembership, request: web.Request) -> web.Respons
     """
     body = await read_body_untrusted(request)
     parsed = read_join(body, is_member=backend.membership().node is not None)
+    await require(JOIN, backend)
     try:
         await backend.swarm_join(parsed)
     except FailedPreconditionError as error:

@@ -56,7 +56,11 @@ MEMBERSHIPS = {
     )
 }
 PLAIN, OVERRIDING = (make_mocked_request("GET", it) for it in ("/", "/?force=1&offline=1"))
-CHECKED_BY_HANDLER = [("POST", "/swarm/init"), ("POST", "/networks/create")]
+CHECKED_BY_HANDLER = [
+    ("POST", "/swarm/init"),
+    ("POST", "/swarm/join"),
+    ("POST", "/networks/create"),
+]
 
 
 def cell(state: str, rule: Rule) -> str:
@@ -122,6 +126,7 @@ async def test_server_applies_the_table_and_reports_the_state(
         (node_states.CLUSTER, "/networks/create", {"Name": "n", "Driver": "overlay"}, 403),
         (node_states.CREATE, "/swarm/init", {}, 503),
         (node_states.RECOVER, "/swarm/init", {"ForceNewCluster": True}, 503),
+        (node_states.JOIN, "/swarm/join", {"RemoteAddrs": ["a"], "JoinToken": "t"}, 503),
         (node_states.LEAVE, "/swarm/leave", None, 503),
         (node_states.PRUNE, "/images/prune", None, 503),
     ]
