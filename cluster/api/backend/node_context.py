@@ -84,7 +84,7 @@ class Membership:
     component has stopped while the rest of the node keeps running.
     """
     connection_error: str = ""
-    """Why a member has no current assignment or, if it is a manager, no Raft leader, or ""."""
+    """Why a started member has no current assignment or, as a manager, no Raft leader, or ""."""
     is_manager_stopped: bool = False
 
     @property

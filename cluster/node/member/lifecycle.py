@@ -173,7 +173,7 @@ class MembershipLifecycle:
             address=record.address,
             managers=tuple(ManagerPeer(node, address) for node, address in record.managers),
             error=member.error or member.manager_error or member.address_error,
-            connection_error=member.connection_error,
+            connection_error=member.connection_error if member.is_ready else "",
             is_manager_stopped=member.is_manager and member.manager is None,
         )
 

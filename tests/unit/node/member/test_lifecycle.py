@@ -140,6 +140,7 @@ async def test_state_follows_the_member(daemon: Daemon) -> None:
         vars(member).update(changes)
         assert daemon.state is expected
         cause = member.error or member.manager_error or member.connection_error
+        cause = "" if expected is LocalState.PENDING else cause  # every start lacks a leader
         assert membership_view(daemon.lifecycle.membership())["Error"] == cause
 
 
