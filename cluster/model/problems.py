@@ -15,7 +15,10 @@ from cluster.model.text import printable
 WARNING, ERROR = Severity.WARNING, Severity.ERROR
 _LOGS = "Read `hivewire service logs {service}` and `hivewire service ps --no-trunc {service}`"
 _BETWEEN = "in both directions between {node} and {subject}, and run `hivewire doctor` on both"
-_ACME = "Point {hostname} at the cluster in DNS and open port 443, or remove it from the service"
+_ACME = (
+    "Point {hostname} at the cluster in DNS and open port 443, or remove it from the service. "
+    "`hivewire service update {service}` retries at once"
+)
 
 KINDS: Mapping[str, tuple[Severity, str, str]] = {
     # The data plane and its sidecars.
