@@ -27,6 +27,7 @@ pytestmark = pytest.mark.timeout(240)
 def test_only_manager_is_restored_from_a_backup(tmp_path: Path, name: str, damage: str) -> None:
     with local_cluster(short_directory(), managers=1, workers=1) as layout:
         create_web(api_of(layout, "m1"), replicas=2, port=8080)
+        wait_until("a task answers", lambda: responding_task(layout, layout.node("m1")))
         backup, key = tmp_path / "hive.backup", tmp_path / "key"
         hivewire(layout, "m1", f"swarm backup {backup}")
         key.write_text(hivewire(layout, "m1", "swarm backup-key"))

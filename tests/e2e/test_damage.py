@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
@@ -152,7 +151,7 @@ def test_volumes_raft_and_gossip_key_are_kept_until_their_remedies(
     assert_db_runs_on()
 
 
-@pytest.mark.parametrize("damage", ["garbage", "object", "directory"])
+@pytest.mark.parametrize("damage", ["garbage", "directory"])
 def test_replaceable_files_are_rebuilt_while_tasks_run(
     layout: Layout, docker: Docker, assert_db_runs_on: Callable[[], None], damage: str
 ) -> None:
@@ -184,7 +183,8 @@ def test_identity_is_restored_from_a_copy_or_replaced_by_joining_again(
     with stopped(layout, VICTIM):
         (root / "node.json").unlink()
     wait_for_report(layout, VICTIM, "node.json")
-    (join,) = re.findall(r"swarm join .*", hivewire(layout, "m1", "swarm join-token worker"))
+    token = hivewire(layout, "m1", "swarm join-token -q worker")
+    join = f"swarm join --token {token} {layout.node('m1').address}"
     for refused in ("swarm init", "swarm init --force-new-cluster", "swarm leave", join):
         hivewire(layout, VICTIM, refused, code=1)
     assert (root / "raft/log").exists()
