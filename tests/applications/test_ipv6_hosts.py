@@ -264,6 +264,7 @@ def test_manager_follows_its_new_address(lab: Lab) -> None:
 
 def test_backup_is_restored_at_another_address(lab: Lab, tmp_path: Path) -> None:
     (tmp_path / "key").write_text(lab["m1"].hivewire(f"swarm backup {tmp_path}/backup"))
+    former = [it.id for name, it in lab["m1"].api.nodes().items() if name != "m1"]
     lab["m1"].power_off()
     for name in ("m2", "m3"):
         lab[name].hivewire("swarm leave --force")
@@ -278,4 +279,6 @@ def test_backup_is_restored_at_another_address(lab: Lab, tmp_path: Path) -> None
     assert lab["m3"].address in node.hivewire(
         "node inspect " + lab["m3"].hivewire("info --format {{.Swarm.NodeID}}")
     )
+    for node_id in former:  # a restored manager waits minutes for the nodes in its backup
+        node.hivewire(f"node update --availability drain {node_id}")
     assert_recovered(lab, without=["m1"])
