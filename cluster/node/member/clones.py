@@ -29,12 +29,13 @@ from cluster.model.errors import ConflictError
 from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.model.host_port import host_port
 from cluster.model.ids import NodeId
+from cluster.node.member.addresses import is_behind_nat
 from cluster.node.member.agent import tear_down
 from cluster.node.process.boot import boot_id
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.state_file import Host, MembershipRecord
 from dataplane.driver import DriverError
-from dataplane.kernel.host.uplink import device_macs
+from dataplane.kernel.host.uplink import default_device, device_macs, node_addresses
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +57,8 @@ def read_host(record: MembershipRecord) -> Host:
     macs = device_macs()
     if record.host and record.host.mac and record.host.mac in macs.values():
         return Host(record.address, record.host.mac, uuid)  # the address may be on another device
-    return Host(record.address, macs.get(record.device, ""), uuid)
+    device = default_device() if record.is_behind_nat else record.device
+    return Host(record.address, macs.get(device, ""), uuid)
 
 
 def host_id(host: Host, run_root: Path) -> bytes:
@@ -64,20 +66,24 @@ def host_id(host: Host, run_root: Path) -> bytes:
     return sha256(f"{boot_id(run_root)} {host.address} {host.mac} {host.uuid}".encode()).digest()
 
 
-def may_start(known: Host, found: Host, *, has_manager: bool) -> bool:
+def may_start(known: Host, found: Host, *, has_manager: bool, has_address: bool = True) -> bool:
     """Return whether a host may start if no other one has responded to its challenge (pure).
 
     One changed attribute is an ordinary event. Two mean another machine, whose original may just be
-    rebooting.
+    rebooting. A cloud's stop and start can change the UUID, so a new one needs a manager only if no
+    MAC address vouches for the host.
 
     Args:
         known: The host that the managers last accepted.
         found: This host.
         has_manager: Whether any manager has carried out the challenge.
+        has_address: False while the host lacks its IP address, which DHCP may be about to change.
     """
     pairs = ((known.address, found.address), (known.mac, found.mac), (known.uuid, found.uuid))
     address, mac, uuid = (bool(old and new) and old != new for old, new in pairs)
-    return not known.is_copy and address + mac + uuid <= 1 and (has_manager or not uuid)
+    if known.is_copy or (address or not has_address) + mac + uuid > 1:
+        return False
+    return has_manager or not uuid or bool(known.mac and found.mac)
 
 
 class CloneGuard:
@@ -125,7 +131,9 @@ class CloneGuard:
                     known = replace(known, is_copy=True)
                     self._refused = record.node
                     store(known)
-                if may_start(known, found, has_manager=bool(replies)):
+                if may_start(
+                    known, found, has_manager=bool(replies), has_address=_has_address(record)
+                ):
                     return
                 kind = FaultKind.HOST_IS_COPY if known.is_copy else FaultKind.HOST_CHANGED
                 self._board.set(_SOURCE, [Fault(kind, original or known.address)])
@@ -174,6 +182,10 @@ class CloneGuard:
         finally:
             self._board.set(_SOURCE, [])
         self._refused = record.node
+
+
+def _has_address(record: MembershipRecord) -> bool:
+    return record.is_behind_nat or not is_behind_nat(record.address, node_addresses())
 
 
 async def _find_original(

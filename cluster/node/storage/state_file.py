@@ -26,7 +26,10 @@ class Host:
     address: str
     """Advertised IP address."""
     mac: str = ""
-    """MAC address of the interface that has, or once had, the advertised address."""
+    """MAC address of the interface that has, or once had, the advertised address.
+
+    Behind NAT, it is that of the interface with the default route.
+    """
     uuid: str = ""
     """The DMI product UUID."""
     is_copy: bool = False

@@ -162,6 +162,18 @@ def device_macs() -> dict[str, str]:
     return {link.name: link.mac for link in _read()[0]}
 
 
+def default_device() -> str:
+    """Return the name of an interface of the host with an IPv4 default route, or "".
+
+    Raises:
+        OSError: If the netlink query fails.
+    """
+    with Channel() as channel:
+        routes = dumps.read_routes(channel.dump(rt.list_routes()))
+    indexes = {it.index for it in routes if it.via and not it.destination.prefixlen}
+    return next((it.name for it in _read()[0] if it.index in indexes and not _is_own(it.name)), "")
+
+
 def _is_own(name: str) -> bool:
     return name in _OWN_DEVICES or name.startswith(HOST_DEVICE_PREFIX)
 

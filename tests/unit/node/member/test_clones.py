@@ -39,7 +39,8 @@ RECORD = MembershipRecord(
         (READDRESSED, True, True),
         (replace(KNOWN, mac=OTHER.mac), True, True),
         (replace(READDRESSED, mac="", uuid=""), True, True),
-        (replace(KNOWN, uuid=OTHER.uuid), True, False),
+        (replace(KNOWN, uuid=OTHER.uuid), True, True),  # a cloud's stop and start
+        (replace(KNOWN, mac="", uuid=OTHER.uuid), True, False),
         (replace(OTHER, uuid=KNOWN.uuid), False, False),
         (replace(OTHER, uuid=""), False, False),
         (replace(OTHER, mac=KNOWN.mac), False, False),
@@ -70,6 +71,14 @@ def test_mac_address_changes_only_if_no_interface_has_the_known_one(
         assert clones.read_host(RECORD).mac == expected
 
 
+def test_host_behind_nat_has_the_mac_address_of_its_default_route() -> None:
+    with (
+        patch.object(clones, "device_macs", Mock(return_value={"eth1": OTHER.mac})),
+        patch.object(clones, "default_device", Mock(return_value="eth1")),
+    ):
+        assert clones.read_host(replace(RECORD, device="")).mac == OTHER.mac
+
+
 class Daemon:
     """A guard, the membership that it updates, and the managers' replies by address."""
 
@@ -80,11 +89,15 @@ class Daemon:
         self.replies: dict[str, str] = {}
         self.challenges = 0
         self.tear_down = AsyncMock()
+        self.addresses: dict[str, tuple[str, ...]] = {"eth0": (record.address,)}
 
     @asynccontextmanager
     async def starting_on(self, host: Host) -> AsyncGenerator[asyncio.Task[None]]:
         peers = Mock(challenge=self._challenge)
-        with patch.object(clones, "tear_down", self.tear_down):
+        with (
+            patch.object(clones, "tear_down", self.tear_down),
+            patch.object(clones, "node_addresses", lambda: self.addresses),
+        ):
             async with asyncio.TaskGroup() as group:
                 admission = group.create_task(
                     self.guard.admit(self.record, host, peers, store=self._store, on_hold=Mock())
@@ -125,6 +138,19 @@ async def test_host_with_a_new_address_starts_after_one_challenge(
         assert admission.done()
         assert (daemon.challenges, daemon.board.current()) == (1, ())
         daemon.tear_down.assert_not_awaited()
+
+
+@virtual
+async def test_host_with_a_new_mac_address_waits_for_its_ip_address(tmp_path: Path) -> None:
+    daemon = Daemon(tmp_path, replace(RECORD, address=KNOWN.address))
+    daemon.addresses = {}  # DHCP may yet reveal it as a copy
+    async with daemon.starting_on(replace(KNOWN, mac=OTHER.mac)) as admission:
+        await asyncio.sleep(600)
+        assert not admission.done()
+        daemon.addresses = {"eth0": (KNOWN.address,)}
+        await asyncio.sleep(ASK_INTERVAL_S)
+        assert admission.done()
+        assert daemon.board.current() == ()
 
 
 @virtual
