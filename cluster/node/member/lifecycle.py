@@ -203,7 +203,7 @@ class MembershipLifecycle:
         """Join an existing cluster, or find its managers again, and wait until this node is ready.
 
         Raises:
-            FailedPreconditionError: If the node is in another cluster.
+            FailedPreconditionError: If the node is in another cluster, or may be a clone.
             UnavailableError: If the node is not ready in time. The join continues in the
                 background.
             ClusterError: See `Enrollment.join_cluster`.
@@ -218,6 +218,8 @@ class MembershipLifecycle:
                     partial(state_file.save, self._config.data_root, record)
                 )
         await self._wait_until_ready(JOIN_TIMEOUT_S)
+        if (current := self.membership()).state is LocalState.HELD:
+            raise FailedPreconditionError(current.error)
 
     async def restore(self, request: RestoreRequest) -> NodeId:
         """Restore a manager from a backup, wait until it is ready, and return its node ID.

@@ -245,3 +245,20 @@ async def test_join_on_a_member_accepts_only_a_manager_of_its_cluster(
     managers = (*before.managers, (moved.node, moved.address))
     expected = replace(before, managers=managers, names=(moved.address,))
     assert state_file.load(daemon.root) == daemon.members[-1].record == expected
+
+
+async def test_join_on_a_held_host_fails(
+    daemon: Daemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def hold(member: FakeMember) -> None:
+        member.agent, member.error = None, "this host may be a clone"
+        member.started.set()
+
+    world = World(tmp_path / "world", now)
+    world.cluster = replace(world.cluster, data_path_port=free_port())
+    async with running(Manager(world)) as manager:
+        request = JoinRequest((manager.address,), world.cluster.join_tokens.worker)
+        await daemon.lifecycle.join(request)
+        monkeypatch.setattr(FakeMember, "run", hold)
+        with pytest.raises(FailedPreconditionError, match="may be a clone"):
+            await daemon.lifecycle.join(request)
