@@ -2,7 +2,8 @@
 
 A manager that cannot write to its disk must stop voting so that another can lead. It is restarted
 from the state on disk once writes succeed again. A manager that was removed from Raft restarts with
-an empty state. One with damaged files stays stopped, so that it neither votes nor changes them.
+an empty state. One with damaged files stays stopped, so that it neither votes nor changes them. A
+file that was missing or unreadable is tried again, because a disk's read errors may pass.
 
 Invariant: at most one manager runs at a time, and its writes have finished before the next one
 reads the disk.
@@ -35,6 +36,7 @@ FREE_BYTES_MIN = 1024 * 1024
 disruptive elections.
 """
 _PROBE_FILE = "room"
+_SOURCE = "raft files"
 
 
 class ManagerSupervisor:
@@ -65,10 +67,17 @@ class ManagerSupervisor:
 
     async def run(self) -> None:
         """Run the manager, restarting it when necessary, until canceled."""
+        try:
+            await self._keep_running()
+        finally:
+            self._board.set(_SOURCE, [])
+
+    async def _keep_running(self) -> None:
         while True:
-            can_begin, damaged = False, ""
+            can_begin, is_corrupt = False, False
             try:
                 self.manager = self._new_manager()
+                self._board.set(_SOURCE, [])
                 self.started.set()
                 await self._run(self.manager)
             except* VoterRemovedError as removal:
@@ -79,13 +88,15 @@ class ManagerSupervisor:
                 delete_manager_state(self._data_root)
                 can_begin = True
             except* (StorageError, OSError) as failures:
-                damaged = self._damaged_file(causes(failures)[0])
-                self._record_failure(causes(failures), is_damaged=bool(damaged))
+                first = causes(failures)[0]
+                damaged = self._damaged_file(first)
+                is_corrupt = bool(damaged) and isinstance(first, StorageError)
+                self._record_failure(causes(failures), damaged)
             finally:
                 self.manager = None
             self.started.set()
-            if damaged:
-                await self._report_until_canceled(damaged)
+            if is_corrupt:
+                await asyncio.Event().wait()
             while not can_begin:
                 await asyncio.sleep(RETRY_S)
                 can_begin = await asyncio.to_thread(has_free_space, self._data_root)
@@ -111,18 +122,12 @@ class ManagerSupervisor:
             case _:
                 return ""
 
-    async def _report_until_canceled(self, name: str) -> None:
-        self._board.set("raft files", [Fault(FaultKind.RAFT_DAMAGED, name)])
-        try:
-            await asyncio.Event().wait()
-        finally:
-            self._board.set("raft files", [])
-
-    def _record_failure(self, failures: list[BaseException], *, is_damaged: bool) -> None:
+    def _record_failure(self, failures: list[BaseException], damaged: str) -> None:
+        self._board.set(_SOURCE, [Fault(FaultKind.RAFT_DAMAGED, damaged)] if damaged else [])
         outlook = "the manager restarts automatically when the disk is writable again"
         error = (
             f"the manager on this node has stopped: {'; '.join(map(str, failures))}; tasks "
-            f"keep running, and {'`hivewire doctor` shows the remedy' if is_damaged else outlook}"
+            f"keep running, and {'`hivewire doctor` shows the remedy' if damaged else outlook}"
         )
         if error != self.error:
             logger.error("manager failed: error=%s", error)

@@ -191,8 +191,8 @@ class ClusterMember:
                 if self._config.backups is not None:
                     group.create_task(keep_backups(self._config.backups, self.backup, self._clock))
             else:
-                self._keystore.lock_with(b"")  # a demoted manager may still have autolock on
                 delete_manager_state(self._config.data_root)
+                self._keystore.lock_with(b"")  # a demoted manager may still have autolock on
             group.create_task(self._restart_when_refused(self.agent))
             group.create_task(self.agent.run())
             group.create_task(self._stop_when_removed(self.agent))

@@ -99,7 +99,7 @@ class KeyStore:
         """Protect all secrets with the raw `unlock_key`, or decrypt them if it is empty.
 
         Raises:
-            OSError: If a write fails. The secrets remain readable.
+            OSError: If a read or write fails. The secrets remain readable.
         """
         if unlock_key == self._unlock_key:
             return
@@ -109,6 +109,9 @@ class KeyStore:
             write_private(lock, encrypt_file(FileKind.SECRET, unlock_key, key))
             self._reencrypt(key)
         else:
+            if self.has(DATA_KEY):
+                with reading(self.root / DATA_KEY):
+                    pass  # an unreadable key stays encrypted, and would be lost with the lock file
             self._reencrypt(b"")
             self.delete(LOCK_FILE)
         self._unlock_key = unlock_key

@@ -6,11 +6,12 @@ import asyncio
 import errno
 import ssl
 from collections.abc import AsyncGenerator, Coroutine, Iterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import NoReturn, cast
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -33,6 +34,7 @@ from cluster.store.replica import Replica
 from tests.state_files import DAMAGES, IDENTITY, RAFT, fingerprint, put_back
 from tests.unit.node.founded import MADE
 from tests.unit.node.storage.test_backup import RECORD
+from tests.unit.polling import wait_until
 
 UNLOCK_KEY = b"u" * 32
 
@@ -158,6 +160,40 @@ async def test_manager_with_damaged_raft_file_names_it_and_stays_stopped(
             assert board.current() == (Fault(FaultKind.RAFT_DAMAGED, name),), damage
             assert "doctor" in supervisor.error
         assert not board.current()
+
+
+async def test_manager_starts_once_its_file_is_readable_again(
+    keystore: KeyStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def new_manager() -> Mock:
+        bootstrap.data_key(keystore)
+        return Mock(run=asyncio.Event().wait, ready=AsyncMock())
+
+    monkeypatch.setattr("cluster.node.manager.supervisor.RETRY_S", 0.01)
+    open_raft(keystore, Bootstrap())
+    board = FaultBoard()
+    supervisor = ManagerSupervisor(new_manager, keystore.root, board)
+    failure = OSError(errno.EIO, "Input/output error")
+    async with AsyncExitStack() as stack:
+        with patch.object(Path, "read_bytes", Mock(side_effect=failure)):
+            await stack.enter_async_context(running(supervisor.run()))
+            await asyncio.sleep(0.05)
+            assert board.current() == (Fault(FaultKind.RAFT_DAMAGED, DATA_KEY),)
+        await wait_until(supervisor.ready.is_set)
+        assert (board.current(), supervisor.error) == ((), "")
+
+
+def test_lock_file_stays_while_an_encrypted_raft_key_is_unreadable(keystore: KeyStore) -> None:
+    key, path = bootstrap.data_key(keystore), keystore.root / DATA_KEY
+    keystore.lock_with(UNLOCK_KEY)
+    content = path.read_bytes()
+    DAMAGES["directory"](path)
+    with pytest.raises(DamagedFileError, match=DATA_KEY):
+        keystore.lock_with(b"")
+    put_back(path, content)
+    restarted = KeyStore(keystore.root)
+    restarted.open(format_unlock_key(UNLOCK_KEY))
+    assert restarted.read(DATA_KEY) == key
 
 
 async def test_other_raft_key_is_named_instead_of_the_log(keystore: KeyStore) -> None:
