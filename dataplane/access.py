@@ -15,6 +15,8 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_add
 IpNetwork = IPv4Network | IPv6Network
 IPV4, IPV6 = 4, 6
 """The IP version numbers, as in `ipaddress.IPv4Address.version`."""
+LOCALHOST: tuple[IPv4Address | IPv6Address, ...] = (IPv4Address("127.0.0.1"), IPv6Address("::1"))
+"""Clients of `localhost` try both addresses, so a host program that has one keeps the other too."""
 _CACHED_LISTS_MAX = 1024
 
 
@@ -53,9 +55,12 @@ class Access:
     def conflicts(self, bound: IPv4Address | IPv6Address, *, is_rootless: bool) -> bool:
         """Return whether a socket that is bound to `bound` costs the port any of its clients.
 
-        One on an IPv4 loopback address does not, unless the port was published for loopback. The
-        proxy, which serves IPv6 and rootless nodes, cannot bind the other addresses beside it.
+        One on an IPv4 loopback address does not, unless the port was published for loopback or
+        loses `::1` with it (see `LOCALHOST`). The proxy, which serves IPv6 and rootless nodes,
+        cannot bind the other addresses beside a socket.
         """
+        if bound in LOCALHOST and all(map(self.overlaps, LOCALHOST)):
+            return True
         is_aside = bound.is_loopback and bound.version == IPV4 and not is_rootless
         is_wanted = any(network.is_loopback for network in networks(self.addresses))
         return self.overlaps(bound) and (is_wanted or not is_aside)

@@ -59,7 +59,7 @@ from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.task import Attachment, Task, can_use_ipv6
 from cluster.runtime.capabilities import NET_ADMIN, granted_capabilities, needs_user_namespace
-from dataplane.access import IPV4, IPV6
+from dataplane.access import IPV4, IPV6, LOCALHOST
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.driver import Listener, PeerPath
 from dataplane.memo import Memo, subset
@@ -308,7 +308,7 @@ def _shared_with_host(
     held = defaultdict[Port, set[Address]](set)
     for it in taken:
         if (key := (it.protocol, it.port)) in ports and ports[key].access.overlaps(it.bound):
-            held[key].add(it.bound)
+            held[key].update(LOCALHOST if it.bound in LOCALHOST else (it.bound,))
     shared, yielded = dict(ports), set[Port]()
     for key, bound in held.items():
         if is_rootless or len(bound) > RESERVED_MAX or any(it.is_unspecified for it in bound):

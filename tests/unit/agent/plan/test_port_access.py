@@ -100,6 +100,8 @@ def test_largest_restriction_fits_a_record_with_the_longest_names() -> None:
         (OPEN, "127.0.0.53", False),
         (OPEN, "::ffff:127.0.0.53", False),
         (OPEN, "::1", True),
+        (OPEN, "127.0.0.1", True),
+        (Access(addresses=("0.0.0.0/0",)), "127.0.0.1", False),
         (OPEN, "10.0.0.5", True),
         (Access(addresses=("0.0.0.0/0",)), "127.0.0.53", False),
         (Access(addresses=("127.0.0.1/32",)), "127.0.0.1", True),
@@ -129,7 +131,9 @@ def test_port_is_served_beside_the_addresses_of_host_programs() -> None:
     made = beside("127.0.0.54", "::ffff:127.0.0.53")
     assert [it.reserved for it in made.plan.ports] == [("127.0.0.53", "127.0.0.54")]
     assert [it.is_listening for it in made.https_routes.ports] == [True]
-    assert [it.is_listening for it in beside("::1").https_routes.ports] == [False]
+    for made in (beside("127.0.0.1"), beside("::1")):  # clients of `localhost` try both
+        assert [it.reserved for it in made.plan.ports] == [("127.0.0.1", "::1")]
+        assert [it.is_listening for it in made.https_routes.ports] == [False]
     many = (f"127.0.1.{it}" for it in range(RESERVED_MAX + 1))
     for made in (beside("127.0.0.1", "::"), beside("127.0.0.1", is_rootless=True), beside(*many)):
         assert not made.plan.ports
