@@ -56,6 +56,9 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
     if task.container is None:  # only services have templates
         spec = _filled(spec, values_of(task, node.hostname, node.architecture))
     dns = spec.options.dns
+    dns_options = _dns_options(dns.options)
+    # With any other `ndots`, a host on the LAN could shadow the service that has its name.
+    search = dns.search or (node.search if "ndots:0" in dns_options else ())
     is_on_host = spec.options.network is NodeNetwork.HOST
     name = spec.hostname or (node.hostname if is_on_host else "") or hostname(task)
     addresses = [attachment.address for attachment in task.attachments] or [_OWN_ADDRESS]
@@ -81,8 +84,8 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         is_image_local=spec.is_image_local,
         init_hosts=(*((address, name) for address in addresses), *hosts),
         dns_servers=(dns.servers or node.resolvers) if is_on_host else (CLUSTER_DNS,),
-        dns_search=tuple(domain for domain in dns.search or node.search if domain != "."),
-        dns_options=_dns_options(dns.options),
+        dns_search=tuple(domain for domain in search if domain != "."),
+        dns_options=dns_options,
         memory_bytes_max=spec.limits.memory_bytes,
         nano_cpus_max=spec.limits.nano_cpus,
         pids_max=spec.limits.pids,

@@ -41,6 +41,13 @@ def test_search_domains_are_the_hosts_unless_the_service_has_its_own() -> None:
         assert (made.dns_search, made.dns_options) == (expected, ("ndots:0",))
 
 
+def test_hosts_search_domains_are_never_tried_before_a_service_name() -> None:
+    node = replace(NODE, search=("corp.test",))
+    for option, expected in (("ndots:0", ("corp.test",)), ("ndots:1", ())):
+        options = ContainerOptions(dns=DnsOptions(options=(option,)))
+        assert build_run_spec(task(options=options), node).dns_search == expected
+
+
 def test_task_on_the_host_network_uses_its_hostname_and_resolvers() -> None:
     options = ContainerOptions(network=NodeNetwork.HOST)
     made = build_run_spec(task(networks=(), options=options), NODE)
