@@ -67,6 +67,11 @@ def test_ports_that_input_rules_deny_are_found(script: str, expected: set[object
     assert denied(script) == expected
 
 
+def test_rules_are_copied_although_a_comment_is_not_utf8() -> None:
+    rule = "-A INPUT -p tcp --dport 80 -m comment --comment \"$(printf 'B\\374ro')\" -j DROP"
+    assert denied(f"iptables-nft {rule}") == {(4, "tcp", 80)}
+
+
 def test_rules_that_cannot_be_copied_give_no_result() -> None:
     with pytest.raises(OSError, match=r"nft: .*eth2"):
         denied(ZONES.replace("eth1", "eth2"))

@@ -89,7 +89,12 @@ def _read_rules() -> list[tuple[Sequence[str], str]]:
 def _run(command: Sequence[str], text: str = "") -> str:
     """Return a command's output. Only one that gets `text` must succeed."""
     done = subprocess.run(
-        command, input=text, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
+        command,
+        input=text,
+        capture_output=True,
+        errors="surrogateescape",  # a rule's comment may contain any bytes
+        timeout=COMMAND_TIMEOUT_S,
+        check=False,
     )
     if text and done.returncode:
         raise OSError(f"{command[0]}: {shortened(done.stderr)}")
