@@ -97,6 +97,11 @@ class Mount(Struct, frozen=True, omit_defaults=True):
     """Whether programs and libraries can be run from a tmpfs."""
 
 
+def command_line(entry_point: tuple[str, ...], command: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the entry point followed by the command, without any defaults from an image."""
+    return command if entry_point == NO_ENTRY_POINT else (*entry_point, *command)
+
+
 def parse_tmpfs(target: str, text: str) -> tuple[dict[str, object], list[str]]:
     """Parse the options of `docker run --tmpfs` and of Compose's `tmpfs`, such as `size=1m,exec`.
 

@@ -22,6 +22,7 @@ from cluster.model.container import (
     ContainerOptions,
     FileReference,
     Ulimit,
+    command_line,
     is_container_image,
 )
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
@@ -110,7 +111,8 @@ def read_image(reference: str) -> str:
 
 def _arguments(container: Fields, image: str) -> tuple[str, ...]:
     arguments = container.texts("Args")
-    if not is_container_image(image) and not any((*container.texts("Command"), *arguments)[:1]):
+    program = command_line(container.texts("Command"), arguments)[:1]
+    if not is_container_image(image) and not any(program):
         raise InvalidArgumentError(
             f"a command is required: image {image!r} runs programs from the host and has no "
             "default command"

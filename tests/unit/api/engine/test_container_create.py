@@ -247,6 +247,12 @@ def test_empty_entry_point_removes_that_of_the_image(
     assert " ".join(oci.arguments(run_spec, image)) == expected
 
 
+@pytest.mark.parametrize("entry_point", [[], [""]])
+def test_empty_entry_point_leaves_the_command_of_a_host_program(entry_point: list[str]) -> None:
+    spec = read_run({"Image": "host", "Entrypoint": entry_point, "Cmd": ["sh"]})
+    assert RunSpec("t", "t", spec.image, spec.command, spec.entry_point).arguments == ("sh",)
+
+
 def test_tmpfs_options_are_applied_in_order() -> None:
     requested = {"/a": "rw,noexec,nosuid,exec,size=64k,mode=755", "/b": "exec,noexec,ro"}
     first, second = read_run(body({"Tmpfs": requested})).mounts
