@@ -19,7 +19,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from dataplane.sidecar.replies import DECODE_ERRORS
 
-_REVISION_BITS = 128
+_REVISION_BYTES = 16
 
 
 class _Reply(Protocol):
@@ -57,7 +57,7 @@ class Sender(Generic[_T]):
 
     def set(self, value: _T) -> None:
         """Make `value` the configuration that `send` delivers, and forget the previous one."""
-        revision = hex(self._rng.getrandbits(_REVISION_BITS))
+        revision = self._rng.randbytes(_REVISION_BYTES).hex()
         changes = json.dumps(self._encode(self._value, value))
         self._update, self._value = Update(self._update.revision, revision, changes), value
 
