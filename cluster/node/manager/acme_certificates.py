@@ -52,6 +52,11 @@ ORDER_S_MAX = 3600.0
 """Time after which an ACME certificate order that is still incomplete is abandoned."""
 LOOKUP_INTERVAL_S = 10.0
 """Pause between DNS lookups of the hostnames whose last attempt failed."""
+TOLERATED_LOOKUP_FAILURES = 3
+"""A hostname that resolved is still taken to resolve after this many lookups fail in a row.
+
+Each recovery of an unreliable resolver would otherwise look like a new record, and end the backoff.
+"""
 _REQUEST_ERRORS = (aiohttp.ClientError, OSError, TimeoutError, ValueError, LookupError)
 """Errors raised when the ACME server is unreachable or its response violates RFC 8555."""
 Probe = Callable[[str, Challenge], Awaitable[bool]]
@@ -81,6 +86,8 @@ class AcmeCertificates:
         self._replica, self._proposer, self._clock = replica, proposer, clock
         self._probe, self._has_record = probe or self._answers, has_record
         self._client: AcmeClient | None = None
+        self._tolerated: dict[str, int] = {}
+        """The remainder of `TOLERATED_LOOKUP_FAILURES`, by hostname."""
 
     async def run(self) -> None:
         """Order, renew and delete certificates until canceled."""
@@ -133,6 +140,12 @@ class AcmeCertificates:
         answers = await asyncio.gather(*(self._has_record(it.name) for it in certificates))
         names = set[str]()
         for certificate, has_record in zip(certificates, answers, strict=True):
+            left = self._tolerated.pop(certificate.name, 0)
+            if has_record:
+                self._tolerated[certificate.name] = TOLERATED_LOOKUP_FAILURES
+            elif has_record is None and left:
+                self._tolerated[certificate.name] = left - 1
+                continue
             changed = control.looked_up(certificate, self._clock(), has_record=has_record)
             if changed is not certificate:
                 await self._store(changed)

@@ -80,6 +80,25 @@ async def test_order_failure_is_stored_and_logged(
     assert "failed to obtain certificate, retrying: name=a.org retry_s=10" in caplog.text
 
 
+@pytest.mark.parametrize(("outage", "is_retried"), [(1, False), (3, False), (4, True)])
+async def test_unreliable_resolver_does_not_end_the_backoff(
+    monkeypatch: pytest.MonkeyPatch, outage: int, is_retried: bool
+) -> None:
+    monkeypatch.setattr("cluster.node.manager.acme_certificates.LOOKUP_INTERVAL_S", 0.001)
+    replica, proposer = await unreachable_acme_server()
+    answers: list[bool | None] = [True, *[None] * outage, True, True]
+
+    async def has_record(_: str) -> bool | None:
+        return answers.pop(0) if answers else True
+
+    loop = AcmeCertificates(replica, proposer, lambda: 5.0, has_record=has_record)
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(loop.run())
+        await wait_until(lambda: not answers)
+        running.cancel()
+    assert replica.snapshot().certificates["a.org"].failures == (0 if is_retried else 1)
+
+
 async def test_order_waits_for_the_dns_record_without_raft_writes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
