@@ -1,7 +1,7 @@
 """Finds the running replicas that do not listen, so that load balancers pass them over.
 
 Only a service's target ports are watched. Without any, a replica must keep some port open once it
-has had one. Sockets on loopback do not count, because no client reaches them.
+has had one for two rounds. Sockets on loopback do not count, because no client reaches them.
 
 A round looks up only the sockets that were found before. It lists all sockets of a task if one is
 missing, while a new task has none, and once a minute.
@@ -100,7 +100,8 @@ class ListenerWatch:
         for key, watch in self._watches.items():
             watch.rounds += 1
             may_open = watch.rounds <= _FIRST_ROUNDS and not watch.sockets
-            if watch.misses or may_open or not watch.rounds % _LIST_EVERY:
+            is_unconfirmed = watch.sockets and not tasks[key].history.opened
+            if watch.misses or may_open or is_unconfirmed or not watch.rounds % _LIST_EVERY:
                 expected[key] = ()
             elif watch.sockets:
                 expected[key] = watch.sockets
@@ -115,7 +116,9 @@ class ListenerWatch:
         key, status, history = local.task.id, local.status, local.history
         declared = self._tasks.declared_ports(key)
         sockets = watched_sockets(found, declared)
-        if declared or not history.opened:
+        # A client may briefly have a socket that looks like a server's, as for active FTP or DNS.
+        is_lasting = any(it in watch.sockets for it in sockets.values())
+        if declared or (is_lasting and not history.opened):
             opened = tuple(sorted({*history.opened, *sockets}))
             local.history = structs.replace(history, opened=opened)
         closed = closed_ports(local, declared, sockets.keys())

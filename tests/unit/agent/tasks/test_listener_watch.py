@@ -108,6 +108,19 @@ async def test_only_declared_ports_or_else_any_port_are_watched(
         assert phase_of(bench) is (Phase.NOT_LISTENING if closed else Phase.SERVING)
 
 
+@virtual
+async def test_brief_socket_does_not_make_a_client_a_server(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    bench.driver.listening = NONE
+    async with running(bench, publishing()):
+        for port in range(2000, 2030):
+            bench.driver.listening = {("udp", port)}
+            await asyncio.sleep(2.9)
+        bench.driver.listening = NONE
+        await asyncio.sleep(10)
+        assert phase_of(bench) is Phase.SERVING
+
+
 def test_socket_on_loopback_does_not_count() -> None:
     found = [Listener(*HTTP, ip_address(it)) for it in ("127.0.0.11", "::1")]
     assert not watched_sockets(found, {HTTP})
