@@ -20,6 +20,8 @@ UNKNOWN_STATUS = 0
 """Counted for a response whose status code is invalid or cannot be located."""
 CLIENT_CLOSED = 499
 """nginx's status code for a request whose client left before the response."""
+CLIENT_GAVE_UP, GAVE_UP_S_MIN = 460, 2.5
+"""Counted instead if the replica had the complete request for this long (a code of AWS's ALB)."""
 _BOUNDS_MS = tuple(map(float, LATENCY_BOUNDS_MS))
 """Comparing a float with an integer is slow."""
 _BUCKETS = len(LATENCY_BOUNDS_MS) + 1

@@ -43,6 +43,7 @@ class FaultKind(StrEnum):
 
     # HTTP and certificates.
     SERVER_ERRORS = "server-errors"
+    NO_RESPONSES = "no-responses"
     TLS_SECRET_EXPIRED = "tls-secret-expired"  # noqa: S105
 
     # State files.

@@ -74,6 +74,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
             "`hivewire service ps {subject}` and the label hivewire.https.port"
         ),
     ),
+    FaultKind.NO_RESPONSES: (
+        WARNING,
+        "gets no HTTP response from service {subject}, whose clients give up waiting",
+        "Read `hivewire service logs {subject}`, and add a health check that restarts a hung task",
+    ),
     FaultKind.TLS_SECRET_EXPIRED: (
         ERROR,
         "serves an expired certificate for service {subject}",

@@ -19,7 +19,7 @@ from math import inf
 from time import monotonic
 
 from dataplane.access import Access
-from dataplane.http_traffic import CLIENT_CLOSED
+from dataplane.http_traffic import CLIENT_CLOSED, CLIENT_GAVE_UP, GAVE_UP_S_MIN, UNKNOWN_STATUS
 from dataplane.ingress.http1 import BAD_GATEWAY, RequestRewriter
 from dataplane.ingress.http2 import TrailerGuard
 from dataplane.ingress.messages import Failure
@@ -177,14 +177,32 @@ class Connection:
         self.target.traffic.record(status, (now - (self.asked_at or now)) * 1e3)
         self.asked_at = 0.0
 
-    def count_unanswered(self, now: float, *, has_replica_closed: bool) -> None:
-        """Count a client's request, if it has one, because its connection ends without a response.
+    def has_waited(self, now: float) -> bool:
+        """Return whether a client has been kept waiting for a response that is due."""
+        return self._is_response_due and now - self.active_at >= GAVE_UP_S_MIN
 
-        A replica may close because the client has left or stalled, which is not a server error.
+    def count_unanswered(self, now: float, *, has_replica_closed: bool) -> None:
+        """Count a client's request, if it has one, because it will not get a response."""
+        if not self.asked_at or self.rewriter is None:
+            return
+        if not has_replica_closed:
+            status = CLIENT_GAVE_UP if self.has_waited(now) else CLIENT_CLOSED
+        elif self.is_ended or self.rewriter.is_in_body:
+            status = CLIENT_CLOSED
+        else:
+            status = BAD_GATEWAY if self._is_response_due else UNKNOWN_STATUS
+        self.count_response(status, now)
+
+    @property
+    def _is_response_due(self) -> bool:
+        """Whether only the replica can be to blame for a missing response.
+
+        That holds for a connection's first request, once it is complete. A later one may race with
+        the replica's closing of an idle connection, or wait behind a download.
         """
-        if self.asked_at and self.rewriter is not None:
-            is_failure = has_replica_closed and not (self.is_ended or self.rewriter.is_in_body)
-            self.count_response(BAD_GATEWAY if is_failure else CLIENT_CLOSED, now)
+        if not self.asked_at or self.rewriter is None:
+            return False
+        return self.rewriter.requests == 1 and not (self.is_ended or self.rewriter.is_in_body)
 
 
 class Connections:

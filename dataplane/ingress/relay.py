@@ -175,6 +175,8 @@ class Relay:
     def _end(self, connection: Connection, peer: Connection) -> None:
         """Propagate the end of a connection's input to its peer."""
         connection.is_ending = False
+        if connection.has_waited(self._connections.now):  # a replica that hangs never closes
+            connection.count_unanswered(self._connections.now, has_replica_closed=False)
         if peer.has_tls:
             peer.count_unanswered(self._connections.now, has_replica_closed=True)
             self._finish(peer)

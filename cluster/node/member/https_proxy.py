@@ -2,7 +2,8 @@
 
 If the proxy cannot pass a request to any task of the service, it responds with 503. Only the client
 sees that response, so this module also logs a warning with the hostname for the operator. A
-sustained rate of 5xx responses, from the tasks or from either proxy, is a fault.
+sustained rate of 5xx responses, from the tasks or from either proxy, is a fault. So is a
+service that answers no request while its clients give up.
 """
 
 from __future__ import annotations
@@ -11,9 +12,11 @@ import asyncio
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Set as AbstractSet
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from typing import Annotated
 
@@ -27,7 +30,7 @@ from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.model.https import LABEL
 from cluster.model.ids import NodeId
 from dataplane.haproxy.controller import HaproxyController, HaproxyStats
-from dataplane.http_traffic import ServiceTraffic, TrafficCounter
+from dataplane.http_traffic import CLIENT_CLOSED, CLIENT_GAVE_UP, ServiceTraffic, TrafficCounter
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import (
@@ -57,7 +60,11 @@ ERRORS_SPAN_S_MIN, ERRORS_MIN, ERRORS_SHARE_MIN = 8.0, 3, 0.05
 """Within the window, a service's server errors must last this long, and reach this number and this
 share of its responses.
 """
-_SERVER_ERRORS = range(500, 600)
+_SERVER_ERRORS = frozenset(range(500, 600)) - {501, 505}
+"""Any client can cause these two, with an unknown method or HTTP version."""
+_UNANSWERED = frozenset({CLIENT_CLOSED, CLIENT_GAVE_UP})
+_Polls = list[tuple[float, Counter[int]]]
+"""The time of each poll, and a service's new responses by status code. The latest is first."""
 WARNING_INTERVAL_S = 600.0
 """Minimum interval between warnings about failed HTTPS requests with the same hostname and cause.
 """
@@ -87,41 +94,43 @@ class ProxyStats:
 
 
 class ServerErrors:
-    """Finds the services with a sustained rate of 5xx responses on this node (pure)."""
+    """Finds the services that keep failing or not answering requests on this node (pure)."""
 
     def __init__(self) -> None:
         self._counts: dict[str, Counter[int]] = {}
-        self._recent: list[tuple[float, str, Counter[int]]] = []
-        """Time of the poll, service, and its new responses by status code."""
+        self._recent: dict[str, _Polls] = {}
         self.poll_s = POLL_S
         """The time until `observe` should be called again."""
 
-    def observe(self, traffic: Iterable[ServiceTraffic], now: float) -> list[str]:
-        """Record the current counters at monotonic time `now`, and return the failing services."""
+    def observe(self, traffic: Iterable[ServiceTraffic], now: float) -> list[Fault]:
+        """Record the current counters at monotonic time `now`, and return the services' faults."""
         before = self._counts
         self._counts = {it.service: Counter(it.statuses) for it in traffic if it.service}
-        self._recent = [it for it in self._recent if it[0] > now - ERRORS_WINDOW_S]
+        self._recent = {service: self._recent.get(service, []) for service in self._counts}
+        self.poll_s = ERRORS_POLL_S if self._counts.keys() - before.keys() else POLL_S
+        faults: list[Fault] = []
         for service, counts in self._counts.items():
             # The first counts of a service may be old, because the proxies outlive the daemon.
-            if new := counts - before.get(service, counts):
-                self._recent.append((now, service, new))
-        sums, times = defaultdict[str, Counter[int]](Counter), defaultdict[str, list[float]](list)
-        for at, service, new in self._recent:
-            sums[service].update(new)
-            if _server_errors(new):
-                times[service].append(at)
-        self.poll_s = ERRORS_POLL_S if times or self._counts.keys() - before.keys() else POLL_S
-        return [
-            service
-            for service, at in times.items()
-            if at[-1] - at[0] >= ERRORS_SPAN_S_MIN
-            and _server_errors(sums[service])
-            >= max(ERRORS_MIN, ERRORS_SHARE_MIN * sums[service].total())
-        ]
+            polls = [(now, counts - before.get(service, counts)), *self._recent[service]]
+            polls = [(at, new) for at, new in polls if new and at > now - ERRORS_WINDOW_S]
+            self._recent[service] = polls
+            if any(CLIENT_GAVE_UP in new or new.keys() & _SERVER_ERRORS for _, new in polls):
+                self.poll_s = ERRORS_POLL_S
+            if _is_sustained(polls, _SERVER_ERRORS):
+                faults.append(Fault(FaultKind.SERVER_ERRORS, service))
+            # Clients also abandon long polls and slow pages, so any response ends the suspicion.
+            silent = list(takewhile(lambda it: it[1].keys() <= _UNANSWERED, polls))
+            if _is_sustained(silent, {CLIENT_GAVE_UP}):
+                faults.append(Fault(FaultKind.NO_RESPONSES, service))
+        return faults
 
 
-def _server_errors(counts: Mapping[int, int]) -> int:
-    return sum(count for status, count in counts.items() if status in _SERVER_ERRORS)
+def _is_sustained(polls: _Polls, statuses: AbstractSet[int]) -> bool:
+    times = [at for at, new in polls if new.keys() & statuses]
+    if not times or times[0] - times[-1] < ERRORS_SPAN_S_MIN:
+        return False
+    count = sum(new[status] for _, new in polls for status in new.keys() & statuses)
+    return count >= max(ERRORS_MIN, ERRORS_SHARE_MIN * sum(new.total() for _, new in polls))
 
 
 class HttpsProxy:
@@ -230,8 +239,7 @@ class HttpsProxy:
             self._routes, routed = await self.routes(), await self.haproxy.traffic()
             self.traffic = service_traffic(self._https(), self._routes, routed)
             now = asyncio.get_running_loop().time()
-            failing = errors.observe(self.traffic, now)
-            faults = [Fault(FaultKind.SERVER_ERRORS, it) for it in failing]
+            faults = errors.observe(self.traffic, now)
             board.set(__name__, faults + expired_secrets(self._https(), self._expiries, clock()))
             if before:  # the first poll has no baseline
                 self.warn(new_failures(before, self._routes), now)

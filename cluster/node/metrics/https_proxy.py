@@ -113,7 +113,7 @@ HTTP_ROUTING = metrics_of(
         MetricKind.COUNTER,
         "hivewire_http_requests_total",
         "HTTP requests to HTTPS hostnames, by service and status code. The service is empty if "
-        "none matched. Code 499 means that the client left before the response.",
+        "none matched. Codes 460 and 499 mean that the client left before the response.",
         _requests,
         ("service", "code"),
     ),

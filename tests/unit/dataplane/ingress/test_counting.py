@@ -103,6 +103,36 @@ def test_unanswered_request_is_a_server_error_only_if_the_replica_is_at_fault(
     assert traffic(rig).statuses == {status: 1}
 
 
+def test_replica_may_close_a_reused_connection(rig: SteppedProxy) -> None:
+    client, server = rig.connect()
+    rig.transfer(client, server, HEAD)
+    relay(rig, server, client, OK)
+    rig.transfer(client, server, GET)
+    server.close()
+    assert not rig.receive(client)
+    assert traffic(rig).statuses == {200: 1, UNKNOWN_STATUS: 1}
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+@pytest.mark.parametrize(
+    ("first", "last", "wait_s", "count"),
+    [(b"", GET, 3, 1), (b"", GET, 1, 0), (PUT, b"h", 3, 0), (PUT, b"hi", 1, 0), (GET, GET, 3, 0)],
+)
+def test_client_gives_up_only_after_waiting_for_a_response_that_is_due(
+    rig: SteppedProxy, *, first: bytes, last: bytes, wait_s: int, count: int, is_reset: bool
+) -> None:
+    client, server = rig.connect()
+    for data in filter(None, (first, last)):
+        rig.now += 3
+        rig.transfer(client, server, data)
+    rig.now += wait_s
+    if is_reset:
+        reset_connection(client)
+    client.close()
+    assert not rig.receive(server)
+    assert traffic(rig).statuses.get(460, 0) == count
+
+
 def test_own_responses_are_counted(rig: SteppedProxy) -> None:
     client, _ = rig.connect()
     client.send(GET.replace(b"app", b"other"))

@@ -132,8 +132,20 @@ def test_sustained_server_errors_are_reported_and_cleared_in_time(
         {at: {404: 9, 499: 9} for at in range(200)},
         {at: {500: 1} for at in range(0, 200, 20)},
         {0: {500: 9999}, 20: {200: 99, 500: 1}},
+        {at: {501: 9, 505: 9} for at in range(200)},
+        {at: {499: 9} for at in range(200)},
+        {at: {460: 9, 200: int(at % 8 == 0)} for at in range(200)},
     ],
-    ids=["burst", "small share", "client errors", "isolated", "before the daemon started"],
+    ids=["burst", "small share", "4xx", "isolated", "old", "scanner", "impatient", "long polls"],
 )
 def test_other_errors_are_no_fault(responses: dict[int, dict[int, int]]) -> None:
     assert not failing_times(lambda at: responses.get(at, {}))
+
+
+@pytest.mark.parametrize("start", [40, 43, 47])
+@pytest.mark.parametrize("period", [1, 5])
+def test_hung_service_is_reported_until_it_answers(start: int, period: int) -> None:
+    hung = range(start, 120)
+    found = failing_times(lambda at: {460: int(at in hung[::period]), 200: int(at not in hung)})
+    assert found[0] <= start + 25
+    assert 118 <= found[-1] <= 122
