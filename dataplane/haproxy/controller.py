@@ -319,6 +319,7 @@ class HaproxyController(SidecarController):
 
     def _count_failure(self, reason: str) -> None:
         logger.warning("HAProxy failed, restarting: reason=%r", reason)
+        self._record_exit()
         self._current, self._stats = None, replace(self._stats, failures=self._stats.failures + 1)
 
     def _run_collector(self, upstreams: Sequence[Upstream]) -> Channel:

@@ -15,7 +15,9 @@ import contextlib
 import logging
 import math
 import threading
+import time
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Generator
 from pathlib import Path
 
@@ -32,6 +34,8 @@ It is also the minimum interval between two checks of the sidecar.
 """
 RETRY_S_MAX = 8.0
 """Limit for that delay, which doubles with each consecutive error."""
+CRASH_LOOP_EXITS, CRASH_LOOP_S = 3, 40.0
+"""A sidecar that exits this often within this time is failing, even if each restart succeeds."""
 
 
 class SidecarController(ABC):
@@ -54,8 +58,14 @@ class SidecarController(ABC):
         self._is_converged = True
         self._retry_s = RETRY_S
         self._last_error = ""
-        self.is_failing = False
-        """Whether the latest attempt to start, configure or check the sidecar raised an error."""
+        self._has_error = False
+        self._exits = deque([-math.inf] * CRASH_LOOP_EXITS, CRASH_LOOP_EXITS)
+        """The monotonic times of the latest unexpected exits."""
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the sidecar keeps exiting, or the latest attempt to update it raised an error."""
+        return self._has_error or time.monotonic() < self._exits[0] + CRASH_LOOP_S
 
     async def run(self) -> None:
         """Check the sidecar periodically and whenever it exits, until cancelled.
@@ -88,7 +98,11 @@ class SidecarController(ABC):
         """Do the periodic check. Override this if there is a cheaper test than `_reconcile`."""
         return self._reconcile()
 
+    def _record_exit(self) -> None:
+        self._exits.append(time.monotonic())
+
     def _log_restart(self) -> None:
+        self._record_exit()
         logger.warning("sidecar exited, restarting: sidecar=%r log=%s", self._name, self._log_path)
 
     async def _attempt(self, step: Callable[[], bool]) -> None:
@@ -115,9 +129,9 @@ class SidecarController(ABC):
         is_converged = False
         try:
             is_converged = await asyncio.to_thread(locked)
-            self.is_failing = False
+            self._has_error = False
         except OSError:
-            self.is_failing = True
+            self._has_error = True
             raise
         finally:
             self._is_converged = is_converged

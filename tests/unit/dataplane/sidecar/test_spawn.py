@@ -15,7 +15,7 @@ import pytest
 from dataplane.dns.sidecar.client import DnsClient
 from dataplane.haproxy.client import CollectorClient
 from dataplane.ingress.client import ProxyClient
-from dataplane.sidecar import spawn
+from dataplane.sidecar import controller, spawn
 from dataplane.sidecar.controller import SidecarController
 from dataplane.sidecar.spawn import source_files
 from tests.previous_release import CHECKOUT
@@ -105,3 +105,20 @@ async def test_failed_start_is_retried_with_backoff(
         found = [await pauses.get() for _ in range(7)]
         running.cancel()
     assert found[1:] == [0.5, 1, 2, 4, 8, 8]
+
+
+def test_sidecar_that_keeps_exiting_is_failing_until_it_stays_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Crashing(SidecarController):
+        def _reconcile(self) -> bool:
+            return True
+
+        def crash(self) -> bool:
+            self._log_restart()
+            return self.is_failing
+
+    sidecar = Crashing("test", tmp_path / "socket", tmp_path / "log")
+    assert [sidecar.crash() for _ in range(3)] == [False, False, True]
+    monkeypatch.setattr(controller, "CRASH_LOOP_S", 0.0)
+    assert not sidecar.is_failing
