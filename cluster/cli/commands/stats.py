@@ -39,9 +39,9 @@ def stats(stack: str, style: str, *, no_stream: bool) -> None:
     is_live = is_terminal() and not no_stream
     query = {"stack": stack, "stream": str(is_live)}
     with client().with_timeout(SILENCE_S_MAX).stream("/hivewire/stats", query) as lines:
-        for line in (it for it in lines if it.endswith(b"\n")):
+        for number, line in enumerate(it for it in lines if it.endswith(b"\n")):
             rows = [table_row(task) for task in decode(line).items()]
-            if stack and not rows:
+            if stack and not rows and number == 0:  # later, it may be between two tasks
                 raise CliError(f"no running tasks found in stack: {stack}")
             if is_live:
                 click.clear()
