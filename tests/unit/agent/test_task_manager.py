@@ -20,6 +20,7 @@ from cluster.allocation.records import INGRESS_SCOPE, Phase, decode_untrusted
 from cluster.linux.atomic_file import next_of
 from cluster.model.assignment import Assignment, FileContent
 from cluster.model.container import ContainerOptions, FileReference, NodeNetwork
+from cluster.model.health import Fault, FaultKind
 from cluster.model.ids import FileId, NodeId
 from cluster.model.labels import (
     ServiceSettings,
@@ -417,6 +418,8 @@ async def test_failing_driver_is_reported_and_tried_again(tmp_path: Path) -> Non
             serving = task_manager.network.serving
             assert serving is not None
             assert serving.is_current == (not failure)
+            faults = [Fault(FaultKind.DATA_PLANE_FAILED)] if failure else []
+            assert list(task_manager.network.faults()) == faults
 
 
 @virtual

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
 
 from cluster.agent.plan.readiness import Reachable, Serving
+from cluster.aio.task_group import TaskGroup
 from cluster.model.assignment import ClusterInfo, NodeInfo
-from cluster.model.cluster import FloatingAddress
+from cluster.model.cluster import FloatingAddress, FloatingInfo
+from cluster.model.health import Fault, FaultKind
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import NodeState, Role
+from cluster.node.member.address_hook import AddressHook
 from cluster.node.member.floating import FloatingAddresses
 from cluster.node.member.readiness import Readiness
 from cluster.node.storage.config import NodeConfig
@@ -58,3 +63,19 @@ async def test_rootless_node_says_that_it_needs_root() -> None:
         lambda: True,
     )
     assert "need root" in (await floating.check(FloatingAddress("192.0.2.50"))).detail
+    floating.update(
+        ClusterInfo(ClusterId("c"), floating=(FloatingInfo(FloatingAddress("192.0.2.50")),))
+    )
+    assert list(floating.faults()) == [Fault(FaultKind.ADDRESS_NOT_HELD, "192.0.2.50")]
+
+
+async def test_hook_has_failed_only_while_its_address_is_held() -> None:
+    address = ip_address("192.0.2.50")
+    async with TaskGroup() as group:
+        hook = AddressHook(Path("/bin/false"), group)
+        hook.update({address: 1}, may_run=True)
+        assert not hook.has_failed(address)
+        while not hook.has_failed(address):
+            await asyncio.sleep(0.01)
+        hook.update({}, may_run=True)
+        assert not hook.has_failed(address)

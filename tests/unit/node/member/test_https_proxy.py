@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from cluster.acme.crypto import validity
+from cluster.agent.plan.https_routes import HttpsRoutes
 from cluster.model.assignment import ClusterInfo, HttpsInfo
+from cluster.model.health import Fault, FaultKind
 from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId
 from cluster.node.member.https_proxy import (
     ERRORS_POLL_S,
@@ -28,7 +30,7 @@ from cluster.node.member.https_proxy import (
 from dataplane.haproxy.controller import HaproxyStats
 from dataplane.http_traffic import ServiceTraffic
 from dataplane.ingress.messages import Failure, RouteStats
-from dataplane.ingress.routes import Credential, ProtocolMode, ProxyPort, ProxyRoute
+from dataplane.ingress.routes import V6, Credential, ProtocolMode, ProxyPort, ProxyRoute
 from tests.unit.dataplane.ingress.authority import authority
 
 
@@ -149,3 +151,17 @@ def test_hung_service_is_reported_until_it_answers(start: int, period: int) -> N
     found = failing_times(lambda at: {460: int(at in hung[::period]), 200: int(at not in hung)})
     assert found[0] <= start + 25
     assert 118 <= found[-1] <= 122
+
+
+async def test_proxy_that_cannot_start_is_a_fault_while_it_is_needed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dataplane.ingress.controller.has_ipv6", lambda: True)
+    proxy = HttpsProxy(tmp_path / "missing")
+    port = ProxyPort(443 | V6, (ProxyRoute("", (), ProtocolMode.PLAIN),))
+    assert not list(proxy.faults())
+    with pytest.raises(FileNotFoundError):
+        await proxy.apply(HttpsRoutes((port,)), {})
+    assert list(proxy.faults()) == [Fault(FaultKind.SIDECAR_FAILED, "proxy")]
+    await proxy.apply(HttpsRoutes(), {})
+    assert not list(proxy.faults())
