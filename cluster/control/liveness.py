@@ -6,7 +6,7 @@ daemon restart is DISCONNECTED instead, for at most `RESTART_GRACE_S`.
 
 Under overload, silence is weak evidence. A node that would be DOWN is then only overdue, and keeps
 its state for the allowance of the leader, of the node's manager or of the node, whichever is
-largest (see `cluster.aio.overload`).
+largest (see `cluster.aio.overload`). If its session has closed, its message says so meanwhile.
 
 All timers run on the leader's monotonic clock, and only their expiry is replicated
 (`Node.absence`), so a wall-clock jump has no effect. A new leader restarts the running timers: it
@@ -36,6 +36,8 @@ from cluster.state.tasks import NO_TASKS, Group
 
 GRACE_PERIODS = 3
 """Number of missed heartbeats after which a node is DOWN."""
+CUT_OFF_PERIODS = 4
+"""Number of missed heartbeats after which an overdue node without a session gets `NO_SESSION`."""
 REPORTS_AFTER_S = 1.0
 """Seconds that a new leader waits for the other managers to report their connected nodes.
 
@@ -55,6 +57,8 @@ nodes time to return.
 """
 HELD = f"{HEARTBEAT_FAILURE}; task replacement is on hold after a cluster-wide outage"
 RESTARTING = "the daemon is restarting"
+NO_SESSION = "no session with a manager"
+"""Status message of a node that is still READY only because of the allowance."""
 OUTAGE_WINDOW_S = 20.0
 """Time window, in seconds, in which several node failures are treated as a single outage.
 
@@ -151,8 +155,10 @@ class LivenessMonitor:
             if since is not None:
                 silent_s = term_s - since - inputs.allowance_s
                 absence = Absence(_expired_delay_s(snapshot, node, silent_s), node.id in held)
-            if (state, absence) != (node.state, node.absence):
-                message = _message(node, state, absence)
+            is_cut_off = state is NodeState.READY and self._is_cut_off(node, inputs, now)
+            was_cut_off = node.message == NO_SESSION
+            if (state, absence, is_cut_off) != (node.state, node.absence, was_cut_off):
+                message = NO_SESSION if is_cut_off else _message(node, state, absence)
                 changes.append(SetNodeState(node.id, state, message, now, absence))
             elif _should_delete(node, now):
                 # Omit the timestamp, so that the node is not recorded as removed. That is safe
@@ -190,6 +196,16 @@ class LivenessMonitor:
             timers.overdue_since, timers.was_unseen = term_s, node.id in inputs.unseen
         allowance_s = max(inputs.allowance_s, timers.allowance_s)
         return state if term_s >= timers.overdue_since + allowance_s else node.state
+
+    def _is_cut_off(self, node: Node, inputs: LivenessInputs, now: float) -> bool:
+        """Return whether a node has long had no session. Only a new session ends that state."""
+        timers, sample = self._timers[node.id], inputs.samples.get(node.id)
+        if sample is not None and sample.has_session:
+            return False
+        if sample is None or timers.overdue_since is None or node.id in inputs.dead:
+            return node.message == NO_SESSION
+        silent_s = now - sample.last_heartbeat_at
+        return node.message == NO_SESSION or silent_s >= CUT_OFF_PERIODS * timers.period_s
 
     def _state(self, node: Node, inputs: LivenessInputs, term_s: float) -> NodeState:
         timers, sample = self._timers[node.id], inputs.samples.get(node.id)

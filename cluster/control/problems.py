@@ -17,10 +17,12 @@ import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
+from cluster.control.liveness import NO_SESSION
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, creation_time, is_live, should_run, slot_key
 from cluster.model.assignment import ClusterInfo
 from cluster.model.health import Fault, FaultKind, safe_identifier
+from cluster.model.https import PORT
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.node import (
     Condition,
@@ -43,6 +45,8 @@ from cluster.state.tasks import NO_TASKS, Group
 
 PATIENCE_S = 20.0
 """How long a state that is normal during a change may last before it is a problem."""
+RECONNECT_S = 10.0
+"""The same for a missing session, whose loss the node notices only at its next heartbeat."""
 SLOW_START_S = 300.0
 """The same for a task that starts without an error, while other replicas of its service serve."""
 RECENT_S = 45.0
@@ -77,6 +81,8 @@ class Observations:
     info: ClusterInfo | None = None
     silent: frozenset[str] = frozenset()
     """The IDs of the nodes that do not respond to gossip."""
+    alive: frozenset[str] = frozenset()
+    """The IDs of those that do. A node that gossip has not seen, or suspects, is in neither set."""
     is_partial: bool = False
     """Whether the state is only a worker's part, as `worker_snapshot` builds it."""
     lacks_leader: bool = False
@@ -137,7 +143,7 @@ def _local_problems(
         yield _of_node("node-error", *local, error=seen.error)
     if seen.lacks_leader:  # no service may look healthy on the basis of an outdated state
         yield _of_node("no-leader", *local, snapshot.services)
-    elif seen.disconnected_at is not None and seen.now > seen.disconnected_at + PATIENCE_S:
+    elif seen.disconnected_at is not None and seen.now > seen.disconnected_at + RECONNECT_S:
         yield _of_node("no-manager", *local, snapshot.services if seen.is_partial else ())
 
 
@@ -159,6 +165,8 @@ def _reported(
             continue  # that node's own problem is the cause, and not the link to it
         affected = about[0] if fault == _NO_DATA_PLANE else fault.subject
         subject, services = _resolve(affected, snapshot)
+        if fault.kind is FaultKind.PORT_TAKEN:
+            services = [it.id for it in snapshot.services.values() if subject in _ports(it)]
         yield _of_node(fault.kind, *about, services, subject=safe_identifier(subject), **ports)
 
 
@@ -173,6 +181,13 @@ def _resolve(subject: str, snapshot: Snapshot) -> tuple[str, list[ServiceId]]:
     return subject, []
 
 
+def _ports(service: Service) -> list[str]:
+    """Return the ports at which clients reach a service, such as `8080/tcp`."""
+    published = service.endpoint.ports if service.endpoint else ()
+    ports = [f"{it.published_port}/{it.protocol}" for it in published]
+    return [*ports, f"{PORT}/tcp"] if service.spec.https else ports
+
+
 def _services(tasks: Group) -> list[ServiceId]:
     return sorted({task.service for task in tasks.values() if is_live(task)})
 
@@ -181,18 +196,19 @@ def _node_problems(
     node: Node, snapshot: Snapshot, seen: Observations, lost: frozenset[str]
 ) -> Iterator[Problem]:
     about = node.id, node_name(node)
-    if node.id in lost:
-        yield _of_node("node-down" if node.state is NodeState.DOWN else "node-unreachable", *about)
-    if seen.is_partial:
-        return
-    if seen.now > node.meta.updated_at + PATIENCE_S:
-        if node.state is not NodeState.READY and node.id not in lost:
-            is_restarting = node.state is NodeState.DISCONNECTED
-            yield _of_node("daemon-stopped" if is_restarting else "no-report", *about)
-        if node.spec.role is Role.MANAGER and node.id not in seen.reachable_managers:
-            yield _of_node("manager-unreachable", *about)
+    is_settled = not seen.is_partial and seen.now > node.meta.updated_at + PATIENCE_S
     if node.state is NodeState.DOWN:
-        return  # its last report is outdated
+        yield _of_node("no-report" if node.id in seen.alive else "node-down", *about)
+    elif node.id in lost:
+        yield _of_node("node-unreachable", *about)
+    elif node.message == NO_SESSION or (is_settled and node.state is NodeState.UNKNOWN):
+        yield _of_node("no-report", *about)
+    elif is_settled and node.state is NodeState.DISCONNECTED:
+        yield _of_node("daemon-stopped", *about)
+    if is_settled and node.spec.role is Role.MANAGER and node.id not in seen.reachable_managers:
+        yield _of_node("manager-unreachable", *about)
+    if seen.is_partial or node.state is NodeState.DOWN:
+        return  # its report is unknown or outdated
     if node.id != seen.node:
         yield from _reported(about, node.description, snapshot, lost, seen.info)
     is_encrypted = seen.info is not None and seen.info.is_ingress_encrypted

@@ -37,6 +37,7 @@ class FaultKind(StrEnum):
     ADDRESS_NOT_HELD = "address-not-held"
 
     # Traffic between nodes and to replicas.
+    LINK_BROKEN = "link-broken"
     VXLAN_BROKEN = "vxlan-broken"
     WIREGUARD_BROKEN = "wireguard-broken"
     NOT_LISTENING = "not-listening"

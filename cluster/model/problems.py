@@ -34,7 +34,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     ),
     FaultKind.SIDECAR_FAILED: (
         ERROR,
-        "cannot start or configure its {subject} sidecar",
+        "cannot start or configure its {subject} sidecar, or the sidecar keeps exiting",
         "Read the error in the daemon's log on {node}. Until it is fixed, drain the node",
     ),
     FaultKind.PORT_TAKEN: (
@@ -50,6 +50,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     FaultKind.ADDRESS_HELD: (Severity.OK, "", ""),
     FaultKind.ADDRESS_NOT_HELD: (Severity.OK, "", ""),
     # Traffic between nodes and to replicas.
+    FaultKind.LINK_BROKEN: (
+        ERROR,
+        "cannot reach {subject} by gossip or by tunnel, so it avoids the replicas there if it can",
+        "Repair the route, or allow all of the cluster's ports, " + _BETWEEN,
+    ),
     FaultKind.VXLAN_BROKEN: (
         ERROR,
         "cannot reach {subject} through VXLAN, so it avoids the replicas there if it can",
@@ -177,7 +182,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     "node-unreachable": (
         ERROR,
         "does not respond to gossip, so its replicas get no traffic",
-        "Check that the host is up, and run `hivewire doctor` there to test its links",
+        (
+            "Start the host or its daemon, or restart a daemon that hangs. If both are running, "
+            "allow its gossip port (7946/tcp and 7946/udp by default), and run `hivewire doctor` "
+            "on {node}"
+        ),
     ),
     "daemon-stopped": (
         WARNING,
@@ -185,14 +194,20 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "Start the daemon on {node} before the node counts as down",
     ),
     "no-report": (
-        WARNING,
-        "has not reported to a manager, so its health is unknown",
-        "Run `hivewire doctor` on {node}",
+        ERROR,
+        "does not report to any manager, so it receives no tasks and its health is unknown",
+        (
+            "Run `hivewire doctor` on {node} for the cause. It must be able to reach the managers' "
+            "control port (2377/tcp by default)"
+        ),
     ),
     "manager-unreachable": (
         WARNING,
         "is a manager without a Raft connection, so the cluster tolerates fewer failures",
-        "Run `hivewire doctor` on {node}, or replace it after `hivewire node demote {node}`",
+        (
+            "Start or unlock its daemon and run `hivewire doctor` there, or replace it after "
+            "`hivewire node demote {node}`"
+        ),
     ),
     "low-resources": (
         WARNING,
@@ -319,7 +334,8 @@ message comes after one. A fault with the severity `OK` is only evidence for a r
 
 BREAKS_LINKS = frozenset[str]({
     FaultKind.DATA_PLANE_FAILED, FaultKind.NODE_CLONED, FaultKind.HOST_IS_COPY,
-    FaultKind.HOST_CHANGED, "daemon-stopped", "needs-encryption",
+    FaultKind.HOST_CHANGED, FaultKind.IDENTITY_DAMAGED, FaultKind.RAFT_DAMAGED,
+    FaultKind.MANAGER_LOCKED, "daemon-stopped", "needs-encryption",
 })  # fmt: skip
 """The kinds that explain why a node fails the link checks of `hivewire doctor`."""
 

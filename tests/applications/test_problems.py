@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from tests.applications.lab import Lab, Node, running_lab
+from tests.chaos.traffic_faults import broken_link
 from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered
 
@@ -89,6 +90,14 @@ def test_crash_loop_is_named(lab: Lab) -> None:
     assert "non-zero exit (3)" in assert_named(lab, "replica-failed", "service ls")
     lab["m1"].docker("service rm bad")
     assert_no_problem(lab)
+
+
+def test_blocked_control_port_is_named_on_both_sides(lab: Lab) -> None:
+    with broken_link(lab, "w1", "m1", match="tcp dport 2377"):
+        wait_until("the worker knows", lambda: "no-manager" in kinds(lab["w1"]), seconds=60)
+        assert "control port" in assert_named(lab, "no-report", "node ls")
+    assert_no_problem(lab)
+    assert_recovered(lab)
 
 
 def test_node_that_is_down_is_named(lab: Lab) -> None:

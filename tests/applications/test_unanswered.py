@@ -188,7 +188,10 @@ def injected(cluster: Cluster, fault: str) -> Generator[Sequence[str]]:
                 if fault == "tunnel"
                 else broken_link(lab, "w3", entry, is_one_way=fault == "one-way")
             )
-        yield [*ENTRIES, f"cannot reach w3 through {tunnel}", f"{port}/udp"]
+        if fault == "tunnel":
+            yield [*ENTRIES, f"cannot reach w3 through {tunnel}", f"{port}/udp"]
+        else:
+            yield [*ENTRIES, "cannot reach w3 by gossip or by tunnel", "Repair the route"]
 
 
 @pytest.mark.parametrize("fault", ["link", "one-way", "tunnel", "listener"])

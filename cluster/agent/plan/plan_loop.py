@@ -352,7 +352,8 @@ class PlanLoop:
             # If the peer itself has failed, its tunnel is not to blame.
             if path.node in self.reading.live and path.node not in self.reading.unresponsive:
                 kind = FaultKind.WIREGUARD_BROKEN if path.is_encrypted else FaultKind.VXLAN_BROKEN
-                yield Fault(kind, path.node)
+                is_cut = path.node in self.reading.relay_only
+                yield Fault(FaultKind.LINK_BROKEN if is_cut else kind, path.node)
         for task, phase in self._local.phases.items() if self._local else ():
             if phase is Phase.NOT_LISTENING:
                 yield Fault(FaultKind.NOT_LISTENING, task)

@@ -17,6 +17,7 @@ def current_problems(
     membership, raft, agent = backend.membership(), backend.raft_view(), backend.agent()
     view = None if agent is None else agent.view()
     reachable = (key for key, it in raft.reachability.items() if it is Reachability.REACHABLE)
+    members = () if agent is None else agent.gossip().peer.members()
     seen = Observations(
         now=backend.now(),
         node=membership.node or "",
@@ -27,6 +28,7 @@ def current_problems(
         disconnected_at=view.disconnected_at if view else None,
         info=view.info if view else None,
         silent=silent_nodes(backend),
+        alive=frozenset(it.node_id for it in members if it.state.name == "ALIVE"),
         is_partial=not snapshot.index,
         lacks_leader=membership.is_manager and raft.leader is None,
         reachable_managers=frozenset(reachable),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cluster.model.health import Fault, FaultKind
 from cluster.model.node import Finding, Severity
 from tests.unit.cli.conftest import Shell
@@ -23,10 +25,16 @@ async def test_all_views_show_the_same_problem(shell: Shell) -> None:
     assert cause in await shell.run("node", "inspect", "n1", "--format", "{{.Status.Message}}")
 
 
-async def test_doctor_does_not_blame_the_firewall_for_a_known_fault(shell: Shell) -> None:
+@pytest.mark.parametrize(
+    "kind",
+    ["data-plane-failed", "host-is-copy", "identity-damaged", "raft-damaged", "manager-locked"],
+)
+async def test_doctor_does_not_blame_the_firewall_for_a_known_fault(
+    shell: Shell, kind: str
+) -> None:
     shell.backend.findings = [Finding("w1", "data", Severity.ERROR, "allow 4789/udp")]
     assert "4789" in await shell.run("doctor", code=1)
-    shell.backend.board.set("test", [Fault(FaultKind.DATA_PLANE_FAILED)])
+    shell.backend.board.set("test", [Fault(FaultKind(kind))])
     assert "4789" not in await shell.run("doctor", code=1)
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from cluster.control.liveness import (
     NEVER_CONNECTED,
+    NO_SESSION,
     UNCONNECTED_S,
     LivenessInputs,
     LivenessMonitor,
@@ -108,6 +109,18 @@ def test_overdue_node_is_down_after_the_allowance(seen: LivenessInputs) -> None:
     assert monitor.decide(state, seen, NOW) == []
     assert monitor.decide(state, replace(seen, samples={}), NOW + 19) == []
     assert apply(state, monitor.decide(state, seen, NOW + 20), 2).nodes[A].state is NodeState.DOWN
+
+
+def test_node_without_a_session_is_marked_during_the_allowance() -> None:
+    monitor, state = LivenessMonitor(), snapshot(NodeState.READY)
+    slow, gone = (replace(inputs(NOW - 20, session=it), allowance_s=99) for it in (True, False))
+    assert monitor.decide(state, slow, NOW) == []
+    state = apply(state, monitor.decide(state, gone, NOW), 2)
+    assert (state.nodes[A].state, state.nodes[A].message) == (NodeState.READY, NO_SESSION)
+    assert monitor.decide(state, gone, NOW + 1) == []
+    assert decide(state, inputs(started_at=NOW), NOW + 1) == [], "a new leader keeps the mark"
+    state = apply(state, monitor.decide(state, inputs(NOW + 2, session=True), NOW + 2), 3)
+    assert (state.nodes[A].state, state.nodes[A].message) == (NodeState.READY, "")
 
 
 def test_allowance_does_not_forfeit_the_hold_after_a_loss_of_quorum() -> None:

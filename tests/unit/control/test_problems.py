@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.control.problems import PATIENCE_S, RECENT_S, Observations, find_problems
+from cluster.control.liveness import NO_SESSION
+from cluster.control.problems import PATIENCE_S, RECENT_S, RECONNECT_S, Observations, find_problems
 from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.assignment import ClusterInfo
 from cluster.model.health import (
@@ -22,10 +23,11 @@ from cluster.model.health import (
     bounded_faults,
 )
 from cluster.model.https import Https
-from cluster.model.ids import ClusterId, NodeId
+from cluster.model.ids import ClusterId, NodeId, ServiceId
+from cluster.model.node import NodeState
 from cluster.model.problems import BREAKS_LINKS, KINDS, Problem
 from cluster.model.task import TaskState, TaskStatus
-from cluster.state.changes import ReportStatus
+from cluster.state.changes import ReportStatus, SetNodeState
 from tests.unit.control.world import World
 
 LATER = f"at {PATIENCE_S + 1}"
@@ -138,7 +140,27 @@ def test_outdated_state_is_not_shown_as_healthy() -> None:
     (found,) = problems(world, node="a", lacks_leader=True)
     assert (found.kind, found.services) == ("no-leader", tuple(world.snapshot.services))
     assert not kinds(world, disconnected_at=world.now)
-    assert kinds(world, disconnected_at=world.now - PATIENCE_S - 1) == "no-manager"
+    assert kinds(world, disconnected_at=world.now - RECONNECT_S - 1) == "no-manager"
+
+
+@pytest.mark.parametrize("state", [NodeState.READY, NodeState.DOWN])
+def test_node_that_gossips_without_a_session_is_told_about_the_control_port(
+    state: NodeState,
+) -> None:
+    world = world_of("node a")
+    world.apply([SetNodeState(NodeId("a"), state, NO_SESSION, world.now)])
+    (found,) = problems(world, alive=frozenset("a"))
+    assert found.kind == "no-report"
+    assert "control port" in found.remedy
+
+
+@pytest.mark.parametrize(("port", "name"), [("8080/tcp", "web"), ("8080/udp", ""), ("443/tcp", "")])
+def test_occupied_port_affects_the_service_that_publishes_it(port: str, name: str) -> None:
+    world = world_of("node a\nservice web ports=8080:80/tcp/ingress\nservice db\nrun")
+    report(world, "a", Fault(FaultKind.PORT_TAKEN, port))
+    (found,) = (it for it in problems(world) if it.kind == FaultKind.PORT_TAKEN)
+    services = world.snapshot.services
+    assert " ".join(services[ServiceId(it)].spec.name for it in found.services) == name
 
 
 def test_fault_affects_the_services_of_its_subject_while_both_nodes_are_up() -> None:

@@ -134,6 +134,10 @@ async def test_node_avoids_a_replica_while_its_tunnel_is_broken(tmp_path: Path) 
         bench.driver.blocked.add(PeerPath(B, 2, is_encrypted=False))
         await asyncio.sleep(8)
         assert backends(bench) == {"10.0.1.11"}
+        assert list(task_manager.network.faults()) == [Fault(FaultKind.LINK_BROKEN, B)]
+        bench.ether.relay_only.clear()
+        bench.ether.wake()
+        await asyncio.sleep(0.1)
         assert list(task_manager.network.faults()) == [Fault(FaultKind.VXLAN_BROKEN, B)]
         bench.ether.unresponsive.add(B)
         bench.ether.wake()
