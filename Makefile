@@ -20,7 +20,7 @@ MARKERS ?= not slow
 .PHONY: help setup demo test test-host check format lint types unit sim netns e2e coverage docs reference fresh
 .PHONY: applications guests examples tutorial postgres smoke machines machines-all release-check
 .PHONY: vm vm-quick vm-clusters vm-package vm-reboot vm-rules
-.PHONY: chaos chaos-seeds chaos-examples chaos-daemons
+.PHONY: chaos chaos-seeds chaos-examples chaos-daemons chaos-status injected-faults
 .PHONY: fuzz mutations bench ui browser package lock clean
 
 help:
@@ -162,7 +162,7 @@ vm-package vm-reboot: vm-%: setup-vm
 vm-rules: setup-vm
 	$(BIN)/python -m pytest tests/vm/test_kernel_rules.py -n 2 --dist worksteal --verbose
 
-chaos: chaos-seeds chaos-examples chaos-daemons
+chaos: chaos-seeds chaos-examples chaos-daemons chaos-status
 
 chaos-seeds: setup-test
 	HIVEWIRE_SEEDS=$(SEEDS) $(BIN)/python -m pytest tests/sim -n auto --timeout 3600
@@ -172,6 +172,12 @@ chaos-examples: setup-test
 
 chaos-daemons: setup-test
 	HIVEWIRE_MINUTES=$(MINUTES) $(BIN)/python -m pytest tests/chaos --log-cli-level INFO
+
+chaos-status: setup-applications
+	HIVEWIRE_MINUTES=$(MINUTES) $(BIN)/python -m pytest tests/status/test_random_faults.py --log-cli-level INFO
+
+injected-faults: setup-applications
+	$(BIN)/python -m pytest tests/status/test_table.py --log-cli-level INFO --timeout 600
 
 # atheris has no wheel for every platform, so it is not among the development requirements.
 fuzz: setup

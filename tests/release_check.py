@@ -38,6 +38,8 @@ STAGES = (
     "chaos-seeds",
     "chaos-examples",
     "chaos-daemons",
+    "chaos-status",
+    "injected-faults",
 )
 STAGE_LIMIT_S = 45 * 60
 PASSED = "passed"

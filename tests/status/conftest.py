@@ -1,0 +1,28 @@
+"""The cluster that the status tests inject faults into."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+
+import pytest
+
+from tests.applications.lab import running_lab
+from tests.prerequisites import (
+    CGROUPS,
+    CONTAINERS,
+    DOCKER,
+    KERNEL_NETWORKING,
+    LOOP_DEVICES,
+    TUN,
+    require,
+)
+from tests.status.world import World
+
+
+@pytest.fixture(scope="module")
+def world() -> Generator[World]:
+    require(KERNEL_NETWORKING, LOOP_DEVICES, CGROUPS, CONTAINERS, DOCKER, TUN)
+    with running_lab(managers=3, workers=2) as lab:
+        yield World(lab)
+        for node in lab.nodes:
+            assert "Traceback" not in node.log.read_text(), node.name

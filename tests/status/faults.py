@@ -1,0 +1,256 @@
+"""The faults of the status tests, each with the problem that must name it."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+
+from tests.applications.lab import SUBNET, Node
+from tests.chaos.traffic_faults import broken_link, broken_tunnel, closed_listener
+from tests.e2e.lab import wait_until
+from tests.status.world import World
+
+
+@dataclass(frozen=True)
+class Target:
+    """Where a fault is injected."""
+
+    world: World
+    node: Node
+    peer: Node
+    """The other end, for a fault of a link."""
+    manager: Node
+    """A manager that the fault does not affect."""
+
+    def task(self, service: str) -> str:
+        """Return the ID of the service's task on `node`."""
+        tasks = self.manager.wait_running(service, len(self.world.lab.nodes))
+        return next(it.id for it in tasks if it.node == self.node.name)
+
+
+@dataclass(frozen=True)
+class Fault:
+    """One way to break the cluster."""
+
+    description: str
+    inject: Callable[[Target], AbstractContextManager[object]]
+    kinds: str
+    """The kinds of problems of which one must appear, or an empty string if the fault heals."""
+    role: str = "any"
+    """The role of the target: `worker`, `manager` or `any`."""
+    is_local: bool = False
+    """Whether the line is that of `doctor` on the target, and not on a manager."""
+    is_random: bool = True
+    """Whether it can overlap another fault. Otherwise it needs the whole cluster or its API."""
+
+
+@contextmanager
+def _power_cut(at: Target) -> Generator[None]:
+    at.node.power_off()
+    yield
+    at.node.power_on()
+
+
+@contextmanager
+def _stopped(signal_number: int, at: Target) -> Generator[None]:
+    at.node.stop_daemon(signal_number)
+    yield
+    at.node.start_daemon()
+
+
+@contextmanager
+def _disconnected(*nodes: Node) -> Generator[None]:
+    for node in nodes:
+        node.disconnect()
+    yield
+    for node in nodes:
+        node.reconnect()
+
+
+def _lost_quorum(at: Target) -> AbstractContextManager[None]:
+    return _disconnected(*(it for it in at.world.managers if it is not at.manager))
+
+
+def _link(at: Target, *, is_one_way: bool = False, match: str = "") -> AbstractContextManager[None]:
+    return broken_link(at.world.lab, at.node.name, at.peer.name, is_one_way=is_one_way, match=match)
+
+
+def _tunnel(at: Target, *, is_encrypted: bool) -> AbstractContextManager[None]:
+    return broken_tunnel(at.world.lab, at.node.name, at.peer.name, is_encrypted=is_encrypted)
+
+
+@contextmanager
+def _blocked_port(port: int, at: Target) -> Generator[None]:
+    with ExitStack() as stack:
+        for other in (it.name for it in at.world.lab.nodes if it is not at.node):
+            match = f"meta l4proto {{ tcp, udp }} th dport {port}"
+            stack.enter_context(broken_link(at.world.lab, at.node.name, other, match=match))
+        yield
+
+
+def _closed(service: str, at: Target) -> AbstractContextManager[None]:
+    return closed_listener(at.node.api, at.task(service))
+
+
+@contextmanager
+def _server_errors(at: Target) -> Generator[None]:
+    tasks = {node: node.docker("ps --quiet --filter name=web") for node in at.world.lab.nodes}
+    for node, task in tasks.items():
+        node.docker(f"exec {task} touch /tmp/broken")
+    yield
+    for node, task in tasks.items():
+        node.docker(f"exec {task} rm /tmp/broken")
+
+
+@contextmanager
+def _cloned(at: Target) -> Generator[None]:
+    with at.world.lab.cloned(at.node.name) as copy:
+        copy.power_on()
+        yield
+
+
+@contextmanager
+def _new_address(at: Target) -> Generator[None]:
+    node = at.node
+    old, number = node.address, int(node.address.rpartition(".")[2])
+    node.address = f"{SUBNET}.{number + 20 if number < 30 else number - 20}"
+    node.run(f"ip address del {old}/24 dev eth0; ip address add {node.address}/24 dev eth0")
+    node.run(f"ip route replace default via {SUBNET}.1")
+    yield
+
+
+@contextmanager
+def _other_role(at: Target) -> Generator[None]:
+    roles = ("worker", "manager") if at.node in at.world.managers else ("manager", "worker")
+
+    def change(role: str) -> None:
+        update = partial(at.manager.api.update, "nodes", at.node.name, Role=role)
+        wait_until(f"{at.node.name} is a {role}", lambda: update() or True, seconds=60)
+
+    change(roles[0])
+    yield
+    change(roles[1])
+
+
+@contextmanager
+def _script(inject: str, repair: str, at: Target) -> Generator[None]:
+    at.node.run(f"cd {at.node.data_root}; {inject}")
+    yield
+    at.node.run(f"cd {at.node.data_root}; {repair}")
+
+
+def _full_disk(at: Target) -> AbstractContextManager[None]:
+    free_bytes = shutil.disk_usage(at.node.path(at.node.data_root)).free
+    return _script(f"fallocate --length {free_bytes * 98 // 100} ballast", "rm ballast", at)
+
+
+@contextmanager
+def _emptied(name: str, at: Target) -> Generator[None]:
+    at.node.stop_daemon()
+    path = at.node.path(at.node.data_root / name)
+    original = path.read_bytes()
+    path.write_bytes(b"")
+    at.node.start_daemon()
+    yield
+    at.node.stop_daemon()
+    path.write_bytes(original)
+    at.node.start_daemon()
+
+
+@contextmanager
+def _locked(at: Target) -> Generator[None]:
+    at.manager.docker("swarm update --autolock=true")
+    key = at.manager.docker("swarm unlock-key --quiet")
+
+    def restarts_locked() -> bool:
+        at.node.stop_daemon()
+        at.node.start_daemon()
+        return json.loads(at.node.api.call("GET", "/info"))["Swarm"]["LocalNodeState"] == "locked"
+
+    wait_until("the manager is locked", restarts_locked)
+    yield
+    at.node.docker("swarm unlock", stdin=key)
+    at.manager.docker("swarm update --autolock=false")
+
+
+@contextmanager
+def _service(arguments: str, at: Target) -> Generator[None]:
+    at.manager.docker(f"service create -d --name app --stop-grace-period 0s {arguments}")
+    yield
+    at.manager.docker("service rm app")
+
+
+@contextmanager
+def _taken_port(at: Target) -> Generator[None]:
+    listen = "busybox nc -ll -p 8099 -e true >/dev/null 2>&1 & echo $! >/run/nc.pid"
+    with _script(listen, "kill $(cat /run/nc.pid)", at), _service("-p 8099:80 nginx", at):
+        yield
+
+
+@contextmanager
+def _failed_update(at: Target) -> Generator[None]:
+    with _service("busybox sleep 999", at):
+        at.manager.wait_running("app", 1)
+        at.manager.docker("service update -d --args false app")
+        yield
+
+
+@contextmanager
+def _drained_volume(at: Target) -> Generator[None]:
+    with ExitStack() as stack:
+        with at.world.lab.scheduling_only_on(at.node.name):
+            stack.enter_context(_service("--mount src=data,dst=/data busybox sleep 999", at))
+            at.manager.wait_running("app", 1)
+        at.manager.docker(f"node update --availability drain {at.node.name}")
+        yield
+    at.manager.docker(f"node update --availability active {at.node.name}")
+
+
+def _of_service(description: str, arguments: str, kinds: str) -> Fault:
+    return Fault(description, partial(_service, arguments), kinds, is_random=False)
+
+
+_GONE = "node-down node-unreachable"
+_UNHEALTHY = "--health-cmd false --health-interval 1s --health-retries 2"
+FAULTS = (
+    Fault("A worker loses power", _power_cut, _GONE, "worker"),
+    Fault("A manager loses power", _power_cut, _GONE, "manager"),
+    Fault("A daemon is killed", partial(_stopped, signal.SIGKILL), _GONE),
+    Fault("A daemon is stopped", partial(_stopped, signal.SIGTERM), "daemon-stopped"),
+    Fault("A daemon hangs", lambda at: at.node.daemon_hung(), _GONE),
+    Fault("A worker is cut off", lambda at: _disconnected(at.node), "no-manager", "worker", True),
+    Fault("Two of three managers are cut off", _lost_quorum, "no-leader", is_random=False),
+    Fault("Two nodes cannot reach each other", _link, "vxlan-broken"),
+    Fault("A link works in one direction", partial(_link, is_one_way=True), "vxlan-broken"),
+    Fault("VXLAN is blocked", partial(_tunnel, is_encrypted=False), "vxlan-broken"),
+    Fault("WireGuard is blocked", partial(_tunnel, is_encrypted=True), "wireguard-broken"),
+    Fault("The control port is blocked", partial(_blocked_port, 2377), "no-report", "worker"),
+    Fault("The gossip port is blocked", partial(_blocked_port, 7946), _GONE),
+    Fault("A replica closes its published port", partial(_closed, "web"), "not-listening"),
+    Fault("A replica behind a VIP stops listening", partial(_closed, "safe"), "not-listening"),
+    Fault("All requests get status 500", _server_errors, "server-errors", is_random=False),
+    Fault("A worker is cloned", _cloned, "node-cloned", "worker"),
+    Fault("A manager is cloned", _cloned, "node-cloned", "manager"),
+    Fault("A worker's address changes", _new_address, "", "worker"),
+    Fault("A manager's address changes", _new_address, "", "manager"),
+    Fault("A worker is promoted", _other_role, "", "worker"),
+    Fault("A manager is demoted", _other_role, "", "manager"),
+    Fault("The firewall is flushed", partial(_script, "nft flush ruleset", ":"), ""),
+    Fault("A disk is almost full", _full_disk, "low-resources"),
+    Fault("`node.json` is empty", partial(_emptied, "node.json"), "identity-damaged", "any", True),
+    Fault("`raft.key` is empty", partial(_emptied, "raft.key"), "raft-damaged", "manager"),
+    Fault("A manager restarts locked", _locked, "manager-locked", "manager", True, False),
+    Fault("A program holds a published port", _taken_port, "port-taken", is_random=False),
+    Fault("An update fails", _failed_update, "update-paused", is_random=False),
+    Fault("A volume's node is drained", _drained_volume, "volume-unavailable", is_random=False),
+    _of_service("An image does not exist", "127.0.0.1:1/app", "image-unavailable"),
+    _of_service("A task crashes at its start", "busybox sh -c 'exit 3'", "replica-failed"),
+    _of_service("No node matches", "--constraint node.labels.ssd==true nginx", "unschedulable"),
+    _of_service("A health check fails", f"{_UNHEALTHY} busybox sleep 999", "replica-failed"),
+    _of_service("A task never listens", "-p 8098:80 busybox sleep 999", "replica-slow"),
+)

@@ -1,0 +1,57 @@
+"""Each fault is healed or named within 30 seconds, and leaves no problem behind.
+
+Each test logs its row of the table in `docs/development/injected-faults.md`.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+
+import pytest
+
+from tests.e2e.lab import wait_until
+from tests.recovery import assert_recovered
+from tests.status.clients import running_clients
+from tests.status.faults import FAULTS, Fault, Target
+from tests.status.world import NAMED_S, Line, World
+
+logger = logging.getLogger(__name__)
+
+
+@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.description)
+def test_fault_is_healed_or_named(world: World, fault: Fault) -> None:
+    lab = world.lab
+    target = Target(world, lab["m3" if fault.role == "manager" else "w1"], lab["w2"], lab["m1"])
+    with running_clients(world), fault.inject(target):
+        began = time.monotonic()
+        try:
+            result = _named(target, fault) if fault.kinds else _healed(world)
+        except AssertionError as error:  # the fault must end before the next test
+            failure, result = error, "not named"
+        else:
+            failure = None
+        took_s = time.monotonic() - began
+    logger.info("| %s | %.0f s | %s |", fault.description, took_s, result)
+    world.wait_until_clear(time.monotonic())
+    assert_recovered(lab)
+    if failure:
+        raise failure
+
+
+def _named(target: Target, fault: Fault) -> str:
+    node, deadline = target.node if fault.is_local else target.manager, time.monotonic() + NAMED_S
+    lines: list[Line] = []
+    while time.monotonic() < deadline:
+        lines = target.world.doctor(node)
+        if named := [it.text for it in lines if it.check in fault.kinds.split()]:
+            logger.debug("all lines: %s", lines)
+            return f"On {node.name}: {named[0]}"
+        time.sleep(1)
+    raise AssertionError(f"expected {fault.kinds}, but doctor says {lines}")
+
+
+def _healed(world: World) -> str:
+    wait_until("all requests succeed", world.is_serving, seconds=NAMED_S, interval_s=1)
+    assert_recovered(world.lab)
+    return "Healed: all requests succeed, and a new task runs on each node"
