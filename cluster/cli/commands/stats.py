@@ -24,7 +24,7 @@ _HEADERS = {
 
 
 @click.command()
-@click.argument("stack", default="")
+@click.argument("stack", default="", help="Show only the tasks of this stack.")
 @click.option(
     "--no-stream", is_flag=True, help="Print once and exit. This is the default without a terminal."
 )
