@@ -114,7 +114,7 @@ async def test_stalled_daemon_counts_replies_but_no_misses() -> None:
 async def test_relay_only_peer_is_probed_at_once_but_not_avoided(*, is_blocked: bool) -> None:
     async with probing(99) as tunnels:
         path = tunnels.paths[0]
-        tunnels.blocked = {path} if is_blocked else set()
+        tunnels.blocked = {path} if is_blocked else set[PeerPath]()
         tunnels.reading = replace(tunnels.reading, relay_only=frozenset({NodeId(path.node)}))
         await asyncio.sleep(7)
         assert tunnels.monitor.broken == tunnels.blocked
