@@ -43,6 +43,7 @@ help:
 	@echo "make package       Build a deb and an rpm for each of PYTHONS (3.11 3.12 3.13) in dist/"
 	@echo "make ui            Build the dashboard; make browser tests it in Chromium"
 	@echo "make chaos         Run SEEDS (300) simulations, and MINUTES (30) of random faults on real daemons"
+	@echo "make injected-faults  Check what doctor prints for each of a list of faults (root)"
 	@echo "make fuzz          Fuzz each decoder for SECONDS (600) (one of them: NAME=gossip_body|...)"
 	@echo "make mutations     Check that the tests catch a list of small faults (root; some: NAME=raft/)"
 	@echo "make release-check Run every suite and record the results (root; some: STAGES='fuzz guests')"

@@ -201,14 +201,13 @@ def _failed_update(at: Target) -> Generator[None]:
 
 
 @contextmanager
-def _drained_volume(at: Target) -> Generator[None]:
+def _excluded_volume(at: Target) -> Generator[None]:
     with ExitStack() as stack:
         with at.world.lab.scheduling_only_on(at.node.name):
             stack.enter_context(_service("--mount src=data,dst=/data busybox sleep 999", at))
             at.manager.wait_running("app", 1)
-        at.manager.docker(f"node update --availability drain {at.node.name}")
+        at.manager.docker(f"service update -d --constraint-add node.hostname!={at.node.name} app")
         yield
-    at.manager.docker(f"node update --availability active {at.node.name}")
 
 
 def _of_service(description: str, arguments: str, kinds: str) -> Fault:
@@ -225,8 +224,8 @@ FAULTS = (
     Fault("A daemon hangs", lambda at: at.node.daemon_hung(), _GONE),
     Fault("A worker is cut off", lambda at: _disconnected(at.node), "no-manager", "worker", True),
     Fault("Two of three managers are cut off", _lost_quorum, "no-leader", is_random=False),
-    Fault("Two nodes cannot reach each other", _link, "vxlan-broken"),
-    Fault("A link works in one direction", partial(_link, is_one_way=True), "vxlan-broken"),
+    Fault("Two nodes cannot reach each other", _link, "link-broken"),
+    Fault("A link works in one direction", partial(_link, is_one_way=True), "link-broken"),
     Fault("VXLAN is blocked", partial(_tunnel, is_encrypted=False), "vxlan-broken"),
     Fault("WireGuard is blocked", partial(_tunnel, is_encrypted=True), "wireguard-broken"),
     Fault("The control port is blocked", partial(_blocked_port, 2377), "no-report", "worker"),
@@ -247,7 +246,7 @@ FAULTS = (
     Fault("A manager restarts locked", _locked, "manager-locked", "manager", True, False),
     Fault("A program holds a published port", _taken_port, "port-taken", is_random=False),
     Fault("An update fails", _failed_update, "update-paused", is_random=False),
-    Fault("A volume's node is drained", _drained_volume, "volume-unavailable", is_random=False),
+    Fault("A volume's node is excluded", _excluded_volume, "volume-unavailable", is_random=False),
     _of_service("An image does not exist", "127.0.0.1:1/app", "image-unavailable"),
     _of_service("A task crashes at its start", "busybox sh -c 'exit 3'", "replica-failed"),
     _of_service("No node matches", "--constraint node.labels.ssd==true nginx", "unschedulable"),
