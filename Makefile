@@ -175,10 +175,10 @@ chaos-daemons: setup-test
 	HIVEWIRE_MINUTES=$(MINUTES) $(BIN)/python -m pytest tests/chaos --log-cli-level INFO
 
 chaos-status: setup-applications
-	HIVEWIRE_MINUTES=$(MINUTES) $(BIN)/python -m pytest tests/status/test_random_faults.py --log-cli-level INFO
+	HIVEWIRE_MINUTES=$(MINUTES) $(BIN)/python -m pytest tests/status -k test_random_faults --log-cli-level INFO
 
 injected-faults: setup-applications
-	$(BIN)/python -m pytest tests/status/test_table.py --log-cli-level INFO --timeout 600
+	$(BIN)/python -m pytest tests/status -k test_table --log-cli-level INFO --timeout 600
 
 # atheris has no wheel for every platform, so it is not among the development requirements.
 fuzz: setup
