@@ -170,7 +170,8 @@ def _locked(at: Target) -> Generator[None]:
     def restarts_locked() -> bool:
         at.node.stop_daemon()
         at.node.start_daemon()
-        return json.loads(at.node.api.call("GET", "/info"))["Swarm"]["LocalNodeState"] == "locked"
+        state: str = json.loads(at.node.api.call("GET", "/info"))["Swarm"]["LocalNodeState"]
+        return state == "locked"
 
     wait_until("the manager is locked", restarts_locked)
     yield

@@ -23,19 +23,18 @@ logger = logging.getLogger(__name__)
 def test_fault_is_healed_or_named(world: World, fault: Fault) -> None:
     lab = world.lab
     target = Target(world, lab["m3" if fault.role == "manager" else "w1"], lab["w2"], lab["m1"])
+    failure: AssertionError | None = None
     with running_clients(world), fault.inject(target):
         began = time.monotonic()
         try:
             result = _named(target, fault) if fault.kinds else _healed(world)
         except AssertionError as error:  # the fault must end before the next test
             failure, result = error, "not named"
-        else:
-            failure = None
         took_s = time.monotonic() - began
     logger.info("| %s | %.0f s | %s |", fault.description, took_s, result)
     world.wait_until_clear(time.monotonic())
     assert_recovered(lab)
-    if failure:
+    if failure is not None:
         raise failure
 
 

@@ -125,9 +125,9 @@ class World:
             ended_at: When the last fault ended, in monotonic seconds.
         """
         while True:
-            asked_at, lines = time.monotonic(), None
+            asked_at, lines = time.monotonic(), list[Line]()
             with suppress(ClusterError, OSError):
-                lines = next(filter(None, map(self.doctor, self.lab.nodes)), list[Line]())
+                lines = [line for node in self.lab.nodes for line in self.doctor(node)]
                 if not lines and self.is_serving():
                     return
             assert asked_at < ended_at + CLEARED_S, lines or "requests fail, but nothing is named"
