@@ -48,6 +48,8 @@ def test_status_is_true_during_and_after_random_faults(world: World) -> None:
             ended_at = time.monotonic()
             world.wait_until_clear(ended_at)
             cleared_s.append(time.monotonic() - ended_at)
+            for client in clients:  # or a recent outage would count for the next faults
+                client.outage = (0.0, 0.0)
             assert_recovered(world.lab)
             logger.info("no problem after %.0f s", cleared_s[-1])
             if time.monotonic() > deadline:
@@ -61,7 +63,7 @@ def test_status_is_true_during_and_after_random_faults(world: World) -> None:
 def rounds(world: World, rng: random.Random) -> Iterator[_Round]:
     """Yield one or two faults on different nodes, of which at most one is a manager.
 
-    The faults are drawn without replacement, so that a run of 30 minutes includes all of them.
+    The faults are drawn without replacement, so that 30 minutes include all that can overlap.
     """
     while True:
         deck = rng.sample(FAULTS, len(FAULTS))
