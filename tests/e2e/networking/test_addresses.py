@@ -29,7 +29,7 @@ from tests.e2e.lab import (
 from tests.e2e.networking.test_encryption import encrypted_ingress
 from tests.e2e.test_backup import serves
 from tests.e2e.test_failures import replace_address
-from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.prerequisites import LOCAL_CLUSTER, TUN, requires
 from tests.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
@@ -101,6 +101,7 @@ def test_cluster_recovers_through_dns_name_when_all_nodes_change_address(tmp_pat
         assert_recovered(layout)
 
 
+@requires(TUN)
 def test_encrypted_cluster_recovers_when_running_nodes_change_address() -> None:
     """First the worker moves, then the only manager, and then both at once."""
     with local_cluster(short_directory(), managers=1, workers=1) as layout:
@@ -135,6 +136,7 @@ def test_encrypted_cluster_recovers_when_running_nodes_change_address() -> None:
         assert {node.id for node in api.nodes().values()} == identities
 
 
+@requires(TUN)  # a manager behind NAT creates an encrypted cluster
 def test_manager_runs_tasks_without_reaching_its_advertised_address() -> None:
     with local_cluster(short_directory(), managers=1, workers=0) as layout:
         api = api_of(layout, "m1")
