@@ -15,7 +15,9 @@ import socket
 import sys
 import typing
 
-READ_TIMEOUT_S = 10.0
+READ_TIMEOUT_S = 60.0
+"""Long enough for a client to hold an idle connection while a daemon restarts on a busy host."""
+STOP_TIMEOUT_S = 10.0
 
 
 async def _serve(port: int) -> None:
@@ -44,7 +46,7 @@ async def _serve(port: int) -> None:
     server.close()
     udp.close()
     if busy:
-        await asyncio.wait(list(busy), timeout=READ_TIMEOUT_S)
+        await asyncio.wait(list(busy), timeout=STOP_TIMEOUT_S)
 
 
 def _response_body(client: tuple[str, int]) -> bytes:
