@@ -43,7 +43,7 @@ from cluster.state.sites import sites
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
 
-PATIENCE_S = 20.0
+CHANGE_TIMEOUT_S = 20.0
 """How long a state that is normal during a change may last before it is a problem."""
 RECONNECT_S = 10.0
 """The same for a missing session, whose loss the node notices only at its next heartbeat."""
@@ -196,7 +196,7 @@ def _node_problems(
     node: Node, snapshot: Snapshot, seen: Observations, lost: frozenset[str]
 ) -> Iterator[Problem]:
     about = node.id, node_name(node)
-    is_settled = not seen.is_partial and seen.now > node.meta.updated_at + PATIENCE_S
+    is_settled = not seen.is_partial and seen.now > node.meta.updated_at + CHANGE_TIMEOUT_S
     if node.state is NodeState.DOWN:
         yield _of_node("no-report" if node.id in seen.alive else "node-down", *about)
     elif node.id in lost:
@@ -260,7 +260,7 @@ def _service_problems(
     if seen.is_partial:
         return
     yield from _setting_problems(service, snapshot, seen.now)
-    is_settled = seen.now > service.meta.updated_at + PATIENCE_S and not by_kind
+    is_settled = seen.now > service.meta.updated_at + CHANGE_TIMEOUT_S and not by_kind
     missing = spec.replicas - _filled(spec, slots)
     if spec.mode is ServiceMode.REPLICATED and missing > 0 and is_settled:
         yield _of_service("replicas-missing", service, count=missing)
@@ -357,10 +357,10 @@ def _diagnose(
         return ("replica-restarted", task, crash[2]) if crash and age_s < RECENT_S else None
     if previous is not None and not is_ended(previous.status.state) and not should_run(previous):
         age_s -= previous.spec.stop_grace_s  # it may hold a volume or a port until it stops
-    if status.error and (crash or age_s > PATIENCE_S):
+    if status.error and (crash or age_s > CHANGE_TIMEOUT_S):
         is_bound = status.error.startswith("no suitable node (volume ")
         pending = "volume-unavailable" if is_bound else "unschedulable"
         return pending if status.state is TaskState.PENDING else "replica-stuck", task, status.error
     is_waiting = task.desired_state is TaskState.READY and status.state is TaskState.READY
-    is_slow = not is_waiting and age_s > (SLOW_START_S if is_served else PATIENCE_S)
+    is_slow = not is_waiting and age_s > (SLOW_START_S if is_served else CHANGE_TIMEOUT_S)
     return crash or (("replica-slow", task, "") if is_slow else None)

@@ -5,7 +5,7 @@ therefore probes a fixed number of paths in turn, so the cost does not grow with
 that is in doubt is probed in every round.
 
 Invariants: only this node's own probes mark a path as broken. A round that ends late counts no
-misses, so an overloaded node accuses nobody.
+misses, so an overloaded node marks no path as broken.
 """
 
 from __future__ import annotations

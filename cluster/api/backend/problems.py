@@ -5,7 +5,7 @@ from __future__ import annotations
 from cluster.api.backend.cluster_store import Reachability
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.node_context import LocalState
-from cluster.control.problems import PATIENCE_S, Observations, find_problems
+from cluster.control.problems import CHANGE_TIMEOUT_S, Observations, find_problems
 from cluster.model.problems import Problem
 from cluster.state.snapshot import Snapshot
 
@@ -40,7 +40,7 @@ def silent_nodes(backend: StoreAndLocal) -> frozenset[str]:
     """Return the IDs of the nodes that gossip has declared dead, or has suspected for long."""
     if (agent := backend.agent()) is None:
         return frozenset()
-    peer, limit = agent.gossip().peer, backend.now() - PATIENCE_S
+    peer, limit = agent.gossip().peer, backend.now() - CHANGE_TIMEOUT_S
     return frozenset(
         it.node_id
         for it in peer.members()

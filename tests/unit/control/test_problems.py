@@ -11,7 +11,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.control.liveness import NO_SESSION
-from cluster.control.problems import PATIENCE_S, RECENT_S, RECONNECT_S, Observations, find_problems
+from cluster.control.problems import (
+    CHANGE_TIMEOUT_S,
+    RECENT_S,
+    RECONNECT_S,
+    Observations,
+    find_problems,
+)
 from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.assignment import ClusterInfo
 from cluster.model.health import (
@@ -30,7 +36,7 @@ from cluster.model.task import TaskState, TaskStatus
 from cluster.state.changes import ReportStatus, SetNodeState
 from tests.unit.control.world import World
 
-LATER = f"at {PATIENCE_S + 1}"
+LATER = f"at {CHANGE_TIMEOUT_S + 1}"
 WEB = "node a\nservice web\nrun\n"
 
 
