@@ -9,13 +9,14 @@ obtain the token or impersonate the cluster.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from random import SystemRandom
 
 from cluster.ca.certificates import (
+    BACKDATE_S,
     CertificateRequest,
     PeerIdentity,
     canonical_pem_untrusted,
@@ -45,7 +46,7 @@ from cluster.dispatch.requests import (
 )
 from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.host_port import host_port, split_host_port
-from cluster.model.ids import ClusterId
+from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Availability
 
 DEFAULT_PORT = 2377
@@ -112,13 +113,25 @@ async def join(
     raise UnavailableError("; ".join(errors.values()) or "no manager address was given")
 
 
-async def find_manager(addresses: Sequence[str], ca: bytes, cluster: ClusterId) -> ManagerAddress:
+async def find_manager(
+    addresses: Sequence[str],
+    ca: bytes,
+    cluster: ClusterId,
+    *,
+    known: Container[NodeId],
+    known_at: float,
+) -> ManagerAddress:
     """Return the first of the servers that proves to be a manager of `cluster`.
+
+    A demoted or removed manager keeps a valid certificate. A manager that this node does not know
+    must therefore have received its certificate after `known_at`.
 
     Args:
         addresses: The servers to try in order, each as `host[:port]`.
         ca: The PEM root certificates that this node trusts.
         cluster: This node's cluster.
+        known: The last known managers.
+        known_at: Unix time at which they were all the managers.
 
     Raises:
         InvalidArgumentError: If an address is invalid.
@@ -137,7 +150,12 @@ async def find_manager(addresses: Sequence[str], ca: bytes, cluster: ClusterId) 
             continue
         certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         writer.transport.abort()
-        return ManagerAddress(read_identity_untrusted(certificate).node, address)
+        peer = read_identity_untrusted(certificate)
+        if peer.node in known or peer.not_before + BACKDATE_S > known_at:
+            return ManagerAddress(peer.node, address)
+        errors.append(
+            f"node {peer.node} at {address} was demoted or removed: expected a current manager"
+        )
     raise UnavailableError("; ".join(errors))
 
 

@@ -71,6 +71,27 @@ def test_join_reconnects_workers_after_all_addresses_have_changed(lab: Lab) -> N
     assert_moved(lab)
 
 
+def test_join_rejects_a_manager_that_was_demoted_while_it_was_off(lab: Lab) -> None:
+    m1, worker, former = lab.nodes
+    m1.docker("node promote w1 w2")
+    wait_until("all are managers", lambda: m1.docker("node ls").count("Reachable") == 2, seconds=60)
+    former.stop_daemon()
+    m1.docker("node demote w2 w1")
+    record = worker.path(worker.data_root / "node.json")
+    wait_until("w1 knows one manager", lambda: len(json.loads(record.read_text())["managers"]) == 1)
+    wait_until("w1 is a worker", lambda: ":2377" not in worker.run("ss -Hltn"), seconds=60)
+    m1.stop_daemon()
+    former.start_daemon()
+
+    def is_rejected() -> bool:
+        output = worker.docker(f"swarm join {former.address}:2377", status=1)
+        return "was demoted or removed" in output
+
+    wait_until("the former manager is rejected", is_rejected, seconds=60, interval_s=2)
+    m1.start_daemon()
+    assert_recovered(lab)
+
+
 def test_join_restores_the_quorum_after_all_addresses_have_changed(lab: Lab) -> None:
     m1, *others = lab.nodes
     m1.docker("node promote w1 w2")

@@ -413,8 +413,10 @@ class ClusterMember:
             self.agent.announce()
 
     def _update_cluster_info(self, trust: TrustManager, host: Host, info: ClusterInfo) -> None:
-        if managers := tuple((m.node, m.address) for m in managers_in(info)):
-            self.update_record(replace(self.record, managers=managers, host=host))
+        managers = tuple((m.node, m.address) for m in managers_in(info))
+        record = replace(self.record, managers=managers, host=host)
+        if managers and record != self.record:
+            self.update_record(replace(record, managers_at=self._clock()))
         trust.update(info)
 
     async def _save_record(self) -> None:

@@ -232,7 +232,13 @@ class Enrollment:
         moved = addresses.move(record, own, interfaces)
         credentials, _ = self._certificates.load_at_any_time()
         try:
-            found = await find_manager(request.remote_addresses, credentials.ca, record.cluster)
+            found = await find_manager(
+                request.remote_addresses,
+                credentials.ca,
+                record.cluster,
+                known=dict(record.managers),
+                known_at=record.managers_at,
+            )
         except UnavailableError as error:
             raise FailedPreconditionError(
                 f"This node is already part of a swarm, and {error}"

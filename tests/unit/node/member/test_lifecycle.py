@@ -20,6 +20,7 @@ from cluster.api.http.errors import NodeRoleError
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.health import Fault, FaultBoard, FaultKind
+from cluster.model.ids import NodeId
 from cluster.model.node import Role
 from cluster.node.member import lifecycle
 from cluster.node.member.cluster_member import ClusterMember
@@ -245,6 +246,31 @@ async def test_join_on_a_member_accepts_only_a_manager_of_its_cluster(
     managers = (*before.managers, (moved.node, moved.address))
     expected = replace(before, managers=managers, names=(moved.address,))
     assert state_file.load(daemon.root) == daemon.members[-1].record == expected
+
+
+async def test_join_on_a_member_rejects_a_former_manager(daemon: Daemon, tmp_path: Path) -> None:
+    world = World(tmp_path / "world", now)
+    world.cluster = replace(world.cluster, data_path_port=free_port())
+    async with running(Manager(world)) as first:
+        await daemon.lifecycle.join(JoinRequest((first.address,), world.cluster.join_tokens.worker))
+    (member,) = daemon.members
+    member.record = replace(member.record, managers_at=now() - 60)
+
+    async def join(node: NodeId | None, age_s: float) -> str:
+        server = Manager(world)
+        server.contexts = world.certify(Role.MANAGER, node=node, now=now() - age_s).contexts()
+        async with running(server):
+            try:
+                await daemon.lifecycle.join(JoinRequest((server.address,), ""))
+            except FailedPreconditionError as error:
+                return str(error)
+        return ""
+
+    assert "was demoted or removed" in await join(None, age_s=61)
+    assert daemon.members == [member]
+    assert await join(first.node, age_s=61) == ""
+    assert await join(None, age_s=0) == ""  # promoted while this node was away
+    assert len(daemon.members[-1].record.managers) == 2
 
 
 async def test_join_on_a_held_host_fails(
