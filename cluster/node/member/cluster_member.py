@@ -132,6 +132,7 @@ class ClusterMember:
         self._unsaved = asyncio.Event()
         """Set while `record` is newer than the membership file."""
         self._saving: asyncio.Task[None] | None = None
+        self._is_leaving = False
 
     async def run(self) -> None:
         """Run the member's components until canceled.
@@ -146,6 +147,8 @@ class ClusterMember:
             peers = ManagerClient(session, contexts)
             self._saving = group.create_task(self._save_record())
             host = await self._admit_host(peers)
+            if self._is_leaving:  # `leave` found no agent, so nothing would stop its tasks
+                return
             describe = partial(self._describe_host, host_id(host, self._config.run_root))
             trust = TrustManager(
                 certificates=self._certificates,
@@ -285,6 +288,7 @@ class ClusterMember:
 
     async def leave(self) -> None:
         """Stop this node's tasks and leave gossip and Raft. The caller must then cancel `run`."""
+        self._is_leaving = True
         if self._saving is not None:
             self._saving.cancel()  # the caller deletes the membership file
         if self.agent is not None:

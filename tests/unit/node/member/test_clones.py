@@ -15,8 +15,10 @@ from cluster.dispatch.messages import Challenge, ManagerAddress
 from cluster.model.errors import ConflictError
 from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.model.ids import ClusterId, NodeId
-from cluster.node.member import clones
+from cluster.node.member import clones, cluster_member
 from cluster.node.member.clones import ASK_INTERVAL_S, FORGET_COPY_S, CloneGuard, may_start
+from cluster.node.member.cluster_member import ClusterMember
+from cluster.node.storage import state_file
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.state_file import Host, MembershipRecord
 from tests.unit.virtual_time import virtual
@@ -230,3 +232,37 @@ async def test_host_that_looks_unchanged_is_held_after_a_refused_session(tmp_pat
         assert not admission.done()
         assert daemon.record.host == replace(KNOWN, is_copy=True)
         daemon.tear_down.assert_awaited_once()
+
+
+@virtual
+async def test_host_that_is_admitted_while_it_leaves_starts_nothing(tmp_path: Path) -> None:
+    daemon, keystore = Daemon(tmp_path), Mock()
+    keystore.certificates.load_at_any_time.return_value = Mock(), Mock()
+    member = ClusterMember(
+        config=NodeConfig(data_root=tmp_path, run_root=tmp_path), record=RECORD, keystore=keystore,
+        guard=daemon.guard, board=daemon.board, fd_budget=Mock(), describe=Mock(), cgroups=Mock(),
+        images=Mock(), volumes=Mock(), events=Mock(), clock=Mock(), rng=Mock(), backend=Mock(),
+        restart_member=Mock(),
+    )  # fmt: skip
+
+    async def tear_down(*_: object) -> None:
+        await daemon.guard.accept()
+        await asyncio.sleep(1)
+
+    with (
+        patch.object(clones, "tear_down", tear_down),
+        patch.object(clones, "node_addresses", lambda: daemon.addresses),
+        patch.multiple(
+            cluster_member,
+            read_host=Mock(return_value=OTHER),
+            tls_contexts=Mock(),
+            ManagerClient=Mock(return_value=Mock(challenge=AsyncMock(return_value={}))),
+            Agent=Mock(side_effect=AssertionError("the agent was created")),
+        ),
+    ):
+        async with asyncio.TaskGroup() as group:
+            running = group.create_task(member.run())
+            await member.started.wait()
+            await member.leave()
+            running.cancel()
+    assert state_file.load(tmp_path) is None
