@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -36,18 +37,21 @@ def serves(layout: Layout, api: Api) -> bool:
     return len(running) == REPLICAS and asked == running
 
 
-def test_only_manager_is_restored_on_another_host(tmp_path: Path) -> None:
-    def hivewire(node: str, *arguments: str) -> str:
-        done = subprocess.run(
-            [sys.executable, "-m", "cluster.cli.main", "swarm", *arguments],
-            env={**os.environ, "DOCKER_HOST": f"unix://{layout.socket(layout.node(node))}"},
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        return done.stdout + done.stderr
+def swarm(layout: Layout, node: str, *arguments: str) -> str:
+    """Run `hivewire swarm` against a node, and return its output."""
+    done = subprocess.run(
+        [sys.executable, "-m", "cluster.cli.main", "swarm", *arguments],
+        env={**os.environ, "DOCKER_HOST": f"unix://{layout.socket(layout.node(node))}"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    return done.stdout + done.stderr
 
+
+def test_only_manager_is_restored_on_another_host(tmp_path: Path) -> None:
     with local_cluster(short_directory(), managers=1, workers=2) as layout:
+        hivewire = partial(swarm, layout)
         create_web(api_of(layout, "m1"), replicas=REPLICAS, port=8080)
         before = preserved_state(api_of(layout, "m1"))
         tokens = join_tokens(api_of(layout, "m1"))
@@ -68,3 +72,16 @@ def test_only_manager_is_restored_on_another_host(tmp_path: Path) -> None:
         wait_until("the worker is back, too", lambda: states(api)["w1"] == "ready")
         wait_until("all replicas answer", lambda: serves(layout, api))
         assert_recovered(layout)
+
+
+def test_node_that_exists_only_in_the_backup_is_named_at_once(tmp_path: Path) -> None:
+    with local_cluster(short_directory(), managers=1, workers=1) as layout:
+        file, key = tmp_path / "hive.backup", tmp_path / "key"
+        key.write_text(swarm(layout, "m1", "backup", str(file)))
+        api = api_of(layout, "m1")
+        for name in ("w1", "m1"):
+            api_of(layout, name).call("POST", "/swarm/leave?force=true")
+        swarm(layout, "m1", "restore", str(file), "--key-file", str(key))
+
+        assert "does not report to any manager" in api.call("GET", "/nodes/w1").decode()
+        assert_recovered(layout, without={"w1"})

@@ -4,7 +4,8 @@ The cluster keeps its ID, CA, keys and objects, so workers reconnect automatical
 managers rejoin with an empty state. The member must be stopped while these functions run.
 
 Invariant: the recovered state has new join tokens from its first snapshot on, because the old ones
-may have been rotated after that state was saved.
+may have been rotated after that state was saved. No other node counts as healthy in it before it
+has opened a new session.
 """
 
 from __future__ import annotations
@@ -20,11 +21,12 @@ from cluster.consensus.errors import StorageError
 from cluster.consensus.recovery import RecoveredState, replay_log, write_recovery_snapshot
 from cluster.consensus.sessions import Sessions
 from cluster.consensus.storage.files import DiskDirectory
+from cluster.control.liveness import NO_SESSION
 from cluster.linux.damage import DamagedFileError
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId
 from cluster.model.labels import VOLUMES_MISSING_LABEL
-from cluster.model.node import Availability
+from cluster.model.node import Availability, NodeState
 from cluster.model.task import TaskState
 from cluster.model.volume import volume_name
 from cluster.node.storage import state_file
@@ -32,7 +34,7 @@ from cluster.node.storage.backup import Backup
 from cluster.node.storage.bootstrap import RAFT_DIRECTORY, data_key
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
-from cluster.state.changes import Change, PutCluster, PutNode, SetDesiredState
+from cluster.state.changes import Change, PutCluster, PutNode, SetDesiredState, SetNodeState
 from cluster.state.codec import encode_changes
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
@@ -156,6 +158,11 @@ def _revive(
 ) -> None:
     if (cluster := replica.snapshot().cluster) is not None:
         cluster = replace(cluster, join_tokens=new_join_tokens(cluster.signer.certificate))
+    unheard = [
+        SetNodeState(node.id, node.state, NO_SESSION, now)
+        for node in replica.snapshot().nodes.values()
+        if node.state is NodeState.READY and node.id != record.node
+    ]
     write_recovery_snapshot(
         DiskDirectory(keystore.root / RAFT_DIRECTORY),
         remains,
@@ -164,6 +171,6 @@ def _revive(
         data_key=data_key(keystore),
         address=(record.address, record.control_port),
         machine=replica,
-        command=encode_changes([PutCluster(cluster), *changes] if cluster else []),
+        command=encode_changes([PutCluster(cluster), *changes, *unheard] if cluster else []),
         now=now,
     )

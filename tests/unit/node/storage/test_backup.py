@@ -16,9 +16,12 @@ from cluster.ca.authority import authority_of
 from cluster.consensus.recovery import RecoveredState, replay_log
 from cluster.consensus.storage.files import DiskDirectory
 from cluster.control.certificates import ca_rotation
+from cluster.control.liveness import LivenessInputs, LivenessMonitor, LivenessSample
+from cluster.control.problems import Observations, find_problems
 from cluster.model.cluster import Cluster, NextCa, RootCa
 from cluster.model.errors import InvalidArgumentError, UnavailableError
-from cluster.model.node import Availability, Role
+from cluster.model.ids import NodeId
+from cluster.model.node import Availability, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.volume import VolumeBinding
 from cluster.node.manager.backup_schedule import keep_backups, name_of
 from cluster.node.storage.backup import Backup, encrypt_backup, format_key, open_untrusted
@@ -28,7 +31,7 @@ from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.recovery import force_new_cluster, pause_if_volumes_are_missing, restore
 from cluster.node.storage.state_file import MembershipRecord
 from cluster.state.apply import apply
-from cluster.state.changes import PutCluster, PutVolumeBinding
+from cluster.state.changes import PutCluster, PutNode, PutVolumeBinding
 from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot
 from cluster.store.replica import Replica
@@ -130,19 +133,40 @@ def test_restored_manager_is_paused_only_if_it_lacks_a_bound_volume(tmp_path: Pa
     assert not pause_if_volumes_are_missing(snapshot, node, tmp_path)
 
 
+def stored_state(keystore: KeyStore) -> Snapshot:
+    replica = Replica()
+    replay_log(
+        DiskDirectory(keystore.root / RAFT_DIRECTORY),
+        node_id=RECORD.node,
+        cluster_id=RECORD.cluster,
+        data_key=data_key(keystore),
+        machine=replica,
+    )
+    return replica.snapshot()
+
+
+def test_node_of_a_backup_is_a_problem_until_it_connects(tmp_path: Path) -> None:
+    keystore, now = KeyStore(tmp_path), 1.7e9
+    worker = Node(NodeId("w1"), NodeSpec(Role.WORKER), NodeDescription("w1"), 2)
+    changes = [*MADE.changes, PutNode(replace(worker, state=NodeState.READY))]
+    state = encode_snapshot(apply(Snapshot(), changes, 3))
+    restore(keystore, RECORD, replace(BACKUP, state=state), now)
+
+    def named_after(age_s: float, samples: dict[NodeId, LivenessSample]) -> list[str]:
+        snapshot, overloaded = stored_state(keystore), LivenessInputs(now, samples, (), (), 120)
+        decided = LivenessMonitor().decide(snapshot, overloaded, now + age_s)
+        problems = find_problems(apply(snapshot, decided, snapshot.index + 1), Observations(now))
+        return [it.node for it in problems if it.kind == "no-report"]
+
+    assert named_after(0, {}) == named_after(60, {}) == [worker.id]
+    assert named_after(1, {worker.id: LivenessSample(worker.id, now, has_session=True)}) == []
+
+
 def test_recovered_state_on_disk_accepts_only_new_join_tokens(tmp_path: Path) -> None:
     keystore = KeyStore(tmp_path)
 
     def check_stored(old: Cluster) -> Cluster:
-        replica = Replica()
-        replay_log(
-            DiskDirectory(tmp_path / RAFT_DIRECTORY),
-            node_id=RECORD.node,
-            cluster_id=RECORD.cluster,
-            data_key=data_key(keystore),
-            machine=replica,
-        )
-        new = replica.snapshot().cluster
+        new = stored_state(keystore).cluster
         assert new is not None
         role_of = authority_of(new).role_of_token_untrusted
         for token in (old.join_tokens.worker, old.join_tokens.manager):
