@@ -67,6 +67,7 @@ from cluster.dispatch.requests import (
     SESSION_PATH,
     VOLUME_REMOVAL_PATH,
     Body,
+    ChallengeReply,
     ContainerCall,
     ErrorBody,
     ImageSources,
@@ -80,7 +81,7 @@ from cluster.dispatch.requests import (
     encode_body,
 )
 from cluster.dispatch.reverse_tunnel import TunnelBroker
-from cluster.dispatch.sessions.server import SessionServer
+from cluster.dispatch.sessions.server import CHALLENGE_S, SessionServer
 from cluster.dispatch.sessions.write_budget import WriteBudget
 from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
 from cluster.images.manifest import is_digest
@@ -268,9 +269,14 @@ class Handlers:
         body = await _body(request, Challenge, REQUEST_BYTES_MAX)
         if body.address:
             self.admission.manager(identity)
-        else:
-            body = Challenge(identity.node, body.host_id, remote_address(request))
-        return web.Response(text=await self.sessions.challenge(body))
+            return _response(ChallengeReply(await self.sessions.challenge(body)))
+        body = Challenge(identity.node, body.host_id, remote_address(request))
+        # A host does not wait for the allowance of a busy original, but must learn its state.
+        original = await self.sessions.challenge(body, limit_s=CHALLENGE_S)
+        node = self.replica.snapshot().nodes.get(identity.node)
+        if node is None or not self.has_caught_up() or self.sessions.is_isolated:
+            return _response(ChallengeReply(original))
+        return _response(ChallengeReply(original, node.state))
 
     async def _dial_back(self, request: web.Request) -> web.StreamResponse:
         node, ticket = self._identity(request).node, request.query.get("ticket", "")

@@ -52,6 +52,7 @@ from cluster.dispatch.requests import (
     SESSION_PATH,
     VOLUME_REMOVAL_PATH,
     Body,
+    ChallengeReply,
     ContainerCall,
     ImageSources,
     LivenessReport,
@@ -138,13 +139,13 @@ class ManagerClient:
 
     async def challenge(
         self, managers: Sequence[ManagerAddress], challenge: Challenge, extra_s: float = 0.0
-    ) -> dict[NodeId, str]:
+    ) -> dict[NodeId, ChallengeReply]:
         """Have all managers challenge a node's session at once, adding `extra_s` to the timeout.
 
         Returns:
-            For each manager that responded, the IP address of the node's other host, or "".
+            The reply of each manager that responded.
         """
-        replies: dict[NodeId, str] = {}
+        replies: dict[NodeId, ChallengeReply] = {}
 
         async def ask(manager: ManagerAddress) -> None:
             with suppress(ClusterError):
@@ -158,7 +159,7 @@ class ManagerClient:
                     timeout_s=CHALLENGE_TIMEOUT_S + extra_s,
                     connect_s=None,
                 )
-                replies[manager.node] = answer.decode(errors="replace")
+                replies[manager.node] = _decoded(manager, answer, ChallengeReply)
 
         async with TaskGroup() as group:
             for manager in managers:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import TypeVar, cast
 
@@ -29,7 +30,7 @@ from cluster.dispatch.messages import (
 )
 from cluster.model.cluster import ENCRYPTED_PATH_PORT
 from cluster.model.ids import ClusterId, NodeId
-from cluster.model.node import Availability, Role
+from cluster.model.node import Availability, NodeState, Role
 
 CONTENT_TYPE = "application/msgpack"
 ERROR_HEADER = "Hivewire-Error"
@@ -147,6 +148,21 @@ class RaftJoinResponse:
 
 
 @dataclass(frozen=True, slots=True)
+class ChallengeReply:
+    """One manager's result of a `Challenge`."""
+
+    original: str = ""
+    """The IP address of another host that responded on the node's session, or ""."""
+    state: NodeState = NodeState.UNKNOWN
+    """The node's state. It is unknown to a manager that has no contact with a leader."""
+
+
+def original_of(replies: Mapping[NodeId, ChallengeReply]) -> str:
+    """Return the IP address of a host that responded to any manager's challenge, or ""."""
+    return max((it.original for it in replies.values()), default="")
+
+
+@dataclass(frozen=True, slots=True)
 class LivenessEntry:
     """The session state of one node, as observed by the reporting manager."""
 
@@ -201,7 +217,7 @@ class ErrorBody:
 
 Body = (
     JoinRequest | JoinResponse | RenewRequest | RenewResponse | RaftJoinRequest | RaftJoinResponse
-    | LivenessReport | ContainerCall | ErrorBody | Challenge
+    | LivenessReport | ContainerCall | ErrorBody | Challenge | ChallengeReply
     | VolumeRemoval | RemovalPermit | ImageSources
 )  # fmt: skip
 _B = TypeVar("_B", bound=Body)

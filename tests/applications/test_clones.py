@@ -12,7 +12,7 @@ import pytest
 
 from tests.applications.database import SERVICE, running_database
 from tests.applications.images import POSTGRES
-from tests.applications.lab import Lab, Node, running_lab
+from tests.applications.lab import GATEWAY, Lab, Node, running_lab
 from tests.e2e.lab import wait_until
 from tests.prerequisites import program, requires
 from tests.recovery import assert_recovered
@@ -117,6 +117,36 @@ def test_clone_is_refused_without_a_hardware_hint(lab: Lab, *, has_new_address: 
         wait_for_error(copy, "is a clone")
         original.start_daemon()
         assert_recovered(lab)
+
+
+def test_clone_does_not_replace_an_original_whose_daemon_restarts(lab: Lab) -> None:
+    manager, original = lab.nodes
+    with lab.cloned("w1") as copy:
+        original.stop_daemon()
+        copy.mac = original.mac  # only the address differs
+        original.run("ip link set eth0 down")  # two ports of a bridge cannot share a MAC address
+        copy.power_on()
+        wait_for_error(copy, "may be a clone")
+        assert ":7946" not in copy.run("ss -Hlnu")
+        copy.run("ip link set eth0 address 02:00:00:00:00:99")
+        original.run(f"ip link set eth0 up; ip route replace default via {GATEWAY}")
+        original.start_daemon()
+        wait_until_refused(copy, original, manager)
+    assert_recovered(lab)
+
+
+def test_clone_of_a_manager_restores_no_quorum_until_it_is_accepted() -> None:
+    with running_lab(managers=2, workers=0) as lab:
+        other, original = lab.nodes
+        with lab.cloned(original.name) as copy:
+            original.power_off()
+            wait_for_error(other, "knows no leader")
+            copy.address = original.address  # only the MAC address differs
+            copy.power_on()
+            wait_for_error(copy, "may be a clone", "node accept-host")
+            assert ":2377" not in copy.run("ss -Hltn")
+            copy.hivewire("node accept-host")
+            assert_recovered(replace(lab, nodes=[other, copy]))
 
 
 @pytest.mark.parametrize("managers", [1, 3])

@@ -43,7 +43,7 @@ from cluster.dispatch.messages import (
     decode_from_node_untrusted,
     encode,
 )
-from cluster.dispatch.requests import LivenessReport
+from cluster.dispatch.requests import ChallengeReply, LivenessReport, original_of
 from cluster.dispatch.sessions.feed import NodeFeed, SharedView
 from cluster.dispatch.sessions.liveness import LivenessTable
 from cluster.dispatch.sessions.registration import (
@@ -90,7 +90,7 @@ MESSAGE_BYTES_MIN, HELLO_BYTES = 4096, 256 * 1024
 A new session costs the manager the node's full assignment.
 """
 
-RelayChallenge = Callable[[Challenge, float], Awaitable[Mapping[NodeId, str]]]
+RelayChallenge = Callable[[Challenge, float], Awaitable[Mapping[NodeId, ChallengeReply]]]
 """Sends a challenge to the other managers (see `ManagerClient.challenge`)."""
 
 
@@ -270,6 +270,11 @@ class SessionServer:
         """
         return max(self._overload.allowance_s, self._raft().slack_s - RAFT_SLACK_S)
 
+    @property
+    def is_isolated(self) -> bool:
+        """Whether this manager has lost contact with the leader."""
+        return self._reporter.is_isolated
+
     def has_session(self, node: NodeId) -> bool:
         """Return whether the node has a session with this manager."""
         return node in self._sessions
@@ -286,10 +291,11 @@ class SessionServer:
             raise NotFoundError(f"node {node} has no session with this manager")
         await session.send(request)
 
-    async def challenge(self, challenge: Challenge) -> str:
+    async def challenge(self, challenge: Challenge, *, limit_s: float | None = None) -> str:
         """Return the IP address of another host that responds on the node's session here, or "".
 
-        A session that has not responded in time is not waited for again.
+        A session that has not responded in time is not waited for again. `limit_s` limits this
+        call's wait, including the allowances for overload.
         """
         session = self._sessions.get(challenge.node)
         if session is None or session.host_id == challenge.host_id or not session.feed.has_started:
@@ -297,7 +303,10 @@ class SessionServer:
         is_new, now = session.challenged_at is None, self._loop.time()
         sent_at = session.challenged_at = session.challenged_at or now
         with suppress(TimeoutError, ChannelClosedError):
-            async with self._overload.timeout(sent_at + CHALLENGE_S + session.allowance_s - now):
+            async with (
+                asyncio.timeout(limit_s),
+                self._overload.timeout(sent_at + CHALLENGE_S + session.allowance_s - now),
+            ):
                 if is_new:
                     session.responded.clear()
                     await session.send(challenge)
@@ -361,8 +370,7 @@ class SessionServer:
         is_new_host = node is not None and node.description.host_id not in (b"", challenge.host_id)
         may_be_connected = node is not None and node.state is not NodeState.DOWN
         if not other and is_new_host and may_be_connected and self._relay_challenge is not None:
-            replies = await self._relay_challenge(challenge, self.allowance_s)
-            other = max(replies.values(), default="")
+            other = original_of(await self._relay_challenge(challenge, self.allowance_s))
         if other:
             raise SessionClosedError(CloseCode.DUPLICATE, f"this node already runs at {other}")
 

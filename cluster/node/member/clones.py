@@ -2,7 +2,8 @@
 
 A member whose host looks as it did before starts at once. Otherwise it first has the managers
 challenge the node's open session. The managers also do so when a new host opens a session, which
-finds the copies that look the same (see `cluster.dispatch.sessions.server`).
+finds the copies that look the same (see `cluster.dispatch.sessions.server`). If the host has also
+booted since the node last ran, one missed challenge is not enough: it waits until the node is Down.
 
 Invariants: until `CloneGuard.admit` returns, the member sends nothing but challenges. A host for
 which another one has responded stays refused until an operator accepts it, and is never accepted
@@ -25,10 +26,12 @@ from pathlib import Path
 from cluster.dispatch.client import SessionClient
 from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import Challenge, ManagerAddress
+from cluster.dispatch.requests import ChallengeReply, original_of
 from cluster.model.errors import ConflictError
 from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.model.host_port import host_port
 from cluster.model.ids import NodeId
+from cluster.model.node import NodeState
 from cluster.node.member.addresses import is_behind_nat
 from cluster.node.member.agent import tear_down
 from cluster.node.process.boot import boot_id
@@ -41,6 +44,10 @@ logger = logging.getLogger(__name__)
 
 ASK_INTERVAL_S = 5.0
 """Interval at which a host that may not start repeats its challenge."""
+SILENCE_S, SILENCE_POLL_S = 15.0, 1.0
+"""Time for which a changed host seeks its original after a boot if no manager knows the node's
+state, and the interval of its challenges meanwhile. That time is the default session timeout.
+"""
 FORGET_COPY_S = 20.0
 """Time after a copy's last challenge until the original stops reporting it."""
 STOP_GRACE_S = 1.0
@@ -86,6 +93,28 @@ def may_start(known: Host, found: Host, *, has_manager: bool, has_address: bool 
     return has_manager or not uuid or bool(known.mac and found.mac)
 
 
+def is_abandoned(
+    record: MembershipRecord, found: Host, states: set[NodeState], silent_s: float
+) -> bool:
+    """Return whether a changed host that has booted may assume that no other runs its node (pure).
+
+    A copy of a manager has forgotten its later votes and log entries. That is harmless once the
+    others have marked it Down. Otherwise it could elect a leader that lacks committed entries.
+
+    Args:
+        record: This node's membership.
+        found: This host.
+        states: The node's state according to the managers that know it.
+        silent_s: Time for which no manager has known it.
+    """
+    if states:
+        return states == {NodeState.DOWN}
+    known, managers = record.host or found, dict(record.managers)
+    has_new_mac = bool(known.mac and found.mac) and known.mac != found.mac
+    needs_quorum = has_new_mac and record.node in managers and len(managers) > 1
+    return silent_s >= SILENCE_S and not needs_quorum
+
+
 class CloneGuard:
     """Decides whether this host may run its node, and reports copies. It outlives the members."""
 
@@ -94,7 +123,7 @@ class CloneGuard:
         self._board = board
         self._refused: NodeId | None = None
         """The node that this host is a copy of, in case the membership file cannot be written."""
-        self._challenge: Callable[[], Awaitable[Mapping[NodeId, str]]] | None = None
+        self._challenge: Callable[[], Awaitable[Mapping[NodeId, ChallengeReply]]] | None = None
         """Set while a member waits in `admit`."""
         self._accepted = asyncio.Event()
         self._clearing = asyncio.Lock()
@@ -115,7 +144,8 @@ class CloneGuard:
             found: This host's current attributes.
             peers: Client for the managers.
             store: Saves `MembershipRecord.host`.
-            on_hold: Called whenever the host is found unable to start.
+            on_hold: Called whenever the host is found unable to start, except while it waits the
+                first `SILENCE_S` for its node to be Down.
         """
         known, original, is_clear = record.host or found, "", False
         if known == found and self._refused != record.node:
@@ -123,10 +153,15 @@ class CloneGuard:
         challenge = Challenge(record.node, host_id(found, self._config.run_root))
         self._challenge = partial(_find_original, peers, record, known, challenge)
         self._accepted.clear()
+        has_booted = record.boot != boot_id(self._config.run_root)
+        clock = asyncio.get_running_loop().time
+        began_at = state_known_at = clock()
         try:
             while not self._accepted.is_set():
                 replies = await self._challenge()
-                original = max(replies.values(), default="") or original
+                original = original_of(replies) or original
+                states = {it.state for it in replies.values()} - {NodeState.UNKNOWN}
+                state_known_at = clock() if states else state_known_at
                 if original or self._refused == record.node:
                     known = replace(known, is_copy=True)
                     self._refused = record.node
@@ -134,7 +169,12 @@ class CloneGuard:
                 if may_start(
                     known, found, has_manager=bool(replies), has_address=_has_address(record)
                 ):
-                    return
+                    now = clock()
+                    if not has_booted or is_abandoned(record, found, states, now - state_known_at):
+                        return
+                    if now - began_at < SILENCE_S:
+                        await _wait(self._accepted, SILENCE_POLL_S)
+                        continue
                 kind = FaultKind.HOST_IS_COPY if known.is_copy else FaultKind.HOST_CHANGED
                 self._board.set(_SOURCE, [Fault(kind, original or known.address)])
                 on_hold()
@@ -154,7 +194,7 @@ class CloneGuard:
         """
         if self._challenge is None:
             raise ConflictError("this host is not waiting to be accepted")
-        if original := max((await self._challenge()).values(), default=""):
+        if original := original_of(await self._challenge()):
             raise ConflictError(
                 f"this node still runs at {original}: shut that host down for good first"
             )
@@ -190,14 +230,16 @@ def _has_address(record: MembershipRecord) -> bool:
 
 async def _find_original(
     peers: ManagerClient, record: MembershipRecord, known: Host, challenge: Challenge
-) -> dict[NodeId, str]:
+) -> dict[NodeId, ChallengeReply]:
     """Return the result of `ManagerClient.challenge`, including a manager's previous address."""
     managers = dict(record.managers)
     if record.node in managers:
         managers[record.node] = host_port(known.address, record.control_port)
     replies = await peers.challenge([ManagerAddress(*it) for it in managers.items()], challenge)
     # Only the original has this node's certificate. Without a quorum, it has no session.
-    return replies | {record.node: known.address} if record.node in replies else replies
+    if record.node in replies:
+        replies[record.node] = ChallengeReply(known.address)
+    return replies
 
 
 async def _wait(event: asyncio.Event, timeout_s: float) -> bool:

@@ -32,6 +32,7 @@ from cluster.node.member.agent import Agent
 from cluster.node.member.clones import CloneGuard, host_id, read_host
 from cluster.node.member.shutdown import ShutdownCoordinator
 from cluster.node.member.trust import TrustManager
+from cluster.node.process.boot import boot_id
 from cluster.node.process.fd_limits import FdBudget
 from cluster.node.storage import state_file
 from cluster.node.storage.backup import Backup, encrypt_backup
@@ -133,6 +134,7 @@ class ClusterMember:
         """Set while `record` is newer than the membership file."""
         self._saving: asyncio.Task[None] | None = None
         self._is_leaving = False
+        self._boot = boot_id(config.run_root)
 
     async def run(self) -> None:
         """Run the member's components until canceled.
@@ -355,6 +357,8 @@ class ClusterMember:
 
         host = read_host(self.record)
         await self._guard.admit(self.record, host, peers, store=store, on_hold=hold)
+        if host != self.record.host:  # one that looks unchanged may yet get a new address
+            self.update_record(replace(self.record, boot=self._boot))
         self.error = ""
         self.started.clear()
         return host
@@ -418,7 +422,7 @@ class ClusterMember:
 
     def _update_cluster_info(self, trust: TrustManager, host: Host, info: ClusterInfo) -> None:
         managers = tuple((m.node, m.address) for m in managers_in(info))
-        record = replace(self.record, managers=managers, host=host)
+        record = replace(self.record, managers=managers, host=host, boot=self._boot)
         if managers and record != self.record:
             self.update_record(replace(record, managers_at=self._clock()))
         trust.update(info)

@@ -63,6 +63,8 @@ class MembershipRecord:
     """
     host: Host | None = None
     """The host that a manager or an operator last accepted, or None before the first session."""
+    boot: str = ""
+    """The ID of the boot in which the node last ran."""
     managers_at: float = 0.0
     """Unix time at which a session last changed this record, and so confirmed `managers`."""
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from aiohttp import WSMsgType
@@ -32,8 +32,9 @@ from cluster.dispatch.client import SessionClient
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
 from cluster.dispatch.http_client import call, http_session
 from cluster.dispatch.messages import Challenge, ManagerAddress
-from cluster.dispatch.requests import CA_PATH, SESSION_PATH
+from cluster.dispatch.requests import CA_PATH, SESSION_PATH, original_of
 from cluster.dispatch.sessions import write_budget
+from cluster.dispatch.sessions.server import SessionServer
 from cluster.model.container import ENGINE_SOCKETS, Mount, MountKind
 from cluster.model.errors import (
     ClusterError,
@@ -43,11 +44,11 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.node import Role
+from cluster.model.node import NodeState, Role
 from cluster.model.service import TaskSpec
 from cluster.model.standalone import ContainerSettings, PortRequest
 from cluster.model.task import Task, TaskState, TaskStatus
-from cluster.state.changes import Change, DeleteNode, DeleteTask, PutNode, PutTask
+from cluster.state.changes import Change, DeleteNode, DeleteTask, PutNode, PutTask, SetNodeState
 from tests.unit.dispatch.control_plane import (
     REGISTRATION,
     Certified,
@@ -124,13 +125,31 @@ async def test_only_its_hosts_and_managers_can_challenge_a_node(world: World) ->
 
         async def ask(caller: Certified, challenge: Challenge) -> str | None:
             async with caller.peers() as peers:
-                return (await peers.challenge([manager.at], challenge)).get(manager.node)
+                replies = await peers.challenge([manager.at], challenge)
+            return original_of(replies) if replies else None
 
         async with session_of(worker, [manager.at]) as (_, agent):
             await wait_until(lambda: bool(agent.assignments))
             assert await ask(worker, own) == await ask(manager.certified, relayed) == "127.0.0.1"
             assert await ask(stranger, own) == ""
             assert await ask(stranger, relayed) is await ask(worker, relayed) is None
+
+
+async def test_challenge_returns_the_node_state_only_if_it_is_current(world: World) -> None:
+    worker = world.certify(Role.WORKER)
+    async with running(Manager(world)) as manager, worker.peers() as peers:
+        await world.add_node(worker, Role.WORKER)
+        await world.propose(SetNodeState(worker.node, NodeState.DOWN, ""))
+
+        async def state() -> NodeState:
+            replies = await peers.challenge([manager.at], Challenge(worker.node, bytes(32)))
+            return replies[manager.node].state
+
+        assert await state() is NodeState.DOWN
+        with patch.object(SessionServer, "is_isolated", new=True):
+            assert await state() is NodeState.UNKNOWN
+        manager.has_caught_up = False
+        assert await state() is NodeState.UNKNOWN
 
 
 async def test_session_fails_over_when_its_manager_stops(world: World) -> None:

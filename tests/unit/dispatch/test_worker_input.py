@@ -184,6 +184,7 @@ SAMPLES: list[Any] = [
 ]
 FROM_MANAGERS = {
     r.JoinResponse, r.RenewResponse, r.RaftJoinRequest, r.RaftJoinResponse, r.LivenessReport,
+    r.ChallengeReply,
     r.ErrorBody, RemovalPermit, r.ImageSources,
 }  # fmt: skip
 ROUTES = {

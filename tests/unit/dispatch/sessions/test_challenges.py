@@ -16,6 +16,7 @@ import pytest
 from cluster.ca.certificates import PeerIdentity
 from cluster.dispatch.client import SessionClient
 from cluster.dispatch.messages import Challenge, ManagerAddress, Registration
+from cluster.dispatch.requests import ChallengeReply
 from cluster.dispatch.sessions.server import CHALLENGE_S, SessionServer
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId
@@ -57,11 +58,13 @@ class Managers:
     def registered_address(self) -> str:
         return self.world.snapshot().nodes[NODE].address
 
-    async def _relay(self, to: int, challenge: Challenge, _extra_s: float) -> dict[NodeId, str]:
+    async def _relay(
+        self, to: int, challenge: Challenge, _extra_s: float
+    ) -> dict[NodeId, ChallengeReply]:
         self.relayed += 1
         if self.are_relays_lost:
             return {}
-        return {NodeId(f"m{to}"): await self.servers[to].challenge(challenge)}
+        return {NodeId(f"m{to}"): ChallengeReply(await self.servers[to].challenge(challenge))}
 
 
 class Host:

@@ -12,12 +12,22 @@ from unittest.mock import AsyncMock, Mock, patch
 import pytest
 
 from cluster.dispatch.messages import Challenge, ManagerAddress
+from cluster.dispatch.requests import ChallengeReply
 from cluster.model.errors import ConflictError
 from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.model.ids import ClusterId, NodeId
+from cluster.model.node import NodeState
 from cluster.node.member import clones, cluster_member
-from cluster.node.member.clones import ASK_INTERVAL_S, FORGET_COPY_S, CloneGuard, may_start
+from cluster.node.member.clones import (
+    ASK_INTERVAL_S,
+    FORGET_COPY_S,
+    SILENCE_POLL_S,
+    SILENCE_S,
+    CloneGuard,
+    may_start,
+)
 from cluster.node.member.cluster_member import ClusterMember
+from cluster.node.process.boot import boot_id
 from cluster.node.storage import state_file
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.state_file import Host, MembershipRecord
@@ -84,8 +94,11 @@ def test_host_behind_nat_has_the_mac_address_of_its_default_route() -> None:
 class Daemon:
     """A guard, the membership that it updates, and the managers' replies by address."""
 
-    def __init__(self, run_root: Path, record: MembershipRecord = RECORD) -> None:
-        self.record = record
+    def __init__(
+        self, run_root: Path, record: MembershipRecord = RECORD, *, has_booted: bool = False
+    ) -> None:
+        self.record = replace(record, boot="earlier" if has_booted else boot_id(run_root))
+        self.state = NodeState.UNKNOWN
         self.board = FaultBoard()
         self.guard = CloneGuard(NodeConfig(run_root=run_root), self.board)
         self.replies: dict[str, str] = {}
@@ -113,9 +126,13 @@ class Daemon:
 
     async def _challenge(
         self, managers: Sequence[ManagerAddress], _: Challenge
-    ) -> dict[NodeId, str]:
+    ) -> dict[NodeId, ChallengeReply]:
         self.challenges += 1
-        return {it.node: self.replies[it.address] for it in managers if it.address in self.replies}
+        return {
+            it.node: ChallengeReply(self.replies[it.address], self.state)
+            for it in managers
+            if it.address in self.replies
+        }
 
 
 @pytest.mark.parametrize("stored", [KNOWN, None])
@@ -123,7 +140,7 @@ class Daemon:
 async def test_unchanged_host_starts_without_a_challenge(
     tmp_path: Path, stored: Host | None
 ) -> None:
-    daemon = Daemon(tmp_path, replace(RECORD, host=stored))
+    daemon = Daemon(tmp_path, replace(RECORD, host=stored), has_booted=True)
     async with daemon.starting_on(KNOWN) as admission:
         assert admission.done()
         assert daemon.challenges == 0
@@ -140,6 +157,62 @@ async def test_host_with_a_new_address_starts_after_one_challenge(
         assert admission.done()
         assert (daemon.challenges, daemon.board.current()) == (1, ())
         daemon.tear_down.assert_not_awaited()
+
+
+@pytest.mark.parametrize("state", [NodeState.READY, NodeState.DISCONNECTED])
+@virtual
+async def test_booted_host_waits_until_its_node_is_down(tmp_path: Path, state: NodeState) -> None:
+    daemon = Daemon(tmp_path, has_booted=True)
+    daemon.replies, daemon.state = {MANAGER_PORT: ""}, state
+    async with daemon.starting_on(READDRESSED) as admission:
+        await asyncio.sleep(SILENCE_S - 1)
+        assert daemon.board.current() == ()
+        await asyncio.sleep(100)
+        daemon.state = NodeState.UNKNOWN  # the managers briefly lose their leader
+        await asyncio.sleep(2 * ASK_INTERVAL_S)
+        assert not admission.done()
+        assert daemon.board.current() == (Fault(FaultKind.HOST_CHANGED, KNOWN.address),)
+        daemon.state = NodeState.DOWN
+        await asyncio.sleep(ASK_INTERVAL_S)
+        assert admission.done()
+
+
+@virtual
+async def test_booted_host_starts_at_once_if_its_node_is_down(tmp_path: Path) -> None:
+    daemon = Daemon(tmp_path, has_booted=True)
+    daemon.replies, daemon.state = {MANAGER_PORT: ""}, NodeState.DOWN
+    async with daemon.starting_on(READDRESSED) as admission:
+        assert admission.done()
+
+
+@pytest.mark.parametrize("does_return", [True, False])
+@virtual
+async def test_booted_host_seeks_its_original_for_a_session_timeout_without_a_manager(
+    tmp_path: Path, *, does_return: bool
+) -> None:
+    daemon = Daemon(tmp_path, has_booted=True)
+    async with daemon.starting_on(READDRESSED) as admission:
+        await asyncio.sleep(SILENCE_S - SILENCE_POLL_S)
+        assert not admission.done()
+        daemon.replies = {MANAGER_PORT: KNOWN.address} if does_return else {}
+        await asyncio.sleep(SILENCE_POLL_S)
+        assert admission.done() is not does_return
+
+
+@virtual
+async def test_manager_with_a_new_mac_address_needs_a_quorum_of_the_others(tmp_path: Path) -> None:
+    managers = (*RECORD.managers, (NODE, f"{KNOWN.address}:2377"))
+    daemon = Daemon(tmp_path, replace(RECORD, managers=managers), has_booted=True)
+    daemon.replies = {MANAGER_PORT: ""}
+    async with daemon.starting_on(READDRESSED) as admission:
+        await asyncio.sleep(SILENCE_S)
+        assert admission.done()
+    async with daemon.starting_on(replace(KNOWN, mac=OTHER.mac)) as admission:
+        await asyncio.sleep(600)
+        assert daemon.board.current() == (Fault(FaultKind.HOST_CHANGED, KNOWN.address),)
+        daemon.state = NodeState.DOWN
+        await asyncio.sleep(ASK_INTERVAL_S)
+        assert admission.done()
 
 
 @virtual
