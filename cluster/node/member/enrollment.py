@@ -270,12 +270,12 @@ class Enrollment:
         self.clear_leftovers()
         data_root = self._config.data_root
         try:
-            recovery.restore(self._keystore, record, backup, self._clock())
+            credentials = recovery.restore(self._keystore, record, backup, self._clock())
         except StorageError as failure:
             raise FailedPreconditionError(f"failed to restore the backup: {failure}") from failure
         if backup.gossip_secret:
             self._keystore.write(GOSSIP_SECRET, backup.gossip_secret)
-        self._certificates.save(backup.credentials)
+        self._certificates.save(credentials)
         state_file.save(data_root, record)
         return record.node
 

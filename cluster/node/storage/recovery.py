@@ -15,7 +15,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from cluster.ca.authority import new_join_tokens
+from cluster.ca.authority import authority_of, new_join_tokens
+from cluster.ca.certificates import new_request
+from cluster.ca.files import Credentials
 from cluster.consensus.bootstrap import Bootstrap, initialize_storage, new_disk_id
 from cluster.consensus.errors import StorageError
 from cluster.consensus.recovery import RecoveredState, replay_log, write_recovery_snapshot
@@ -26,7 +28,7 @@ from cluster.linux.damage import DamagedFileError
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId
 from cluster.model.labels import VOLUMES_MISSING_LABEL
-from cluster.model.node import Availability, NodeState
+from cluster.model.node import Availability, NodeState, Role
 from cluster.model.task import TaskState
 from cluster.model.volume import volume_name
 from cluster.node.storage import state_file
@@ -77,7 +79,9 @@ def force_new_cluster(keystore: KeyStore, record: MembershipRecord, now: float) 
     )
 
 
-def restore(keystore: KeyStore, record: MembershipRecord, backup: Backup, now: float) -> None:
+def restore(
+    keystore: KeyStore, record: MembershipRecord, backup: Backup, now: float
+) -> Credentials:
     """Write the Raft state of a single-manager cluster from a backup.
 
     Args:
@@ -85,6 +89,10 @@ def restore(keystore: KeyStore, record: MembershipRecord, backup: Backup, now: f
         record: The restored manager's membership, with its new addresses.
         backup: The decrypted backup.
         now: Unix time in seconds.
+
+    Returns:
+        The manager's credentials. The certificate is new, because nodes reject the one in the
+        backup if the manager has since been demoted (see `cluster.dispatch.join.find_manager`).
 
     Raises:
         StorageError: If the state cannot be written.
@@ -103,6 +111,11 @@ def restore(keystore: KeyStore, record: MembershipRecord, backup: Backup, now: f
     replica.restore(backup.state)
     changes = pause_if_volumes_are_missing(replica.snapshot(), record.node, keystore.root)
     _revive(keystore, record, backup.remains, replica, now, changes=changes)
+    if (cluster := replica.snapshot().cluster) is None:
+        return backup.credentials
+    request, issue = new_request(), authority_of(cluster).issue_untrusted
+    certificate = issue(request.csr, node=record.node, role=Role.MANAGER, now=now)
+    return replace(backup.credentials, certificate=certificate, key=request.key)
 
 
 def pause_if_volumes_are_missing(

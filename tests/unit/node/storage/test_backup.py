@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.ca.authority import authority_of
+from cluster.ca.certificates import BACKDATE_S, is_key_of, verify_untrusted
 from cluster.consensus.recovery import RecoveredState, replay_log
 from cluster.consensus.storage.files import DiskDirectory
 from cluster.control.certificates import ca_rotation
@@ -160,6 +161,15 @@ def test_node_of_a_backup_is_a_problem_until_it_connects(tmp_path: Path) -> None
 
     assert named_after(0, {}) == named_after(60, {}) == [worker.id]
     assert named_after(1, {worker.id: LivenessSample(worker.id, now, has_session=True)}) == []
+
+
+def test_restored_manager_has_a_new_certificate(tmp_path: Path) -> None:
+    now = 1.7e9 + 600
+    credentials = restore(KeyStore(tmp_path), RECORD, BACKUP, now)
+    identity = verify_untrusted(credentials.certificate, BACKUP.credentials.ca, now)
+    assert (identity.node, identity.role) == (RECORD.node, Role.MANAGER)
+    assert identity.not_before + BACKDATE_S == now
+    assert is_key_of(credentials.key, credentials.certificate)
 
 
 def test_recovered_state_on_disk_accepts_only_new_join_tokens(tmp_path: Path) -> None:
