@@ -324,15 +324,16 @@ class HaproxyController(SidecarController):
 
     def _run_collector(self, upstreams: Sequence[Upstream]) -> Channel:
         """Start, replace or update the collector, and return the handover channel."""
+        channel = self._channel  # read once, because `close` runs in another thread
         with contextlib.ExitStack() as opened:
             collector = CollectorClient.find(self._run_directory)
             if collector is not None:
                 opened.enter_context(collector)
-                self._channel = self._channel or collector.channel()
+                channel = self._channel = channel or collector.channel()
                 if not collector.is_current():
                     collector.stop()
                     collector = None
-            channel = self._channel = self._channel or Channel.create()
+            channel = self._channel = channel or Channel.create()
             if collector is None:
                 with open_fifos(self._directory) as fifos:
                     collector = CollectorClient.start(self._run_directory, *fifos, channel)

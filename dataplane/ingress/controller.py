@@ -97,7 +97,9 @@ class ProxyController(SidecarController):
             transparency: Selects the clients whose source address is preserved, or None for no
                 clients.
             keeps_hostnames: Replace only the PLAIN ports, because the credentials are unavailable.
-            handover: The channel to HAProxy, for ROUTED routes. The caller still owns it.
+            handover: The channel to HAProxy, for ROUTED routes. The caller still owns it. If it
+                is None or closed, the proxy keeps the channel that it has: HAProxy outlives the
+                daemon, which may be stopping or may have failed to get the channel.
 
         Returns:
             The ports that the proxy listens on, as in `ProxyPort.port`.
@@ -188,9 +190,8 @@ class ProxyController(SidecarController):
             return [port for port in ports if port.is_listening and port.port not in known]
 
         def configure(process: ProxyClient, sockets: Mapping[int, socket.socket] = {}) -> None:
-            if is_routed:
-                is_open = self._handover is not None and self._handover.fileno() >= 0
-                process.set_handover(self._handover if is_open else None)
+            if is_routed and self._handover is not None and self._handover.fileno() >= 0:
+                process.set_handover(self._handover)
             process.update(self._sender, sockets)
 
         with ExitStack() as opened:

@@ -173,6 +173,29 @@ async def reconfigure_under_load(node: Node, reload_every: int) -> None:
     assert node.haproxy.stats().reloads > 100 // reload_every
 
 
+@requires(program("curl"))
+@pytest.mark.parametrize("is_closed", [True, False], ids=["daemon stops", "daemon starts"])
+async def test_proxy_keeps_its_channel_if_the_daemon_has_none(node: Node, is_closed: bool) -> None:
+    (node.directory / "front").mkdir()
+    proxy, port = ProxyController(node.directory / "front"), free_port()
+    ports = [ProxyPort(port, (ProxyRoute("app.test", (), ProtocolMode.ROUTED, "key"),))]
+    keys = {"key": node.credential}
+    async with replica(answering("web")) as web, contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(proxy.apply, (), {}, None)
+        await node.haproxy.apply([site_of(Upstream("web", (web,)))])
+        handover = node.haproxy.handover
+        await proxy.apply(ports, keys, None, handover=handover)
+
+        node.haproxy.close()
+        await proxy.apply(ports, keys, None, handover=handover if is_closed else None)
+        curl = await asyncio.create_subprocess_exec(
+            *("curl", "-sk", "--noproxy", "*", "--resolve", f"app.test:{port}:{LOOPBACK}"),
+            f"https://app.test:{port}/",
+            stdout=subprocess.PIPE,
+        )
+        assert (await curl.communicate())[0].startswith(b"web")
+
+
 async def test_idle_connections_never_use_a_replaced_configuration(node: Node) -> None:
     async with replica(answering("old")) as old, replica(answering("new")) as new:
         await node.apply(site_of(Upstream("old", (old,))))
