@@ -39,6 +39,7 @@ from cluster.agent.tasks.run_spec import NodeFacts
 from cluster.agent.tasks.runner import TaskRunner
 from cluster.agent.tasks.table import TaskTable, may_overlap
 from cluster.aio.task_group import TaskGroup
+from cluster.aio.waiting import wait_for_event
 from cluster.allocation.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId, TaskId
@@ -571,9 +572,7 @@ class TaskManager:
             if state is not None and (is_due or _essentials(state) != _essentials(self.saved)):
                 await self._save(state)
                 due_at = due_at if self.save_error else None
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(SAVE_AFTER_S):
-                    await self._awaited.wait()
+            await wait_for_event(self._awaited, SAVE_AFTER_S)
 
     async def _save(self, state: AgentState) -> None:
         try:

@@ -11,12 +11,12 @@ Failed actions are not retried directly. The next iteration observes the same di
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
+from cluster.aio.waiting import wait_for_event
 from cluster.model.errors import UnavailableError
 
 logger = logging.getLogger(__name__)
@@ -75,9 +75,7 @@ async def reconcile(
         failing_since = math.inf if done else min(failing_since, clock())
         retry_s = max(retry_after_s, min(clock() - failing_since, retry_after_s_max))
         wait_s = min(RESYNC_AFTER_S, next_wakeup_s(view) or RESYNC_AFTER_S) if done else retry_s
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
-                await changed.wait()
+        await wait_for_event(changed, wait_s)
 
 
 async def _perform(

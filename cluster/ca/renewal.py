@@ -9,11 +9,11 @@ issuer's clock was ahead. Failures are retried with exponential backoff.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 from random import Random
 
+from cluster.aio.waiting import wait_for_event
 from cluster.ca.certificates import BACKDATE_S, PeerIdentity, new_request, verify_untrusted
 from cluster.ca.errors import CertificateError
 from cluster.ca.files import CertificateDirectory, Credentials
@@ -101,9 +101,7 @@ async def keep_renewed(
             )
             on_renewed(identity)
         failures = 0
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(min(wait_s, _SLEEP_S_MAX)):
-                await changed.wait()
+        await wait_for_event(changed, min(wait_s, _SLEEP_S_MAX))
 
 
 async def _renew(

@@ -14,6 +14,7 @@ from functools import partial
 from ipaddress import IPv4Network, IPv6Address, ip_address
 from random import Random
 
+from cluster.aio.waiting import wait_until
 from cluster.ca.authority import CertificateAuthority, authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import PeerIdentity
 from cluster.control.floating import check_not_floating
@@ -397,12 +398,9 @@ class Admission:
     async def _until_seen(self, node_id: NodeId) -> None:
         """Wait until the local state has the node, which connects to this manager first."""
         with self._replica.watch() as changed:
-            try:
-                async with asyncio.timeout(JOIN_VISIBLE_TIMEOUT_S):
-                    while node_id not in self._replica.snapshot().nodes:
-                        changed.clear()
-                        await changed.wait()
-            except TimeoutError:
+            if not await wait_until(
+                lambda: node_id in self._replica.snapshot().nodes, changed, JOIN_VISIBLE_TIMEOUT_S
+            ):
                 logger.debug("joined node is not in the local state yet: node=%s", node_id)
 
 

@@ -24,6 +24,7 @@ from typing import Annotated, Protocol
 
 from cluster.aio.overload import OverloadMeter
 from cluster.aio.task_group import TaskGroup
+from cluster.aio.waiting import wait_for_event
 from cluster.dispatch.assignments import managers_in
 from cluster.dispatch.channel import Channel, CloseCode
 from cluster.dispatch.client_session import (
@@ -297,9 +298,7 @@ class SessionClient:
         pause_s = longest * self._rng.uniform(0.5, 1.0)
         if self._restarting.is_set():  # the announcement cannot wait for a long backoff
             await asyncio.sleep(timing.backoff_s_min)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(pause_s):
-                await self._restarting.wait()
+        await wait_for_event(self._restarting, pause_s)
         return _Round(number=last.number + 1, extra_s=min(2 * last.slowest_s, NODE_ALLOWANCE_S_MAX))
 
     async def _session(self, manager: ManagerAddress, extra_s: float) -> SessionLostError:

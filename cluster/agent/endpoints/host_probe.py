@@ -13,12 +13,12 @@ Invariant: a host counts as up until it has been probed.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 
 from cluster.aio.task_group import TaskGroup
+from cluster.aio.waiting import wait_for_event
 from cluster.model.ids import NodeId
 
 logger = logging.getLogger(__name__)
@@ -98,10 +98,5 @@ class DeadHosts:
                 self._on_change()
 
     async def _wait(self) -> None:
-        if self._dead:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(PROBE_INTERVAL_S):
-                    await self._has_changes.wait()
-        else:
-            await self._has_changes.wait()
+        await wait_for_event(self._has_changes, PROBE_INTERVAL_S if self._dead else None)
         self._has_changes.clear()

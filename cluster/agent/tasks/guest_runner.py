@@ -7,13 +7,13 @@ no process to start, drain or stop.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 from dataclasses import replace
 
 from cluster.agent.tasks.guest_machine import GuestReport, GuestView, next_report
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
+from cluster.aio.waiting import wait_for_event
 from cluster.model.task import TaskState, TaskStatus, is_ended
 from cluster.runtime.base import Exec, ExecSpec, TaskRuntimeError
 from dataplane.guests import GuestLink, GuestStatus
@@ -62,9 +62,7 @@ class GuestRunner:
                 return
             if local.status.state is TaskState.RUNNING:
                 await asyncio.sleep(PAUSE_S)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_S - PAUSE_S):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, POLL_S - PAUSE_S)
 
     def _view(self, guest: GuestStatus | None) -> GuestView:
         local, network = self.local, self._context.network

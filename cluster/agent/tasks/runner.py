@@ -28,6 +28,7 @@ from cluster.agent.tasks.health import Probe, failure_message, probe_of
 from cluster.agent.tasks.local_restart import ExitCause, restart_delay_s, restarted
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.run_spec import build_run_spec
+from cluster.aio.waiting import wait_for_event
 from cluster.model.container import HealthCheck
 from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.task import NODE_SHUT_DOWN, Health, HealthReport, TaskState, TaskStatus, is_ended
@@ -110,9 +111,7 @@ class TaskRunner:
         if probe is not None:
             local.health = HealthReport(Health.HEALTHY if is_well else Health.STARTING)
         self._context.spawn(self._watch())
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(ADOPT_PROBE_S):
-                await self._probed.wait()
+        await wait_for_event(self._probed, ADOPT_PROBE_S)
         local.is_adopting = False
         if not local.has_process:
             self._is_exit_final = local.is_started and not self._context.was_down_briefly

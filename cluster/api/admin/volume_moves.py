@@ -25,6 +25,7 @@ import msgspec
 from aiohttp import web
 
 from cluster.aio.task_group import TaskGroup, causes
+from cluster.aio.waiting import wait_until
 from cluster.api.admin.volume_transfers import EXPORT_PATH, IMAGE_PATH, STAGING_PATH, ImageRequest
 from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.http.lookup import find_node
@@ -333,12 +334,8 @@ class _Mover:
         raise UnavailableError("the cluster has no leader")
 
     async def _wait(self, condition: Callable[[Snapshot], bool], timeout_s: float) -> bool:
-        with self._backend.watch() as changed, suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while not condition(self._backend.snapshot()):
-                    await changed.wait()
-                    changed.clear()
-        return condition(self._backend.snapshot())
+        with self._backend.watch() as changed:
+            return await wait_until(lambda: condition(self._backend.snapshot()), changed, timeout_s)
 
     async def _report(self, progress: MoveProgress) -> None:
         await self._write(msgspec.json.encode(progress) + b"\n")

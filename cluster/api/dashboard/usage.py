@@ -13,6 +13,7 @@ from functools import partial
 from msgspec import Struct
 
 from cluster.aio.task_group import TaskGroup
+from cluster.aio.waiting import poll_until
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.dashboard.collector import ReportCollector
 from cluster.api.dashboard.overview import REPORT_PATH, ClusterView
@@ -56,18 +57,17 @@ async def watch_usage(
         stack: The name of a stack, or "" for all tasks.
         send: Receives the rows, and returns whether it wants more.
     """
-    known, clock = ClusterView(backend), asyncio.get_running_loop().time
+    known = ClusterView(backend)
     path, report_own = f"{REPORT_PATH}?usage=1", partial(report_usage, backend)
     collector = ReportCollector(
         backend, connection_slots, UsageReport, path=path, report_own=report_own
     )
     async with TaskGroup() as group:
-        collecting, deadline = group.create_task(collector.run()), clock() + FIRST_WAIT_S_MAX
+        collecting = group.create_task(collector.run())
         known.refresh()
         awaited = {node for _, node in _listed(known.snapshot, stack)}
         awaited = {it for it in awaited if known.snapshot.nodes[it].state is not NodeState.DOWN}
-        while awaited - collector.reports.keys() and clock() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
+        await poll_until(lambda: awaited <= collector.reports.keys(), FIRST_WAIT_S_MAX, POLL_S)
         while await send(usage_rows(known.snapshot, stack, collector.reports)):
             await asyncio.sleep(PERIOD_S)
             known.refresh()

@@ -21,6 +21,7 @@ from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.task_group import TaskGroup
+from cluster.aio.waiting import wait_for_event
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.backend.node_context import NodeContext
 from cluster.api.docker_json.formats import read_time_ns_untrusted
@@ -105,9 +106,7 @@ class EventHistory:
                     with self._barrier("snapshot"):
                         self._add(events_between(seen, latest, self._backend.now()))
                 seen = latest
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(WATCH_PERIOD_S):
-                        await changed.wait()
+                await wait_for_event(changed, WATCH_PERIOD_S)
 
     async def _follow_managers_on_demand(self) -> None:
         while True:
@@ -146,8 +145,9 @@ class EventHistory:
         for event in events:
             self._count += 1
             self._history.append((self._count, event))
-        self._added.set()
-        self._added = asyncio.Event()
+        if events:
+            self._added.set()
+            self._added = asyncio.Event()
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
         """Stream the events that match the query parameters `filters`, `since` and `until`."""
@@ -197,15 +197,9 @@ class EventHistory:
                     yield event
             if self._backend.now() * 1e9 >= end_ns:
                 return
-            await self._wait_for_more(seen, None if until_ns is None else UNTIL_CHECK_PERIOD_S)
-
-    async def _wait_for_more(self, seen: int, timeout_s: float | None) -> None:
-        try:
-            async with asyncio.timeout(timeout_s):
-                while self._count <= seen:
-                    await self._added.wait()
-        except TimeoutError:
-            return
+            if self._count == seen:
+                timeout_s = None if until_ns is None else UNTIL_CHECK_PERIOD_S
+                await wait_for_event(self._added, timeout_s)
 
 
 HISTORY = web.AppKey("event_history", EventHistory)

@@ -7,7 +7,6 @@ on that node. Only administrators may attach: as with a bind mount, that is equi
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 from collections.abc import Iterable
 from dataclasses import replace
@@ -16,6 +15,7 @@ from pathlib import Path
 from aiohttp import web
 from msgspec import structs
 
+from cluster.aio.waiting import poll_until
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.local_node import LocalGuests
 from cluster.api.docker_json.fields import Json
@@ -197,10 +197,11 @@ async def _remove_own(backend: StoreAndLocal, task_id: TaskId) -> None:
     """Remove a guest, and wait until its name and its interface are free."""
     await remove_container(backend, task_id)
     sandbox = _local(backend).driver.sandbox_path(task_id)
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(REMOVAL_TIMEOUT_S):
-            while task_id in _local(backend).tasks or sandbox.exists():  # noqa: ASYNC110
-                await asyncio.sleep(POLL_S)
+
+    def is_free() -> bool:
+        return task_id not in _local(backend).tasks and not sandbox.exists()
+
+    await poll_until(is_free, REMOVAL_TIMEOUT_S, POLL_S)
 
 
 def _named(tasks: Iterable[Task], name: str) -> Task | None:

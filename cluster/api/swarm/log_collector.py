@@ -16,7 +16,6 @@ notice on stderr, and its log resumes when the node reconnects. No task is read 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
@@ -26,6 +25,7 @@ from weakref import WeakValueDictionary
 
 from cluster.aio.request_shares import CLIENT
 from cluster.aio.task_group import TaskGroup
+from cluster.aio.waiting import wait_for_event
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.swarm.node_logs import (
@@ -395,9 +395,7 @@ class LogFollower:
                     await self._report_unavailable(started)
                     # All output of a task that starts later is new to the client.
                     options = replace(self._options, tail=None)
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(WATCH_PERIOD_S):
-                            await changed.wait()
+                    await wait_for_event(changed, WATCH_PERIOD_S)
 
     async def _report_unavailable(self, tasks: Iterable[Task]) -> None:
         nodes = unavailable_nodes(self._backend) if self._options.stderr else {}

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from collections.abc import Iterable, Sequence
 
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
+from cluster.aio.waiting import wait_until
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.local_node import LocalTasks, LocalTunnels
 from cluster.api.docker_json.container import Container, container_of
@@ -231,11 +230,12 @@ async def delete(backend: StoreAndLocal, request: web.Request) -> web.Response:
 
 async def _wait_for_stopping_tasks(backend: StoreAndLocal, networks: Sequence[NetworkId]) -> None:
     """Wait, with a timeout, until no stopping task blocks the deletion of the networks."""
-    with contextlib.suppress(TimeoutError), backend.watch() as changed:
-        async with asyncio.timeout(STOPPING_TASKS_TIMEOUT_S):
-            while any(_is_used_only_by_stopping_tasks(backend.snapshot(), n) for n in networks):
-                await changed.wait()
-                changed.clear()
+
+    def have_stopped() -> bool:
+        return not any(_is_used_only_by_stopping_tasks(backend.snapshot(), n) for n in networks)
+
+    with backend.watch() as changed:
+        await wait_until(have_stopped, changed, STOPPING_TASKS_TIMEOUT_S)
 
 
 @routes.post("/networks/prune")

@@ -26,6 +26,7 @@ from random import Random
 from typing import Annotated, Protocol
 
 from cluster.aio.task_group import TaskGroup
+from cluster.aio.waiting import wait_for_event
 from cluster.consensus.members import Address, Member
 from cluster.consensus.messages import (
     PROTOCOL,
@@ -347,11 +348,7 @@ class Mesh:
                 failures += 1
                 self._dials_failed += 1
                 delay_s = min(2 * delay_s, _REDIAL_S_MAX)
-            try:
-                async with asyncio.timeout(delay_s * self._rng.uniform(0.5, 1.0)):
-                    await wake.wait()
-            except TimeoutError:
-                pass
+            await wait_for_event(wake, delay_s * self._rng.uniform(0.5, 1.0))
 
     async def _dial(self, node_id: str, *, use_locator: bool) -> bool:
         """Connect to a peer and wait until the connection closes.

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from cluster.aio.overload import OverloadMeter
+from cluster.aio.waiting import wait_for_event
 from cluster.dispatch.requests import LivenessReport
 from cluster.dispatch.sessions.liveness import REPORT_INTERVAL_S, LivenessTable
 from cluster.model.errors import ClusterError
@@ -111,9 +112,7 @@ class LivenessReporter:
                     logger.info("contact with the leader restored")
                 contact_at, before, self.is_isolated = loop.time(), self._raft(), False
             await asyncio.sleep(REPORT_INTERVAL_S_MIN)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(REPORT_INTERVAL_S):
-                    await self._is_due.wait()
+            await wait_for_event(self._is_due, REPORT_INTERVAL_S)
 
     async def _report(self) -> None:
         clock = asyncio.get_running_loop().time

@@ -7,13 +7,13 @@ stay protected while the daemon is stopped, and until a manager sends a differen
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Collection
 from pathlib import Path
 
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.task_group import TaskGroup
+from cluster.aio.waiting import wait_for_event
 from cluster.images.image import ImageError
 from cluster.images.peers.fetch import PeerFetcher
 from cluster.images.peers.holdings import blobs_of_images, complete_images
@@ -61,11 +61,8 @@ class CopyKeeper:
         async with TaskGroup() as group:
             group.create_task(self._verify_periodically())
             while True:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(
-                        CHECK_S if self._assigned or self._protected else None
-                    ):
-                        await self._changed.wait()
+                has_work = self._assigned or self._protected
+                await wait_for_event(self._changed, CHECK_S if has_work else None)
                 self._changed.clear()
                 assigned = self._assigned or frozenset()
                 for image, task in list(fetching.items()):

@@ -6,11 +6,10 @@ a demoted node may be down, so the leader removes it.
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import logging
 from collections.abc import Set as AbstractSet
 
+from cluster.aio.waiting import wait_for_event
 from cluster.consensus.node import RaftNode
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId
@@ -52,6 +51,4 @@ async def remove_stale_voters(replica: Replica, raft: RaftNode) -> None:
                         error,
                     )
                     retry_s = RETRY_S
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(retry_s):
-                    await changed.wait()
+            await wait_for_event(changed, retry_s)

@@ -7,7 +7,6 @@ The others need the cluster information, which is either saved or arrives over t
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import platform
 import socket
@@ -21,6 +20,7 @@ from cluster.agent.tasks.container_runner import start_stopped
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.local_events import LocalEvents
 from cluster.aio.task_group import TaskGroup
+from cluster.aio.waiting import poll_until
 from cluster.api.backend.local_node import (
     AgentView,
     LocalGossip,
@@ -595,7 +595,4 @@ async def _wait_until_published(tasks: TaskManager) -> None:
     A new gossip incarnation hides the previous one's records, so it must start with those of the
     running tasks.
     """
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(FIRST_RECORDS_S):
-            while not tasks.network.has_published:  # noqa: ASYNC110  (bounded, once, at the start)
-                await asyncio.sleep(FIRST_RECORDS_POLL_S)
+    await poll_until(lambda: tasks.network.has_published, FIRST_RECORDS_S, FIRST_RECORDS_POLL_S)

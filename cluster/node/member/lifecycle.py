@@ -20,6 +20,7 @@ from functools import partial
 from random import Random
 
 from cluster.aio.task_group import TaskGroup, causes
+from cluster.aio.waiting import wait_for_event
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
 from cluster.api.http.errors import ALREADY_IN_SWARM, BUSY, NOTHING_TO_RECOVER, NodeRoleError
@@ -295,9 +296,7 @@ class MembershipLifecycle:
         self._damage, self._locked, self._restarting = _describe_damage(error), None, None
         name = str(error.path.relative_to(self._config.data_root))
         self._board.set("identity files", [Fault(FaultKind.IDENTITY_DAMAGED, name)])
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RECHECK_S):
-                await self._changed.wait()
+        await wait_for_event(self._changed, RECHECK_S)
 
     async def _run_pending_work(self) -> None:
         if self._pending_work is None:

@@ -6,11 +6,12 @@ only after this node has configured the container's interfaces.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+from functools import partial
 
 from aiohttp import web
 
+from cluster.aio.waiting import poll_until
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.docker_json.container import container_of, endpoints_of, is_active
 from cluster.api.docker_json.fields import Fields
@@ -130,15 +131,12 @@ async def _read(backend: StoreAndLocal, request: web.Request) -> tuple[Fields, T
 async def _wait(
     backend: StoreAndLocal, task_id: TaskId, network: str, *, is_connected: bool
 ) -> None:
-    try:
-        async with asyncio.timeout(APPLY_TIMEOUT_S):
-            while not _is_applied(backend, task_id, network, is_connected=is_connected):  # noqa: ASYNC110
-                await asyncio.sleep(POLL_S)
-    except TimeoutError:
+    is_applied = partial(_is_applied, backend, task_id, network, is_connected=is_connected)
+    if not await poll_until(is_applied, APPLY_TIMEOUT_S, POLL_S):
         raise UnavailableError(
             f"the container's interfaces have not changed after {APPLY_TIMEOUT_S:g} s: see "
             "the daemon's log"
-        ) from None
+        )
 
 
 def _is_applied(

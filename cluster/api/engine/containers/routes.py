@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator
 import msgspec
 from aiohttp import web
 
+from cluster.aio.waiting import poll_until
 from cluster.api.backend.local_node import LocalNode, LocalTasks, assigned_tasks
 from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.docker_json.container import (
@@ -308,12 +309,7 @@ async def remove_container(
 
 async def wait_until_removed(backend: LocalNode, task_id: TaskId) -> None:
     """Wait up to `REMOVAL_TIMEOUT_S` for a task to disappear from this node's list of tasks."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(REMOVAL_TIMEOUT_S):
-            while True:
-                if local_task(backend, task_id) is None:
-                    return
-                await asyncio.sleep(POLL_S)
+    await poll_until(lambda: local_task(backend, task_id) is None, REMOVAL_TIMEOUT_S, POLL_S)
 
 
 def local_task(backend: LocalNode, task_id: TaskId) -> Task | None:
