@@ -16,7 +16,7 @@ from functools import partial
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
 from cluster.api.backend.node_context import LocalState
-from cluster.api.backend.problems import current_problems, silent_nodes
+from cluster.api.backend.problems import observe
 from cluster.api.dashboard import timeline
 from cluster.api.dashboard.collector import CONNECTIONS_MAX, ReportCollector
 from cluster.api.dashboard.merge import ingress_tables, measured_tables
@@ -26,7 +26,7 @@ from cluster.api.dashboard.sampling import PERIOD_S, report_node
 from cluster.api.dashboard.state import ServiceRows, network_row, node_row, volume_rows
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
 from cluster.api.engine.events import EventHistory
-from cluster.control.problems import lost_nodes
+from cluster.control.problems import Observations, find_problems, lost_nodes
 from cluster.model.problems import Problem, by_object
 from cluster.state.snapshot import Snapshot
 
@@ -62,6 +62,7 @@ class ClusterView:
     def __init__(self, backend: StoreAndLocal) -> None:
         self._backend = backend
         self._inputs: object = None
+        self._seen = Observations(now=0.0)
         self.snapshot = Snapshot()
         self.lost = frozenset[str]()
         """The IDs of the nodes that are down or unreachable."""
@@ -77,12 +78,13 @@ class ClusterView:
             inputs = (view.info, agent.local_tasks().with_guests, list(view.endpoints()))
             if inputs != self._inputs:
                 self.snapshot, self._inputs = worker_snapshot(*inputs), inputs
-        self.lost = lost_nodes(self.snapshot, silent_nodes(backend))
+        self._seen = observe(backend, self.snapshot)
+        self.lost = lost_nodes(self.snapshot, self._seen.silent)
 
     def problems(self) -> list[Problem]:
         """Refresh the view, and return the problems that this node knows."""
         self.refresh()
-        return current_problems(self._backend, self.snapshot)
+        return find_problems(self.snapshot, self._seen)
 
 
 class Overview:

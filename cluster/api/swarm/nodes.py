@@ -10,7 +10,7 @@ from aiohttp import web
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.cluster_store import ClusterStore, RaftView, Reachability
 from cluster.api.backend.interfaces import StoreAndLocal
-from cluster.api.backend.problems import current_problems
+from cluster.api.backend.problems import observe
 from cluster.api.docker_json.node import node_view, read_node_spec
 from cluster.api.docker_json.request_keys import NODE_SPEC, unknown_key_warnings
 from cluster.api.http.filters import Filters, read_filters_untrusted
@@ -33,6 +33,7 @@ from cluster.api.swarm.tls_keys import (
 )
 from cluster.api.swarm.volume_bindings import bound_volume_warnings, check_unforced_removal
 from cluster.control.certificates.tls_nodes import terminates_tls
+from cluster.control.problems import find_problems
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId
 from cluster.model.labels import VOLUMES_MISSING_LABEL
@@ -191,7 +192,7 @@ def check_demotion(snapshot: Snapshot, raft: RaftView, node: NodeId) -> None:
 
 
 def _problems(backend: StoreAndLocal, snapshot: Snapshot) -> dict[str, list[Problem]]:
-    return by_object(current_problems(backend, snapshot, of_services=False))
+    return by_object(find_problems(snapshot, observe(backend, snapshot), of_services=False))
 
 
 def _matches(node: Node, filters: Filters) -> bool:

@@ -9,7 +9,7 @@ from aiohttp import web
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.node_context import EngineInfo
-from cluster.api.backend.problems import current_problems
+from cluster.api.backend.problems import observe
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.ignored_settings import ignored_setting_warnings
 from cluster.api.docker_json.request_keys import SERVICE_SPEC, unknown_key_warnings
@@ -57,6 +57,7 @@ from cluster.api.swarm.volume_bindings import (
 )
 from cluster.control.admission import check_ingress, check_ports
 from cluster.control.constraints import parse_constraints
+from cluster.control.problems import find_problems
 from cluster.images.reference import is_same_registry
 from cluster.images.store import ImageStore
 from cluster.model.errors import (
@@ -91,7 +92,7 @@ async def list_services(backend: StoreAndLocal, request: web.Request) -> web.Res
     snapshot = await fresh_snapshot(backend)
     statuses = service_statuses(snapshot) if query_flag(request, "status") else {}
     now = backend.now()
-    problems = by_object(current_problems(backend, snapshot) if statuses else ())
+    problems = by_object(find_problems(snapshot, observe(backend, snapshot)) if statuses else ())
     return json_response(
         _BARRIER.of(request).map(
             lambda service: (
