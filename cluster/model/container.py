@@ -97,9 +97,18 @@ class Mount(Struct, frozen=True, omit_defaults=True):
     """Whether programs and libraries can be run from a tmpfs."""
 
 
-def command_line(entry_point: tuple[str, ...], command: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the entry point followed by the command, without any defaults from an image."""
-    return command if entry_point == NO_ENTRY_POINT else (*entry_point, *command)
+def command_line(
+    entry_point: tuple[str, ...],
+    command: tuple[str, ...],
+    image_entry_point: tuple[str, ...] = (),
+    image_command: tuple[str, ...] = (),
+) -> tuple[str, ...]:
+    """Return the entry point followed by the command, with an image's as their defaults."""
+    if entry_point == NO_ENTRY_POINT:
+        return command or image_command
+    if entry_point:  # as in Docker, overriding the entry point also drops the image's Cmd
+        return (*entry_point, *command)
+    return (*image_entry_point, *(command or image_command))
 
 
 def parse_tmpfs(target: str, text: str) -> tuple[dict[str, object], list[str]]:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster.images.image import ImageConfig
-from cluster.model.container import NO_ENTRY_POINT
+from cluster.model.container import command_line
 from cluster.runtime import prepare, ulimits
 from cluster.runtime.base import ExecSpec, RunSpec
 from cluster.runtime.capabilities import granted_capabilities, mask_of
@@ -68,11 +68,7 @@ def arguments(run_spec: RunSpec, image: ImageConfig) -> tuple[str, ...]:
 
     It is empty if neither has a command.
     """
-    if run_spec.entry_point == NO_ENTRY_POINT:
-        return run_spec.command or image.command
-    if run_spec.entry_point:  # as in Docker, overriding the entry point also drops the image's Cmd
-        return run_spec.arguments
-    return (*image.entry_point, *(run_spec.command or image.command))
+    return command_line(run_spec.entry_point, run_spec.command, image.entry_point, image.command)
 
 
 def configuration(

@@ -18,7 +18,7 @@ from cluster.api.docker_json.run.config import config_view, host_config_view, mo
 from cluster.api.docker_json.run.settings import read_port, verbatim_config
 from cluster.images.image import Image, ImageConfig
 from cluster.model.assignment import Assignment
-from cluster.model.container import NO_ENTRY_POINT, NodeNetwork, is_container_image
+from cluster.model.container import NodeNetwork, command_line, is_container_image
 from cluster.model.network import Network, SubnetSpec
 from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode
 from cluster.model.standalone import RESTARTING, ProcessHistory
@@ -85,12 +85,8 @@ class Container:
     @property
     def command(self) -> tuple[str, ...]:
         """The full command line, with the image's entry point and command as defaults."""
-        spec = self.task.spec
-        if spec.entry_point == NO_ENTRY_POINT:
-            return spec.command or self.config.command
-        if spec.entry_point or not self.image:
-            return (*spec.entry_point, *spec.command)
-        return (*self.config.entry_point, *(spec.command or self.config.command))
+        spec, image = self.task.spec, self.config
+        return command_line(spec.entry_point, spec.command, image.entry_point, image.command)
 
 
 def container_of(local: LocalTasks, task: Task) -> Container:
