@@ -58,10 +58,15 @@ async def service_logs(backend: StoreLocalAndRemote, request: web.Request) -> we
     service = find_service(snapshot, request.match_info["id"])
     options = read_options_untrusted(request.query)
     has_tty = service.spec.task.options.has_tty
-    if options.follow:
-        return await _follow(backend, request, service.id, options, has_tty=has_tty)
-    tasks = [t for t in snapshot.tasks.values() if t.service == service.id]
-    return await _read(backend, request, service.id, tasks, options, has_tty=has_tty)
+    if not options.follow:
+        tasks = [t for t in snapshot.tasks.values() if t.service == service.id]
+        return await _read(backend, request, service.id, tasks, options, has_tty=has_tty)
+    collector = LogCollector(backend, _SLOTS.of(request), retries=True)
+    async with TaskGroup() as group:
+        reading = group.create_task(LogFollower(backend, collector, service.id, options).run())
+        response = await stream_logs(request, collector.lines(), service.id, has_tty=has_tty)
+        reading.cancel()
+    return response
 
 
 @routes.get("/tasks/{id}/logs")
@@ -97,23 +102,6 @@ async def _read(
     async with TaskGroup() as group:
         reading = group.create_task(collect())
         response = await stream_logs(request, collector.lines(), service, error, has_tty=has_tty)
-        reading.cancel()
-    return response
-
-
-async def _follow(
-    backend: StoreLocalAndRemote,
-    request: web.Request,
-    service: ServiceId,
-    options: LogOptions,
-    *,
-    has_tty: bool,
-) -> web.StreamResponse:
-    collector = LogCollector(backend, _SLOTS.of(request), retries=True)
-    follower = LogFollower(backend, collector, service, options)
-    async with TaskGroup() as group:
-        reading = group.create_task(follower.run())
-        response = await stream_logs(request, collector.lines(), service, has_tty=has_tty)
         reading.cancel()
     return response
 
