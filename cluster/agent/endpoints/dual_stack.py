@@ -47,9 +47,7 @@ def task_ports(listeners: Iterable[Listener]) -> TaskPorts:
     """Summarize the listening sockets of a task's network namespace."""
     ipv4, ipv6, wildcard = (set[tuple[str, int]]() for _ in range(3))
     for listener in listeners:
-        port, address = (listener.protocol, listener.port), listener.address
-        if isinstance(address, IPv6Address):
-            address = address.ipv4_mapped or address
+        port, address = (listener.protocol, listener.port), listener.bound
         is_client = listener.protocol == "udp" and listener.port >= EPHEMERAL_PORT_MIN
         if address.is_loopback:
             continue
