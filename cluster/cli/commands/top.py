@@ -161,7 +161,7 @@ def _service(row: Row, traffic: Row, *, is_complete: bool) -> list[str]:
     rates = [_number(traffic.get(key, 0)) for key in keys]
     if not is_complete:
         rates = ["-" if rate == "0" else f">{rate}" for rate in rates]
-    if not row["hostnames"]:
+    if not (row["counts_responses"] or traffic.get("responses")):
         rates[keys.index("requests")] = "-"
     return [row["name"], f"{row['ready']}/{row['desired']}", *rates, note]
 

@@ -60,6 +60,15 @@ async def test_top_shows_notice_outside_a_swarm(outside: Shell) -> None:
     assert "not in a cluster" in await outside.run("top")
 
 
+async def test_top_shows_requests_as_unknown_unless_http_is_parsed(shell: Shell) -> None:
+    labels = ("hivewire.https=a.test", "hivewire.https.port=443", "hivewire.https.tls=passthrough")
+    options = [f"--label={label}" for label in labels]
+    await shell.run("service", "create", "-d", "--name", "tls", *options, "host", "true")
+    (row,) = (it for it in (await shell.run("top")).splitlines() if it.startswith("tls "))
+    connections, requests = row.split()[2:4]
+    assert (connections, requests) == ("0", "-")
+
+
 @pytest.mark.parametrize("end", ["q", "SIGTERM"])
 async def test_top_fits_a_terminal_puts_problems_first_and_quits(shell: Shell, end: str) -> None:
     for name in ("a" * 50 + "-end", *"bcdefghz"):
