@@ -62,6 +62,9 @@ DAMAGES: Mapping[str, Callable[[Path], object]] = {
     "truncated": _rewriting(lambda data: data[: len(data.rstrip(b"\0")) // 2]),
     "garbage": _rewriting(lambda data: Random(0).randbytes(max(len(data), 8) + 1)),
     "zeros": _rewriting(lambda data: bytes(len(data))),
+    "zeros at the end": _rewriting(
+        lambda data: data[: len(data.rstrip(b"\0")) // 16 * 8].ljust(len(data), b"\0")
+    ),
     "array": _rewriting(lambda _: b"[]"),
     "object": _rewriting(lambda _: b"{}"),
     "only a version": _rewriting(lambda _: encode_json({})),

@@ -44,6 +44,12 @@ class SimFile:
             raise PowerCut
         self.written += data
 
+    def overwrite(self, offset: int, data: bytes) -> None:
+        """Replace synced data. It reaches the disk at once, which is the earliest that it can."""
+        end = offset + len(data)
+        self.written[offset:end] = data
+        self.synced = self.synced[:offset] + data + self.synced[end:]
+
     def sync(self) -> None:
         """Mark the written data as durable, unless a power loss is injected."""
         if self.disk.step("sync") is not None:

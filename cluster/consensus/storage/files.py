@@ -22,6 +22,10 @@ class AppendFile(Protocol):
         """Append all of `data` to the file without syncing it."""
         ...
 
+    def overwrite(self, offset: int, data: bytes) -> None:
+        """Replace bytes that were appended earlier, without syncing them."""
+        ...
+
     def sync(self) -> None:
         """Flush all appended data to stable storage."""
         ...
@@ -77,10 +81,10 @@ class DiskFile:
         """Append `data`, and write more zeros ahead of it once the zero-filled range is used up."""
         end = self._end + len(data)
         if end > self._zero_fill_end:
-            self._write(data + bytes(self._zero_fill_bytes))
+            self.overwrite(self._end, data + bytes(self._zero_fill_bytes))
             self._zero_fill_end = end + self._zero_fill_bytes
         else:
-            self._write(data)
+            self.overwrite(self._end, data)
         self._end = end
 
     def sync(self) -> None:
@@ -100,8 +104,9 @@ class DiskFile:
             os.close(self._fd)
             self._fd = -1
 
-    def _write(self, data: bytes) -> None:
-        view, offset = memoryview(data), self._end
+    def overwrite(self, offset: int, data: bytes) -> None:
+        """Write `data` at `offset`, without syncing it."""
+        view = memoryview(data)
         try:
             while view:
                 written = os.pwrite(self._fd, view, offset)

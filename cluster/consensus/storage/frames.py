@@ -1,7 +1,8 @@
 """The format of the Raft log file, and the detection of incomplete writes and corruption (pure).
 
-The file starts with a header (see `headers`). Checksummed blocks, called frames, follow. The rest
-of the file is zeros, which later frames overwrite. A frame consists of:
+The file starts with a header (see `headers`) and the number of synced frames. Checksummed blocks,
+called frames, follow. The rest of the file is zeros, which later frames overwrite. A frame consists
+of:
 
 - Four little-endian 32-bit fields: the payload length, the payload's CRC-32, the frame number, and
   the CRC-32 of those three fields.
@@ -16,6 +17,9 @@ Disks write whole sectors. An invalid last frame therefore counts as torn if the
 it, or if all of its bytes in some sector are still zero. etcd uses the same test (`isTornEntry` in
 `server/storage/wal/decoder.go`). Because of the padding, a frame has at least 8 bytes in each
 sector that it touches, and that many bytes of real data are rarely all zero.
+
+Synced frames that were later replaced by zeros pass that test too. The number at the start of the
+file reveals their loss. It is written after each sync, so it may be too low but never too high.
 """
 
 from __future__ import annotations
@@ -29,6 +33,7 @@ from cluster.consensus.errors import StorageError
 _HEADER = struct.Struct("<III")
 _CRC = struct.Struct("<I")
 HEADER_BYTES = _HEADER.size + _CRC.size
+COUNT_BYTES = 2 * _CRC.size
 _SECTOR_BYTES = 512
 _ALIGNMENT_BYTES = 8
 _PADDING_BYTE = b"\xff"
@@ -41,6 +46,19 @@ def encode_frame(number: int, payload: bytes) -> bytes:
     header = _HEADER.pack(len(payload), zlib.crc32(payload), number & 0xFFFFFFFF)
     padding = _PADDING_BYTE * (-len(payload) % _ALIGNMENT_BYTES)
     return header + _CRC.pack(zlib.crc32(header)) + payload + padding
+
+
+def encode_count(count: int) -> bytes:
+    """Encode the number of synced frames and its CRC-32, in `COUNT_BYTES` bytes."""
+    packed = _CRC.pack(count)
+    return packed + _CRC.pack(zlib.crc32(packed))
+
+
+def check_count(encoded: bytes, found: int) -> None:
+    """Raise `StorageError` if the result of `encode_count` is corrupt or exceeds `found` frames."""
+    synced = int.from_bytes(encoded[: _CRC.size], "little")
+    if encoded != encode_count(synced) or found < synced:
+        raise StorageError(f"the Raft log is corrupt: it has {found} of {synced} synced frames")
 
 
 def read_frames(data: bytes, start: int) -> Iterator[tuple[int, bytes]]:

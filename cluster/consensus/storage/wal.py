@@ -8,6 +8,8 @@ Invariants:
 
 - Entries are contiguous, and the commit index never exceeds the last one.
 - Synced records survive a power loss. Unsynced records may be lost, but only from the end.
+- A log that lacks synced records is not loaded. Only the last sync before a power loss can go
+  missing unnoticed, because the number of frames is not durable until the next one (see `frames`).
 - Nothing is written after a failure, because a failed fsync may have dropped data (Rebello et al.,
   "Can Applications Recover from fsync Failures?", 2020).
 """
@@ -25,8 +27,15 @@ from cluster.consensus.errors import SafetyViolationError, StorageError
 from cluster.consensus.members import NO_OP, Entry, Member
 from cluster.consensus.storage.encryption import FileCipher, fresh_salt
 from cluster.consensus.storage.files import AppendFile, Directory
+from cluster.consensus.storage.frames import (
+    COUNT_BYTES,
+    check_count,
+    encode_count,
+    encode_frame,
+    read_frames,
+    size_of,
+)
 from cluster.consensus.storage.frames import HEADER_BYTES as FRAME_HEADER_BYTES
-from cluster.consensus.storage.frames import encode_frame, read_frames, size_of
 from cluster.consensus.storage.headers import HEADER_BYTES, FileKind, encode_header, read_header
 
 FILE_NAME = "log"
@@ -296,6 +305,7 @@ class Wal:
         try:
             self._file.append(frame)
             self._file.sync()
+            self._file.overwrite(HEADER_BYTES, encode_count(self._number + 1))
         except StorageError:
             self._has_failed = True
             raise
@@ -370,8 +380,9 @@ def _load(directory: Directory, data_key: bytes) -> _Replay:
         data_key, salt=read_header(FileKind.LOG, "the Raft log", data), purpose=_PURPOSE
     )
     replay = _Replay()
-    end, written_size, synced_size = HEADER_BYTES, 0, 0
-    for number, payload in read_frames(data, HEADER_BYTES):
+    start = HEADER_BYTES + COUNT_BYTES
+    end, written_size, synced_size, count = start, 0, 0, 0
+    for number, payload in read_frames(data, start):
         try:
             records = _decoder.decode(cipher.decrypt(number, payload))
         except msgspec.MsgspecError as error:
@@ -380,7 +391,7 @@ def _load(directory: Directory, data_key: bytes) -> _Replay:
             ) from error
         for record in records:
             replay.apply(record)
-        end += size_of(payload)
+        end, count = end + size_of(payload), number + 1
         synced_size = written_size  # the previous frame was synced before this one was written
         # The first write ends with a commit record, and was synced before the file got its name.
         if end > written_size and (written_size or isinstance(records[-1], _Commit)):
@@ -389,6 +400,7 @@ def _load(directory: Directory, data_key: bytes) -> _Replay:
     is_followed_by_zeros = data.startswith(bytes(FRAME_HEADER_BYTES), end)
     if not synced_size or (len(data) < synced_size and not is_followed_by_zeros):
         raise StorageError(f"the Raft log is corrupt: it was truncated to {len(data)} bytes")
+    check_count(data[HEADER_BYTES:start], count)
     return replay
 
 
@@ -403,13 +415,14 @@ def _write_new(
     salt = fresh_salt()
     cipher = FileCipher(data_key, salt=salt, purpose=_PURPOSE)
     file = directory.create(NEW_NAME, zero_fill_bytes=_ZERO_FILL_BYTES)
-    frames = [encode_header(FileKind.LOG, salt)]
-    for number, batch in enumerate(_batches(records)):
-        frames.append(encode_frame(number, cipher.encrypt(number, _encode(batch))))
-    file.append(b"".join(frames))
+    frames = [
+        encode_frame(number, cipher.encrypt(number, _encode(batch)))
+        for number, batch in enumerate(_batches(records))
+    ]
+    file.append(b"".join([encode_header(FileKind.LOG, salt), encode_count(len(frames)), *frames]))
     file.sync()
     directory.replace(NEW_NAME, FILE_NAME)
-    return file, cipher, len(frames) - 1
+    return file, cipher, len(frames)
 
 
 def _batches(records: list[_Record]) -> Iterator[list[_Record]]:

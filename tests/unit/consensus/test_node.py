@@ -38,7 +38,7 @@ class _FaultyFile:
     def __init__(self, directory: FaultyDirectory, file: AppendFile) -> None:
         self._directory = directory
         self._file = file
-        self.close = file.close
+        self.close, self.overwrite = file.close, file.overwrite
 
     def append(self, data: bytes) -> None:
         if self._directory.is_full:

@@ -11,6 +11,7 @@ from cluster.consensus.errors import SafetyViolationError, StorageError
 from cluster.consensus.members import Member
 from cluster.consensus.storage import wal as wal_module
 from cluster.consensus.storage.files import Directory, DiskDirectory
+from cluster.consensus.storage.frames import encode_count
 from cluster.consensus.storage.headers import HEADER_BYTES
 from cluster.consensus.storage.wal import BOOTSTRAP_LOG, FILE_NAME, JOINER_LOG, Identity, Wal
 from tests.sim.raft_disk import PowerCut, SimDirectory
@@ -31,6 +32,12 @@ def new_log(directory: Directory) -> Wal:
 @pytest.fixture
 def disk() -> SimDirectory:
     return SimDirectory(Random(0))
+
+
+def with_count(data: bytes, count: int) -> bytes:
+    """Return a log file whose number of synced frames is outdated, as after a power loss."""
+    encoded = encode_count(count)
+    return data[:HEADER_BYTES] + encoded + data[HEADER_BYTES + len(encoded) :]
 
 
 def reboot(disk: SimDirectory) -> Wal:
@@ -252,7 +259,7 @@ def test_truncated_log_is_not_taken_for_a_torn_write(disk: SimDirectory) -> None
     for index in range(3, 40):  # exceeds the first zero fill
         log.append(b"x" * 10_000, index, 1)
         log.sync()
-    data = disk.read(FILE_NAME)
+    data = with_count(disk.read(FILE_NAME), 1)  # the file's size alone must reveal it
     end = len(data.rstrip(b"\0"))
     for size in (HEADER_BYTES, 100, 1000, end // 2, end - 20_000, end - 1):
         disk.create(FILE_NAME).append(data[:size])
@@ -260,3 +267,35 @@ def test_truncated_log_is_not_taken_for_a_torn_write(disk: SimDirectory) -> None
             Wal(disk, data_key=KEY)
     disk.create(FILE_NAME).append(data[: end + 100])  # only zeros are lost
     assert Wal(disk, data_key=KEY).entries == log.entries
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_zeros_in_place_of_synced_records_are_not_taken_for_a_torn_write(
+    tmp_path: Path, is_cut: bool
+) -> None:
+    directory, path = DiskDirectory(tmp_path), tmp_path / FILE_NAME
+    log = new_log(directory)
+    for index in range(3, 6):
+        log.append(b"x" * 600, index, 1)
+        log.sync()
+    log.save_vote(2, "n1")
+    log.close()
+    data = path.read_bytes()
+    end = len(data.rstrip(b"\0"))
+    for kept in range(HEADER_BYTES, end, 8):
+        path.write_bytes(data[:kept].ljust(end + 16 if is_cut else len(data), b"\0"))
+        with pytest.raises(StorageError, match="corrupt"):
+            Wal(directory, data_key=KEY)
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_torn_append_is_dropped_even_if_the_last_count_was_not_durable(
+    disk: SimDirectory, count: int
+) -> None:
+    log = new_log(disk)
+    for index in (3, 4):
+        log.append(b"x" * 2000, index, 1)
+        log.sync()
+    data = with_count(disk.read(FILE_NAME), count)
+    disk.create(FILE_NAME).append(data[:3072].ljust(len(data), b"\0"))
+    assert Wal(disk, data_key=KEY).last_index == 3
