@@ -21,7 +21,7 @@ KEPT = (*IDENTITY, "lock", "gossip.secret", *RAFT, "bootstrap", "volumes.json")
 """The files in a data root that are reported when they are damaged, and never rebuilt."""
 NOT_STATE = (
     "docker/**/*", "tasks/*/layer/**/*", "volumes.json.damaged",  # the users' data
-    "tasks/*/durable", "tasks/*/console", "tasks/*/awaited",  # only their presence matters
+    "manager", "tasks/*/durable", "tasks/*/console", "tasks/*/awaited",  # only presence matters
 )  # fmt: skip
 NOT_STATE_IN_IMAGES = ("layers/*/**/*", "uses/*", "copies/*")  # the images' files, and links
 NOT_STATE_IN_RUN = ("netns/*", "node", "haproxy/*")  # mount points and pipes

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster.linux.file_tree import remove_tree
 from tests.e2e.lab import (
     api_of,
     create_web,
@@ -42,10 +43,13 @@ def test_only_manager_is_restored_from_a_backup(tmp_path: Path, name: str, damag
         assert not damage_reports(layout, "m1")
 
 
-def test_one_of_two_managers_rejoins_a_forced_cluster() -> None:
+@pytest.mark.parametrize("is_wiped", [False, True])
+def test_one_of_two_managers_rejoins_a_forced_cluster(is_wiped: bool) -> None:
     with local_cluster(short_directory(), managers=2, workers=0) as layout:
         with stopped(layout, "m2") as root:
-            DAMAGES["empty"](root / "raft.key")
+            DAMAGES["missing" if is_wiped else "empty"](root / "raft.key")
+            if is_wiped:
+                remove_tree(root / "raft")
         wait_for_report(layout, "m2", "raft.key", "--force-new-cluster")
         refusal = hivewire(layout, "m2", "swarm init --force-new-cluster", code=1)
         assert "raft.key is damaged" in refusal

@@ -34,6 +34,8 @@ BOOTSTRAP_FILE = "bootstrap"
 Until then, it contains the only copy of the CA's private key.
 """
 RAFT_DIRECTORY = "raft"
+MANAGER_FILE = "manager"
+"""Name of an empty file that proves that this node has Raft state, even if all of that is lost."""
 DATA_KEY_BYTES = 32
 FIRST_INDEX = 1
 
@@ -145,7 +147,8 @@ def delete_bootstrap(data_root: Path) -> None:
 
 def delete_manager_state(data_root: Path) -> None:
     """Delete this node's copy of the cluster state, including the secrets and the CA key."""
-    for name in (DATA_KEY, BOOTSTRAP_FILE):  # first, because the log is unreadable without its key
+    # The key goes before the log, which is unreadable without it.
+    for name in (MANAGER_FILE, DATA_KEY, BOOTSTRAP_FILE):
         remove_tree(data_root / name)
     remove_tree(data_root / RAFT_DIRECTORY, ignore_errors=True)
 
@@ -162,7 +165,7 @@ def data_key(keystore: KeyStore) -> bytes:
     directory = keystore.root / RAFT_DIRECTORY
     log, new_log = directory / wal.FILE_NAME, directory / wal.NEW_NAME
     files = [*directory.glob(wal.FILE_NAME), *directory.glob("snapshot-*[0-9]")]
-    if not files and not keystore.has(DATA_KEY):
+    if not files and not keystore.has(DATA_KEY) and not keystore.has(MANAGER_FILE):
         directory.mkdir(mode=0o700, exist_ok=True)
         new_log.touch(0o600)
         sync_directory(directory)
@@ -172,4 +175,7 @@ def data_key(keystore: KeyStore) -> bytes:
     for path in files if new_log.exists() else {log, *files}:
         with reading(path):
             pass
+    if not keystore.has(MANAGER_FILE):
+        (keystore.root / MANAGER_FILE).touch(0o600)
+        sync_directory(keystore.root)
     return key

@@ -217,6 +217,18 @@ def test_raft_key_without_a_log_is_damage_unless_the_log_was_never_written(
         bootstrap.data_key(keystore)
 
 
+def test_manager_that_lost_all_raft_files_gets_no_new_ones_until_it_is_demoted(
+    keystore: KeyStore,
+) -> None:
+    open_raft(keystore, Bootstrap())
+    keystore.delete(DATA_KEY, bootstrap.RAFT_DIRECTORY)
+    with pytest.raises(DamagedFileError, match=DATA_KEY):
+        bootstrap.data_key(keystore)
+    assert not list(keystore.root.glob("raft*"))
+    bootstrap.delete_manager_state(keystore.root)
+    assert bootstrap.data_key(keystore)
+
+
 def test_damaged_initial_objects_are_named(keystore: KeyStore) -> None:
     root = keystore.root
     bootstrap.save_bootstrap(root, MADE.changes)
