@@ -526,8 +526,8 @@ class SupervisedRuntime:
             await self._mounts.prepare(task_id, others, ImageFiles())
             self._standbys.add(task_id)
             return
-        if mounts := await self._mounts.prepare(task_id, _with_tun(run_spec), files):
-            prepare.save_mounts(directory, mounts)
+        mounts = await self._mounts.prepare(task_id, _with_tun(run_spec), files)
+        prepare.save_mounts(directory, mounts)  # even if empty, so that a missing file is a loss
         self._standbys.discard(task_id)
 
     async def _release_mounts(self, task_id: str) -> None:

@@ -74,6 +74,7 @@ class VolumeRef:
     """A task's use of a volume at one mount target."""
 
     target: str
+    """Empty if the task's mounts were lost, so that it only may be using the volume."""
     volume: str
     is_own: bool = False
     """Whether the volume was created anonymously for this task, and is deleted with it."""
@@ -243,7 +244,7 @@ class Catalog:
     def used_by(self, task: str) -> dict[str, str]:
         """Return the names of a task's volumes by mount target. Any thread may call this."""
         self._load()
-        return {use.target: use.volume for use in self._uses.get(task, ())}
+        return {use.target: use.volume for use in self._uses.get(task, ()) if use.target}
 
     def set_kept(self, task: str, *, is_kept: bool) -> None:
         """Set whether a task's anonymous volumes stay when it is released."""
@@ -353,12 +354,12 @@ class Catalog:
 
     def _read(self) -> None:
         kept, is_damaged = _File([], {}), False
+        found = {it.parent.name: it.parent for it in self._directories.glob("*/_data")}
         if self._path.exists() or self._deleted.exists():  # `save` creates them in this order
             try:
                 kept = read_json(self._path, _File)
             except DamagedFileError:
-                kept, is_damaged = _File([], self._uses_of_tasks()), True
-        found = {it.parent.name: it.parent for it in self._directories.glob("*/_data")}
+                kept, is_damaged = _File([], self._uses_of_tasks(found)), True
         noted = {volume.name: volume for volume in kept.volumes}
         self._volumes = {
             name: noted.get(name) or Volume(name, path.stat().st_mtime, is_unknown=is_damaged)
@@ -366,16 +367,21 @@ class Catalog:
         }
         self._uses, self._is_damaged = kept.uses, is_damaged
 
-    def _uses_of_tasks(self) -> dict[str, list[VolumeRef]]:
-        """Rebuild the uses from the tasks' mounts. No volume is then deleted with its task."""
+    def _uses_of_tasks(self, volumes: Collection[str]) -> dict[str, list[VolumeRef]]:
+        """Rebuild the uses from the tasks' mounts. No volume is then deleted with its task.
+
+        A task whose mounts are lost too may use any of the `volumes`, so it reserves them all.
+        """
         uses: dict[str, list[VolumeRef]] = {}
-        for path in self._path.parent.glob("tasks/*/mounts.json"):
-            with suppress(DamagedFileError):
-                uses[path.parent.name] = [
+        for task in self._path.parent.glob("tasks/*/"):
+            try:
+                uses[task.name] = [
                     VolumeRef(mount.target, name)
-                    for mount in read_json(path, _TaskMounts).mounts
+                    for mount in read_json(task / "mounts.json", _TaskMounts).mounts
                     if Path(mount.source) == self.data(name := Path(mount.source).parent.name)
                 ]
+            except DamagedFileError:
+                uses[task.name] = [VolumeRef("", name) for name in volumes]
         return uses
 
     @property

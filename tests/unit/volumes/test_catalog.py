@@ -182,3 +182,23 @@ def test_damaged_catalog_without_volumes_is_rebuilt(tmp_path: Path, damage: str)
     DAMAGES[damage](tmp_path / "volumes.json")
     made = open_catalog(tmp_path).create("db", {"a": "b"}, {})
     assert open_catalog(tmp_path).find("db") == made
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_task_whose_mounts_are_lost_with_the_catalog_reserves_all_volumes(
+    tmp_path: Path, damage: str
+) -> None:
+    open_catalog(tmp_path).attach("task", [VolumeRequest("/data", "db")])
+    for task in ("task", "without-mounts"):
+        (tmp_path / "tasks" / task).mkdir(parents=True)
+        save_mounts(tmp_path / "tasks" / task, [])
+    for name in ("volumes.json", "tasks/task/mounts.json"):
+        DAMAGES[damage](tmp_path / name)
+    open_catalog(tmp_path).create("db", {}, {})
+
+    catalog = open_catalog(tmp_path)
+    with pytest.raises(ConflictError, match=r"in use - \[task\]"):
+        catalog.remove("db")
+    assert catalog.used_by("task") == {}
+    catalog.release("task")
+    catalog.remove("db")
