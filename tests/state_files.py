@@ -72,8 +72,14 @@ DAMAGES: Mapping[str, Callable[[Path], object]] = {
     "directory": _replacing(lambda path: (path / "inner").mkdir(parents=True)),
     "fifo": _replacing(os.mkfifo),
     "unreadable": _replacing(lambda path: path.symlink_to("/proc/self/mem")),  # EIO, also for root
+    "dangling link": _replacing(lambda path: path.symlink_to("unmounted/disk")),
     "missing": Path.unlink,
 }
+NOT_DIRECTORIES: Mapping[str, Callable[[Path], object]] = {
+    "file": Path.touch,
+    "dangling link": lambda path: path.symlink_to("unmounted/disk"),
+}
+"""Functions that create something else where a directory belongs."""
 
 
 def fingerprint(path: Path) -> object:

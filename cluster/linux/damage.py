@@ -72,6 +72,11 @@ def remove_impostors(root: Path, patterns: Iterable[str]) -> None:
             remove_tree(path, ignore_errors=True)
 
 
+def is_not_a_directory(path: Path) -> bool:
+    """Return whether a path exists, even as a dangling link, but does not lead to a directory."""
+    return os.path.lexists(path) and not os.path.isdir(path)  # noqa: PTH112  (it ignores errors)
+
+
 def open_files() -> Iterator[tuple[int, str]]:
     """Yield the PID and the path of every descriptor of other processes that this one may inspect.
 

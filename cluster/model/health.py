@@ -52,6 +52,7 @@ class FaultKind(StrEnum):
     GOSSIP_KEY_DAMAGED = "gossip-key-damaged"
     RAFT_DAMAGED = "raft-damaged"
     VOLUME_OPTIONS_LOST = "volume-options-lost"
+    VOLUME_DIRECTORY_DAMAGED = "volume-directory-damaged"
 
     # The node's identity.
     NODE_CLONED = "node-cloned"

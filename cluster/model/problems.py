@@ -122,6 +122,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
             "{subject}` with the volume's original --opt and --label options, which keeps its data"
         ),
     ),
+    FaultKind.VOLUME_DIRECTORY_DAMAGED: (
+        ERROR,
+        "mounts no volumes, because {subject} in its data root is not a directory",
+        "On {node}, mount the disk that it links to, or restore it. If its data is lost, delete it",
+    ),
     # The node's identity.
     FaultKind.NODE_CLONED: (
         ERROR,

@@ -17,6 +17,8 @@ Invariants:
 - If the JSON file is damaged or lost, the options of all volumes are unknown. Such a volume is only
   listed, until `create` declares it again. The first declaration renames the damaged file, and
   nothing is written before it.
+- While something else is in place of a directory, such as a link to a disk that is not mounted, no
+  volume is used and nothing is written.
 """
 
 from __future__ import annotations
@@ -31,11 +33,12 @@ from pathlib import Path
 import msgspec
 
 from cluster.linux.atomic_file import sync_directory, write_private
-from cluster.linux.damage import DamagedFileError
+from cluster.linux.damage import DamagedFileError, is_not_a_directory
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
 from cluster.linux.state_version import encode_json, read_json
 from cluster.model.errors import ConflictError, NotFoundError
+from cluster.model.health import Fault, FaultKind
 from cluster.volumes.driver import check_name
 from cluster.volumes.plan import MountPoint
 
@@ -130,6 +133,8 @@ class Catalog:
         self._volumes: dict[str, Volume] = {}
         self._uses: dict[str, list[VolumeRef]] = {}
         self._is_loaded = self._is_damaged = False
+        self._impostors: list[Path] = []
+        """The paths that exist and should be directories, but are not."""
         self._loading = threading.Lock()
         with suppress(OSError):  # a user may have created it; `save` reports a failure
             self.docker_root.chmod(_ROOT_MODE)
@@ -149,6 +154,12 @@ class Catalog:
             if not self._is_loaded or self._is_frozen:
                 self._read()
         return [volume.name for volume in self._volumes.values() if volume.is_unknown]
+
+    def faults(self) -> list[Fault]:
+        """Return the reasons why volumes are unusable, and notice a repair."""
+        faults = [Fault(FaultKind.VOLUME_OPTIONS_LOST, name) for name in self.unknown()]
+        paths = (str(it.relative_to(self._path.parent)) for it in self._impostors)
+        return faults + [Fault(FaultKind.VOLUME_DIRECTORY_DAMAGED, path) for path in paths]
 
     def find(self, name: str) -> Volume:
         """Return the volume with the given name.
@@ -237,7 +248,7 @@ class Catalog:
             return ()
         idle = [use for use in uses if not self.users(use.volume)]
         own = {use.volume for use in idle if use.is_own and not use.is_kept}
-        self._move_to_trash(sorted(own))
+        self._move_to_trash(sorted(own & self._volumes.keys()))
         self.save()
         return [use.volume for use in idle if use.volume not in own]
 
@@ -366,6 +377,9 @@ class Catalog:
             for name, path in found.items()
         }
         self._uses, self._is_damaged = kept.uses, is_damaged
+        paths = [self.docker_root, self._directories]
+        paths += [it for data in map(self.data, {*noted, *found}) for it in (data.parent, data)]
+        self._impostors = list(filter(is_not_a_directory, paths))
 
     def _uses_of_tasks(self, volumes: Collection[str]) -> dict[str, list[VolumeRef]]:
         """Rebuild the uses from the tasks' mounts. No volume is then deleted with its task.
@@ -386,15 +400,18 @@ class Catalog:
 
     @property
     def _is_frozen(self) -> bool:
-        """Whether the damaged file must stay in place, because no volume has been declared yet."""
+        """Whether the file must stay as it is, until a declaration or the repair of a directory."""
+        if self._impostors:
+            return True
         return self._is_damaged and {it.is_unknown for it in self._volumes.values()} == {True}
 
     def _check_known(self, name: str) -> None:
         """Refuse a volume whose options are unknown, and any other while the catalog is frozen."""
         if self._is_frozen or (name in self._volumes and self._volumes[name].is_unknown):
+            path = self._impostors[0] if self._impostors else self._path
             raise ConflictError(
-                f"failed to use volume {name or 'on this node'}: {self._path} was damaged, and the "
-                "options of its volumes are unknown; `hivewire doctor` shows the remedy"
+                f"failed to use volume {name or 'on this node'}: {path} was damaged; "
+                "`hivewire doctor` shows the remedy"
             )
 
     def save(self) -> None:

@@ -28,7 +28,7 @@ from cluster.aio.local_events import LocalEvents
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import measure_tree, remove_tree
 from cluster.model.errors import FailedPreconditionError
-from cluster.model.health import Fault, FaultBoard, FaultKind
+from cluster.model.health import FaultBoard
 from cluster.volumes.catalog import Catalog, Volume, VolumeRequest
 from cluster.volumes.driver import DRIVER, BoundDirectory, FileSystem, backing
 
@@ -36,7 +36,7 @@ MOUNT_TIMEOUT_S = 60.0
 """Timeout for mounting a volume whose server does not respond. Docker has no such timeout."""
 COPY_TIMEOUT_S = 3600.0
 RECHECK_S = 2.0
-"""Interval between checks for volumes with unknown options, while there are any."""
+"""Interval between checks for unusable volumes, while there are any."""
 
 T = TypeVar("T")
 
@@ -82,12 +82,12 @@ class VolumeStore:
         return self._catalog.data(volume.name)
 
     async def report_damage(self, board: FaultBoard) -> None:
-        """Report the volumes whose options are unknown, and return once there are none."""
+        """Report why volumes are unusable, and return once none is."""
         while True:
             with suppress(OSError):
-                names = await self._in_thread(self._catalog.unknown)
-                board.set("volumes", [Fault(FaultKind.VOLUME_OPTIONS_LOST, it) for it in names])
-                if not names:
+                faults = await self._in_thread(self._catalog.faults)
+                board.set("volumes", faults)
+                if not faults:
                     return
             await asyncio.sleep(RECHECK_S)
 

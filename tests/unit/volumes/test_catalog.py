@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from cluster.model.errors import ConflictError, NotFoundError
+from cluster.model.health import Fault, FaultKind
 from cluster.runtime.prepare import save_mounts
 from cluster.volumes.catalog import ANONYMOUS, Catalog, Volume, VolumeRequest
 from cluster.volumes.plan import MountPoint
-from tests.state_files import DAMAGES, fingerprint, put_back
+from tests.state_files import DAMAGES, NOT_DIRECTORIES, fingerprint, put_back
 from tests.unit.power_loss import SyncedFiles
 
 CHURN = """
@@ -202,3 +203,24 @@ def test_task_whose_mounts_are_lost_with_the_catalog_reserves_all_volumes(
     assert catalog.used_by("task") == {}
     catalog.release("task")
     catalog.remove("db")
+
+
+@pytest.mark.parametrize("damage", NOT_DIRECTORIES)
+@pytest.mark.parametrize("depth", range(1, 5))
+def test_volume_keeps_its_options_while_its_directory_is_something_else(
+    tmp_path: Path, depth: int, damage: str
+) -> None:
+    name = "/".join(("docker", "volumes", "db", "_data")[:depth])
+    made = open_catalog(tmp_path).create("db", {}, {"type": "tmpfs", "device": "tmpfs"})
+    open_catalog(tmp_path).attach("task", [VolumeRequest("/log")])
+    aside = (tmp_path / name).rename(tmp_path / "aside")
+    NOT_DIRECTORIES[damage](tmp_path / name)
+    catalog = open_catalog(tmp_path)
+    assert catalog.faults() == [Fault(FaultKind.VOLUME_DIRECTORY_DAMAGED, name)]
+    with pytest.raises(ConflictError, match=f"{name} was damaged"):
+        catalog.attach("other", [VolumeRequest("/data", "db")])
+    catalog.release("task")
+    (tmp_path / name).unlink()
+    aside.rename(tmp_path / name)
+    assert catalog.faults() == []
+    assert catalog.find("db") == made
