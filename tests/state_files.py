@@ -10,8 +10,11 @@ from random import Random
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.state_version import encode_json
 from cluster.node.storage.directories import (
+    REPLACEABLE_DIRECTORIES,
     REPLACEABLE_FILES,
+    REPLACEABLE_IMAGE_DIRECTORIES,
     REPLACEABLE_IMAGE_FILES,
+    REPLACEABLE_RUN_DIRECTORIES,
     REPLACEABLE_RUN_FILES,
 )
 
@@ -25,6 +28,7 @@ NOT_STATE = (
 )  # fmt: skip
 NOT_STATE_IN_IMAGES = ("layers/*/**/*", "uses/*", "copies/*")  # the images' files, and links
 NOT_STATE_IN_RUN = ("netns/*", "node", "haproxy/*")  # mount points and pipes
+KEPT_DIRECTORIES = ("certificates", "raft", "docker")
 
 
 def matching(root: Path, *patterns: str) -> set[Path]:
@@ -38,11 +42,14 @@ def replaceable(data_root: Path, run_root: Path, image_root: Path) -> set[Path]:
 
 
 def unclassified(data_root: Path, run_root: Path, image_root: Path) -> set[Path]:
-    """Return the regular files of a node for which nobody has decided what damage leads to."""
+    """Return a node's files and directories for which nobody has decided what damage leads to."""
     files = {it for root in (data_root, run_root, image_root) for it in root.rglob("*")}
     files -= replaceable(data_root, run_root, image_root) | matching(data_root, *KEPT, *NOT_STATE)
     files -= matching(run_root, *NOT_STATE_IN_RUN) | matching(image_root, *NOT_STATE_IN_IMAGES)
-    return set(filter(Path.is_file, files))
+    files -= matching(data_root, *KEPT_DIRECTORIES, *REPLACEABLE_DIRECTORIES) | {run_root}
+    files -= matching(run_root, *REPLACEABLE_RUN_DIRECTORIES)
+    files -= matching(image_root, *REPLACEABLE_IMAGE_DIRECTORIES, "layers/*/")
+    return {it for it in files if it.is_file() or it.is_dir()}
 
 
 def _rewriting(change: Callable[[bytes], bytes]) -> Callable[[Path], object]:

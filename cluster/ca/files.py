@@ -22,7 +22,7 @@ from cluster.ca.certificates import (
 )
 from cluster.ca.errors import CertificateError
 from cluster.linux.atomic_file import next_of, sync_directory, write_next, write_private
-from cluster.linux.damage import read_derived, reading
+from cluster.linux.damage import is_not_a_directory, read_derived, reading
 from cluster.linux.file_tree import remove_tree
 
 
@@ -129,6 +129,8 @@ class CertificateDirectory:
 
     def remove(self) -> None:
         """Delete the CA bundle, certificate and key, including any partly written replacements."""
+        if is_not_a_directory(self.path):
+            self.path.unlink()
         for path in (self.ca_path, self.certificate_path, self.key_path):
             for each in (path, next_of(path)):
                 remove_tree(each)

@@ -120,6 +120,7 @@ class Layers:
                     (self._directory / f"{chain}.size").write_text(str(size))
                     # Sync first, or a power loss could leave an incomplete layer.
                     await asyncio.to_thread(syscalls.sync_file_system, str(fresh))
+                    remove_tree(self._directory / chain)  # a file may be in its place
                     (fresh / "diff").rename(self._directory / chain)
                 (self._directory / f"{chain}.blob").write_text(source.blob)
             finally:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import glob
+import logging
 import os
 import stat
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -17,6 +18,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from cluster.linux.file_tree import remove_tree
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -63,13 +66,22 @@ def read_derived(path: Path, decode: Callable[[bytes], T], *errors: type[Excepti
 
 
 def remove_impostors(root: Path, patterns: Iterable[str]) -> None:
-    """Delete the directories and FIFOs that match glob patterns meant for files, if possible.
+    """Delete the entries of the wrong type that match glob patterns, if possible.
 
-    Unlike a file with damaged content, they cannot simply be overwritten.
+    Unlike a file with damaged content, they cannot simply be overwritten. A pattern that ends in a
+    slash is meant for directories, and any other for regular files or sockets.
     """
-    for path in [path for pattern in patterns for path in root.glob(pattern)]:
-        if path.is_dir() or path.is_fifo():
-            remove_tree(path, ignore_errors=True)
+    for pattern in patterns:
+        # `Path.glob` would skip dangling links.
+        for name in glob.glob(pattern.rstrip("/"), root_dir=root):  # noqa: PTH207
+            path = root / name
+            if is_not_a_directory(path) if pattern.endswith("/") else _is_not_a_file(path):
+                logger.warning("deleting an entry of the wrong type: path=%s", path)
+                remove_tree(path, ignore_errors=True)
+
+
+def _is_not_a_file(path: Path) -> bool:
+    return path.is_symlink() or path.is_dir() or path.is_fifo()
 
 
 def is_not_a_directory(path: Path) -> bool:

@@ -311,7 +311,8 @@ class Enrollment:
         self._keystore.delete(GOSSIP_SECRET)
 
     def clear_leftovers(self) -> None:
-        """Delete the worker state and manager state of a previous membership."""
+        """Delete the certificates, worker state and manager state of a previous membership."""
+        self._certificates.remove()
         shutil.rmtree(self._config.data_root / "worker", ignore_errors=True)
         bootstrap.delete_manager_state(self._config.data_root)
 

@@ -37,6 +37,15 @@ REPLACEABLE_RUN_FILES = (
     "wireguard.sock", "haproxy/*.*", "wg-*/log", "wg-*/sock",
 )  # fmt: skip
 """A custom run root may also hold the files of other programs, which these must not match."""
+REPLACEABLE_DIRECTORIES = (
+    "tasks/", "tasks/*/", "tasks/*/layer/", "worker/", "images/", "docker/.deleted/",
+    "docker/.staging/",
+)  # fmt: skip
+"""Patterns of the directories in a data root that the daemon creates again when it needs them."""
+REPLACEABLE_IMAGE_DIRECTORIES = (
+    "blobs/", "blobs/sha256/", "names/", "layers/", "pulls/", "staging/", "uses/", "copies/",
+)  # fmt: skip
+REPLACEABLE_RUN_DIRECTORIES = ("netns/", "haproxy/", "haproxy/empty/")
 
 
 def check(data_root: Path, run_root: Path, image_root: Path) -> None:
@@ -61,10 +70,10 @@ def check(data_root: Path, run_root: Path, image_root: Path) -> None:
 
 
 def make_replaceable(data_root: Path, run_root: Path, image_root: Path) -> None:
-    """Delete whatever would keep a replaceable file from being written. Call `check` first."""
-    remove_impostors(data_root, REPLACEABLE_FILES)
-    remove_impostors(run_root, REPLACEABLE_RUN_FILES)
-    remove_impostors(image_root, REPLACEABLE_IMAGE_FILES)
+    """Delete whatever would block a replaceable file or directory. Call `check` first."""
+    remove_impostors(data_root, REPLACEABLE_DIRECTORIES + REPLACEABLE_FILES)
+    remove_impostors(run_root, REPLACEABLE_RUN_DIRECTORIES + REPLACEABLE_RUN_FILES)
+    remove_impostors(image_root, REPLACEABLE_IMAGE_DIRECTORIES + REPLACEABLE_IMAGE_FILES)
 
 
 def write_versions(*roots: Path) -> None:

@@ -22,6 +22,7 @@ from cluster.consensus.bootstrap import Bootstrap, InitialState
 from cluster.consensus.node import RaftNode
 from cluster.consensus.storage import wal
 from cluster.linux.damage import DamagedFileError, reading
+from cluster.linux.file_tree import remove_tree
 from cluster.model.errors import FailedPreconditionError, UnavailableError
 from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.model.ids import NodeId
@@ -31,7 +32,7 @@ from cluster.node.storage import bootstrap, directories, gossip_keys, state_file
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import DATA_KEY, GOSSIP_SECRET, KeyStore
 from cluster.store.replica import Replica
-from tests.state_files import DAMAGES, IDENTITY, RAFT, fingerprint, put_back
+from tests.state_files import DAMAGES, IDENTITY, NOT_DIRECTORIES, RAFT, fingerprint, put_back
 from tests.unit.node.founded import MADE
 from tests.unit.node.storage.test_backup import RECORD
 from tests.unit.polling import wait_until
@@ -256,6 +257,48 @@ def test_version_file_is_rebuilt(keystore: KeyStore, damage: str) -> None:
     directories.make_replaceable(root, root / "run", root / "images")
     directories.write_versions(root)
     assert (root / directories.VERSION_FILE).read_bytes() == content
+
+
+@pytest.mark.parametrize("damage", NOT_DIRECTORIES)
+def test_replaceable_directory_can_be_created_again(tmp_path: Path, damage: str) -> None:
+    directories.write_versions(tmp_path)
+    for root, patterns in (
+        (tmp_path, directories.REPLACEABLE_DIRECTORIES),
+        (tmp_path / "run", directories.REPLACEABLE_RUN_DIRECTORIES),
+        (tmp_path / "images", directories.REPLACEABLE_IMAGE_DIRECTORIES),
+    ):
+        for path in (root / it.replace("*", "a") for it in patterns):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            NOT_DIRECTORIES[damage](path)
+            directories.check(tmp_path, tmp_path / "run", tmp_path / "images")
+            directories.make_replaceable(tmp_path, tmp_path / "run", tmp_path / "images")
+            path.mkdir()
+
+
+def test_link_to_a_directory_is_kept_but_not_one_in_place_of_a_file(tmp_path: Path) -> None:
+    (tmp_path / "disk").mkdir()
+    (tmp_path / "images").symlink_to("disk")
+    NOT_DIRECTORIES["dangling link"](tmp_path / "daemon.lock")
+    directories.make_replaceable(tmp_path, tmp_path / "run", tmp_path / "images")
+    assert {it.name for it in tmp_path.iterdir()} == {"disk", "images"}
+
+
+@pytest.mark.parametrize("damage", NOT_DIRECTORIES)
+def test_kept_directory_of_the_wrong_type_is_named_and_its_remedy_works(
+    keystore: KeyStore, damage: str
+) -> None:
+    bootstrap.data_key(keystore)
+    for path in (keystore.certificates.path, keystore.root / bootstrap.RAFT_DIRECTORY):
+        remove_tree(path)
+        NOT_DIRECTORIES[damage](path)
+    with pytest.raises(DamagedFileError, match="certificates/"):
+        keystore.check(RECORD)
+    with pytest.raises(DamagedFileError, match="raft/log"):
+        bootstrap.data_key(keystore)
+    keystore.discard()
+    bootstrap.delete_manager_state(keystore.root)
+    keystore.certificates.save(MADE.credentials)
+    assert bootstrap.data_key(keystore)
 
 
 def test_shortage_of_descriptors_is_not_damage(keystore: KeyStore) -> None:
