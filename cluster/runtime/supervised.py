@@ -328,10 +328,11 @@ class SupervisedRuntime:
         From then on, the task no longer protects its image from removal, unless it is durable.
 
         Raises:
-            TaskRuntimeError: If the task was never started.
+            TaskRuntimeError: If the task was never started, or its files are gone, which kills it.
         """
         directory = self._task_directory(task_id)
         if not (directory / shim.ALIVE).exists():
+            await self._in_thread(partial(_kill_lost, [task_id]))  # its directory may be gone
             raise TaskRuntimeError(f"task {task_id} has never been started on this node")
         while (pidfd := _open_shim(directory)) is not None:
             await wait_for_exit(pidfd)
@@ -609,9 +610,15 @@ def repair_lock_files(directory: Path) -> None:
         if supervisor := shim_pid(task):
             repair_command_pid(supervisor, task / shim.ALIVE)
         elif not (task / shim.EXIT).exists():
-            lost.append(f"/{task.name}/{shim.ALIVE} (deleted)")
-    for pid, path in open_files() if lost else ():
-        if path.endswith(tuple(lost)):
+            lost.append(task.name)
+    _kill_lost(lost)
+
+
+def _kill_lost(task_ids: Sequence[str]) -> None:
+    """Kill the shims of those tasks that still run although their lock file was deleted."""
+    endings = tuple(f"/{task_id}/{shim.ALIVE} (deleted)" for task_id in task_ids)
+    for pid, path in open_files() if endings else ():
+        if path.endswith(endings):
             logger.warning("killing a task whose lock file is gone: path=%s", path)
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

@@ -6,8 +6,11 @@ import asyncio
 import signal
 from pathlib import Path
 
+import pytest
+
 from cluster.linux import syscalls
-from cluster.runtime.base import RunSpec
+from cluster.linux.file_tree import remove_tree
+from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.container import image_of
 from cluster.runtime.launcher import wait_for_exit
 from cluster.runtime.supervised import SupervisedRuntime, repair_lock_files
@@ -69,3 +72,13 @@ async def test_task_whose_lock_file_is_gone_does_not_run_unnoticed(harness: Harn
     async with asyncio.timeout(10):
         await wait_for_exit(pidfd)
     assert harness.runtime.pid(other.task_id)
+
+
+async def test_task_whose_directory_is_gone_does_not_run_unnoticed(harness: Harness) -> None:
+    lost = await harness.start("container")
+    pidfd = syscalls.pidfd_open(harness.runtime.pid(lost.task_id))
+    remove_tree(harness.root.parent / "state/tasks" / lost.task_id)
+    with pytest.raises(TaskRuntimeError, match="never been started"):
+        await harness.runtime.wait(lost.task_id)
+    async with asyncio.timeout(10):
+        await wait_for_exit(pidfd)
