@@ -18,8 +18,8 @@ import msgspec
 from cluster.images.image import Image
 from cluster.images.reference import Reference, parse_reference
 from cluster.linux.atomic_file import write_private
-from cluster.linux.damage import read_derived
-from cluster.linux.state_version import encode_json
+from cluster.linux.damage import DamagedFileError, read_derived
+from cluster.linux.state_version import encode_json, read_json
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,8 +91,8 @@ class CopyLeases:
         """Return the protected references, each with a digest and without a tag."""
         images: list[str] = []
         for link in self._directory.glob("*"):
-            with contextlib.suppress(FileNotFoundError):  # the node has left its cluster
-                images += msgspec.json.decode(link.read_bytes(), type=_Copies).images
+            with contextlib.suppress(DamagedFileError):  # also if the node has left its cluster
+                images += read_json(link, _Copies).images
         return frozenset(parse_reference(image).pinned for image in images)
 
 

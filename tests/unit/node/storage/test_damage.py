@@ -21,6 +21,7 @@ from cluster.ca.unlock_keys import format_unlock_key
 from cluster.consensus.bootstrap import Bootstrap, InitialState
 from cluster.consensus.node import RaftNode
 from cluster.consensus.storage import wal
+from cluster.images.leases import CopyLeases
 from cluster.linux.damage import DamagedFileError, reading
 from cluster.linux.file_tree import remove_tree
 from cluster.model.errors import FailedPreconditionError, UnavailableError
@@ -299,6 +300,16 @@ def test_kept_directory_of_the_wrong_type_is_named_and_its_remedy_works(
     bootstrap.delete_manager_state(keystore.root)
     keystore.certificates.save(MADE.credentials)
     assert bootstrap.data_key(keystore)
+
+
+def test_damaged_list_of_image_copies_counts_as_empty(tmp_path: Path) -> None:
+    copies, record = CopyLeases(tmp_path / "copies"), tmp_path / "record"
+    for damage in DAMAGES.values():
+        remove_tree(record)
+        copies.set("node", record, [f"web@sha256:{'a' * 64}"])
+        assert copies.current()
+        damage(record)
+        assert not copies.current()
 
 
 def test_shortage_of_descriptors_is_not_damage(keystore: KeyStore) -> None:
