@@ -119,7 +119,8 @@ class StateFile:
                 state = _parse(data, AgentState)
         except DamagedFileError as error:
             aside = self._path.with_suffix(".corrupt")
-            self._path.replace(aside)
+            with contextlib.suppress(OSError):  # the disk may be full or read-only
+                self._path.replace(aside)
             logger.warning(
                 "worker state is corrupt, starting without it until a manager sends the "
                 "assignment: kept=%s error=%s",

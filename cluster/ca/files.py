@@ -147,7 +147,7 @@ class CertificateDirectory:
         """Complete an interrupted `save` if both new files exist, or else roll it back."""
         certificate, key = next_of(self.certificate_path), next_of(self.key_path)
         if not certificate.exists():
-            key.unlink(missing_ok=True)
+            remove_tree(key)  # on a read-only disk, `unlink` fails even for a missing file
             return
         new_key = key if key.exists() else self.key_path
         try:

@@ -151,7 +151,8 @@ def hold_data_root(data_root: Path) -> Generator[None]:
     Raises:
         BlockingIOError: If another daemon holds the lock.
     """
-    descriptor = os.open(data_root / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
+    access = os.O_RDWR if os.access(data_root, os.W_OK) else os.O_RDONLY  # NFS locks need writing
+    descriptor = os.open(data_root / LOCK_FILE, access | os.O_CREAT, 0o600)
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

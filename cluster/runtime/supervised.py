@@ -337,7 +337,7 @@ class SupervisedRuntime:
         while (pidfd := _open_shim(directory)) is not None:
             await wait_for_exit(pidfd)
         if not restart.is_durable(directory):
-            with contextlib.suppress(FileNotFoundError):
+            with contextlib.suppress(OSError):  # it may be renamed already, or the disk read-only
                 (directory / IMAGE).rename(directory / ENDED_IMAGE)
         return self._exit(task_id)
 
@@ -679,7 +679,7 @@ def shim_pid(directory: Path) -> int:
     The shim is identified by the lock that it holds on a file in the task's state `directory`.
     """
     try:
-        file = os.open(directory / shim.ALIVE, os.O_RDWR | os.O_CLOEXEC)
+        file = os.open(directory / shim.ALIVE, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     except FileNotFoundError:
         return 0
     try:

@@ -21,6 +21,7 @@ from cluster.aio.task_group import TaskGroup, causes
 from cluster.consensus.errors import StorageError, VoterRemovedError, WrongKeyError
 from cluster.consensus.storage import wal
 from cluster.linux.damage import DamagedFileError
+from cluster.linux.file_tree import remove_tree
 from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.node.manager.runner import Manager
 from cluster.node.storage.bootstrap import RAFT_DIRECTORY, delete_manager_state
@@ -145,5 +146,5 @@ def has_free_space(directory: Path) -> bool:
     except OSError:
         return False
     finally:
-        path.unlink(missing_ok=True)
+        remove_tree(path, ignore_errors=True)  # the disk may be read-only
     return True

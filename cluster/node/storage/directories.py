@@ -6,6 +6,7 @@ release that wrote the state can therefore continue with it, and with its runnin
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 from cluster.linux import state_version
@@ -77,11 +78,8 @@ def make_replaceable(data_root: Path, run_root: Path, image_root: Path) -> None:
 
 
 def write_versions(*roots: Path) -> None:
-    """Write the version file in each directory that has no valid one. Call `check` first.
-
-    Raises:
-        OSError: If a file cannot be written.
-    """
+    """Write the version file in each directory that has no valid one. Call `check` first."""
     for root in roots:
         if version_of(root / VERSION_FILE) != FORMAT:
-            write_private(root / VERSION_FILE, state_version.encode_json({}))
+            with suppress(OSError):  # on a full or read-only disk, the other files have the version
+                write_private(root / VERSION_FILE, state_version.encode_json({}))
