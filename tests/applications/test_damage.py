@@ -1,12 +1,14 @@
-"""The remedies for a damaged manager whose cluster has no quorum without it."""
+"""Damage that takes long to recover from: a lost quorum, lost directories and a read-only disk."""
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from cluster.linux.file_tree import remove_tree
+from cluster.runtime.supervised import shim_pid
 from tests.e2e.lab import (
     api_of,
     create_web,
@@ -17,7 +19,7 @@ from tests.e2e.lab import (
 )
 from tests.e2e.test_damage import damage_reports, hivewire, stopped, swarm_info, wait_for_report
 from tests.recovery import assert_recovered
-from tests.state_files import DAMAGES
+from tests.state_files import DAMAGES, NOT_DIRECTORIES
 
 pytestmark = pytest.mark.timeout(240)
 
@@ -59,3 +61,53 @@ def test_one_of_two_managers_rejoins_a_forced_cluster(is_wiped: bool) -> None:
         hivewire(layout, "m1", "node promote m2")
         wait_until("it is a manager", lambda: swarm_info(layout, "m2")["ControlAvailable"])
         assert_recovered(layout)
+
+
+@pytest.mark.parametrize("damage", NOT_DIRECTORIES)
+def test_daemon_starts_with_something_else_in_place_of_its_directories(damage: str) -> None:
+    with local_cluster(short_directory(), managers=1, workers=1) as layout:
+        create_web(api_of(layout, "m1"), replicas=2, port=8080)
+        wait_until("two tasks run", lambda: len(api_of(layout, "m1").running("web")) == 2)
+        with stopped(layout, "w1") as root:
+            (shim,) = map(shim_pid, root.glob("tasks/*"))
+            for name in ("tasks", "worker", "docker"):
+                remove_tree(root / name)
+                NOT_DIRECTORIES[damage](root / name)
+        wait_until("the lost task is killed", lambda: not Path(f"/proc/{shim}/fd/0").exists())
+        report = "docker in its data root is not a directory"
+
+        def is_reported() -> bool:
+            return report in " ".join(hivewire(layout, "m1", "doctor", code=None).split())
+
+        wait_until("doctor names the volumes' directory", is_reported)
+        (root / "docker").unlink()
+        wait_until("the problem is gone", lambda: not is_reported())
+        assert_recovered(layout)
+
+
+def test_daemon_starts_on_a_read_only_disk_and_recovers() -> None:
+    def mount(*arguments: str | Path) -> None:
+        subprocess.run(["mount", *arguments], check=True)
+
+    with local_cluster(short_directory(), managers=1, workers=0) as layout:
+        create_web(api_of(layout, "m1"), replicas=1, port=8080)
+        node = layout.node("m1")
+        task = wait_until("a task answers", lambda: responding_task(layout, node))
+        root = layout.data_root(node)
+        try:
+            with stopped(layout, "m1"):
+                mount("--rbind", root, root)
+                mount("--make-rprivate", root)
+                for path in (root / "run", layout.log(node)):  # normally on other file systems
+                    mount("--rbind", path, path)
+                mount("-o", "remount,bind,ro", root)
+            wait_until(
+                "it is named", lambda: "read-only" in hivewire(layout, "m1", "doctor", code=None)
+            )
+            assert responding_task(layout, node) == task
+            mount("-o", "remount,bind,rw", root)
+            wait_until("it is a manager", lambda: swarm_info(layout, "m1")["ControlAvailable"])
+            assert_recovered(layout)
+            hivewire(layout, "m1", "swarm leave --force")
+        finally:
+            subprocess.run(["umount", "--lazy", root], check=False)

@@ -126,7 +126,7 @@ def test_volumes_raft_and_gossip_key_are_kept_until_their_remedies(
     with stopped(layout, VICTIM) as root:
         paths = [root / name for name in ("volumes.json", "raft/log", "gossip.secret")]
         for path in paths:
-            DAMAGES["truncated"](path)
+            DAMAGES["zeros at the end" if path.name == "log" else "truncated"](path)
         before = list(map(Path.read_bytes, paths))
     wait_for_report(layout, VICTIM, "raft/log", "gossip.secret", "volume create idle")
     assert_db_runs_on()
