@@ -127,6 +127,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "mounts no volumes, because {subject} in its data root is not a directory",
         "On {node}, mount the disk that it links to, or restore it. If its data is lost, delete it",
     ),
+    FaultKind.DISK_READ_ONLY: (
+        ERROR,
+        "starts no tasks, because the file system of its data root is read-only",
+        "Drain {node}, look for disk errors with `dmesg`, then repair and remount the file system",
+    ),
     # The node's identity.
     FaultKind.NODE_CLONED: (
         ERROR,

@@ -102,7 +102,7 @@ def test_daemon_starts_on_a_read_only_disk_and_recovers() -> None:
                     mount("--rbind", path, path)
                 mount("-o", "remount,bind,ro", root)
             wait_until(
-                "it is named", lambda: "read-only" in hivewire(layout, "m1", "doctor", code=None)
+                "it is named", lambda: "dmesg" in hivewire(layout, "m1", "doctor", code=None)
             )
             assert responding_task(layout, node) == task
             mount("-o", "remount,bind,rw", root)

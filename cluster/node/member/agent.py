@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import platform
 import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -367,6 +368,8 @@ class Agent:
         for name, sidecar in (("DNS", self._dns), ("WireGuard", self._guest_tunnels)):
             if sidecar.is_failing:
                 faults.append(Fault(FaultKind.SIDECAR_FAILED, name))
+        if not os.access(self._config.data_root, os.W_OK):
+            faults.append(Fault(FaultKind.DISK_READ_ONLY))
         now = asyncio.get_running_loop().time()
         self.board.set("data plane", self._fault_timer.lasting(faults, now))
         self.client.report_conditions(conditions, self.board.current())
