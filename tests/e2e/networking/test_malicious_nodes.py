@@ -20,6 +20,7 @@ from tests.e2e import malicious_worker
 from tests.e2e.lab import (
     compromised_node,
     create_web,
+    default_replacement_delay,
     local_cluster,
     short_directory,
     wait_until,
@@ -86,7 +87,10 @@ def test_compromised_worker_can_publish_only_its_own_endpoints(layout: Layout) -
         "the assignment is saved", lambda: (kept := state.load().assignment) and kept.allocations
     )
 
-    with compromised_node(layout, "w1", malicious_worker.__name__, shop) as process:
+    with (
+        default_replacement_delay(layout),
+        compromised_node(layout, "w1", malicious_worker.__name__, shop) as process,
+    ):
         for node in honest:
             log = layout.log(node)
             wait_until(
