@@ -66,7 +66,8 @@ def run_stage(checkout: Path, stage: str, limit_s: float = STAGE_LIMIT_S) -> str
 
 
 def _make(checkout: Path, target: str, limit_s: float) -> str:
-    command = ["make", target, *_MAKE_VARIABLES]
+    # A shell starts its background jobs with SIGINT ignored.
+    command = ["env", "--default-signal=INT", "make", target, *_MAKE_VARIABLES]
     make = subprocess.Popen(command, cwd=checkout, start_new_session=True)
     try:
         return "failed" if make.wait(limit_s) else PASSED
