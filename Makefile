@@ -63,7 +63,8 @@ demo: setup-demo
 PURE_TESTS := tests/sim $(addprefix tests/unit/,agent allocation ca control model state)
 # End-to-end tests are often idle, so several files run in parallel, each with its own cluster.
 RUN_HOST_TESTS := \
-	$(BIN)/python -m pytest tests/netns tests/unit $(PURE_TESTS:%=--ignore %) -n 4 --dist worksteal && \
+	$(BIN)/python -m pytest tests/netns tests/unit $(PURE_TESTS:%=--ignore %) \
+		-m '$(MARKERS)' -n 4 --dist worksteal && \
 	$(BIN)/python -m pytest tests/chaos tests/e2e -m '$(MARKERS)' -n 4 --dist loadfile --no-loadscope-reorder
 
 # The pure tests use the CPU time that the others leave. The pipe holds their report until the end.
@@ -71,7 +72,8 @@ test: private SHELL := bash
 test: export HIVEWIRE_SEEDS ?= 2
 test: export HIVEWIRE_EXAMPLES ?= 10
 test: setup-test
-	set -o pipefail; nice -n 19 $(BIN)/python -m pytest $(PURE_TESTS) -q -n 2 --timeout 900 2>&1 | \
+	set -o pipefail; nice -n 19 $(BIN)/python -m pytest $(PURE_TESTS) \
+		-m '$(MARKERS)' -q -n 2 --timeout 900 2>&1 | \
 		{ ($(RUN_HOST_TESTS)) </dev/null; status=$$?; cat; exit $$status; }
 
 test-host: setup-test

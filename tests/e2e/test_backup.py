@@ -27,7 +27,7 @@ from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.recovery import assert_recovered
 
 REPLICAS = 3
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
 
 
 def serves(layout: Layout, api: Api) -> bool:

@@ -23,7 +23,11 @@ from tests.e2e.lab import api_of, short_directory, wait_until
 from tests.prerequisites import CLUSTER_CONTAINERS, program, requires
 from tests.walkthrough import CHECKOUT, Walkthrough, walkthrough
 
-pytestmark = [requires(CLUSTER_CONTAINERS, program("curl")), pytest.mark.timeout(240)]
+pytestmark = [
+    requires(CLUSTER_CONTAINERS, program("curl")),
+    pytest.mark.timeout(240),
+    pytest.mark.slow,
+]
 DOCUMENTED_DIRECTORY = "/tmp/hive"  # noqa: S108
 CLUSTER = short_directory()
 

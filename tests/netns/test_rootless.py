@@ -26,6 +26,7 @@ SMOKE = (
 _TIMEOUT_S = 600
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(_TIMEOUT_S + 10)
 @requires(USER_NAMESPACES, LOCAL_CLUSTER, LIBNFTABLES, program("nft"), program("bridge"))
 def test_kernel_driver_needs_no_privilege_in_a_user_namespace(tmp_path: Path) -> None:

@@ -45,6 +45,7 @@ def test_violation_is_found_when_a_label_opts_out(labels: dict[str, str], violat
         search()
 
 
+@pytest.mark.slow
 def test_runs_reach_the_rare_events() -> None:
     missing = {f"move interrupted when {phase}" for phase in MOVE_PHASES}
     missing |= {"a day passes", "volume rm", "volume release", "swarm restore", "rollback"}

@@ -37,6 +37,7 @@ def _all_see(net: SimNetwork, scope: str, truth: Truth) -> bool:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow
 def test_update_reaches_twenty_five_nodes_within_a_quarter_second(seed: int) -> None:
     net = _cluster(size(seed, 25, small=(8, 10)), seed=seed)
     times: list[float] = []

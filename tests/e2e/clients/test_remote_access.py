@@ -19,7 +19,7 @@ from deploy.demo.registry.server import Registry, write_registries_conf
 from tests.e2e import lab
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
-pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180)]
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180), pytest.mark.slow]
 CLIENTS = pytest.mark.parametrize("client", ["docker", "hivewire"])
 
 

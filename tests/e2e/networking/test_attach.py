@@ -14,7 +14,7 @@ from tests.e2e import lab
 from tests.e2e.networking.guests import Place, attach, hivewire, new_namespace, sandbox_of
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
 MANAGER, WORKER = "m1", "w1"
 SUBNET, GATEWAY = "10.77.0.0/24", "10.77.0.1"
 
