@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from dataclasses import dataclass
 from pathlib import Path
@@ -133,7 +134,7 @@ def load_bootstrap(data_root: Path) -> tuple[Change, ...]:
     Raises:
         DamagedFileError: If they cannot be decoded.
     """
-    if not (data_root / BOOTSTRAP_FILE).exists():
+    if not os.path.lexists(data_root / BOOTSTRAP_FILE):
         return ()
     with reading(data_root / BOOTSTRAP_FILE, CorruptStateError) as content:
         return decode_changes(content.removeprefix(_HEADER))

@@ -71,6 +71,8 @@ class KeyStore:
                 read_header(FileKind.SECRET, LOCK_FILE, content)
                 if len(content) != _LOCK_BYTES:
                     raise ValueError(f"it has {len(content)} bytes instead of {_LOCK_BYTES}")
+                if _ends_in_zeros(content):
+                    raise ValueError("it ends in zeros")
             return
         owner = self.certificates.check()
         if (owner.node, owner.cluster) != (record.node, record.cluster):
@@ -132,7 +134,7 @@ class KeyStore:
     def read(self, name: str) -> bytes:
         """Return the decrypted secret in the file `name`, or b"" if it is missing or damaged."""
         secret = read_derived(self.root / name, self._decode, StorageError) or b""
-        return secret if len(secret) == KEY_BYTES and any(secret) else b""
+        return secret if len(secret) == KEY_BYTES and not _ends_in_zeros(secret) else b""
 
     def write(self, name: str, secret: bytes) -> None:
         """Store a secret atomically in the file `name`, encrypted if autolock is enabled.
@@ -180,6 +182,11 @@ class KeyStore:
 def _decrypt(encrypted: bytes, key: bytes) -> bytes:
     """Decrypt a secret. Raises StorageError if the key is wrong or the data is corrupt."""
     return decrypt_file(FileKind.SECRET, key, "the secret", encrypted)
+
+
+def _ends_in_zeros(random: bytes) -> bool:
+    """Return whether the end of a key or an authentication tag was overwritten with zeros."""
+    return random.endswith(bytes(8))
 
 
 def _is_encrypted(content: bytes) -> bool:

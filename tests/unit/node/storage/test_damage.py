@@ -219,7 +219,7 @@ def test_raft_key_without_a_log_is_damage_unless_the_log_was_never_written(
         bootstrap.data_key(keystore)
 
 
-def test_manager_that_lost_all_raft_files_gets_no_new_ones_until_it_is_demoted(
+async def test_manager_that_lost_all_raft_files_gets_no_new_ones_until_it_is_demoted(
     keystore: KeyStore,
 ) -> None:
     open_raft(keystore, Bootstrap())
