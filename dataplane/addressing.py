@@ -49,6 +49,8 @@ INGRESS_VNI = 4096
 
 Overlay networks get higher IDs.
 """
+PROBE_VNI = INGRESS_VNI - 1
+"""VXLAN ID of the network that tests plain VXLAN if the ingress network is encrypted."""
 GATEWAY_HOSTS = range(2, 254)
 """Values of the last address byte that a node may assign to tasks from its own /24 subnet."""
 INGRESS_HOST = 254

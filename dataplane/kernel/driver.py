@@ -171,7 +171,7 @@ class KernelDriver:
         """
         async with self._lock:
             try:
-                return await self._apply_in_thread(plan)
+                return await self._apply_in_thread(path_probes.with_probe_network(plan))
             finally:
                 self._is_due.set()
 
@@ -350,7 +350,7 @@ class KernelDriver:
         if (rules := self._enforced) is None:
             await asyncio.sleep(wait_s)
             return {}
-        return await path_probes.probe(self._directory, self._node, rules.base.pool, paths, wait_s)
+        return await path_probes.probe(self._directory, self._node, rules.base, paths, wait_s)
 
     def sandbox_path(self, sandbox_id: str) -> Path:
         """Return the path of the sandbox's network namespace, for use with setns(2)."""

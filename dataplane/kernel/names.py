@@ -55,6 +55,8 @@ PROBE_PORT = 7946
 
 It equals the default gossip port, which a firewall that restricts outbound traffic already allows.
 """
+PROBE_ID = "vxlan-probes"
+"""ID of the network and of the sandbox that `path_probes.with_probe_network` adds to a plan."""
 
 MARK = 0x48570000
 """Base value of the firewall marks for connections that another node forwarded to a local task.

@@ -4,6 +4,9 @@ A probe is a TCP connection attempt to the peer's own address inside a tunnel, w
 peer refuses. It needs no process there, and unlike a ping it does not depend on the peer's input
 firewall or on `icmp_echo_ignore_all`.
 
+Plain VXLAN is probed through the ingress network. If that is encrypted, a network of its own takes
+its place, in which each node has a sandbox without any process.
+
 The daemon parses nothing. The kernel accepts a reset only from the tunnel's device and with the
 probe's random sequence number (RFC 9293, 3.10.7.3), and stores the result in the probe's socket. A
 flood therefore neither forges a reply nor displaces one.
@@ -16,20 +19,54 @@ import errno
 import socket
 from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
-from functools import partial
-from ipaddress import IPv4Address, IPv4Network
+from dataclasses import replace
+from functools import lru_cache, partial
+from ipaddress import IPv4Address
 from pathlib import Path
 
-from dataplane.addressing import ingress_address, wireguard_address
+from dataplane.addressing import PROBE_VNI, endpoint_mac, ingress_address, wireguard_address
 from dataplane.driver import PeerPath
-from dataplane.kernel.names import INGRESS_DEVICE, PROBE_PORT, WIREGUARD_DEVICE, wireguard_path
+from dataplane.kernel.names import (
+    INGRESS_DEVICE,
+    PROBE_ID,
+    PROBE_PORT,
+    WIREGUARD_DEVICE,
+    interface_name,
+    sandbox_path,
+    wireguard_path,
+)
 from dataplane.kernel.netns import run_in_namespace
+from dataplane.plan import Interface, Network, NodePlan, Peer, RemoteEndpoint, Sandbox, Underlay
+from dataplane.policy import SourceCheck
+from dataplane.state import Base
+
+
+def with_probe_network(plan: NodePlan) -> NodePlan:
+    """Return `plan` with the network for the probes of plain VXLAN, if it needs one (pure).
+
+    A node without unencrypted networks gets none, and so still accepts no plain VXLAN.
+    """
+    underlay, has_plain = plan.underlay, any(not it.is_encrypted for it in plan.networks)
+    if underlay is None or not (underlay.is_ingress_encrypted and has_plain):
+        return plan
+    network, sandbox = _probe_network(underlay, plan.peers)
+    return replace(plan, networks=(*plan.networks, network), sandboxes=(*plan.sandboxes, sandbox))
+
+
+@lru_cache(maxsize=1)  # later steps skip the parts of a plan that are the same objects
+def _probe_network(underlay: Underlay, peers: tuple[Peer, ...]) -> tuple[Network, Sandbox]:
+    pool, own = underlay.pool, ingress_address(underlay.index, underlay.pool)
+    tunnels = {ingress_address(it.index, pool): it.address for it in peers}
+    remotes = tuple(RemoteEndpoint(it, endpoint_mac(it), tunnels[it]) for it in tunnels)
+    network = Network(PROBE_ID, PROBE_ID, PROBE_VNI, pool, pool.network_address + 1, remotes)
+    interface = Interface(PROBE_ID, own, endpoint_mac(own), SourceCheck.OFF)
+    return network, Sandbox(PROBE_ID, (interface,))
 
 
 async def probe(
     directory: Path,
     node: Path | None,
-    pool: IPv4Network,
+    base: Base,
     paths: Collection[PeerPath],
     wait_s: float,
 ) -> dict[PeerPath, bool]:
@@ -38,11 +75,11 @@ async def probe(
     Args:
         directory: Directory in which network namespaces are pinned.
         node: The node's network namespace, or None for that of this process.
-        pool: The cluster's gateway pool.
+        base: The node's current settings.
         paths: The paths to probe.
         wait_s: Time to wait for the replies.
     """
-    plain = {it: ingress_address(it.node_index, pool) for it in paths if not it.is_encrypted}
+    plain = {it: ingress_address(it.node_index, base.pool) for it in paths if not it.is_encrypted}
     encrypted = {it: wireguard_address(it.node_index) for it in paths if it.is_encrypted}
     sent: dict[PeerPath, socket.socket] = {}
 
@@ -54,9 +91,11 @@ async def probe(
             if sock.connect_ex((str(address), PROBE_PORT)) == errno.EINPROGRESS:
                 sent[path] = sock
 
+    probe_sandbox = sandbox_path(directory, PROBE_ID), interface_name(0)
+    vxlan = probe_sandbox if base.is_encrypted else (node, INGRESS_DEVICE)
     with ExitStack() as stack:
         for namespace, device, targets in (
-            (node, INGRESS_DEVICE, plain),
+            (*vxlan, plain),
             (wireguard_path(directory), WIREGUARD_DEVICE, encrypted),
         ):
             if targets:

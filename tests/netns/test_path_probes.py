@@ -13,8 +13,9 @@ from dataplane.addressing import GATEWAY_POOL, ingress_address
 from dataplane.driver import Listener, PeerPath
 from dataplane.kernel import netns, path_probes
 from dataplane.kernel.listeners import changed_listeners
-from dataplane.kernel.names import NETNS_DIRECTORY, PROBE_PORT
-from dataplane.plan import VXLAN_PORT, Protocol
+from dataplane.kernel.names import NETNS_DIRECTORY, PROBE_ID, PROBE_PORT
+from dataplane.plan import OVERLAY_MTU, VXLAN_PORT, Protocol
+from dataplane.state import Base
 from tests.netns.conftest import NEEDS_TUNNELS
 from tests.netns.lab import Lab, lab
 from tests.netns.test_dual_stack import shell
@@ -29,14 +30,17 @@ VXLAN, WIREGUARD = (PeerPath("2", 2, is_encrypted=it) for it in (False, True))
 INPUT = "type filter hook input priority 0"
 
 
-async def answered(made: Lab, *expected: PeerPath) -> set[PeerPath]:
+async def answered(
+    made: Lab, *expected: PeerPath, is_ingress_encrypted: bool = False
+) -> set[PeerPath]:
     """Return the paths from node 1 that answer, waiting longer until the expected ones do."""
     node, found = made.nodes[1], set[PeerPath]()
+    base = Base(1, underlay(1), VXLAN_PORT, OVERLAY_MTU, GATEWAY_POOL, is_ingress_encrypted)
     for wait_s in (0.05, 0.5, 2.0, 8.0):
         results = await path_probes.probe(
             node.directory / NETNS_DIRECTORY,
             node.namespace,
-            GATEWAY_POOL,
+            base,
             (VXLAN, WIREGUARD),
             wait_s,
         )
@@ -62,6 +66,33 @@ async def test_probes_tell_vxlan_from_wireguard_in_either_direction(short_path: 
 
 
 @pytest.mark.slow
+@NEEDS_TUNNELS
+async def test_vxlan_is_probed_beside_encrypted_ingress_while_a_network_uses_it(
+    short_path: Path,
+) -> None:
+    async with lab(short_path, nodes=2) as made:
+        world = await enable_encryption(made, replace(WORLD, keys=(), is_ingress_encrypted=True))
+        assert not has_probe_network(made)
+        for number, node in made.nodes.items():
+            plan = replace(world.plan(number), networks=WORLD.plan(number).networks)
+            await node.apply(plan)
+        await made.nodes[2].kill()
+        assert await answered(made, VXLAN, WIREGUARD, is_ingress_encrypted=True) == {
+            VXLAN,
+            WIREGUARD,
+        }
+        for node in made.nodes.values():
+            for port, other in ((VXLAN_PORT, WIREGUARD), (WIREGUARD_PORT, VXLAN)):
+                firewall(node.namespace, f"chain c {{ {INPUT}; udp dport {port} drop; }}")
+                assert await answered(made, other, is_ingress_encrypted=True) == {other}
+                shell(node.namespace, "nft delete table inet t")
+        await made.nodes[2].start()
+        assert not await made.nodes[2].apply(plan), "a restart changes nothing"
+        await made.apply(world)
+        assert not has_probe_network(made)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("bare-kernel",)], ids=["full", "minimal"])
 async def test_probes_pass_strict_firewalls_and_open_nothing(
     tmp_path: Path, options: tuple[str, ...]
@@ -81,6 +112,10 @@ async def test_probes_pass_strict_firewalls_and_open_nothing(
             assert connects(made.nodes[1].namespace, str(underlay(2))), "gossip is not affected"
             for place in (made.nodes[1].namespace, made.sandbox(WEB[0])):
                 assert not connects(place, str(ingress_address(2, GATEWAY_POOL)), timeout_s=0.1)
+
+
+def has_probe_network(made: Lab) -> bool:
+    return any(made.directory.glob(f"*/{NETNS_DIRECTORY}/*{PROBE_ID}"))
 
 
 def connects(place: Path, address: str, timeout_s: float = 5.0) -> bool:

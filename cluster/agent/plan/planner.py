@@ -238,12 +238,9 @@ def _plan(memo: Memo, view: PlanInputs) -> PlanResult | None:
 
 
 def _is_encrypted(view: PlanInputs, scope: str) -> bool:
-    """Return whether the WireGuard probes stand for a scope's traffic, or else the VXLAN probes.
-
-    The latter need an unencrypted ingress network. Without one, WireGuard stands for every scope.
-    """
+    """Return whether the WireGuard probes stand for a scope's traffic, or else the VXLAN probes."""
     network = view.assignment.networks.get(NetworkId(scope))
-    return view.info.is_ingress_encrypted or (network is not None and network.spec.is_encrypted)
+    return view.info.is_ingress_encrypted if network is None else network.spec.is_encrypted
 
 
 def _reachable_in(view: PlanInputs, scope: str, nodes: _Nodes) -> _Nodes:

@@ -129,6 +129,15 @@ def test_broken_tunnel_affects_only_the_networks_that_use_it() -> None:
     assert probed(encrypted) == {WIREGUARD_TO_B}
 
 
+def test_plain_network_follows_vxlan_although_ingress_is_encrypted() -> None:
+    seen = view(endpoint(B, 2))
+    seen = replace(seen, info=replace(seen.info, is_ingress_encrypted=True))
+    assert probed(seen) == {VXLAN_TO_B, WIREGUARD_TO_B}
+    no_wireguard, no_vxlan = breaking(seen, WIREGUARD_TO_B), breaking(seen, VXLAN_TO_B)
+    assert (backends(no_wireguard), port_backends(no_wireguard)) == ([OWN, ON_B], [1])
+    assert (backends(no_vxlan), port_backends(no_vxlan)) == ([OWN], [1, 2])
+
+
 @pytest.mark.parametrize("is_routed", [False, True])
 def test_https_is_forwarded_only_to_reachable_nodes(*, is_routed: bool) -> None:
     seen = view()
