@@ -1,8 +1,8 @@
 """Finds the peers that this node cannot reach through its VXLAN and WireGuard tunnels.
 
 Gossip shows that a peer is alive, but uses other ports, and relays around a broken link. Each round
-therefore probes a fixed number of paths in turn, so the cost does not grow with the cluster. A path
-that is in doubt is probed in every round.
+therefore probes some paths in turn. Their number is limited, so the cost is too. A path that is in
+doubt is probed in every round.
 
 Invariants: only this node's own probes mark a path as broken. A round that ends late counts no
 misses, so an overloaded node marks no path as broken.
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from itertools import islice
@@ -24,7 +25,8 @@ logger = logging.getLogger(__name__)
 ROUND_S = 2.0
 DOUBTFUL_ROUND_S = 1.0
 """The length of a round while a path is broken or has missed its last probe."""
-PATHS_PER_ROUND = 10
+PATHS_PER_ROUND_MIN, PATHS_PER_ROUND_MAX, ROUNDS_PER_CYCLE = 10, 25, 4
+"""Within these limits, a round is just large enough to probe each path once per cycle."""
 MISSES = 4
 """Consecutive misses that mark a path as broken. At 5% packet loss, their probability is 1e-4."""
 REPLIES = 3
@@ -70,8 +72,10 @@ class PathMonitor:
 
     async def _run_round(self) -> None:
         clock = asyncio.get_running_loop().time
-        due = {*islice(self._turns, PATHS_PER_ROUND), *self._streaks, *self.broken}
-        self._turns.rotate(-PATHS_PER_ROUND)
+        share = math.ceil(len(self._turns) / ROUNDS_PER_CYCLE)
+        count = min(max(share, PATHS_PER_ROUND_MIN), PATHS_PER_ROUND_MAX)
+        due = {*islice(self._turns, count), *self._streaks, *self.broken}
+        self._turns.rotate(-count)
         # Only a hint, because a blocked gossip port does not imply a blocked tunnel.
         if relay_only := self._reading().relay_only:
             due.update(it for it in self._paths if it.node in relay_only)

@@ -64,7 +64,7 @@ async def probing(peers: int) -> AsyncGenerator[Tunnels]:
         running.cancel()
 
 
-@pytest.mark.parametrize(("peers", "within_s"), [(2, 7), (20, 9), (49, 15), (99, 25)])
+@pytest.mark.parametrize(("peers", "within_s"), [(2, 7), (20, 9), (50, 13), (100, 13), (200, 21)])
 @virtual
 async def test_broken_path_is_found_and_recovers_in_time(peers: int, within_s: int) -> None:
     async with probing(peers) as tunnels:
@@ -78,15 +78,17 @@ async def test_broken_path_is_found_and_recovers_in_time(peers: int, within_s: i
 
 
 @virtual
-async def test_cost_of_probes_does_not_grow_with_the_cluster() -> None:
+async def test_cost_of_probes_is_limited_in_any_cluster() -> None:
     costs = list[tuple[int, int, int]]()
-    for peers in (10, 99):
+    for peers in (10, 40, 100, 999):
         async with probing(peers) as tunnels:
             with count_calls() as calls:
                 await asyncio.sleep(60)
             costs.append((tunnels.rounds, tunnels.probes, calls.total))
     assert costs[0][:2] == costs[1][:2] == (31, 310)
+    assert costs[2][:2] == costs[3][:2] == (31, 775)
     assert costs[1][2] < 1.1 * costs[0][2]
+    assert costs[3][2] < 1.1 * costs[2][2]
 
 
 @virtual
