@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated
 
@@ -20,8 +20,10 @@ UNKNOWN_STATUS = 0
 """Counted for a response whose status code is invalid or cannot be located."""
 CLIENT_CLOSED = 499
 """nginx's status code for a request whose client left before the response."""
-CLIENT_GAVE_UP, GAVE_UP_S_MIN = 460, 2.5
+CLIENT_GAVE_UP, GAVE_UP_S_MIN = 460, 1.5
 """Counted instead if the replica had the complete request for this long (a code of AWS's ALB)."""
+SUSPECTS_MAX = 256
+"""Limit for the set of `TrafficCounter.record_replica`, in which removed replicas remain."""
 _BOUNDS_MS = tuple(map(float, LATENCY_BOUNDS_MS))
 """Comparing a float with an integer is slow."""
 _BUCKETS = len(LATENCY_BOUNDS_MS) + 1
@@ -43,23 +45,42 @@ class ServiceTraffic:
     Latency ends with the response's headers, so that downloads and streams do not distort it.
     """
     latency_sum_ms: Count = 0
+    stalls: Count = 0
+    """Requests that a client gave up on, as on the previous request to the same replica."""
+    recoveries: Count = 0
+    """Responses from a replica whose previous client gave up, which show that it does not hang."""
 
 
 class TrafficCounter:
     """Accumulates a `ServiceTraffic`."""
 
-    __slots__ = ("_latency_counts", "_latency_sum_ms", "statuses")
+    __slots__ = ("_latency_counts", "_latency_sum_ms", "_recoveries", "_stalls", "statuses")
 
     def __init__(self) -> None:
         self.statuses = defaultdict[int, int](int)
         self._latency_counts = [0] * _BUCKETS
         self._latency_sum_ms = 0.0
+        self._stalls = self._recoveries = 0
 
     def record(self, status: int, latency_ms: float, count: int = 1) -> None:
         """Count requests that have the same status and latency."""
         self.statuses[status] += count
         self._latency_counts[bisect_left(_BOUNDS_MS, latency_ms)] += count
         self._latency_sum_ms += latency_ms * count
+
+    def record_replica(self, status: int, replica: Hashable, suspects: set[Hashable]) -> None:
+        """Count a request as a stall or a recovery of its replica, if it is one.
+
+        This keeps in `suspects` the replicas that have not answered since a client gave up.
+        """
+        if status == CLIENT_GAVE_UP:
+            self._stalls += replica in suspects
+            if len(suspects) >= SUSPECTS_MAX:
+                suspects.clear()
+            suspects.add(replica)
+        elif suspects and status != CLIENT_CLOSED and replica in suspects:
+            self._recoveries += 1
+            suspects.remove(replica)
 
     def add(self, other: ServiceTraffic) -> None:
         """Add the counts of another process or route."""
@@ -68,11 +89,14 @@ class TrafficCounter:
         for bucket, count in enumerate(other.latency_counts):
             self._latency_counts[bucket] += count
         self._latency_sum_ms += other.latency_sum_ms
+        self._stalls += other.stalls
+        self._recoveries += other.recoveries
 
     def read(self, service: str = "") -> ServiceTraffic:
         """Return the current counts."""
         counts, sum_ms = tuple(self._latency_counts), round(self._latency_sum_ms)
-        return ServiceTraffic(service, dict(self.statuses), counts, sum_ms)
+        statuses = dict(self.statuses)
+        return ServiceTraffic(service, statuses, counts, sum_ms, self._stalls, self._recoveries)
 
 
 @dataclass(frozen=True, slots=True)

@@ -81,7 +81,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     ),
     FaultKind.NO_RESPONSES: (
         WARNING,
-        "gets no HTTP response from service {subject}, whose clients give up waiting",
+        "gets no HTTP response from some or all replicas of service {subject}, so clients give up",
         "Read `hivewire service logs {subject}`, and add a health check that restarts a hung task",
     ),
     FaultKind.TLS_SECRET_EXPIRED: (

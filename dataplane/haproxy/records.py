@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import re
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from itertools import islice
 
 from dataplane.http_traffic import (
     CLIENT_CLOSED,
+    CLIENT_GAVE_UP,
+    GAVE_UP_S_MIN,
     PAGE_ENTRIES_MAX,
     STATUSES,
     UNKNOWN_STATUS,
@@ -39,7 +41,8 @@ SERVICE_LINES_MAX = 10_000
 LINES_MAX = 100_000
 """Number of access log lines of all services together, which share it equally."""
 _START = rb"([\w-]{1,64}) (-?\d{1,3}) (\S\S) \+?(-?\d{1,10}) (-?\d{1,10}) "
-_COUNTED = re.compile(rb"\n" + _START)
+_COUNTED = re.compile(rb"\n" + _START + rb"(?:\S+ \S+ (\S{1,32}) \S+ \S+ (\S{1,64}) )?")
+"""Also captures the method and the replica."""
 _ENTRY = re.compile(
     _START + rb"(\d{1,11}\.\d{3}) (\S+) (\S+) (\S+) \+?(\d{1,19}) (\S+) (\S+) (.*)", re.DOTALL
 )
@@ -52,6 +55,7 @@ class _Service:
 
     def __init__(self, first_number: int) -> None:
         self.traffic = TrafficCounter()
+        self.suspects = set[Hashable]()
         self.lines = deque[bytes](maxlen=0)
         self.last_number = first_number
         """Sequence number of the last line that was added to `lines`."""
@@ -87,10 +91,12 @@ class Records:
         text, _, partial = (b"\n" + self._partial + data).rpartition(b"\n")
         self._partial = partial[:LINE_BYTES_MAX]
         for fields, count in Counter(_COUNTED.findall(text)).items():
-            name, status, state, total_ms, transfer_ms = fields
+            name, logged_status, state, total_ms, transfer_ms, method, replica = fields
             service = self._services.get(name, self._unrouted)
             latency_ms = max(0, int(total_ms) - max(0, int(transfer_ms)))
-            service.traffic.record(_status(status, state), latency_ms, count)
+            status = _status(logged_status, state, method, int(total_ms))
+            service.traffic.record(status, latency_ms, count)
+            service.traffic.record_replica(status, replica, service.suspects)
         if self._logged:
             for line in text.split(b"\n"):
                 if (logged := self._logged.get(line.partition(b" ")[0])) is not None:
@@ -129,15 +135,18 @@ def read_entry_untrusted(line: bytes) -> AccessEntry | None:
         host=_printable(host),
         path=_printable(_JSON_ESCAPE.sub(rb"\1", path)),
         protocol=_printable(protocol),
-        status=_status(status, state),
+        status=_status(status, state, method, int(total_ms)),
         sent_bytes=int(size),
         duration_ms=max(0, int(total_ms)),
         backend="" if server.startswith(b"<") else _printable(server),
     )
 
 
-def _status(logged: bytes, state: bytes) -> int:
+def _status(logged: bytes, state: bytes, method: bytes, total_ms: int) -> int:
     """Return a request's status code. HAProxy logs an arbitrary one if the client left early."""
+    # With other methods, the replica may be waiting for a body, which the line does not show.
+    if state == b"CH" and method in (b"GET", b"HEAD") and total_ms >= GAVE_UP_S_MIN * 1e3:
+        return CLIENT_GAVE_UP
     if state in (b"CQ", b"CC", b"CH") or int(logged) < 0:
         return CLIENT_CLOSED
     return int(logged) if int(logged) in STATUSES else UNKNOWN_STATUS

@@ -174,7 +174,11 @@ class Connection:
 
     def count_response(self, status: int, now: float) -> None:
         """Count the response to a client's request, at monotonic time `now`."""
-        self.target.traffic.record(status, (now - (self.asked_at or now)) * 1e3)
+        target = self.target
+        target.traffic.record(status, (now - (self.asked_at or now)) * 1e3)
+        # The first test keeps the usual request fast.
+        if (target.suspects or status == CLIENT_GAVE_UP) and self.peer is not None:
+            target.traffic.record_replica(status, self.peer.candidates[:1], target.suspects)
         self.asked_at = 0.0
 
     def has_waited(self, now: float) -> bool:

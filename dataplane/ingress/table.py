@@ -8,7 +8,7 @@ Updating a route keeps its counters and its position in the rotation.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from copy import copy
 from ipaddress import ip_address
 
@@ -26,7 +26,16 @@ TRIES_MAX = 5
 class Target:
     """A route with its runtime state: round-robin position, ejected replicas and counters."""
 
-    __slots__ = ("_cursor", "_ejected", "connections", "failures", "requests", "route", "traffic")
+    __slots__ = (
+        "_cursor",
+        "_ejected",
+        "connections",
+        "failures",
+        "requests",
+        "route",
+        "suspects",
+        "traffic",
+    )
 
     def __init__(self, route: ProxyRoute) -> None:
         self.route = route
@@ -38,6 +47,8 @@ class Target:
         self.requests = 0
         self.failures: Counter[Failure] = Counter()
         self.traffic = TrafficCounter()
+        self.suspects = set[Hashable]()
+        """See `TrafficCounter.record_replica`. It outlasts a reset of the counters."""
 
     def updated(self, route: ProxyRoute) -> Target:
         """Apply a changed route, and return the `Target` that new connections must use.

@@ -108,6 +108,14 @@ def _server_errors(at: Target) -> Generator[None]:
 
 
 @contextmanager
+def _hung_replica(at: Target) -> Generator[None]:
+    task = at.node.docker("ps --quiet --filter name=web")
+    at.node.docker(f"exec {task} touch /tmp/hung")
+    yield
+    at.node.docker(f"exec {task} rm /tmp/hung")
+
+
+@contextmanager
 def _cloned(at: Target) -> Generator[None]:
     with at.world.lab.cloned(at.node.name) as copy:
         copy.power_on()
@@ -234,6 +242,7 @@ FAULTS = (
     Fault("A replica closes its published port", partial(_closed, "web"), "not-listening"),
     Fault("A replica behind a VIP stops listening", partial(_closed, "safe"), "not-listening"),
     Fault("All requests get status 500", _server_errors, "server-errors", is_random=False),
+    Fault("One replica accepts requests and hangs", _hung_replica, "no-responses", is_random=False),
     Fault("A worker is cloned", _cloned, "node-cloned", "worker"),
     Fault("A manager is cloned", _cloned, "node-cloned", "manager"),
     Fault("A worker's address changes", _new_address, "", "worker"),

@@ -42,6 +42,8 @@ def serve(client):
             with socket.create_connection(("safe", 80), 1) as safe:
                 safe.sendall(b"GET / HTTP/1.0")
                 client.sendall(safe.recv(4096))
+        elif path and os.path.exists("/tmp/hung"):
+            client.recv(1)
         elif path:
             status = 500 if os.path.exists("/tmp/broken") else 200
             client.sendall(b"HTTP/1.1 %d -\\r\\nContent-Length: 0\\r\\n\\r\\n" % status)

@@ -3,7 +3,7 @@
 If the proxy cannot pass a request to any task of the service, it responds with 503. Only the client
 sees that response, so this module also logs a warning with the hostname for the operator. A
 sustained rate of 5xx responses, from the tasks or from either proxy, is a fault. So is a
-service that answers no request while its clients give up.
+service or a replica that answers no request while its clients give up.
 """
 
 from __future__ import annotations
@@ -62,7 +62,9 @@ share of its responses.
 """
 _SERVER_ERRORS = frozenset(range(500, 600)) - {501, 505}
 """Any client can cause these two, with an unknown method or HTTP version."""
-_UNANSWERED = frozenset({CLIENT_CLOSED, CLIENT_GAVE_UP})
+_STALLS, _RECOVERIES = -1, -2
+"""The keys of these two counters of `ServiceTraffic` among the status codes."""
+_UNANSWERED = frozenset({CLIENT_CLOSED, CLIENT_GAVE_UP, _STALLS})
 _Polls = list[tuple[float, Counter[int]]]
 """The time of each poll, and a service's new responses by status code. The latest is first."""
 WARNING_INTERVAL_S = 600.0
@@ -105,7 +107,11 @@ class ServerErrors:
     def observe(self, traffic: Iterable[ServiceTraffic], now: float) -> list[Fault]:
         """Record the current counters at monotonic time `now`, and return the services' faults."""
         before = self._counts
-        self._counts = {it.service: Counter(it.statuses) for it in traffic if it.service}
+        self._counts = {
+            it.service: Counter({**it.statuses, _STALLS: it.stalls, _RECOVERIES: it.recoveries})
+            for it in traffic
+            if it.service
+        }
         self._recent = {service: self._recent.get(service, []) for service in self._counts}
         self.poll_s = ERRORS_POLL_S if self._counts.keys() - before.keys() else POLL_S
         faults: list[Fault] = []
@@ -120,7 +126,12 @@ class ServerErrors:
                 faults.append(Fault(FaultKind.SERVER_ERRORS, service))
             # Clients also abandon long polls and slow pages, so any response ends the suspicion.
             silent = list(takewhile(lambda it: it[1].keys() <= _UNANSWERED, polls))
-            if _is_sustained(silent, {CLIENT_GAVE_UP}):
+            # If only some replicas hang, the responses of the others do not count.
+            unrecovered = takewhile(lambda it: _RECOVERIES not in it[1], polls)
+            stalls = [
+                (at, Counter({_STALLS: new[_STALLS]})) for at, new in unrecovered if new[_STALLS]
+            ]
+            if _is_sustained(silent, {CLIENT_GAVE_UP}) or _is_sustained(stalls, {_STALLS}):
                 faults.append(Fault(FaultKind.NO_RESPONSES, service))
         return faults
 

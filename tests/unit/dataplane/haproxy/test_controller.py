@@ -22,6 +22,7 @@ from dataplane.haproxy.client import SOCKET, CollectorClient
 from dataplane.haproxy.config import render
 from dataplane.haproxy.controller import HaproxyController
 from dataplane.haproxy.sites import Hsts, Site, Upstream
+from dataplane.http_traffic import GAVE_UP_S_MIN
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.routes import (
     ProcessLimits,
@@ -266,6 +267,24 @@ async def test_haproxy_outlives_the_daemon_and_is_restarted_when_it_dies(node: N
             with contextlib.suppress(OSError):
                 connection.status()  # the collector would notice within seconds
         await wait_until(lambda: not node.generations())
+
+
+@pytest.mark.slow
+async def test_clients_of_both_protocols_give_up_on_a_hung_replica(node: Node) -> None:
+    async def hanging(reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:
+        await reader.read()
+
+    async with replica(hanging) as backend:
+        await node.apply(site_of(Upstream("web", (backend,))))
+        clients = [await node.front.connect(), await node.connect_http2()]
+        clients[0][1].write(request())
+        clients[1][1].write(h2_request(1, "/"))
+        await asyncio.sleep(GAVE_UP_S_MIN + 1)
+        for _, writer in clients:
+            writer.close()
+        with CollectorClient(node.directory / SOCKET) as collector:
+            await wait_until(lambda: sum(collector.traffic()[-1].statuses.values()) == 2)
+            assert collector.traffic()[-1].statuses == {460: 2}
 
 
 async def test_upgrade_replaces_both_processes_and_keeps_connections(

@@ -33,6 +33,15 @@ def test_requests_are_counted_wherever_the_output_is_split(split_at: int) -> Non
     assert web.latency_counts == (0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1)
 
 
+def test_clients_that_give_up_are_attributed_to_their_replica() -> None:
+    records, hung = records_of(), START.replace(b"200 -- 30 24", b"400 CH 2000 -1")
+    early, posted = hung.replace(b"2000", b"900"), hung.replace(b"GET", b"POST")
+    for line in (hung, START.replace(b".1:80", b".2:80"), hung, early, posted, hung, START, START):
+        records.feed_untrusted(line + b"/\n")
+    (web,) = records.traffic()
+    assert (web.statuses, web.stalls, web.recoveries) == ({200: 3, 460: 3, 499: 2}, 2, 1)
+
+
 def test_access_log_keeps_the_newest_lines_of_its_share() -> None:
     records = records_of("web", *map(str, range(39)))
     records.feed_untrusted(b"".join(START + b"/%d\n" % number for number in range(3000)))

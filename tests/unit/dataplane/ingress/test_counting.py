@@ -133,6 +133,21 @@ def test_client_gives_up_only_after_waiting_for_a_response_that_is_due(
     assert traffic(rig).statuses.get(460, 0) == count
 
 
+def test_replica_stalls_until_it_answers_also_across_a_workers_reports(rig: SteppedProxy) -> None:
+    for _ in range(3):
+        client, server = rig.connect()
+        rig.transfer(client, server, GET)
+        rig.now += 3
+        client.close()
+        assert not rig.receive(server)
+        rig.proxy.add_stats(rig.proxy.take_stats())
+    client, server = rig.connect()
+    for _ in range(2):
+        rig.transfer(client, server, HEAD)
+        relay(rig, server, client, OK)
+    assert (traffic(rig).stalls, traffic(rig).recoveries) == (2, 1)
+
+
 def test_own_responses_are_counted(rig: SteppedProxy) -> None:
     client, _ = rig.connect()
     client.send(GET.replace(b"app", b"other"))

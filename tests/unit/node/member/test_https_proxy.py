@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from itertools import pairwise
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -28,7 +29,7 @@ from cluster.node.member.https_proxy import (
     service_traffic,
 )
 from dataplane.haproxy.controller import HaproxyStats
-from dataplane.http_traffic import ServiceTraffic
+from dataplane.http_traffic import ServiceTraffic, TrafficCounter
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import V6, Credential, ProtocolMode, ProxyPort, ProxyRoute
 from tests.unit.dataplane.ingress.authority import authority
@@ -151,6 +152,37 @@ def test_hung_service_is_reported_until_it_answers(start: int, period: int) -> N
     found = failing_times(lambda at: {460: int(at in hung[::period]), 200: int(at not in hung)})
     assert found[0] <= start + 25
     assert 118 <= found[-1] <= 122
+
+
+def hanging_times(status: Callable[[int, int], int], replicas: int, period: int) -> list[int]:
+    """Return the polls that report a service, given the status of a request by time and replica."""
+    errors, counter, suspects = ServerErrors(), TrafficCounter(), set[Hashable]()
+    found, poll_at = list[int](), 0.0
+    for number, now in enumerate(range(0, 200, period)):
+        for replica in range(replicas) if period > 1 else (number % replicas,):
+            counter.record(code := status(now, replica), 0)
+            counter.record_replica(code, replica, suspects)
+        if now >= poll_at:
+            found += [now] * len(errors.observe([counter.read("web")], now))
+            poll_at = now + errors.poll_s
+    return found
+
+
+@pytest.mark.parametrize("start", [40, 43, 47])
+@pytest.mark.parametrize(("replicas", "period"), [(2, 1), (5, 1), (50, 2)])
+def test_hung_replica_is_reported_although_the_others_answer(
+    start: int, replicas: int, period: int
+) -> None:
+    hung = range(start, 120)
+    found = hanging_times(lambda at, it: 460 if at in hung and not it else 200, replicas, period)
+    assert found[0] <= start + 25
+    assert 114 <= found[-1] <= 122
+
+
+@pytest.mark.parametrize("share", [0.05, 0.3, 0.6])
+def test_abandoned_long_polls_are_no_hung_replica(share: float) -> None:
+    rng = Random(1)
+    assert not hanging_times(lambda _at, _replica: 460 if rng.random() < share else 200, 10, 2)
 
 
 async def test_proxy_that_cannot_start_is_a_fault_while_it_is_needed(
