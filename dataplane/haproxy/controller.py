@@ -333,6 +333,8 @@ class HaproxyController(SidecarController):
                 if not collector.is_current():
                     collector.stop()
                     collector = None
+            elif channel is not None and self._is_converged:
+                self._log_restart()
             channel = self._channel = channel or Channel.create()
             if collector is None:
                 with open_fifos(self._directory) as fifos:

@@ -62,7 +62,7 @@ class ProxyController(SidecarController):
         super().__init__(ProxyClient.name, directory / SOCKET, directory / LOG)
         self._directory = directory
         self._in_namespace = in_namespace
-        self._workers = Launcher(directory, limits, in_namespace)
+        self._workers = Launcher(directory, limits, in_namespace, self._record_exit)
         self._is_served = False
         """Whether the proxy has accepted the latest configuration."""
         self._configure_worker: Configure | None = None

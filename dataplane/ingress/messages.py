@@ -139,6 +139,8 @@ class ProxyStatus:
     """Number of processes, including the main one."""
     needs_worker: bool = False
     """Whether the daemon should start another worker process."""
+    has_lost_worker: bool = False
+    """Whether a worker has exited unexpectedly since the previous SCALE request."""
     is_out_of_sync: bool = False
     """Whether the process lacks the configuration that an APPLY request is based on."""
 

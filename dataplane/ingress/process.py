@@ -177,4 +177,7 @@ class ProxyProcess:
         pool.set_limits(limits)
         for link in links:
             pool.add(link)
-        return ProxyStatus(self._proxy.ports, (), self._version, pool.processes, pool.needs_worker)
+        has_lost, pool.has_lost_worker = pool.has_lost_worker, False
+        return ProxyStatus(
+            self._proxy.ports, (), self._version, pool.processes, pool.needs_worker, has_lost
+        )

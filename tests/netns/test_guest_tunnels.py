@@ -8,20 +8,25 @@ import subprocess
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
 
+import psutil
 import pytest
 
 from dataplane.guests import WIREGUARD_PORT, Guest, WireGuardDevice
 from dataplane.kernel import netns, tuntap
 from dataplane.kernel.encryption import has_wireguard
-from dataplane.kernel.guests.tunnels import GuestTunnels, create_device
+from dataplane.kernel.guests.tunnels import SIDECAR_SOCKETS, GuestTunnels, create_device
 from dataplane.plan import Interface, NodePlan, Sandbox
+from dataplane.sidecar.spawn import kill, process_id
 from dataplane.wireguard.client import WireGuardClient
 from dataplane.wireguard.messages import WireGuardPeer
 from dataplane.wireguard.noise import Identity
 from tests.prerequisites import TUN, requires
+from tests.unit.dataplane.ingress.workers.test_processes import has_exited
+from tests.unit.polling import wait_until
 
 pytestmark = requires(TUN)
 GATEWAY, ADDRESS, FORGED = "10.9.0.1", "10.9.0.7", "10.9.0.8"
@@ -126,3 +131,19 @@ async def test_restarted_daemon_keeps_the_tunnel_and_revokes_peers_without_the_k
             send(new, ADDRESS, b"after")
             assert rig.server.recv(100) == b"after"
     await restarted.apply(NodePlan())
+
+
+@pytest.mark.slow
+async def test_sidecar_of_a_guest_that_keeps_exiting_is_a_failure(rig: Rig) -> None:
+    tunnels = rig.controller(KEY)
+    await tunnels.apply(plan(GUEST_KEY))
+    for key in (OTHER_KEY, GUEST_KEY, OTHER_KEY):  # a new peer causes a check at once
+        assert not tunnels.is_failing
+        for path in rig.directory.glob(SIDECAR_SOCKETS):
+            process = psutil.Process(process_id(path))
+            kill(path)
+            await wait_until(partial(has_exited, process))
+        await tunnels.apply(plan(key))
+    is_failing = tunnels.is_failing
+    await tunnels.apply(NodePlan())
+    assert is_failing != has_wireguard()

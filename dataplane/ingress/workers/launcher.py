@@ -31,8 +31,18 @@ _SOCKET = "proxy-{}.sock"
 class Launcher:
     """Manages the worker processes of one node. Its methods block."""
 
-    def __init__(self, directory: Path, limits: ProcessLimits, in_namespace: InNamespace) -> None:
-        """Initialize the launcher for the proxy whose control socket is in `directory`."""
+    def __init__(
+        self,
+        directory: Path,
+        limits: ProcessLimits,
+        in_namespace: InNamespace,
+        on_exit: Callable[[], None],
+    ) -> None:
+        """Initialize the launcher for the proxy whose control socket is in `directory`.
+
+        `scale` calls `on_exit` once if workers have crashed or one fails to start.
+        """
+        self._on_exit = on_exit
         self._directory, self._limits, self._in_namespace = directory, limits, in_namespace
         self._last_error = ""
 
@@ -66,6 +76,8 @@ class Launcher:
             OSError: If the main process does not reply.
         """
         status = main.scale(self._limits)
+        if has_failed := status.has_lost_worker:
+            logger.warning("HTTPS proxy worker exited: directory=%s", self._directory)
         for _ in range(self._limits.maximum - 1):
             if not status.needs_worker or configure is None:
                 break
@@ -74,12 +86,14 @@ class Launcher:
             except OSError as error:  # the running processes keep serving
                 if str(error) != self._last_error:
                     logger.warning("failed to start a proxy worker, retrying: error=%s", error)
-                self._last_error = str(error)
+                self._last_error, has_failed = str(error), True
                 break
             with link:
                 status = main.scale(self._limits, link)
             self._last_error = ""
             logger.info("started an HTTPS proxy worker: processes=%d", status.processes)
+        if has_failed or status.has_lost_worker:
+            self._on_exit()
         return status.processes
 
     def keep_retired(self, main: Path) -> None:

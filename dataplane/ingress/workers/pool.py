@@ -66,6 +66,8 @@ class Pool:
         """Oldest first. The active workers are a prefix."""
         self._turn = 0
         self.is_closed = False
+        self.has_lost_worker = False
+        """Set when a worker exits unexpectedly. The reader clears it."""
 
     @property
     def processes(self) -> int:
@@ -102,6 +104,7 @@ class Pool:
                 continue
             except ConnectionResetError:
                 log(f"worker exited unexpectedly: lost_connections={worker.reported_clients}")
+                self.has_lost_worker = True
                 untouched = [handover for _, handover in worker.unconfirmed]
                 worker.unconfirmed.clear()
                 self._remove(worker)

@@ -90,6 +90,8 @@ class GuestTunnels(SidecarController):
         self._directory = directory
         self._sandbox_path, self._private_key, self._now = sandbox_path, private_key, now
         self._peers: Mapping[str, _Peer] | None = None
+        self._has_restarted = False
+        """Whether this check has replaced a sidecar. Several at once count as one exit."""
         self.tunnels: Mapping[str, GuestTunnel] = {}
         """The working tunnels by sandbox ID, as of the most recent check."""
 
@@ -117,6 +119,9 @@ class GuestTunnels(SidecarController):
             except OSError as error:
                 failure = failure or OSError(f"sandbox {sandbox_id}: {error}")
         self.tunnels = tunnels
+        if self._has_restarted:
+            self._has_restarted = False
+            self._log_restart()
         used = set(map(self._directory_of, peers))
         for directory in set(self._directory.glob(f"{_DIRECTORY_PREFIX}*")) - used:
             _stop_sidecar(directory)
@@ -136,8 +141,9 @@ class GuestTunnels(SidecarController):
                 return run_in_namespace(path, lambda: _configure_kernel(key, peer))
             case "tun":
                 directory = self._directory_of(sandbox_id)
-                if key:
-                    _ensure_sidecar(directory, path, key)
+                had_sidecar = directory.exists()
+                if key and _ensure_sidecar(directory, path, key) and had_sidecar:
+                    self._has_restarted = True
                 return _configure_sidecar(directory, peer, self._now())
             case _:
                 return None
@@ -164,15 +170,15 @@ def _configure_kernel(private_key: bytes, peer: _Peer) -> GuestTunnel | None:
     return GuestTunnel(public_key, tunnels[0], is_kernel=True) if tunnels else None
 
 
-def _ensure_sidecar(directory: Path, sandbox: Path, private_key: bytes) -> None:
-    """Start a sidecar, unless one has the sandbox's TUN device open."""
+def _ensure_sidecar(directory: Path, sandbox: Path, private_key: bytes) -> bool:
+    """Start a sidecar and return True, unless one has the sandbox's TUN device open."""
     try:
         tunnel = run_in_namespace(
             sandbox, lambda: tuntap.open_device(GUEST_DEVICE, tuntap.Mode.TUN)
         )
     except OSError as error:
         if error.errno == errno.EBUSY:
-            return
+            return False
         raise
     try:
         _stop_sidecar(directory)  # a sidecar that is still running has lost its device
@@ -181,6 +187,7 @@ def _ensure_sidecar(directory: Path, sandbox: Path, private_key: bytes) -> None:
             _GuestClient.start_with_key(directory, tunnel, udp.fileno(), private_key).close()
     finally:
         os.close(tunnel)
+    return True
 
 
 def _configure_sidecar(directory: Path, peer: _Peer, now: float) -> GuestTunnel | None:

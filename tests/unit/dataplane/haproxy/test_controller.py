@@ -12,9 +12,11 @@ import sys
 from collections import Counter
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
+from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
 
+import psutil
 import pytest
 
 from dataplane.haproxy import config, controller
@@ -31,6 +33,7 @@ from dataplane.ingress.routes import (
     ProxyPort,
     ProxyRoute,
 )
+from dataplane.sidecar.controller import CRASH_LOOP_EXITS
 from dataplane.sidecar.spawn import kill, process_id
 from tests.prerequisites import (
     HAPROXY,
@@ -51,6 +54,7 @@ from tests.unit.dataplane.haproxy.node import (
     site_of,
 )
 from tests.unit.dataplane.ingress.site import LOOPBACK, Streams, answering, replica
+from tests.unit.dataplane.ingress.workers.test_processes import has_exited
 from tests.unit.free_port import free_port
 from tests.unit.polling import wait_until
 
@@ -285,6 +289,19 @@ async def test_clients_of_both_protocols_give_up_on_a_hung_replica(node: Node) -
         with CollectorClient(node.directory / SOCKET) as collector:
             await wait_until(lambda: sum(collector.traffic()[-1].statuses.values()) == 2)
             assert collector.traffic()[-1].statuses == {460: 2}
+
+
+@pytest.mark.slow
+async def test_collector_that_keeps_exiting_is_a_failure(node: Node) -> None:
+    site = site_of(Upstream("web"))
+    await node.apply(site)
+    for _ in range(CRASH_LOOP_EXITS):
+        assert not node.haproxy.is_failing
+        process = psutil.Process(process_id(node.directory / SOCKET))
+        process.kill()
+        await wait_until(partial(has_exited, process))
+        await node.haproxy.apply([site])
+    assert node.haproxy.is_failing
 
 
 async def test_upgrade_replaces_both_processes_and_keeps_connections(

@@ -7,6 +7,7 @@ import socket
 import ssl
 from collections.abc import AsyncGenerator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -23,6 +24,7 @@ from dataplane.ingress.routes import (
     ProxyPort,
     ProxyRoute,
 )
+from dataplane.sidecar.controller import CRASH_LOOP_EXITS
 from dataplane.sidecar.spawn import kill, process_id
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import LOOPBACK, Site, Streams, client_context, replica
@@ -128,6 +130,18 @@ async def test_crash_of_a_process_affects_only_its_connections(node: Node) -> No
     await node.connect_to_both()
     await node.apply(MUTUAL)  # also reaches the worker of the crashed process
     assert await are_open(clients) == [False, False]
+
+
+@pytest.mark.slow
+async def test_worker_that_keeps_exiting_is_a_failure(node: Node) -> None:
+    for _ in range(CRASH_LOOP_EXITS):
+        await node.apply()
+        assert not node.controller.is_failing
+        process = psutil.Process(process_id(node.worker))
+        kill(node.worker)
+        await wait_until(partial(has_exited, process))
+        await node.apply()
+    assert node.controller.is_failing
 
 
 async def test_worker_that_misses_a_change_is_killed(
