@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from cluster.linux.file_tree import remove_tree
 from cluster.runtime.supervised import shim_pid
+from tests.applications.lab import running_lab
 from tests.e2e.lab import (
     api_of,
     create_web,
@@ -18,6 +18,14 @@ from tests.e2e.lab import (
     wait_until,
 )
 from tests.e2e.test_damage import damage_reports, hivewire, stopped, swarm_info, wait_for_report
+from tests.prerequisites import (
+    CGROUPS,
+    CONTAINERS,
+    DOCKER,
+    KERNEL_NETWORKING,
+    LOOP_DEVICES,
+    requires,
+)
 from tests.recovery import assert_recovered
 from tests.state_files import DAMAGES, NOT_DIRECTORIES
 
@@ -85,29 +93,17 @@ def test_daemon_starts_with_something_else_in_place_of_its_directories(damage: s
         assert_recovered(layout)
 
 
+@requires(KERNEL_NETWORKING, LOOP_DEVICES, CGROUPS, CONTAINERS, DOCKER)
 def test_daemon_starts_on_a_read_only_disk_and_recovers() -> None:
-    def mount(*arguments: str | Path) -> None:
-        subprocess.run(["mount", *arguments], check=True)
-
-    with local_cluster(short_directory(), managers=1, workers=0) as layout:
-        create_web(api_of(layout, "m1"), replicas=1, port=8080)
-        node = layout.node("m1")
-        task = wait_until("a task answers", lambda: responding_task(layout, node))
-        root = layout.data_root(node)
-        try:
-            with stopped(layout, "m1"):
-                mount("--rbind", root, root)
-                mount("--make-rprivate", root)
-                for path in (root / "run", layout.log(node)):  # normally on other file systems
-                    mount("--rbind", path, path)
-                mount("-o", "remount,bind,ro", root)
-            wait_until(
-                "it is named", lambda: "dmesg" in hivewire(layout, "m1", "doctor", code=None)
-            )
-            assert responding_task(layout, node) == task
-            mount("-o", "remount,bind,rw", root)
-            wait_until("it is a manager", lambda: swarm_info(layout, "m1")["ControlAvailable"])
-            assert_recovered(layout)
-            hivewire(layout, "m1", "swarm leave --force")
-        finally:
-            subprocess.run(["umount", "--lazy", root], check=False)
+    with running_lab(managers=1, workers=0) as lab:
+        m1, root = lab["m1"], lab["m1"].data_root
+        m1.docker("service create --name web --publish 8080:80 nginx")
+        tasks = m1.wait_running("web", 1)
+        m1.stop_daemon()
+        m1.run(f"mount --bind {root} {root}; mount -o remount,bind,ro {root}")
+        m1.start_daemon()
+        wait_until("it is named", lambda: b"dmesg" in m1.api.call("GET", "/hivewire/doctor"))
+        m1.run(f'curl -fsS --noproxy "*" --max-time 5 -o /dev/null http://{m1.address}:8080')
+        m1.run(f"mount -o remount,bind,rw {root}")
+        assert m1.wait_running("web", 1) == tasks
+        assert_recovered(lab)
