@@ -47,12 +47,17 @@ export const MapView = () => (
 
 function Totals() {
   const [nodes, services, totals] = [store.nodes.value, store.services.value, store.totals.value];
+  const known = (figure: string | number) => (nodes.length ? figure : UNKNOWN);
+  const [ready, desired] = [
+    store.sum(services, (s) => s.ready),
+    store.sum(services, (s) => s.desired),
+  ];
   return (
     <Figures
       of={{
-        "Nodes up": `${store.coverage.value.up}/${nodes.length}`,
-        Services: services.length,
-        Replicas: `${store.sum(services, (s) => s.ready)}/${store.sum(services, (s) => s.desired)}`,
+        "Nodes up": known(`${store.coverage.value.up}/${nodes.length}`),
+        Services: known(services.length),
+        Replicas: known(`${ready}/${desired}`),
         "Connections/s": rate(totals.connections),
         "Rejected connections/s": rate(totals.errors),
         "HTTP 5xx/s": services.some(store.hasResponses) ? rate(totals.serverErrors) : UNKNOWN,
@@ -115,7 +120,7 @@ function Graph() {
   const { boxes, height, ordered } = layout(services, hubs, width.value);
   return (
     <>
-      {!services.length && (
+      {!services.length && store.nodes.value.length > 0 && (
         <p class="hint">
           {query
             ? "No service matches the filter."

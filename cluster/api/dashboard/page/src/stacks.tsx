@@ -22,7 +22,7 @@ export function StacksView() {
   return (
     <>
       <h1>Stacks</h1>
-      {!stacks.length && <p class="hint">No services yet.</p>}
+      {!stacks.length && store.nodes.value.length > 0 && <p class="hint">No services yet.</p>}
       {stacks
         .sort((a, b) => Number(!a) - Number(!b) || compare(a, b))
         .map((stack) => (
