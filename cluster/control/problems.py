@@ -5,7 +5,8 @@ and have no diagnosis of their own. The texts are in `cluster.model.problems`.
 
 Invariants:
 - Normal progress, such as an update, a drain or a join, is no problem unless it stalls.
-- A node's fault yields only a problem whose subject is that node.
+- A node's fault yields only a problem whose subject is that node, unless another node has the same
+  fault with the same service.
 - Waiting times start at timestamps of the managers, which a worker cannot choose.
 
 Source: `docs/decisions/0058-one-account-of-health.md`.
@@ -52,6 +53,7 @@ SLOW_START_S = 300.0
 RECENT_S = 45.0
 """How long a restart or a rollback remains a problem, so that a crash loop never looks healthy."""
 _STOPPING_DAMAGE = (FaultKind.IDENTITY_DAMAGED, FaultKind.RAFT_DAMAGED)
+_OF_SERVICES = (FaultKind.SERVER_ERRORS, FaultKind.NO_RESPONSES, FaultKind.TLS_SECRET_EXPIRED)
 _NO_DATA_PLANE = Fault(FaultKind.DATA_PLANE_FAILED)
 _IMAGE_ERROR = re.compile(r"No such image|manifest|\bpull\b|registry")
 _Slots = list[tuple[Task, Task | None]]
@@ -110,7 +112,7 @@ def find_problems(
                 found.append(problem(f"guest-{state}", f"guest {task.service_name}", "", (key,)))
     if seen.info is not None:
         found += _ingress_problems(seen.info, snapshot, lost)
-    wrong = (it for it in found if it.severity is not Severity.OK)
+    wrong = (it for it in _merged(found, snapshot) if it.severity is not Severity.OK)
     return sorted(wrong, key=lambda it: (it.severity is not Severity.ERROR, it.subject))
 
 
@@ -122,6 +124,23 @@ def lost_nodes(snapshot: Snapshot, silent: frozenset[str]) -> frozenset[str]:
         if it.state is NodeState.DOWN
         or (it.id in silent and it.state is not NodeState.DISCONNECTED)
     )
+
+
+def _merged(problems: Iterable[Problem], snapshot: Snapshot) -> Iterator[Problem]:
+    """Turn the equal reports of several nodes about a service into one problem of that service."""
+    reports: dict[tuple[str, str], list[Problem]] = {}
+    for it in problems:
+        if it.kind in _OF_SERVICES:
+            reports.setdefault((it.kind, it.cause), []).append(it)
+        else:
+            yield it
+    for first, *others in reports.values():
+        service = snapshot.services.get(ServiceId(first.services[0])) if first.services else None
+        if service is None or not others:
+            yield from (first, *others)
+        else:
+            cause = f"is reported by {1 + len(others)} nodes, each of which {first.cause}"
+            yield replace(first, subject=f"service {service.spec.name}", node="", cause=cause)
 
 
 def _of_node(

@@ -201,7 +201,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     "daemon-stopped": (
         WARNING,
         "announced a restart of its daemon, which has not returned",
-        "Start the daemon on {node} before the node counts as down",
+        "Start or unlock the daemon on {node} before the node counts as down",
     ),
     "no-report": (
         ERROR,
@@ -338,6 +338,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
 The cause continues a sentence that begins with the problem's subject, which for a fault is the node
 that reports it. In both texts, `{node}` is that node's name and `{subject}` is `Fault.subject`.
 `{vxlan_port}` and `{wireguard_port}` are the cluster's data path ports.
+If several nodes report the same about a service, one problem of that service replaces theirs.
 Neither text ends with a period. Read-only users see a cause only up to its first colon, so an error
 message comes after one. A fault with the severity `OK` is only evidence for a rule.
 """

@@ -179,6 +179,16 @@ def test_fault_affects_the_services_of_its_subject_while_both_nodes_are_up() -> 
     assert kinds(world, silent=frozenset("a")) == "node-unreachable replica-lost"
 
 
+def test_server_errors_on_several_nodes_are_one_problem_of_the_service() -> None:
+    world = world_of(WEB + "node b")
+    (service,) = world.snapshot.services
+    for node, subject in (("a", "node a"), ("b", "service web")):
+        report(world, node, Fault(FaultKind.SERVER_ERRORS, service))
+        (found,) = problems(world)
+        assert (found.subject, found.services) == (subject, (service,))
+    assert "2 nodes" in problems(world)[0].cause
+
+
 def test_failed_data_plane_explains_broken_links_and_affects_the_nodes_services() -> None:
     world = world_of(WEB + "node b")
     report(world, "b", Fault(FaultKind.VXLAN_BROKEN, "a"))
