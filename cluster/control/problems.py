@@ -128,10 +128,10 @@ def lost_nodes(snapshot: Snapshot, silent: frozenset[str]) -> frozenset[str]:
 
 def _merged(problems: Iterable[Problem], snapshot: Snapshot) -> Iterator[Problem]:
     """Turn the equal reports of several nodes about a service into one problem of that service."""
-    reports: dict[tuple[str, str], list[Problem]] = {}
+    reports: dict[object, list[Problem]] = {}
     for it in problems:
         if it.kind in _OF_SERVICES:
-            reports.setdefault((it.kind, it.cause), []).append(it)
+            reports.setdefault((it.kind, it.cause, it.services), []).append(it)
         else:
             yield it
     for first, *others in reports.values():
