@@ -47,7 +47,7 @@ export const MapView = () => (
 
 function Totals() {
   const [nodes, services, totals] = [store.nodes.value, store.services.value, store.totals.value];
-  const known = (figure: string | number) => (nodes.length ? figure : UNKNOWN);
+  const ifLoaded = (figure: string | number) => (nodes.length ? figure : UNKNOWN);
   const [ready, desired] = [
     store.sum(services, (s) => s.ready),
     store.sum(services, (s) => s.desired),
@@ -55,9 +55,9 @@ function Totals() {
   return (
     <Figures
       of={{
-        "Nodes up": known(`${store.coverage.value.up}/${nodes.length}`),
-        Services: known(services.length),
-        Replicas: known(`${ready}/${desired}`),
+        "Nodes up": ifLoaded(`${store.coverage.value.up}/${nodes.length}`),
+        Services: ifLoaded(services.length),
+        Replicas: ifLoaded(`${ready}/${desired}`),
         "Connections/s": rate(totals.connections),
         "Rejected connections/s": rate(totals.errors),
         "HTTP 5xx/s": services.some(store.hasResponses) ? rate(totals.serverErrors) : UNKNOWN,

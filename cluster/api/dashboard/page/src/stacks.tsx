@@ -3,7 +3,7 @@ import { known, UNKNOWN } from "./format";
 import type { Level, Service } from "./model";
 import { Badge, Panel, Table } from "./parts";
 import { percentile } from "./responses";
-import { byName, cluster, compare, hasResponses, rate, services, source } from "./store";
+import { byName, cluster, compare, hasResponses, nodes, rate, services, source } from "./store";
 
 const HEAD = [
   "Service",
@@ -22,7 +22,7 @@ export function StacksView() {
   return (
     <>
       <h1>Stacks</h1>
-      {!stacks.length && store.nodes.value.length > 0 && <p class="hint">No services yet.</p>}
+      {!stacks.length && nodes.value.length > 0 && <p class="hint">No services yet.</p>}
       {stacks
         .sort((a, b) => Number(!a) - Number(!b) || compare(a, b))
         .map((stack) => (
