@@ -195,7 +195,8 @@ async def test_automatic_certificates_require_acme_settings(api: Caller) -> None
     assert (await api.get("/swarm"))["Spec"]["ACME"] == acme
 
     await api.post("/services/create", web, expect=201)
-    assert (await api.get("/services/web"))["Certificate"]["State"] == "pending"
+    pending = {"Hostname": "a.org", "State": "pending"}
+    assert (await api.get("/services/web"))["Certificate"] == {**pending, "Hostnames": [pending]}
     message = await api.refused(
         "POST", "/swarm/update", 400, {"ACME": {}}, version=await version(api)
     )
