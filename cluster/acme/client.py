@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import json
 import ssl
+from base64 import b64encode
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import unquote_to_bytes, urlsplit
+from urllib.request import getproxies, proxy_bypass
 
 import aiohttp
 
@@ -54,6 +56,7 @@ class AcmeClient:
         self.settings, self.account_key = settings, key
         self._http = http
         self._tls = ssl.create_default_context(cadata=settings.ca_certificate or None)
+        self._proxy, self._proxy_headers = _proxy_for(settings.directory)
         self._directory = Directory("", "", "")
         self._account = self._nonce = ""
 
@@ -135,6 +138,8 @@ class AcmeClient:
             data=jws,
             headers=headers,
             ssl=self._tls,
+            proxy=self._proxy,
+            proxy_headers=self._proxy_headers,
             allow_redirects=False,
             auto_decompress=False,
         )
@@ -150,6 +155,23 @@ def retry_after_s(headers: Mapping[str, str]) -> float:
     except (ValueError, TypeError, OverflowError):
         return 0.0
     return max(0.0, delay.total_seconds())
+
+
+def _proxy_for(url: str) -> tuple[str | None, dict[str, str]]:
+    """Return the proxy that the environment names for a URL, if any, and the headers for it.
+
+    aiohttp's `trust_env` would also send the passwords in `~/.netrc` to the server and the proxy.
+    The proxy's own password is removed from its URL, which appears in error messages.
+    """
+    parts = urlsplit(url)
+    named = getproxies().get(parts.scheme)
+    if not named or proxy_bypass(parts.hostname or ""):
+        return None, {}
+    scheme, _, rest = named.rpartition("://")
+    credentials, _, address = rest.rpartition("@")
+    token = b64encode(unquote_to_bytes(credentials)).decode()
+    headers = {"Proxy-Authorization": f"Basic {token}"} if credentials else {}
+    return f"{scheme or 'http'}://{address}", headers
 
 
 def _origin(url: str) -> tuple[str, str]:

@@ -106,7 +106,7 @@ class AcmeCertificates:
     async def _order(self) -> None:
         timeout = aiohttp.ClientTimeout(total=REQUEST_S_MAX)
         with self._replica.watch() as changed:
-            async with aiohttp.ClientSession(timeout=timeout, trust_env=True) as http:
+            async with aiohttp.ClientSession(timeout=timeout) as http:
                 await reconcile(
                     "certificates",
                     changed,

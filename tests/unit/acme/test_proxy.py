@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
@@ -18,10 +19,13 @@ from tests.fakes.consensus import LocalConsensus
 from tests.unit.polling import wait_until
 
 
-@pytest.mark.parametrize("no_proxy", ["other.test", "127.0.0.1"])
-async def test_acme_requests_honor_https_proxy_and_no_proxy(
-    monkeypatch: pytest.MonkeyPatch, no_proxy: str
-) -> None:
+async def refused_order(
+    monkeypatch: pytest.MonkeyPatch, directory: str, **environment: str
+) -> tuple[bytes, str]:
+    """Return the requests that a server receives, and the order's error.
+
+    `{}` in the arguments stands for that server's address.
+    """
     requests: list[bytes] = []
 
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -31,26 +35,56 @@ async def test_acme_requests_honor_https_proxy_and_no_proxy(
 
     replica = Replica()
     proposer = Proposer(LocalConsensus(replica), replica)
-    spec = ClusterSpec(acme=Acme("https://127.0.0.1:1/dir", is_agreed=True))
-    https = Https(("localhost",), 80, is_automatic=True)
-    await proposer.propose([
-        PutCluster(Cluster(ClusterId("c"), spec, b"", b"", JoinTokens("", ""), ())),
-        PutService(Service(ServiceId("s"), ServiceSpec("web", TaskSpec("host"), https=https))),
-    ])  # fmt: skip
 
     def errors() -> str:
         return "".join(it.error for it in replica.snapshot().certificates.values())
 
     async with (
-        await asyncio.start_server(refuse, "127.0.0.1") as proxy,
+        await asyncio.start_server(refuse, "127.0.0.1") as server,
         asyncio.TaskGroup() as group,
     ):
-        port = proxy.sockets[0].getsockname()[1]
-        monkeypatch.setenv("https_proxy", f"http://me:hush@127.0.0.1:{port}")
-        monkeypatch.setenv("no_proxy", no_proxy)
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        for name, value in environment.items():
+            monkeypatch.setenv(name, value.format(address))
+        spec = ClusterSpec(acme=Acme(directory.format(address), is_agreed=True))
+        https = Https(("localhost",), 80, is_automatic=True)
+        await proposer.propose([
+            PutCluster(Cluster(ClusterId("c"), spec, b"", b"", JoinTokens("", ""), ())),
+            PutService(Service(ServiceId("s"), ServiceSpec("web", TaskSpec("host"), https=https))),
+        ])  # fmt: skip
         running = group.create_task(AcmeCertificates(replica, proposer, lambda: 5.0).run())
         await wait_until(errors)
         running.cancel()
-    is_proxied = any(it.startswith(b"CONNECT 127.0.0.1:1 ") for it in requests)
-    assert is_proxied is (no_proxy == "other.test")
-    assert "hush" not in errors()
+    return b"".join(requests), errors()
+
+
+@pytest.mark.parametrize("proxy", ["http://me:hush@{}", "me:%68ush@{}/"])
+@pytest.mark.parametrize("no_proxy", ["other.test", "127.0.0.1"])
+async def test_acme_requests_honor_https_proxy_and_no_proxy(
+    monkeypatch: pytest.MonkeyPatch, proxy: str, no_proxy: str
+) -> None:
+    request, error = await refused_order(
+        monkeypatch, "https://127.0.0.1:1/dir", https_proxy=proxy, no_proxy=no_proxy
+    )
+    is_proxied = no_proxy == "other.test"
+    assert request.startswith(b"CONNECT 127.0.0.1:1 ") is is_proxied
+    assert (b"Proxy-Authorization: Basic bWU6aHVzaA==" in request) is is_proxied
+    assert "ush@" not in error
+    assert "hush" not in error
+
+
+@pytest.mark.parametrize("directory", ["http://{}/dir", "https://127.0.0.1:1/dir"])
+async def test_netrc_is_sent_to_neither_the_server_nor_the_proxy(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, directory: str
+) -> None:
+    (netrc := tmp_path / "netrc").write_text("default login me password hush\n")
+    request, _ = await refused_order(
+        monkeypatch,
+        directory,
+        NETRC=str(netrc),
+        https_proxy="http://{}",
+        http_proxy="",
+        no_proxy="",
+    )
+    assert request
+    assert b"Authorization" not in request
