@@ -44,7 +44,7 @@ from cluster.model.assignment import (
 from cluster.model.errors import Barrier, no_barrier
 from cluster.model.https import balancers_of
 from cluster.model.ids import ClusterId, FileId, Meta, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.node import Availability, Feature, Node, Role
+from cluster.model.node import Availability, Node, Role
 from cluster.model.service import Endpoint, EndpointMode, Service
 from cluster.model.task import Task, TaskStatus, is_ended, is_standalone
 from cluster.model.text import printable
@@ -414,7 +414,7 @@ def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:
         terminates_tls=terminates_tls(node, snapshot),
         is_shutting_down=node.description.is_shutting_down,
         is_drained=node.spec.availability is Availability.DRAIN,
-        is_rootless=Feature.CLEAR_NETWORKS not in node.description.features,
+        is_rootless=node.description.is_rootless,
         has_haproxy=node.description.has_haproxy,
         is_tls_excluded=is_tls_excluded(node, snapshot),
     )

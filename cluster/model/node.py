@@ -273,6 +273,8 @@ class NodeDescription:
     """Whether the node can serve SCTP ports."""
     lacks_ipv6: bool = False
     """Whether the kernel has no IPv6, so that the node cannot run dual-stack networks."""
+    is_rootless: bool = False
+    """Whether the daemon runs as an unprivileged user, so that a proxy serves published ports."""
     has_address_hook: bool = False
     """Whether the daemon runs with `--address-hook`."""
     generic_resources: tuple[GenericResource, ...] = ()
@@ -289,7 +291,7 @@ def port_conflicts(description: NodeDescription, port: PortSpec) -> list[str]:
 
     The address is omitted if the program has all addresses, and so is an unknown name.
     """
-    is_rootless = Feature.CLEAR_NETWORKS not in description.features
+    is_rootless = description.is_rootless
     found = {
         ("" if bound.is_unspecified else f" at {bound}") + (it.program and f" ({it.program})")
         for it in description.listening

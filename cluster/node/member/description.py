@@ -83,6 +83,7 @@ def describe_node(engine: EngineInfo, *, is_behind_nat: bool) -> NodeDescription
         has_address_hook=engine.has_address_hook,
         generic_resources=engine.generic_resources,
         features=features,
+        is_rootless=Feature.CLEAR_NETWORKS not in engine.features,
         networks=tuple(map(str, widest)),
         addresses=tuple(sorted(chain(*interfaces.values())))[:MACHINE_FACTS_MAX],
         has_sctp=engine.has_sctp,

@@ -13,6 +13,7 @@ from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Feature, ListeningPort, NodeDescription, Role, port_conflicts
 from cluster.model.service import Endpoint, PortSpec, Service, ServiceSpec, TaskSpec
 from cluster.model.task import Task, TaskState, TaskStatus
+from cluster.node.member.description import describe_node
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
 from dataplane.access import Access
@@ -68,6 +69,20 @@ def test_only_listeners_that_cost_clients_are_reported(
     listening = tuple(ListeningPort("udp", 53, "dns", it) for it in bound)
     node = NodeDescription("w1", listening=listening, features=frozenset(Feature))
     assert port_conflicts(node, PortSpec("udp", 53, 53, access=Access(published))) == expected
+
+
+@pytest.mark.parametrize("is_behind_nat", [False, True])
+@pytest.mark.parametrize("is_rootless", [False, True])
+def test_loopback_listener_conflicts_only_on_a_rootless_node(
+    is_rootless: bool, is_behind_nat: bool
+) -> None:
+    features = frozenset({Feature.ENCRYPTION} if is_rootless else Feature)
+    engine = replace(MemoryBackend().engine_info(), features=features)
+    node = replace(
+        describe_node(engine, is_behind_nat=is_behind_nat),
+        listening=(ListeningPort("udp", 53, "dns", "127.0.0.53"),),
+    )
+    assert bool(port_conflicts(node, PortSpec("udp", 53, 53))) is is_rootless
 
 
 def test_node_registers_with_an_sctp_listener_but_not_with_an_invalid_address() -> None:
