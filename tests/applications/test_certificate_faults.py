@@ -22,6 +22,8 @@ pytestmark = [
     pytest.mark.timeout(400),
 ]
 GOOD, LATE, MOVED, OLD = "good.test", "late.test", "moved.test", "old.test"
+PUBLIC = "public.test"
+"""The cluster's resolver hides this name."""
 VALIDITY_S = 100
 
 
@@ -52,17 +54,21 @@ def test_each_hostname_fails_and_recovers_alone(tmp_path: Path) -> None:
             wait_until(f"{name} is {state}", lambda: states(api)[name] == state, seconds=VALIDITY_S)
 
         configure_acme(pebble, api)
-        pebble.set_record(GOOD, node.address)
-        pebble.set_record(OLD, node.address)
+        for name in (GOOD, OLD, PUBLIC):
+            pebble.set_record(name, node.address)
         pebble.set_record(MOVED, pebble.address)  # nothing answers the challenges there
-        labels = {**LABELS, "hivewire.https": f"{GOOD},{LATE},{MOVED},{OLD}"}
+        labels = {**LABELS, "hivewire.https": f"{GOOD},{LATE},{MOVED},{OLD},{PUBLIC}"}
         api.call("POST", "/services/create", {**SERVICE, "Labels": labels})
         wait_until_served(GOOD)
         wait_until_served(OLD)
         failure, log = f"retrying: name={MOVED}", layout.log(node)
         wait_until("both challenge types fail", lambda: log.read_text().count(failure) == 2)
-        assert states(api) == {GOOD: "issued", LATE: "failed", MOVED: "failed", OLD: "issued"}
-        assert pebble.orders() == 4  # none for the hostname without a record
+        assert states(api) == {
+            GOOD: "issued", LATE: "failed", MOVED: "failed", OLD: "issued", PUBLIC: "issued",
+        }  # fmt: skip
+        assert pebble.orders() == 6  # only one for the hostname without a record
+        assert f"hostname looked up: name={PUBLIC} resolves=False" in log.read_text()
+        assert f"retrying: name={PUBLIC}" not in log.read_text()
         assert doctor(layout, LATE)
 
         pebble.set_record(OLD, None)

@@ -37,10 +37,13 @@ while True:
     query, client = server.recvfrom(4096)
     upstream.send(query)
     answer = bytearray(upstream.recv(4096))
-    answer[3] |= 0x80
+    answer[3] |= 0x83 if b"\\x06public" in query else 0x80
     server.sendto(answer, client)
 """
-"""Relays to Pebble's name server, and sets the flag RA, without which glibc ignores NODATA."""
+"""Relays to Pebble's name server, and sets the flag RA, without which glibc ignores NODATA.
+
+Names with the label `public` get NXDOMAIN, as with split-horizon DNS.
+"""
 
 
 @dataclass(frozen=True)

@@ -33,11 +33,10 @@ RETRY_S_MAX = 2 * 3600.0
 RETRY_AFTER_S_MAX = 7 * 86400.0
 """Longest `Retry-After` that is honored: the period of Let's Encrypt's rate limits."""
 UNRESOLVED_WAIT_S = 180.0
-"""Time after which a hostname without a DNS record is ordered anyway.
+"""Delay after the first failed validation of a hostname that the leader cannot resolve either.
 
-With split-horizon DNS, the ACME server may resolve a name that the leader cannot.
+The first order is not delayed, because with split-horizon DNS only the ACME server sees the record.
 """
-NO_RECORD = "the leader finds no DNS record for the hostname"
 ERROR_CHARS_MAX = 500
 _DOUBLINGS_MAX = 12
 
@@ -118,6 +117,8 @@ def failed(
     if is_invalid and order is not None and order.challenges:
         failed_challenge = order.challenges[0].type
     first_s = REFUSED_RETRY_S if is_refused and not is_first else RETRY_S
+    if is_first and certificate.is_unresolved:
+        first_s = UNRESOLVED_WAIT_S
     wait_s = min(first_s * 2.0 ** min(certificate.failures, _DOUBLINGS_MAX), RETRY_S_MAX)
     return replace(
         certificate,
@@ -148,11 +149,10 @@ def looked_up(
         now: Unix time in seconds.
         has_record: Whether the hostname has an address, or None if the resolver failed.
     """
-    if has_record is False and not certificate.is_unresolved:
-        retry_at = max(certificate.retry_at, now + UNRESOLVED_WAIT_S)
-        return replace(certificate, is_unresolved=True, retry_at=retry_at, error=NO_RECORD)
-    if has_record is None and certificate.error and not certificate.is_unresolved:
-        return replace(certificate, is_unresolved=True)  # as for a domain that is not delegated yet
+    # The resolver also fails for a domain that is not delegated yet.
+    is_missing = has_record is False or (has_record is None and certificate.error)
+    if is_missing and not certificate.is_unresolved:
+        return replace(certificate, is_unresolved=True)
     if has_record and certificate.is_unresolved:  # the delay lets the record reach all name servers
         return replace(
             certificate,

@@ -3,7 +3,7 @@
 Each step of an order is committed before the next, so a new leader can resume it. Before it
 requests validation, the leader probes the challenge on every node that is up, because a failed
 validation ends the order and counts against the CA's rate limits. For the same reason, it
-waits for a hostname's DNS record before it orders.
+watches for the DNS record of a hostname whose order has failed, instead of ordering again soon.
 """
 
 from __future__ import annotations
@@ -125,6 +125,7 @@ class AcmeCertificates:
     async def _perform(
         self, http: aiohttp.ClientSession, actions: Sequence[AcmeCertificate | DeleteCertificate]
     ) -> None:
+        # A lookup before the order reveals a record that appears while the order is failing.
         # After a failure, the other loop does the lookups.
         due = (it for it in actions if isinstance(it, AcmeCertificate))
         first = [it for it in due if not (it.order or it.error or it.is_unresolved)]

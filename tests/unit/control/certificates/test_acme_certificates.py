@@ -137,9 +137,16 @@ def test_each_hostname_is_ordered_and_backs_off_alone() -> None:
     assert due(storing(both, failed(first, "no", 5, is_refused=True)), 6) == [second]
 
 
-def test_hostname_without_dns_record_is_ordered_eventually_or_on_update() -> None:
+def test_hostname_that_only_the_leader_cannot_resolve_is_ordered_without_an_error() -> None:
+    for certificate, now in ((NEW, 0), (ISSUED, ISSUED.renew_at)):
+        unresolved = looked_up(certificate, now, has_record=False)
+        assert due_at(now, unresolved) == [unresolved]
+        assert unresolved.state(now) is certificate.state(now)
+
+
+def test_hostname_without_dns_record_is_ordered_again_eventually_or_on_update() -> None:
     assert looked_up(NEW, 0, has_record=None) is looked_up(NEW, 0, has_record=True) is NEW
-    waiting = looked_up(NEW, 0, has_record=False)
+    waiting = failed(looked_up(NEW, 0, has_record=False), "no", 0, is_refused=True, is_invalid=True)
     assert looked_up(waiting, 9, has_record=False) is waiting
     assert looked_up(waiting, 9, has_record=None) is waiting
     assert due_at(UNRESOLVED_WAIT_S - 1, waiting) == []

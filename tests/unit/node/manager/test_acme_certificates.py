@@ -99,12 +99,11 @@ async def test_unreliable_resolver_does_not_end_the_backoff(
     assert replica.snapshot().certificates["a.org"].failures == (0 if is_retried else 1)
 
 
-async def test_order_waits_for_the_dns_record_without_raft_writes(
+async def test_failed_order_waits_for_the_dns_record_without_raft_writes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("cluster.node.manager.acme_certificates.LOOKUP_INTERVAL_S", 0.001)
     monkeypatch.setattr(control, "POLL_S", 0.001)
-    monkeypatch.setattr(control, "RETRY_S", 0.0)
     replica, proposer = await unreachable_acme_server()
     lookups: list[tuple[int, int]] = []
 
@@ -116,7 +115,7 @@ async def test_order_waits_for_the_dns_record_without_raft_writes(
     loop = AcmeCertificates(replica, proposer, lambda: 5.0, has_record=has_record)
     async with asyncio.TaskGroup() as group:
         running = group.create_task(loop.run())
-        await wait_until(lambda: any(failures for _, failures in lookups))
+        await wait_until(lambda: len(lookups) > 6)
         running.cancel()
-    assert {failures for _, failures in lookups[:6]} == {0}
+    assert [failures for _, failures in lookups[:7]] == [0, 1, 1, 1, 1, 1, 0]
     assert len({version for version, _ in lookups[1:6]}) == 1
