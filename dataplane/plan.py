@@ -245,6 +245,8 @@ class Sandbox:
     resolvers: tuple[Address, ...] = ()
     """Upstream DNS servers for names outside the cluster. If empty, the host's resolvers are used.
     """
+    search: tuple[str, ...] = ()
+    """The task's DNS search domains. If empty, it may have the host's."""
     ingress_ports: frozenset[tuple[Protocol, int]] = frozenset()
     """The task's ports that other nodes may connect to in order to deliver published-port traffic.
 

@@ -40,6 +40,7 @@ def _view(sandbox: Sandbox) -> View:
         upstreams=tuple((str(address), _PORT) for address in sandbox.resolvers),
         addresses=frozenset(interface.address for interface in sandbox.interfaces),
         has_ipv6=sandbox.has_ipv6,
+        search=sandbox.search,
     )
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import time
 from random import Random
 
 from dataplane.dns.codec import (
@@ -24,7 +25,7 @@ from dataplane.dns.codec import (
     encode_response,
 )
 from dataplane.dns.forwarder import Forwarder
-from dataplane.dns.zone import Reply, Zone, reply_without_upstream
+from dataplane.dns.zone import Reply, SearchGuard, Zone, reply_without_upstream
 
 TCP_CLIENTS_MAX = 32
 TCP_IDLE_S = 10.0
@@ -49,9 +50,12 @@ class Counters:
 class Listener:
     """Answers the DNS queries of one sandbox."""
 
-    def __init__(self, zone: Zone, forwarder: Forwarder, rng: Random, counters: Counters) -> None:
+    def __init__(
+        self, zone: Zone, forwarder: Forwarder, guard: SearchGuard, rng: Random, counters: Counters
+    ) -> None:
         self.zone = zone
         self.forwarder = forwarder
+        self._guard = guard
         self._rng = rng
         self._counters = counters
         self._udp: socket.socket | None = None
@@ -129,7 +133,7 @@ class Listener:
         except MalformedQueryError:
             counters.malformed += 1
             return None
-        reply = self.zone.answer(query, self._rng)
+        reply = self._guard.check(query, self.zone.answer(query, self._rng), time.monotonic())
         if not isinstance(reply, Reply) and not self.forwarder.has_upstream:
             reply = reply_without_upstream(query)
         if isinstance(reply, Reply):

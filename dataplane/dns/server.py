@@ -12,13 +12,14 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Annotated
 
 from dataplane.dns.forwarder import Exchanges, Forwarder
 from dataplane.dns.listener import Counters, Listener
 from dataplane.dns.upstreams import Upstream
-from dataplane.dns.zone import Names
+from dataplane.dns.zone import Names, SearchGuard
 
 _BACKLOG = 16
 
@@ -82,6 +83,8 @@ class DnsServer:
         self._listeners: dict[str, Listener] = {}
         self.names = Names({}, {})
         """The records being served; see `set_names`."""
+        self.host_search: tuple[str, ...] = ()
+        """The host's search domains."""
 
     def set_names(self, names: Names) -> None:
         """Replace all DNS records, and stop answering tasks that `names.views` omits."""
@@ -101,7 +104,8 @@ class DnsServer:
         """
         self._close(sandbox_id)
         zone, forwarder = self.names.zone(sandbox_id), self._forwarder(sandbox_id)
-        listener = Listener(zone, forwarder, self._rng, self._counters)
+        guard = SearchGuard(partial(self._search, sandbox_id))
+        listener = Listener(zone, forwarder, guard, self._rng, self._counters)
         self._listeners[sandbox_id] = listener
         await listener.open(udp, tcp)
 
@@ -154,6 +158,10 @@ class DnsServer:
             self._failures += listener.forwarder.failures
             listener.forwarder.close()
             listener.close()
+
+    def _search(self, sandbox_id: str) -> Sequence[str]:
+        view = self.names.views.get(sandbox_id)
+        return view.search if view and view.search else self.host_search
 
     def _forwarder(self, sandbox_id: str) -> Forwarder:
         def read_upstreams() -> Sequence[Upstream]:

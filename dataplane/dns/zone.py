@@ -17,6 +17,7 @@ Deliberate differences from Swarm:
   which cannot resolve it.
 - A service's names exist even without tasks. A name without addresses gets an empty answer.
   Negative answers carry no SOA record, so resolvers do not cache them (RFC 2308, section 5).
+- A client that then tries its search domains gets empty answers too (`SearchGuard`).
 - A task that is not serving yet finds itself and its starting peers under their shared names.
 - A name has AAAA records only while all its servers listen on IPv6. They always get `TASK_TTL_S`,
   because an update can change that.
@@ -32,7 +33,7 @@ Invariant: a sandbox never receives records of a network that it is not attached
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network
 from random import Random
@@ -54,6 +55,10 @@ TASK_TTL_S = 5
 """TTL of records for task addresses. It equals the default restart delay, so a client caches a dead
 task for about as long as its replacement takes.
 """
+SEARCH_S = 2.0
+"""How long after an empty answer a query may be part of the same lookup."""
+SEARCHES_MAX = 256
+"""The number of empty answers that are remembered for each sandbox."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +123,8 @@ class View:
     """The sandbox's own addresses."""
     has_ipv6: bool = True
     """Whether the sandbox gets the AAAA records of its dual-stack networks."""
+    search: tuple[str, ...] = ()
+    """Custom search domains. If empty, the task may have the host's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,6 +217,35 @@ class Zone:
 
     def _unknown(self, query: Query) -> Reply | Forward:
         return Forward() if self.has_upstream else reply_without_upstream(query)
+
+
+class SearchGuard:
+    """Keeps a sandbox's lookups of cluster names from continuing in its search domains.
+
+    After an empty answer for `NAME`, the C library asks for `NAME.DOMAIN`. Forwarding that would
+    disclose the name, and could return another host. At other times such a query is forwarded,
+    because a host outside the cluster may have the same first label as a service.
+    """
+
+    def __init__(self, read_domains: Callable[[], Sequence[str]]) -> None:
+        """Create a guard. `read_domains` returns the sandbox's search domains."""
+        self._read_domains = read_domains
+        self._until: dict[tuple[str, int], float] = {}
+        """The end of each lookup by name and record type, earliest first."""
+
+    def check(self, query: Query, decision: Reply | Forward, now: float) -> Reply | Forward:
+        """Return the zone's decision, or an empty answer instead. `now` is in monotonic seconds."""
+        if isinstance(decision, Forward):
+            suffixes = (f".{it.lower().strip('.')}" for it in self._read_domains())
+            names = (query.name.removesuffix(it) for it in suffixes if query.name.endswith(it))
+            if any(now < self._until.get((name, query.type), now) for name in names):
+                return Reply(Rcode.NOERROR)
+        elif decision.rcode is Rcode.NOERROR and not decision.answer.data:
+            self._until.pop((query.name, query.type), None)
+            self._until[query.name, query.type] = now + SEARCH_S
+            if len(self._until) > SEARCHES_MAX:
+                del self._until[next(iter(self._until))]
+        return decision
 
 
 def reply_without_upstream(query: Query) -> Reply:

@@ -453,6 +453,7 @@ def _sandbox(
         ),
         gateway_address=gateway_address(task, networks, subnet),
         resolvers=tuple(map(ip_address, task.spec.options.dns.servers)),
+        search=task.spec.options.dns.search,
         ingress_ports=frozenset((port.protocol, port.target) for port in ports),
         backend_ports=frozenset((port.protocol, port.target) for port in backends),
         numbers=_interface_numbers(task),

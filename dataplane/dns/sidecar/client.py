@@ -76,7 +76,8 @@ class DnsClient(SidecarClient[DnsStatus]):
         names: Update = _NO_UPDATE,
         sockets: Sequence[socket.socket] = (),
     ) -> tuple[DnsStatus, list[socket.socket]]:
-        request = DnsRequest(command, sandbox_id, self._resolv_conf.read(), lease, names)
+        host = self._resolv_conf
+        request = DnsRequest(command, sandbox_id, host.read(), lease, names, host.read_search())
         return self._exchange(
             msgspec.json.encode(request),
             [sock.fileno() for sock in sockets],

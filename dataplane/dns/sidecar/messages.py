@@ -58,6 +58,8 @@ class DnsRequest:
     """For SERVE_DHCP, the result of `encode_lease`."""
     names: Update = Update()
     """For NAMES, the changes from `encode_names`."""
+    search: tuple[str, ...] = ()
+    """The host's search domains, which every request carries too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,13 +119,14 @@ def decode_names(old: Names, changes: Any) -> Names:  # noqa: ANN401  (parsed JS
 
 def _plain_view(_: object, view: View) -> object:
     own = list(map(int, view.addresses))
-    return view.networks, view.has_upstream, view.upstreams, own, view.has_ipv6
+    return view.networks, view.has_upstream, view.upstreams, own, view.has_ipv6, view.search
 
 
 def _view(_: object, plain: Any) -> View:  # noqa: ANN401  (JSON from `_plain_view`)
-    networks, has_upstream, upstreams, own, has_ipv6 = plain
+    networks, has_upstream, upstreams, own, has_ipv6, search = plain
     resolvers = tuple((host, port) for host, port in upstreams)
-    return View(tuple(networks), has_upstream, resolvers, frozenset(map(ip_address, own)), has_ipv6)
+    addresses = frozenset(map(ip_address, own))
+    return View(tuple(networks), has_upstream, resolvers, addresses, has_ipv6, tuple(search))
 
 
 def _plain_addresses(_: object, addresses: tuple[Address, ...]) -> object:

@@ -94,7 +94,7 @@ class DnsSidecar:
         self, message: bytes, sockets: list[socket.socket]
     ) -> tuple[bytes, Sequence[int]]:
         request = decode_request(message)
-        self._upstreams = request.upstreams
+        self._upstreams, self._dns.host_search = request.upstreams, request.search
         attached: Sequence[int] = ()
         is_in_sync = True
         match request.command:

@@ -20,7 +20,7 @@ from dataplane.dns.codec import Rcode
 from dataplane.dns.forwarder import Forwarder, Timeouts
 from dataplane.dns.server import DnsServer, open_listening_sockets
 from dataplane.plan import Name, NodePlan
-from tests.unit.dataplane.dns.names import names_of
+from tests.unit.dataplane.dns.names import names_of, received
 from tests.unit.dataplane.dns.test_zone import PLAN, RED, address
 from tests.unit.virtual_time import virtual
 
@@ -184,6 +184,28 @@ async def test_unknown_name_gets_first_usable_upstream_response(upstreams: Upstr
     assert idle.questions == []
     stats = server.stats()
     assert (stats.forwarded, stats.upstream_failures, stats.in_flight) == (1, 1, 0)
+    server.close()
+
+
+@pytest.mark.parametrize(("own", "domain"), [((), "corp.test"), (("a.b", "Own.test."), "own.test")])
+async def test_search_for_a_cluster_name_is_not_forwarded(
+    upstreams: Upstreams, own: tuple[str, ...], domain: str
+) -> None:
+    upstream, at = await upstreams.start(with_rcode(dns.rcode.NXDOMAIN))
+    server = DnsServer(fixed(at), Random(1))
+    server.host_search = ("corp.test",)
+    plan = replace(PLAN, sandboxes=tuple(replace(it, search=own) for it in PLAN.sandboxes))
+    ports = await serve(server, plan)
+    server.set_names(received(names_of(plan)))
+    for name, type_ in (("empty", "A"), ("empty.redNet", "A"), ("web", "AAAA")):
+        for asked in (name, f"{name}.{domain}"):
+            response = await udp(ports["in-red"], asked, type_)
+            assert (response.rcode(), count(response)) == (dns.rcode.NOERROR, 0)
+    assert upstream.questions == []
+    others = [("in-red", f"web.{domain}."), ("in-red", "empty.org."), ("alone", f"empty.{domain}.")]
+    for sandbox, name in others:
+        await udp(ports[sandbox], name)
+    assert upstream.questions == [name for _, name in others]
     server.close()
 
 

@@ -10,7 +10,16 @@ import pytest
 
 from dataplane.dns.codec import RD, AnswerRecords, Query, Rcode
 from dataplane.dns.from_plan import NameBuilder, names_in
-from dataplane.dns.zone import TASK_TTL_S, VIP_TTL_S, Forward, Reply, Zone
+from dataplane.dns.zone import (
+    SEARCH_S,
+    SEARCHES_MAX,
+    TASK_TTL_S,
+    VIP_TTL_S,
+    Forward,
+    Reply,
+    SearchGuard,
+    Zone,
+)
 from dataplane.plan import Interface, Name, Network, NodePlan, Pointer, Sandbox, VirtualService
 from tests.unit.dataplane.dns.names import names_of
 
@@ -182,3 +191,20 @@ def test_unchanged_network_records_are_reused() -> None:
     again = builder.names_of(changed).networks
     assert again["red"] is names["red"]
     assert again["blue"] == names_in(replace(BLUE, names=()))
+
+
+def test_outside_host_with_a_services_name_is_hidden_only_during_a_search() -> None:
+    guard, empty = SearchGuard(lambda: ("corp.test",)), Reply(Rcode.NOERROR)
+    outside = question("db.corp.test")
+    assert guard.check(outside, Forward(), 0) == Forward()
+    guard.check(question("db"), empty, 0)
+    assert guard.check(outside, Forward(), SEARCH_S - 0.1) == empty
+    assert guard.check(outside, Forward(), SEARCH_S) == Forward()
+
+
+def test_only_the_latest_searches_are_remembered() -> None:
+    guard, empty = SearchGuard(lambda: ("corp.test",)), Reply(Rcode.NOERROR)
+    for type_ in (A, MX, A, *range(100, 99 + SEARCHES_MAX)):
+        guard.check(question("db", type_), empty, 0)
+    assert guard.check(question("db.corp.test", A), Forward(), 0) == empty
+    assert guard.check(question("db.corp.test", MX), Forward(), 0) == Forward()
