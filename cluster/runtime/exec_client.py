@@ -103,6 +103,8 @@ class ExecProcess:
         The first `close` calls `release` with whether the parent has reported the exit code.
         """
         self.pid = 0
+        self.on_exit: Callable[[int, int], None] = lambda _read, _written: None
+        """Receives the command's block I/O in bytes, when `wait` learns its exit code."""
         self._streams, self._control, self._release = streams, control, release
         self._loop = asyncio.get_running_loop()
         self._answers = asyncio.StreamReader()
@@ -203,7 +205,8 @@ class ExecProcess:
         if self._exit_code is None:
             answer = await self._answers.readline()
             if self._exit_code is None:
-                self._exit_code = int(answer or -1)
+                self._exit_code, read, written = map(int, (answer or b"-1 0 0").split())
+                self.on_exit(read, written)
         return self._exit_code
 
     async def close(self) -> None:

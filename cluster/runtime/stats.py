@@ -66,6 +66,19 @@ class Process:
     """The command line, or the process name in brackets if the command line is empty."""
 
 
+@dataclass(slots=True)
+class ExecIo:
+    """The block I/O of a task's exited exec processes, which no process of the task inherits."""
+
+    read_bytes: int = 0
+    written_bytes: int = 0
+
+    def add(self, read_bytes: int, written_bytes: int) -> None:
+        """Count another process."""
+        self.read_bytes += read_bytes
+        self.written_bytes += written_bytes
+
+
 class UsageReader:
     """Measures tasks in a thread of its own, so that it delays no other work of the daemon."""
 
@@ -82,6 +95,7 @@ class UsageReader:
         """The monotonic time at which `_recent` and `_tree` expire."""
         self._last: dict[str, tuple[TaskUsage, TaskUsage]] = {}
         """Each task's last usage, as it was read and as it was returned."""
+        self._exec_io: dict[str, ExecIo] = {}
 
     async def read(self, tasks: Sequence[str]) -> dict[str, TaskUsage]:
         """See `Runtime.usage`."""
@@ -94,9 +108,14 @@ class UsageReader:
             self._caught_up = self._thread.submit(lambda: None)
             return {}
 
+    def exec_io(self, task: str) -> ExecIo:
+        """Return the counters for the exec processes of a running task."""
+        return self._exec_io.setdefault(task, ExecIo())
+
     def forget(self, task: str) -> None:
         """Discard the counters of a task whose processes have exited."""
         self._last.pop(task, None)
+        self._exec_io.pop(task, None)
 
     def _read(self, tasks: Sequence[str]) -> dict[str, TaskUsage]:
         if time.monotonic() > self._recent_until:
@@ -110,12 +129,13 @@ class UsageReader:
     def _measure(self, task: str) -> TaskUsage | None:
         if not (shim := self._shim_of(task)):
             return None
+        exited = self._exec_io.get(task)
         try:
-            usage = _cgroup_usage(partial(self._cgroups.read, task))
+            usage = _cgroup_usage(partial(self._cgroups.read, task), exited)
         except OSError:  # the task lacks a cgroup
             if shim not in self._tree[1]:
                 self._tree = _read_tree()
-            usage = usage_of(shim, self._tree)
+            usage = usage_of(shim, self._tree, exited)
         # A sum over processes drops when an exec process exits, but a counter must not.
         last, total = self._last.get(task, (usage, usage))
         sums = ((name, *(getattr(it, name) for it in (total, last, usage))) for name in _SUMS)
@@ -175,7 +195,7 @@ def _nested_pids(pid: int) -> list[bytes]:
     return status.partition(b"\nNSpid:")[2].partition(b"\n")[0].split()
 
 
-def usage_of(shim: int, tree: _Tree | None = None) -> TaskUsage:
+def usage_of(shim: int, tree: _Tree | None = None, exited: ExecIo | None = None) -> TaskUsage:
     """Return a task's usage from /proc alone. `shim` is the PID of the task's supervisor."""
     found = processes_of(shim, tree)
     ended = _read(shim, own_time=False)
@@ -187,11 +207,11 @@ def usage_of(shim: int, tree: _Tree | None = None) -> TaskUsage:
         sum(_memory_bytes(process.pid) for process in found),
         len(found),
         _traffic(found[0].pid) if found else {},
-        *_process_io(process.pid for process in found),
+        *_process_io((process.pid for process in found), exited),
     )
 
 
-def _cgroup_usage(read: Callable[[str], str]) -> TaskUsage:
+def _cgroup_usage(read: Callable[[str], str], exited: ExecIo | None) -> TaskUsage:
     """Return a task's usage, given a function that reads its cgroup files, of either version.
 
     Raises:
@@ -213,7 +233,7 @@ def _cgroup_usage(read: Callable[[str], str]) -> TaskUsage:
     except FileNotFoundError:
         # The `blkio` controller of v1 is no substitute. It misses buffered writes, and on recent
         # kernels all I/O to a device that has no limit.
-        block_io = _process_io(pids)
+        block_io = _process_io(pids, exited)
     return TaskUsage(
         time.monotonic(),
         total_s,
@@ -233,16 +253,17 @@ def _counters(text: str) -> dict[str, int]:
     return {name: int(number) for name, number in map(str.split, text.splitlines())}
 
 
-def _process_io(pids: Iterable[int]) -> _BlockIo:
-    """Return the bytes that processes and their exited children have read and written."""
-    text = ""
+def _process_io(pids: Iterable[int], exited: ExecIo | None) -> _BlockIo:
+    """Return the bytes read and written by processes, their exited children, and `exited`."""
+    text, exited = "", exited or ExecIo()
     for pid in pids:
         with contextlib.suppress(OSError):  # the process has exited, or access is denied
             text += (PROC / f"{pid}/io").read_text()
-    return _block_io(text, "\nread_bytes: ", "\nwrite_bytes: ") if text else (None, None)
+    read, written = _block_io(text, "\nread_bytes: ", "\nwrite_bytes: ")
+    return (read + exited.read_bytes, written + exited.written_bytes) if text else (None, None)
 
 
-def _block_io(text: str, *prefixes: str) -> _BlockIo:
+def _block_io(text: str, *prefixes: str) -> tuple[int, int]:
     """Sum the numbers that follow the prefix for bytes read, and the one for bytes written."""
     read, written = (sum(map(int, re.findall(rf"{it}(\d+)", text))) for it in prefixes)
     return read, written

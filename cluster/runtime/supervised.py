@@ -377,11 +377,13 @@ class SupervisedRuntime:
                 launch.cgroups = self._cgroups.members_files(run_spec.task_id)
                 launch.has_user_namespace = needs_user_namespace(run_spec.options)
                 self._last_execs[run_spec.task_id] = (run_spec, spec), launch
-            return await self._launcher.enter(launch, shim, has_input=spec.has_input)
+            command = await self._launcher.enter(launch, shim, has_input=spec.has_input)
         except OSError as error:
             raise TaskRuntimeError(f"failed to start the exec process: {error}") from error
         finally:
             os.close(shim)
+        command.on_exit = self._usage.exec_io(run_spec.task_id).add
+        return command
 
     def announce_client(self, task_id: str) -> None:
         """Declare that a client will attach to a task that has not started yet.

@@ -48,6 +48,12 @@ def test_usage_and_restarts_of_a_task_on_another_node(layout: Layout, docker: Do
     assert 0 < float(same["CPUPerc"].rstrip("%")) < 20
     assert parse_size_bytes(same["BlockIO"].partition("/")[2], base=1000) >= 8e6
 
+    docker("exec", "busy.1", "dd", "if=/dev/zero", "of=/other", "bs=1M", "count=8", "conv=fsync")
+    wait_until(
+        "the exec command is counted",
+        lambda: parse_size_bytes(row()["BlockIO"].partition("/")[2], base=1000) >= 16e6,
+    )
+
     docker("kill", "busy.1")
     wait_until("the restart is counted", lambda: row()["Restarts"] == "1")
     docker("service", "update", "--quiet", "--force", "busy")

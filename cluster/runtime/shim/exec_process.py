@@ -6,7 +6,7 @@ most of a health check's cost, so a server runs many commands, one at a time, wi
 Each request brings a new socket, on which the daemon sends a `ShimConfig` in two messages. Only the
 forked child reads the second, which has the command and its environment. The server responds with
 one line that contains the command's PID or an error message, and later with one line that contains
-the exit code.
+the exit code and the bytes that the command has read from and written to block devices.
 
 Invariants:
 - The command is killed when the daemon disconnects, even if the task has stopped it before execve.
@@ -48,6 +48,7 @@ command's standard input, output and error.
 REQUEST = b"e"
 """The message that makes the zygote fork an exec server instead of a shim."""
 _READ_BYTES_MAX = 4096
+_BLOCK_BYTES = 512
 _VISIBLE_NAMESPACES = CLONE_NEWNS | CLONE_NEWNET
 """The namespaces of a process that a task can inspect or use without the right to trace it."""
 _OTHER_NAMESPACES = CLONE_NEWIPC | CLONE_NEWUTS | CLONE_NEWCGROUP
@@ -133,8 +134,9 @@ def _supervise(command: int, daemon: socket.socket) -> None:
     ended = syscalls.pidfd_open(command)
     _wait_or_kill(ended, command, daemon)
     os.close(ended)
-    _, status = os.waitpid(command, 0)
-    daemon.sendall(b"%d\n" % exit_code(status))
+    _, status, used = os.wait4(command, 0)  # it needs `resource`, which `isolation` has imported
+    sizes = (used.ru_inblock * _BLOCK_BYTES, used.ru_oublock * _BLOCK_BYTES)
+    daemon.sendall(b"%d %d %d\n" % (exit_code(status), *sizes))
 
 
 def _wait_or_kill(descriptor: int, child: int, daemon: socket.socket) -> None:

@@ -134,8 +134,16 @@ async def test_counters_never_decrease_until_the_task_restarts(
         return (await reader.read(["t"]))["t"].written_bytes
 
     assert [await written(10, 5), await written(10, 0), await written(12, 0)] == [15, 15, 17]
+    reader.exec_io("t").add(0, 100)
+    assert await written(12, 0) == 117
     reader.forget("t")
     assert await written(1, 0) == 1
+
+
+async def test_exec_processes_are_not_counted_twice_with_cgroup_v2(tmp_path: Path) -> None:
+    reader = reader_of(tmp_path, V2)
+    reader.exec_io("t").add(100, 100)
+    assert (await reader.read(["t"]))["t"].written_bytes == 50
 
 
 async def test_clients_share_one_measurement(
