@@ -61,6 +61,7 @@ class ReportCollector(Generic[Report]):
         path: str,
         report_own: Callable[[Callable[[Report], Awaitable[None]]], Awaitable[None]],
         on_report: Callable[[NodeId, Report], None] = lambda _node, _report: None,
+        is_wanted: Callable[[NodeId], bool] = bool,
     ) -> None:
         """Create a collector for one type of report.
 
@@ -71,6 +72,7 @@ class ReportCollector(Generic[Report]):
             path: The API path at which other nodes stream their reports.
             report_own: Produces the local node's reports, passing each to the given callback.
             on_report: Called with the node's ID for every report received.
+            is_wanted: Selects among the other nodes.
         """
         self._backend = backend
         self._kind: type[Report] = kind
@@ -79,7 +81,10 @@ class ReportCollector(Generic[Report]):
         self._report_own: Callable[[Callable[[Report], Awaitable[None]]], Awaitable[None]]
         self._report_own = report_own
         self._on_report: Callable[[NodeId, Report], None] = on_report
+        self._is_wanted = is_wanted
         self.reports: dict[NodeId, Report] = {}
+        self.skipped: set[NodeId] = set()
+        """The wanted nodes that are not followed because of `NODES_MAX`."""
 
     async def run(self) -> None:
         """Follow the report stream of each node, as nodes join and leave, until canceled."""
@@ -87,9 +92,13 @@ class ReportCollector(Generic[Report]):
         async with TaskGroup() as group:
             while True:
                 nodes = self._backend.snapshot().nodes.values()
-                selected = set([n.id for n in nodes if n.state is not NodeState.DOWN][:NODES_MAX])
+                up = [
+                    n.id for n in nodes if n.state is not NodeState.DOWN and self._is_wanted(n.id)
+                ]
+                selected = set(up[:NODES_MAX])
                 if own := self._backend.membership().node:
                     selected.add(own)
+                self.skipped = set(up) - selected
                 for node in following.keys() - selected:
                     following.pop(node).cancel()
                 for node in selected - following.keys():

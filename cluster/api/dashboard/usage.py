@@ -7,7 +7,7 @@ no reports.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from functools import partial
 
 from msgspec import Struct
@@ -41,6 +41,8 @@ class UsageRow(Struct, frozen=True):
     """The node's name."""
     restarts: int
     usage: Usage | None
+    is_skipped: bool = False
+    """Whether its node is not asked, because one request samples at most `NODES_MAX` nodes."""
 
 
 async def watch_usage(
@@ -59,23 +61,32 @@ async def watch_usage(
     """
     known = ClusterView(backend)
     path, report_own = f"{REPORT_PATH}?usage=1", partial(report_usage, backend)
+    known.refresh()
+    wanted = _nodes(known.snapshot, stack)
     collector = ReportCollector(
-        backend, connection_slots, UsageReport, path=path, report_own=report_own
-    )
+        backend, connection_slots, UsageReport, path=path, report_own=report_own,
+        is_wanted=lambda node: node in wanted,
+    )  # fmt: skip
     async with TaskGroup() as group:
         collecting = group.create_task(collector.run())
-        known.refresh()
-        awaited = {node for _, node in _listed(known.snapshot, stack)}
-        awaited = {it for it in awaited if known.snapshot.nodes[it].state is not NodeState.DOWN}
-        await poll_until(lambda: awaited <= collector.reports.keys(), FIRST_WAIT_S_MAX, POLL_S)
-        while await send(usage_rows(known.snapshot, stack, collector.reports)):
+        awaited = {it for it in wanted if known.snapshot.nodes[it].state is not NodeState.DOWN}
+        await poll_until(
+            lambda: awaited <= collector.reports.keys() | collector.skipped,
+            FIRST_WAIT_S_MAX,
+            POLL_S,
+        )
+        while await send(usage_rows(known.snapshot, stack, collector.reports, collector.skipped)):
             await asyncio.sleep(PERIOD_S)
             known.refresh()
+            wanted = _nodes(known.snapshot, stack)
         collecting.cancel()
 
 
 def usage_rows(
-    snapshot: Snapshot, stack: str, reports: Mapping[NodeId, UsageReport]
+    snapshot: Snapshot,
+    stack: str,
+    reports: Mapping[NodeId, UsageReport],
+    skipped: Container[NodeId] = (),
 ) -> list[UsageRow]:
     """Return a row for each scheduled task that should be running, in a stack if one is given."""
     return [
@@ -85,9 +96,14 @@ def usage_rows(
             node_name(snapshot.nodes[node]),
             restart_count(task),
             reports[node].tasks.get(task.id) if node in reports else None,
+            node in skipped,
         )
         for task, node in _listed(snapshot, stack)
     ]
+
+
+def _nodes(snapshot: Snapshot, stack: str) -> set[NodeId]:
+    return {node for _, node in _listed(snapshot, stack)}
 
 
 def _listed(snapshot: Snapshot, stack: str) -> list[tuple[Task, NodeId]]:

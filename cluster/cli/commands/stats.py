@@ -17,6 +17,7 @@ from cluster.model.units import human_size
 
 SILENCE_S_MAX = 20.0
 """How long old values stay on the screen if the daemon stops responding."""
+_TOO_MANY_NODES = "There are too many nodes to sample: name a smaller stack, or use the metrics."
 _HEADERS = {
     "Name": "NAME", "Node": "NODE", "CPUPerc": "CPU %", "Throttled": "THROTTLED",
     "MemUsage": "MEM USAGE / LIMIT", "BlockIO": "BLOCK I/O", "PIDs": "PIDS", "Restarts": "RESTARTS",
@@ -40,12 +41,15 @@ def stats(stack: str, style: str, *, no_stream: bool) -> None:
     query = {"stack": stack, "stream": str(is_live)}
     with client().with_timeout(SILENCE_S_MAX).stream("/hivewire/stats", query) as lines:
         for number, line in enumerate(it for it in lines if it.endswith(b"\n")):
-            rows = [table_row(task) for task in decode(line).items()]
+            tasks = decode(line).items()
+            rows = [table_row(task) for task in tasks]
             if stack and not rows and number == 0:  # later, it may be between two tasks
                 raise CliError(f"no running tasks found in stack: {stack}")
             if is_live:
                 click.clear()
             show(Table(_HEADERS, rows), style)
+            if skipped := sum(task.get("is_skipped") is True for task in tasks):
+                click.echo(f"Tasks not measured: {skipped}. {_TOO_MANY_NODES}", err=True)
             if not is_live:
                 return
     raise DaemonUnreachableError("failed to receive statistics: the daemon closed the connection")

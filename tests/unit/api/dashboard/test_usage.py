@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from cluster.api.backend.exposition import collect
-from cluster.api.dashboard import sampling, usage
+from cluster.api.dashboard import collector, sampling, usage
 from cluster.api.dashboard.reports import Usage, UsageReport
 from cluster.api.dashboard.rows import VolumeRow
 from cluster.api.dashboard.sampling import usage_between
@@ -73,6 +74,21 @@ async def test_command_shows_unknown_for_a_silent_node_and_for_unmeasured_values
         ["n1", "50.00%", "unknown", "1MiB", "unknown", "0"],
         ["w1", "unknown", "unknown", "unknown", "unknown", "0"],
     ]
+
+
+@pytest.mark.parametrize("limit", [0, 2])
+async def test_command_samples_the_nodes_with_tasks_and_says_if_they_are_too_many(
+    api: Caller, backend: MemoryBackend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: int
+) -> None:
+    monkeypatch.setattr(usage, "FIRST_WAIT_S_MAX", 0.2)
+    monkeypatch.setattr(collector, "NODES_MAX", limit)
+    idle = make_node(NodeId("z"), "idle", Role.WORKER, 3)  # the fake fills nodes in order of ID
+    await backend.propose([PutNode(idle), PutNode(make_node(W1, "w1", Role.WORKER, 2))])
+    await deploy(api, backend, replicas=2)
+    async with serve(backend, tmp_path / "s"):
+        output = await Shell(tmp_path / "s", backend).run("stats")
+    assert re.search(r" w1( +unknown){5} +0", output)
+    assert ("Tasks not measured: 1. There are too many nodes" in output) is (limit == 0)
 
 
 async def test_reader_sees_usage_stacks_and_restarts(api: Caller, backend: MemoryBackend) -> None:
