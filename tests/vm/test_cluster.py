@@ -5,6 +5,7 @@ The tests share one cluster and depend on their order, because creating a cluste
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import sys
@@ -22,6 +23,24 @@ def test_published_port_works_on_each_node_and_preserves_client_address(cluster:
     one, two = cluster.manager, cluster.worker
     for client, entry in ((one, two), (two, one)):
         wait_for_answers(cluster, client, entry, {one.name, two.name})
+
+
+def test_usage_is_measured_with_cgroup_v2(cluster: Cluster) -> None:
+    # On emulated CPUs, the first lines of the stream may lack the worker's report.
+    request = f"curl -sN --max-time 15 --unix-socket {SOCKET} http://x/hivewire/stats"
+
+    def is_measured() -> bool:
+        *lines, _ = cluster.manager.try_run(request)[1].split("\n")
+        usages = [row["usage"] for row in json.loads(lines[-1])] if lines else []
+        # Without a cgroup, throttling would be unknown.
+        fields = ("cpu", "throttled", "read_bytes", "written_bytes")
+        return len(usages) == 2 and all(
+            it and it["memory_bytes"] and it["processes"] and None not in map(it.get, fields)
+            for it in usages
+        )
+
+    cluster.wait_until("the replicas on both VMs are measured", is_measured)
+    assert cluster.worker.try_run("cat /sys/fs/cgroup/hivewire/*/io.stat")[0] == 0
 
 
 def test_encrypted_network_uses_kernel_wireguard(cluster: Cluster) -> None:
