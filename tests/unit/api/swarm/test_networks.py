@@ -116,7 +116,7 @@ async def test_unknown_field_produces_warning(api: Caller) -> None:
         (dual_stack("fd00::/64", Gateway="fd00::2"), 400, "expected fd00::1"),
         (dual_stack("fd00::/64", IPRange="fd00::/80"), 400, "cannot have an IP range"),
         (dual_stack() | {"Options": {MTU_OPTION: "1329"}}, 400, "at least 1330"),
-        ({"Name": "n", "EnableIPv4": False}, 400, "IPv4"),
+        ({"Name": "n", "EnableIPv4": False}, 400, "in a Swarm scoped network"),
         ({"Name": "n", "ConfigOnly": True}, 501, "configuration-only"),
         ({"Name": "n", "IPAM": {"Driver": "mine"}}, 400, "IPAM driver"),
         ({"Name": "n", "IPAM": {"Config": [{"Gateway": "10.1.0.1"}]}}, 400, "requires a subnet"),
