@@ -18,7 +18,7 @@ Invariants:
   listed, until `create` declares it again. The first declaration renames the damaged file, and
   nothing is written before it.
 - While something else is in place of a directory, such as a link to a disk that is not mounted, no
-  volume is used and nothing is written.
+  volume is used or deleted, and only the release of a task's volumes is written.
 """
 
 from __future__ import annotations
@@ -247,6 +247,10 @@ class Catalog:
         if uses is None:
             return ()
         idle = [use for use in uses if not self.users(use.volume)]
+        if self._impostors and not self._is_damaged:  # `save` would omit the hidden volumes
+            noted = read_json(self._path, _File).volumes
+            write_private(self._path, encode_json(_File(noted, self._uses)))
+            return [use.volume for use in idle]
         own = {use.volume for use in idle if use.is_own and not use.is_kept}
         self._move_to_trash(sorted(own & self._volumes.keys()))
         self.save()

@@ -224,3 +224,19 @@ def test_volume_keeps_its_options_while_its_directory_is_something_else(
     aside.rename(tmp_path / name)
     assert catalog.faults() == []
     assert catalog.find("db") == made
+
+
+def test_task_removed_while_a_directory_is_something_else_frees_and_keeps_its_volumes(
+    tmp_path: Path,
+) -> None:
+    requested = [VolumeRequest("/data", "db"), VolumeRequest("/log")]
+    volumes = open_catalog(tmp_path).attach("task", requested)
+    data = open_catalog(tmp_path).data("db")
+    data.rmdir()
+    data.symlink_to(tmp_path / "unmounted")
+    open_catalog(tmp_path).release("task")
+    (tmp_path / "unmounted").mkdir()
+
+    catalog = open_catalog(tmp_path)
+    assert catalog.users("db") == []
+    assert {it: catalog.find(volumes[it].name) for it in volumes} == volumes
