@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import socket
 import threading
@@ -73,6 +74,7 @@ from dataplane.kernel.rules.nftables import NftError, find_nft
 from dataplane.kernel.watch import Drift, DriftWatcher
 from dataplane.memo import Memo
 from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, VXLAN_BYTES, NodePlan
+from dataplane.sidecar.controller import CRASH_LOOP_EXITS, CRASH_LOOP_S
 from dataplane.state import IngressRules, NodeState, Port, SandboxState, Uplink, desired_state
 
 logger = logging.getLogger(__name__)
@@ -160,6 +162,8 @@ class KernelDriver:
         """The watcher for external changes, or None while they are not being monitored."""
         self._tunnel_key: bytes | None = None
         """The cached WireGuard public key, or None if it has not been read yet."""
+        self._key_losses = deque([-math.inf] * CRASH_LOOP_EXITS, CRASH_LOOP_EXITS)
+        """The monotonic times at which that key was last lost, as when its sidecar exits."""
         self._ipv6_obstacle: str | None = None
         """Why the kernel cannot run dual-stack networks, or "". None until a plan needs IPv6."""
 
@@ -306,6 +310,11 @@ class KernelDriver:
             self._tunnel_key = self._read_tunnel_key()
         return self._tunnel_key
 
+    @property
+    def is_wireguard_failing(self) -> bool:
+        """Whether the WireGuard sidecar keeps exiting, even if each restart succeeds."""
+        return time.monotonic() < self._key_losses[0] + CRASH_LOOP_S
+
     def _read_tunnel_key(self) -> bytes:
         try:
             return encryption.public_key(self._directory)
@@ -437,6 +446,8 @@ class KernelDriver:
             return await asyncio.to_thread(self._on_node, lambda: self._apply(plan, drift))
         finally:
             if self.tunnel_key != key:
+                if key and plan.encryption is not None:
+                    self._key_losses.append(time.monotonic())
                 self._on_new_key()
 
     def _on_node(self, function: Callable[[], T]) -> T:

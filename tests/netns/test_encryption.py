@@ -24,13 +24,15 @@ from dataplane.addressing import (
 )
 from dataplane.driver import Tunnel
 from dataplane.kernel import netns
-from dataplane.kernel.encryption import read_tunnels
+from dataplane.kernel.driver import KernelDriver
+from dataplane.kernel.encryption import read_tunnels, stop_sidecar
 from dataplane.kernel.names import WIREGUARD_DEVICE, wireguard_path
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
 from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import VXLAN_PORT, Protocol
+from dataplane.sidecar.controller import CRASH_LOOP_EXITS
 from tests.netns.conftest import NEEDS_TUNNELS
 from tests.netns.lab import Lab, connection, count, load, ping, tcp_request, udp_count
 from tests.netns.lab import lab as make_lab
@@ -47,6 +49,7 @@ from tests.netns.world import (
     World,
     underlay,
 )
+from tests.prerequisites import TUN, requires
 
 pytestmark = NEEDS_TUNNELS
 WEB = (Replica("a", 1, 11), Replica("b", 2, 12))
@@ -294,6 +297,26 @@ async def test_wireguard_is_removed_with_last_encrypted_network(three: Lab) -> N
     for node in three.nodes.values():
         assert not node.tunnel_key
         assert not wireguard_path(node.directory / "netns").exists()
+
+
+@pytest.mark.slow
+@requires(TUN)
+async def test_sidecar_of_a_node_that_keeps_exiting_is_a_failure(short_path: Path) -> None:
+    async with make_lab(short_path, nodes=1) as made, asyncio.TaskGroup() as group:
+        node, has_new_key = made.nodes[1], asyncio.Event()
+        await node.kill()
+        driver = KernelDriver(node.directory, node=node.namespace, on_new_key=has_new_key.set)
+        running = group.create_task(driver.run())
+        await driver.apply(World(1, WEB[:1], keys=()).plan(1))
+        for _ in range(CRASH_LOOP_EXITS):
+            assert not driver.is_wireguard_failing
+            has_new_key.clear()
+            await asyncio.to_thread(stop_sidecar, node.directory / "netns")
+            await asyncio.wait_for(has_new_key.wait(), 30)
+        assert driver.is_wireguard_failing
+        running.cancel()
+        await driver.apply(World(1).plan(1))
+        await driver.close()
 
 
 async def test_node_without_tls_keys_cannot_pass_for_a_node_that_has_them(three: Lab) -> None:

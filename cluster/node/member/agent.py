@@ -365,9 +365,10 @@ class Agent:
 
     def _report_health(self, conditions: frozenset[Condition]) -> None:
         faults = [*self.tasks.network.faults(), *self._proxy.faults(), *self.floating.faults()]
-        for name, sidecar in (("DNS", self._dns), ("WireGuard", self._guest_tunnels)):
-            if sidecar.is_failing:
-                faults.append(Fault(FaultKind.SIDECAR_FAILED, name))
+        if self._dns.is_failing:
+            faults.append(Fault(FaultKind.SIDECAR_FAILED, "DNS"))
+        if self._guest_tunnels.is_failing or self.driver.is_wireguard_failing:
+            faults.append(Fault(FaultKind.SIDECAR_FAILED, "WireGuard"))
         if not os.access(self._config.data_root, os.W_OK):
             faults.append(Fault(FaultKind.DISK_READ_ONLY))
         now = asyncio.get_running_loop().time()
