@@ -93,11 +93,9 @@ async def probe(
 
     probe_sandbox = sandbox_path(directory, PROBE_ID), interface_name(0)
     vxlan = probe_sandbox if base.is_encrypted else (node, INGRESS_DEVICE)
+    wireguard = wireguard_path(directory), WIREGUARD_DEVICE
     with ExitStack() as stack:
-        for namespace, device, targets in (
-            (*vxlan, plain),
-            (wireguard_path(directory), WIREGUARD_DEVICE, encrypted),
-        ):
+        for (namespace, device), targets in ((vxlan, plain), (wireguard, encrypted)):
             if targets:
                 send_all = partial(send, device, targets)
                 with suppress(OSError):  # a local failure says nothing about the peers

@@ -73,9 +73,9 @@ async def test_vxlan_is_probed_beside_encrypted_ingress_while_a_network_uses_it(
     async with lab(short_path, nodes=2) as made:
         world = await enable_encryption(made, replace(WORLD, keys=(), is_ingress_encrypted=True))
         assert not has_probe_network(made)
+        plans = {n: replace(world.plan(n), networks=WORLD.plan(n).networks) for n in made.nodes}
         for number, node in made.nodes.items():
-            plan = replace(world.plan(number), networks=WORLD.plan(number).networks)
-            await node.apply(plan)
+            await node.apply(plans[number])
         await made.nodes[2].kill()
         assert await answered(made, VXLAN, WIREGUARD, is_ingress_encrypted=True) == {
             VXLAN,
@@ -87,7 +87,7 @@ async def test_vxlan_is_probed_beside_encrypted_ingress_while_a_network_uses_it(
                 assert await answered(made, other, is_ingress_encrypted=True) == {other}
                 shell(node.namespace, "nft delete table inet t")
         await made.nodes[2].start()
-        assert not await made.nodes[2].apply(plan), "a restart changes nothing"
+        assert not await made.nodes[2].apply(plans[2]), "a restart changes nothing"
         await made.apply(world)
         assert not has_probe_network(made)
 
