@@ -68,10 +68,15 @@ class MemberChange(msgspec.Struct, frozen=True, array_like=True):
     member: Member
 
     def apply(self, members: dict[str, Member]) -> None:
-        """Apply this change in place to `members`, which is keyed by node ID."""
+        """Apply this change in place to `members`, which is keyed by node ID.
+
+        A move concerns only the member with the same `disk_id`. When the log is replayed, `members`
+        may already list a later membership of the same node.
+        """
+        known = members.get(self.member.node_id)
         if self.verb == "rem":
             members.pop(self.member.node_id, None)
-        elif self.verb == "add" or self.member.node_id in members:
+        elif self.verb == "add" or (known is not None and known.disk_id == self.member.disk_id):
             members[self.member.node_id] = self.member
 
 

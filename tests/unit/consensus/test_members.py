@@ -104,6 +104,22 @@ def test_committed_removal_drops_the_peer() -> None:
     assert voters.peers == {}
 
 
+@pytest.mark.parametrize("old", [A, B], ids=["this manager", "another"])
+def test_replayed_move_does_not_affect_a_later_membership(old: Member) -> None:
+    moved = Member(old.node_id, "elsewhere", old.port, old.disk_id)
+    rejoined = Member(old.node_id, "elsewhere", old.port, "new disk")
+    changes = list(map(MemberChange, ("move", "rem", "add"), (moved, moved, rejoined)))
+    voters = Voters(rejoined if old is A else A, contacts=[])
+    voters.restore([A, B, C], (), [(encode_change(it), n, 1) for n, it in enumerate(changes)])
+
+    for change in changes:
+        voters.commit(change)
+
+    assert voters.members == voters.applied
+    assert voters.members[old.node_id] == rejoined
+    assert voters.is_voter
+
+
 def test_leader_hint_applies_until_log_supersedes_it() -> None:
     voters = Voters(A, contacts=[])
     voters.restore([A, B], (), [])
