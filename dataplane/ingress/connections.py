@@ -172,6 +172,15 @@ class Connection:
         """Whether the proxy terminates TLS on this connection."""
         return self.tls is not None
 
+    def moved_target(self) -> Target | None:
+        """Return the client's new route, if its hostname moved to or from HAProxy and admits it."""
+        found = self.table.find(self.server_name)
+        if found is None or found is self.target:
+            return None
+        modes = {found.route.mode, self.target.route.mode}
+        has_moved = modes == {ProtocolMode.HTTP, ProtocolMode.ROUTED}
+        return found if has_moved and self.is_admitted_by(found.route.access) else None
+
     def count_response(self, status: int, now: float) -> None:
         """Count the response to a client's request, at monotonic time `now`."""
         target = self.target

@@ -23,7 +23,7 @@ from dataplane.ingress.relay import Relay
 from dataplane.ingress.responses import REQUEST_TIMEOUT
 from dataplane.ingress.routes import UDP, V6, Credential, ProtocolMode, ProxyPort, TproxyConfig
 from dataplane.ingress.scheduler import Scheduler
-from dataplane.ingress.table import RouteTable, Target
+from dataplane.ingress.table import RouteTable
 from dataplane.ingress.tls import TlsContexts
 
 ACCEPTS_MAX = 256
@@ -45,7 +45,6 @@ _OPTIONS = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
 )
 """Socket options for listeners. Accepted sockets inherit them."""
-_REQUEST_MODES = frozenset({ProtocolMode.HTTP, ProtocolMode.ROUTED})
 
 
 class Proxy:
@@ -358,11 +357,11 @@ class Proxy:
         """
         for client in self._connections.clients:
             rewriter = client.rewriter
-            if rewriter is not None and rewriter.outdated_at is None and _moved_target(client):
+            if rewriter is not None and rewriter.outdated_at is None and client.moved_target():
                 rewriter.outdated_at = client.active_at
 
     def _reconnect(self, client: Connection) -> None:
-        client.target = _moved_target(client) or client.target
+        client.target = client.moved_target() or client.target
         if client.table.find(client.server_name) is client.target:
             self._connector.connect(client)
         else:  # the addresses of an obsolete route may belong to other tasks by now
@@ -387,15 +386,6 @@ class Proxy:
             del self._tables[port], self._ports[listener.fileno()]
             self._connections.epoll.unregister(listener.fileno())
             listener.close()
-
-
-def _moved_target(client: Connection) -> Target | None:
-    """Return a client's new route, if its hostname has moved to or from HAProxy and admits it."""
-    found = client.table.find(client.server_name)
-    if found is None or found is client.target:
-        return None
-    has_moved = frozenset((found.route.mode, client.target.route.mode)) == _REQUEST_MODES
-    return found if has_moved and client.is_admitted_by(found.route.access) else None
 
 
 def _is_wanted(listener: socket.socket, port: ProxyPort | None) -> bool:

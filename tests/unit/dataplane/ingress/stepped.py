@@ -32,6 +32,7 @@ class SteppedProxy:
         self.proxy = stack.enter_context(contextlib.closing(Proxy()))
         self._listener = stack.enter_context(socket.create_server((LOOPBACK, 0)))
         self._replica = stack.enter_context(socket.create_server((LOOPBACK, 0)))
+        self._listener.setblocking(False)  # or `dup` would make the proxy's copy block
         self._replica.setblocking(False)
 
     def clock(self) -> float:

@@ -95,3 +95,27 @@ def test_connection_follows_its_hostname_to_haproxy_and_back(
             assert b"GET / HTTP/1.1" in rig.receive(rig.accept())
     else:
         assert rig.receive(client) == b""
+
+
+@pytest.mark.parametrize("is_routed", [True, False], ids=["to HAProxy", "from HAProxy"])
+def test_handshake_in_progress_follows_its_hostname(rig: SteppedProxy, is_routed: bool) -> None:
+    haproxy, channel = socket.socketpair()
+    rig.stack.enter_context(haproxy).setblocking(False)
+    rig.proxy.set_handover(channel)
+    rig.serve(ProtocolMode.HTTP if is_routed else ProtocolMode.ROUTED)
+    client = client_context().wrap_socket(
+        rig.dial(), server_hostname="app.test", do_handshake_on_connect=False
+    )
+    with suppress(ssl.SSLWantReadError):
+        rig.stack.enter_context(client).do_handshake()
+    rig.until(lambda: socket.socket.recv(client, 1, socket.MSG_PEEK))
+
+    rig.serve(ProtocolMode.ROUTED if is_routed else ProtocolMode.HTTP)
+    rig.until(client.do_handshake)
+    client.send(REQUEST)
+    if is_routed:
+        (descriptor,) = rig.until(lambda: socket.recv_fds(haproxy, 1, 1))[1]
+        server = rig.stack.enter_context(socket.socket(fileno=descriptor))
+    else:
+        server = rig.accept()
+    assert rig.receive(server)
