@@ -41,7 +41,8 @@ def layout() -> Generator[Layout]:
         # Every node must get a replica, because the malicious worker derives records from its own.
         wait_until("all nodes are ready", lambda: _ready(api) == REPLICAS)
         create_web(api, replicas=REPLICAS, port=PORT)
-        yield made
+        with default_replacement_delay(made):
+            yield made
 
 
 def _ready(api: Api) -> int:
@@ -81,16 +82,15 @@ def test_compromised_worker_can_publish_only_its_own_endpoints(layout: Layout) -
     for node in honest:
         wait_until("all replicas answer", lambda node=node: answers(layout, node) == fair)  # type: ignore[misc]
 
+    tasks = {it.id for it in api.running("web")}
+
     # The worker saves its assignment within a second. The malicious worker reads that file.
     state = StateFile(layout.data_root(layout.node("w1")) / "worker")
     wait_until(
         "the assignment is saved", lambda: (kept := state.load().assignment) and kept.allocations
     )
 
-    with (
-        default_replacement_delay(layout),
-        compromised_node(layout, "w1", malicious_worker.__name__, shop) as process,
-    ):
+    with compromised_node(layout, "w1", malicious_worker.__name__, shop) as process:
         for node in honest:
             log = layout.log(node)
             wait_until(
@@ -107,6 +107,8 @@ def test_compromised_worker_can_publish_only_its_own_endpoints(layout: Layout) -
                     fetch(layout, node, malicious_worker.STOLEN_PORT)
         assert process.poll() is None
 
-    assert len(api.running("web")) == REPLICAS
+    # w1 may have been Down meanwhile, because the malicious worker sends no heartbeats.
+    wait_until("the same tasks run", lambda: {it.id for it in api.running("web")} == tasks)
+    assert len(tasks) == REPLICAS
     for node in honest:
         assert "Traceback" not in layout.log(node).read_text()
