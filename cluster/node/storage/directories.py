@@ -39,8 +39,8 @@ REPLACEABLE_RUN_FILES = (
 )  # fmt: skip
 """A custom run root may also hold the files of other programs, which these must not match."""
 REPLACEABLE_DIRECTORIES = (
-    "tasks/", "tasks/*/", "tasks/*/layer/", "tasks/*/bundle/", "worker/", "images/",
-    "docker/.deleted/", "docker/.staging/",
+    "tasks/", "tasks/*/", "tasks/*/layer/", "tasks/*/bundle/", "tasks/*/root/", "worker/",
+    "images/", "docker/.deleted/", "docker/.staging/",
 )  # fmt: skip
 """Patterns of the directories in a data root that the daemon creates again when it needs them."""
 REPLACEABLE_IMAGE_DIRECTORIES = (
