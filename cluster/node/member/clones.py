@@ -23,6 +23,7 @@ from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
+from cluster.aio.waiting import wait_for_event
 from cluster.dispatch.client import SessionClient
 from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import Challenge, ManagerAddress
@@ -173,13 +174,13 @@ class CloneGuard:
                     if not has_booted or is_abandoned(record, found, states, now - state_known_at):
                         return
                     if now - began_at < SILENCE_S:
-                        await _wait(self._accepted, SILENCE_POLL_S)
+                        await wait_for_event(self._accepted, SILENCE_POLL_S)
                         continue
                 kind = FaultKind.HOST_IS_COPY if known.is_copy else FaultKind.HOST_CHANGED
                 self._board.set(_SOURCE, [Fault(kind, original or known.address)])
                 on_hold()
                 is_clear = is_clear or (known.is_copy and await self.clear_host())
-                await _wait(self._accepted, ASK_INTERVAL_S)
+                await wait_for_event(self._accepted, ASK_INTERVAL_S)
             self._refused = None
             store(found)
         finally:
@@ -216,7 +217,7 @@ class CloneGuard:
         seen: dict[str, float] = {}
         client.on_challenge = lambda copy: seen.update({f"{record.address}/{copy}": clock()})
         try:
-            while not await _wait(client.refused, ASK_INTERVAL_S):
+            while not await wait_for_event(client.refused, ASK_INTERVAL_S):
                 seen = {it: at for it, at in seen.items() if clock() - at < FORGET_COPY_S}
                 self._board.set(_SOURCE, [Fault(FaultKind.NODE_CLONED, it) for it in seen])
         finally:
@@ -240,10 +241,3 @@ async def _find_original(
     if record.node in replies:
         replies[record.node] = ChallengeReply(known.address)
     return replies
-
-
-async def _wait(event: asyncio.Event, timeout_s: float) -> bool:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-    return event.is_set()
