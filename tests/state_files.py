@@ -42,7 +42,7 @@ def replaceable(data_root: Path, run_root: Path, image_root: Path) -> set[Path]:
 
 
 def unclassified(data_root: Path, run_root: Path, image_root: Path) -> set[Path]:
-    """Return a node's files and directories for which nobody has decided what damage leads to."""
+    """Return a node's files and directories that have no defined response to damage."""
     files = {it for root in (data_root, run_root, image_root) for it in root.rglob("*")}
     files -= replaceable(data_root, run_root, image_root) | matching(data_root, *KEPT, *NOT_STATE)
     files -= matching(run_root, *NOT_STATE_IN_RUN) | matching(image_root, *NOT_STATE_IN_IMAGES)

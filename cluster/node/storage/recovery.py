@@ -171,7 +171,7 @@ def _revive(
 ) -> None:
     if (cluster := replica.snapshot().cluster) is not None:
         cluster = replace(cluster, join_tokens=new_join_tokens(cluster.signer.certificate))
-    unheard = [
+    pending = [
         SetNodeState(node.id, node.state, NO_SESSION, now)
         for node in replica.snapshot().nodes.values()
         if node.state is NodeState.READY and node.id != record.node
@@ -184,6 +184,6 @@ def _revive(
         data_key=data_key(keystore),
         address=(record.address, record.control_port),
         machine=replica,
-        command=encode_changes([PutCluster(cluster), *changes, *unheard] if cluster else []),
+        command=encode_changes([PutCluster(cluster), *changes, *pending] if cluster else []),
         now=now,
     )

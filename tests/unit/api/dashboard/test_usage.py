@@ -77,7 +77,7 @@ async def test_command_shows_unknown_for_a_silent_node_and_for_unmeasured_values
 
 
 @pytest.mark.parametrize("limit", [0, 2])
-async def test_command_samples_the_nodes_with_tasks_and_says_if_they_are_too_many(
+async def test_command_samples_the_nodes_with_tasks_and_reports_the_skipped_ones(
     api: Caller, backend: MemoryBackend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: int
 ) -> None:
     monkeypatch.setattr(usage, "FIRST_WAIT_S_MAX", 0.2)
