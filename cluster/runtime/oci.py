@@ -276,7 +276,7 @@ def _file_mounts(directory: Path, paths: Sequence[str]) -> list[Json]:
     mounts = {path: kept for path, kept in places.items() if not path.startswith(f"{SECRETS}/")}
     if len(mounts) < len(places):
         mounts[SECRETS] = SECRETS_SUBDIRECTORY
-    options = ("bind", "rprivate", "ro", *_RESTRICTED_OPTIONS)
+    options = ("bind", "rprivate", "ro", "nosuid", "nodev")  # a file's mode may allow execution
     return [
         _mount(path, "bind", f"{directory}/{BUNDLE}/{FILES}/{kept}", *options)
         for path, kept in mounts.items()

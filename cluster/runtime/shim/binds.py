@@ -12,7 +12,7 @@ Invariants:
   path since, the start fails.
 - The host's devices cannot be opened, except for `SAFE_DEVICES`.
 """
-# ruff: noqa: PTH102, PTH103, PTH114, PTH120, PTH208, PTH211
+# ruff: noqa: PTH102, PTH103, PTH112, PTH114, PTH120, PTH208, PTH211
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ import stat
 
 from cluster.linux import syscalls
 from cluster.linux.syscalls import MS_NOEXEC, MS_PRIVATE, MS_REC
-from cluster.runtime.shim.config import Mounts
+from cluster.runtime.shim.config import Mounts, TaskFiles
 from cluster.runtime.shim.layers import RESTRICTED_FLAGS, bind_device, hide
 
 RSLAVE = "rslave"
@@ -38,7 +38,7 @@ SAFE_DEVICES = (*DEFAULT_DEVICES, TUN)
 """Host devices that every task may open. `TUN` acts only on the opener's network namespace."""
 
 
-def stage(mounts: Mounts, directory: str) -> list[str]:
+def stage(mounts: Mounts, files: TaskFiles, directory: str) -> list[str]:
     """Create each mount in a numbered staging path, and return those paths in order.
 
     Args:
@@ -46,6 +46,7 @@ def stage(mounts: Mounts, directory: str) -> list[str]:
             bind mount also accepts `rbind`, `RSLAVE`, and `placeholder=PATH` for a mount point
             that the host lacks. A mount without a source is a tmpfs, and accepts `size`, `mode`
             and `exec`.
+        files: The task's secrets and configs, which may need mount points in a read-only tmpfs.
         directory: Parent directory of the staging paths.
 
     Raises:
@@ -62,10 +63,32 @@ def stage(mounts: Mounts, directory: str) -> list[str]:
             data = ",".join(option for option in options if option not in ("ro", "exec"))
             flags = RESTRICTED_FLAGS & ~MS_NOEXEC if "exec" in options else RESTRICTED_FLAGS
             syscalls.mount("tmpfs", place, "tmpfs", flags, data)
-        if "ro" in options or source in SAFE_DEVICES:
-            syscalls.make_read_only(place)
         places.append(place)
+    targets = {
+        target: os.path.isdir(place) for (target, *_), place in zip(mounts, places, strict=True)
+    }
+    targets |= {path: False for path, *_ in files}
+    for (target, source, words, *_), place in zip(mounts, places, strict=True):
+        if "ro" in words.split(",") or source in SAFE_DEVICES:
+            if not source:
+                _make_inner_mount_points(place, target, targets)
+            syscalls.make_read_only(place)
     return places
+
+
+def _make_inner_mount_points(place: str, target: str, targets: dict[str, bool]) -> None:
+    """Create the mount points below `target` in its new tmpfs, before that becomes read-only.
+
+    Args:
+        place: The staging path of the tmpfs.
+        target: Its path in the task.
+        targets: Whether each of the task's mounts is a directory, by normalized path.
+    """
+    mask = os.umask(0o022)  # all users of the task must be able to search the directories
+    for path, is_directory in targets.items():
+        if path.startswith(f"{target}/"):
+            make_mount_point(place + path.removeprefix(target), is_directory=is_directory)
+    os.umask(mask)
 
 
 def _bind(source: str, place: str, options: list[str], hidden: list[str]) -> None:

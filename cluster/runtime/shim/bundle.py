@@ -230,7 +230,7 @@ def _mount(config: ShimConfig, bundle: str) -> None:
         syscalls.mount("cgroup2", CGROUP_ROOT, "cgroup2", RESTRICTED_FLAGS)
     with open(f"{bundle}/config.json", "wb") as file:
         file.write(config.container)
-    binds.stage(config.mounts, f"{bundle}/{MOUNTS}")
+    binds.stage(config.mounts, config.files, f"{bundle}/{MOUNTS}")
     if config.files:
         secret_mounts.stage(config.files, f"{bundle}/{FILES}")
     root = f"{bundle}/rootfs"

@@ -60,7 +60,7 @@ _DEVICE_LINKS = (
 def build(config: ShimConfig) -> None:
     """Set up a task's mounts in this process's new mount namespace, and enter its root."""
     syscalls.mount("none", "/", "", MS_REC | MS_SLAVE)
-    staged = binds.stage(config.mounts, f"{config.directory}/mounts")
+    staged = binds.stage(config.mounts, config.files, f"{config.directory}/mounts")
     root = f"{config.directory}/{ROOT_MOUNT_POINT}"
     os.makedirs(root, exist_ok=True)
     if config.root == HOST_ROOT:

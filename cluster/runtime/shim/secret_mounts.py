@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 
 from cluster.linux import syscalls
-from cluster.linux.syscalls import MS_RDONLY, MS_REMOUNT
+from cluster.linux.syscalls import MS_NOEXEC, MS_RDONLY, MS_REMOUNT
 from cluster.runtime.shim.config import TaskFiles
 from cluster.runtime.shim.layers import RESTRICTED_FLAGS, try_mount
 from cluster.runtime.shim.rootfs import StartError
@@ -44,9 +44,11 @@ def stage(files: TaskFiles, directory: str) -> list[str]:
         StartError: If the owner of a file is not mapped in this user namespace.
     """
     os.makedirs(directory, exist_ok=True)
+    has_program = any(mode & 0o111 for *_, mode in files)
+    limits = RESTRICTED_FLAGS & ~MS_NOEXEC if has_program else RESTRICTED_FLAGS
     # `noswap` requires Linux 6.4, and is not permitted in a user namespace.
-    if not try_mount("tmpfs", directory, "tmpfs", RESTRICTED_FLAGS, f"{_OPTIONS},noswap"):
-        syscalls.mount("tmpfs", directory, "tmpfs", RESTRICTED_FLAGS, _OPTIONS)
+    if not try_mount("tmpfs", directory, "tmpfs", limits, f"{_OPTIONS},noswap"):
+        syscalls.mount("tmpfs", directory, "tmpfs", limits, _OPTIONS)
     kept: list[str] = []
     mask = os.umask(0o022)  # all users of the task must be able to search the directories
     for number, (path, content, uid, gid, mode) in enumerate(files):
@@ -65,5 +67,5 @@ def stage(files: TaskFiles, directory: str) -> list[str]:
                 raise StartError(text) from None
             os.fchmod(file.fileno(), mode)
     os.umask(mask)
-    syscalls.mount("tmpfs", directory, "", MS_REMOUNT | MS_RDONLY | RESTRICTED_FLAGS, _OPTIONS)
+    syscalls.mount("tmpfs", directory, "", MS_REMOUNT | MS_RDONLY | limits, _OPTIONS)
     return kept

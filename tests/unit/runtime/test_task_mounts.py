@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -178,6 +179,22 @@ async def test_secrets_and_configs_are_read_only_with_requested_owner_and_mode(n
     for path in (*(file.path for file in files), "/run/secrets/new"):
         assert "Read-only" in await node.run(f"echo x 2>&1 > {path}", files=files), path
     assert "Permission" in await node.run("cat /run/secrets/key 2>&1", user="9:9", files=files)
+
+
+async def test_config_is_a_program_only_with_an_executable_mode(node: Node) -> None:
+    script = f"#!{shutil.which('sh')}\necho ran\n".encode()
+    files = (TaskFile("/srv/yes", script, mode=0o555), TaskFile("/srv/no", script, mode=0o444))
+    assert await node.run("/srv/yes; /srv/no 2>/dev/null", files=files) == "ran\n(126)"
+
+
+async def test_read_only_tmpfs_holds_configs_and_mounts_and_hides_the_image(node: Node) -> None:
+    outer = Mount(MountKind.TMPFS, "/var/lib/db", is_read_only=True)
+    mounts = (outer, Mount(MountKind.TMPFS, "/var/lib/db/inner"))
+    files = (TaskFile("/var/lib/db/deep/page", b"page\n", mode=0o444),)
+    script = "cd /var/lib/db; ls; cat deep/page; stat -c %a deep; echo >inner/x; echo 2>&1 >new"
+    lines = (await node.run(script, *mounts, files=files)).splitlines()
+    assert lines[:4] == ["deep", "inner", "page", "755"]
+    assert "new: Read-only" in lines[4]
 
 
 async def test_start_fails_when_secret_target_is_directory(node: Node) -> None:
