@@ -12,6 +12,8 @@ Json = dict[str, object]
 STACK_LABEL = "com.docker.stack.namespace"
 """The label by which both Docker's client and hivewire identify the objects of a stack."""
 IMAGE_LABEL = "com.docker.stack.image"
+SOURCE_LABEL = "com.docker.stack.source"
+"""Marks a config that holds a file of a relative mount. The value is the file's path."""
 
 
 def scoped(stack: str, name: str) -> str:

@@ -21,7 +21,8 @@ TRANSLATED: Mapping[str, str] = {
         "entrypoint env_file environment extends extra_hosts group_add healthcheck hostname image "
         "init labels logging mem_limit mem_reservation networks oom_score_adj pids_limit ports "
         "profiles read_only restart scale secrets security_opt shm_size stdin_open "
-        "stop_grace_period stop_signal sysctls tmpfs tty ulimits user volumes working_dir"
+        "stop_grace_period stop_signal sysctls tmpfs tty ulimits user volumes working_dir "
+        "container_name links"
     ),
     "services.*.build": (
         "additional_contexts args cache_from cache_to context dockerfile dockerfile_inline "
@@ -79,8 +80,6 @@ Sections that are not listed, such as `labels`, may contain any key.
 """
 ADVICE: Mapping[str, str] = {
     "jobs": "use a service with `deploy.mode: replicated-job`",
-    "services.*.container_name": "a service has several containers; connect to the service name",
-    "services.*.links": "services on the same network resolve each other by name",
     "services.*.external_links": "attach both services to the same network instead",
     "services.*.expose": "services on the same network can reach all of each other's ports",
     "services.*.network_mode": "use `networks`; for host networking, declare `host` as external",
@@ -187,3 +186,5 @@ def _values(service: YamlNode) -> Iterator[_Note]:
         options = ",".join(item.value.split(":")[2:]) if isinstance(item.value, str) else ""
         ignored = (it for it in options.split(",") if it in IGNORED_OPTIONS)
         yield from ((f"volumes option {option}", _UNSUPPORTED) for option in ignored)
+        if isinstance(item.value, str) and ":" not in item.value:
+            yield f"volume {item.value}", "is deleted with each task: name it to keep its data"

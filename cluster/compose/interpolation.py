@@ -13,6 +13,7 @@ from cluster.compose.tree import Problems, YamlNode
 _NAME = re.compile(r"[_a-zA-Z][_a-zA-Z0-9]*")
 _BRACED = re.compile(r"([_a-zA-Z][_a-zA-Z0-9]*)(?:(:?)([-?+])(.*))?", re.DOTALL)
 _BRACE = re.compile(r"\$\{|\}")
+_MOUNT_SOURCE = re.compile(r"services\..+\.volumes\[\d+\](\.source)?")
 DEPTH_MAX = 16
 """Maximum nesting depth of variables within default values."""
 
@@ -32,6 +33,8 @@ def interpolate(tree: YamlNode, variables: Mapping[str, str], problems: Problems
         return tree.with_value([interpolate(item, variables, problems) for item in value])
     if not isinstance(value, str) or "$" not in value:
         return tree
+    if _MOUNT_SOURCE.fullmatch(tree.path) and variables.get("PWD") == tree.location.directory:
+        value = re.sub(r"^\$(PWD|\{PWD\})(?=[/:]|$)", ".", value)  # a path of the client
     try:
         return tree.with_value(substitute(value, variables))
     except ValueError as error:

@@ -39,6 +39,24 @@ def read_mounts(
     return mounts
 
 
+def client_paths(service: YamlNode, directory: str) -> dict[str, tuple[str, YamlNode]]:
+    """Return the name and definition of each bind mount of a path of the client, by target.
+
+    The name starts with `~`, or is relative to the project's `directory`.
+    """
+    found: dict[str, tuple[str, YamlNode]] = {}
+    for item in service.at("volumes").items():
+        mount = _long(item) if isinstance(item.value, dict) else _short(item)
+        source = str(mount.get("Source", ""))
+        if mount["Type"] == "bind" and not source.startswith("/"):
+            if not source.startswith("~"):
+                source = posixpath.relpath(_path(item, source, ""), directory)
+            name = posixpath.normpath(source)
+            is_plain = name != "." and not name.startswith(("~", ".."))
+            found[str(mount["Target"])] = (f"./{name}" if is_plain else name, item)
+    return found
+
+
 def _mount(node: YamlNode, volumes: Mapping[str, YamlNode], stack: str, home: str) -> Json:
     mount = _long(node) if isinstance(node.value, dict) else _short(node)
     match mount["Type"]:

@@ -39,6 +39,8 @@ class Project:
     """The variables that were used for interpolation, including those from `.env`."""
     ignored_sections: tuple[str, ...] = ()
     """The top-level keys that are set but have no effect, such as `models`."""
+    directory: str = ""
+    """The directory of the first file."""
 
 
 def load(
@@ -77,7 +79,10 @@ def load(
         for key in root.entries()
         if key not in ("name", *SECTIONS) and not key.startswith("x-") and root.has(key)
     )
-    return Project(root.at("name").text(), variables=variables, ignored_sections=ignored, **found)
+    name = root.at("name").text()
+    return Project(
+        name, variables=variables, ignored_sections=ignored, directory=directory, **found
+    )
 
 
 def _is_enabled(service: YamlNode, profiles: Sequence[str]) -> bool:

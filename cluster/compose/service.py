@@ -79,7 +79,7 @@ def read_service(
         (task, lambda: non_empty(Resources=_resources(node, deploy.at("resources")))),
         (task, lambda: non_empty(RestartPolicy=_restart(node, deploy.at("restart_policy")))),
         (task, lambda: non_empty(Placement=_placement(deploy.at("placement")))),
-        (task, lambda: {"Networks": _networks(name, node, project.networks, stack)}),
+        (task, lambda: {"Networks": _networks(name, node, project, stack)}),
         (spec, lambda: {"Mode": _mode(node, deploy)}),
         (spec, lambda: non_empty(UpdateConfig=_update(deploy.at("update_config")))),
         (spec, lambda: non_empty(RollbackConfig=_update(deploy.at("rollback_config")))),
@@ -312,8 +312,16 @@ def _update(node: YamlNode) -> Json:
     }
 
 
-def _networks(name: str, node: YamlNode, known: Mapping[str, YamlNode], stack: str) -> list[Json]:
-    """Return a service's network attachments, with its short name as an alias on each overlay."""
+def _names(name: str, node: YamlNode, project: Project) -> list[str]:
+    """Return a service's key, its `container_name`, and its aliases in the `links` of services."""
+    links = (it.text() for other in project.services.values() for it in other.at("links").items())
+    linked = [link.removeprefix(f"{name}:") for link in links if link.startswith(f"{name}:")]
+    return list(dict.fromkeys([name, node.at("container_name").text() or name, *linked]))
+
+
+def _networks(name: str, node: YamlNode, project: Project, stack: str) -> list[Json]:
+    """Return a service's network attachments, with its names as aliases on each overlay."""
+    known = project.networks
     requested = as_mapping(node.at("networks"), "").entries() or {
         DEFAULT_NETWORK: node.at("networks")
     }
@@ -327,7 +335,7 @@ def _networks(name: str, node: YamlNode, known: Mapping[str, YamlNode], stack: s
         aliases = [item.text() for item in options.at("aliases").items()]
         drivers = {k: v.text() for k, v in options.at("driver_opts").entries().items()}
         if target not in NODE_NETWORKS:
-            aliases.append(name)
+            aliases += _names(name, node, project)
         attachments.append({"Target": target, **non_empty(Aliases=aliases, DriverOpts=drivers)})
     return sorted(attachments, key=lambda a: str(a["Target"]))
 

@@ -185,7 +185,7 @@ def read_network(name: str, node: YamlNode, stack: str) -> Json:
         node: Its definition in the Compose file.
         stack: Name of the stack, for the stack label.
     """
-    ipam = node.at("ipam")
+    ipam, driver = node.at("ipam"), node.at("driver").text("overlay")
     config = [
         non_empty(
             Subnet=item.at("subnet").text(),
@@ -197,7 +197,7 @@ def read_network(name: str, node: YamlNode, stack: str) -> Json:
     ]
     return {
         "Name": name,
-        "Driver": node.at("driver").text("overlay"),
+        "Driver": "overlay" if driver == "bridge" else driver,
         "Labels": {**labels(node.at("labels")), STACK_LABEL: stack},
         **non_empty(
             Internal=node.at("internal").flag(),

@@ -71,10 +71,12 @@ _NOTES: Mapping[str, str] = {
     "services.*.build.platforms": "Must list the manager's, and no other of the cluster.",
     "services.*.build.secrets": "From `file` or `environment`.",
     "services.*.build.tags": "Applied in the builder and in the cluster.",
+    "services.*.container_name": "A DNS alias of the service.",
     "services.*.cpus": "`deploy.resources` takes precedence.",
     "services.*.depends_on": "Sets only the order in which services are created.",
     "services.*.group_add": _IMAGES_ONLY,
     "services.*.image": "Required without `build`. `host` runs a program of the host.",
+    "services.*.links": "The alias in `SERVICE:ALIAS` resolves for all services of the network.",
     "services.*.logging.driver": "`json-file`, `local` or `none`.",
     "services.*.logging.options": "`max-size` and `max-file`. Options such as `tag` only warn.",
     "services.*.mem_limit": "`deploy.resources` takes precedence.",
@@ -93,12 +95,15 @@ _NOTES: Mapping[str, str] = {
         "ignored."
     ),
     "services.*.ulimits": _IMAGES_ONLY,
-    "services.*.volumes": "The SELinux and consistency options, such as `:z`, are ignored.",
+    "services.*.volumes": (
+        "See [relative mounts](../guides/compose.md#relative-mounts). The SELinux and consistency "
+        "options, such as `:z`, are ignored."
+    ),
     "services.*.volumes.bind.propagation": "All modes except `shared` and `rshared`.",
     "services.*.volumes.bind.recursive": "All values except `writable`.",
     "services.*.volumes.type": "`bind`, `volume` or `tmpfs`.",
     "networks": "Only networks that a service uses are created.",
-    "networks.*.driver": "`overlay`.",
+    "networks.*.driver": "`overlay`, or `bridge`, which means the same.",
     "networks.*.driver_opts": "`encrypted` and `com.docker.network.driver.mtu`.",
     "networks.*.ipam.driver": "`default`.",
     "volumes.*.driver": "`local`.",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -16,6 +17,7 @@ from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import client_version, json_response, query_flag, read_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
+from cluster.linux.file_identity import file_identity
 from cluster.model.errors import (
     ClusterError,
     ConflictError,
@@ -57,6 +59,13 @@ async def inspect(backend: LocalNode, request: web.Request) -> web.Response:
     """Respond with the details of a volume, for `docker volume inspect`."""
     volume = await backend.volumes.find(request.match_info["id"])
     return json_response(volume_view(backend.volumes, volume))
+
+
+@routes.get("/hivewire/file-identity")
+async def identify_file(_backend: LocalNode, request: web.Request) -> web.Response:
+    """Identify this node's file at `path`, so that a client can compare it with its own."""
+    identity = await asyncio.to_thread(file_identity, request.query.get("path", ""))
+    return json_response({"ID": identity})
 
 
 @routes.post("/volumes/create")

@@ -134,7 +134,8 @@ ALWAYS = Rule(
     {
         "GET": "/version /info /events /metrics /system/df /containers/* /images/* /volumes* "
         "/networks* /distribution/* /hivewire/doctor /hivewire/gossip/* /hivewire/ui/* "
-        "/hivewire/report* /hivewire/attachments* /hivewire/address-states* /hivewire/stats",
+        "/hivewire/report* /hivewire/attachments* /hivewire/address-states* /hivewire/stats "
+        "/hivewire/file-identity",
         "POST": "/containers/*/wait /containers/*/stop /containers/*/kill /containers/*/attach "
         "/containers/*/resize /containers/*/exec /containers/*/port-forward /containers/*pause "
         "/images/create /images/load /images/*/tag /images/*/push /volumes/create /auth /build* "

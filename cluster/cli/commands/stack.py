@@ -30,6 +30,9 @@ STACK_LABEL = "com.docker.stack.namespace"
 _FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml",
           "docker-stack.yml", "docker-stack.yaml", "stack.yml", "stack.yaml")  # fmt: skip
 """Default Compose file names. The first one that exists in the working directory is used."""
+_OVERRIDES = ("compose.override.yml", "compose.override.yaml", "docker-compose.override.yml",
+              "docker-compose.override.yaml")  # fmt: skip
+"""As in `docker compose`, the first one that exists is merged into a default Compose file."""
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_-]{0,39}")
 _HEADERS = {"Name": "NAME", "Services": "SERVICES"}
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -58,7 +61,7 @@ def _file_options(function: _Function) -> _Function:
             metavar="FILE",
             help="Path to a Compose file, or - for standard input. Later files override "
             "earlier ones. Defaults to compose.yaml or another standard name in the "
-            "working directory.",
+            "working directory, and its compose.override.yaml.",
         ),
     ):
         function = option(function)
@@ -133,11 +136,13 @@ def deploy(
     from cluster.cli.stack.build import StackBuild, images_to_keep, wait_for_copies  # noqa: PLC0415
     from cluster.cli.stack.deploy import Deployment  # noqa: PLC0415
     from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415
+    from cluster.cli.stack.local_sources import with_local_sources  # noqa: PLC0415
     from cluster.cli.stack.progress import past_failures, wait_until_up  # noqa: PLC0415
     from cluster.compose.stack import translate  # noqa: PLC0415
 
     project = _load(files, profiles)
     desired = _checked(translate, project, _stack_name(name, project), _read)
+    desired = _checked(with_local_sources, client(), desired, project)
     for note in desired.notes if not quiet else ():
         echo(f"note: {note}", err=True)
     if not desired.services and not prune:
@@ -197,7 +202,11 @@ def _load(files: tuple[str, ...], profiles: tuple[str, ...]) -> Project:
     paths = files or next(((name,) for name in _FILES if Path(name).is_file()), ())
     if not paths:
         raise CliError(f"no Compose file found: specify one with -c, or create {_FILES[0]}")
-    paths = tuple("/dev/stdin" if path == "-" else str(Path(path).absolute()) for path in paths)
+    override = next((name for name in _OVERRIDES if Path(name).is_file()), "")
+    if override and not files and "compose" in paths[0]:
+        echo(f"note: {override} is merged: to omit it, use -c {paths[0]}", err=True)
+        paths = (*paths, override)
+    paths = tuple(str(Path(path).absolute()) for path in paths)
     chosen = [*profiles, *filter(None, os.environ.get("COMPOSE_PROFILES", "").split(","))]
     return _checked(load, paths, dict(os.environ), _read, chosen)
 
@@ -214,7 +223,7 @@ def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:
 
 
 def _read(path: str) -> bytes:
-    return Path(path).read_bytes()
+    return Path("/dev/stdin" if Path(path).name == "-" else path).read_bytes()
 
 
 def _stack_name(name: str, project: Project) -> str:

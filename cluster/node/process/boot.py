@@ -6,8 +6,8 @@ import secrets
 from pathlib import Path
 
 from cluster.linux.atomic_file import write_private
+from cluster.linux.file_identity import KERNEL_BOOT_ID
 
-_KERNEL_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _MARKER = "boot-id"
 
 
@@ -25,4 +25,4 @@ def boot_id(run_root: Path) -> str:
     marker = run_root / _MARKER
     if not marker.exists():
         write_private(marker, secrets.token_hex(16).encode())
-    return f"{_KERNEL_BOOT_ID.read_text().strip()}/{marker.read_text(errors='replace')}"
+    return f"{KERNEL_BOOT_ID.read_text().strip()}/{marker.read_text(errors='replace')}"

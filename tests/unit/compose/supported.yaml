@@ -44,6 +44,8 @@ services:
     healthcheck:
       {test: "true", interval: 1s, timeout: 2s, retries: 7, start_period: 3s, start_interval: 4s}
     hostname: web
+    container_name: site
+    links: ["db:database"]
     init: true
     labels: {a: b}
     logging: {driver: local, options: {max-size: 1m}}

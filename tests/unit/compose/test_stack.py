@@ -211,3 +211,15 @@ def test_every_ignored_key_produces_a_note() -> None:
     cpu_shares, restart = stack.notes
     assert cpu_shares == "cpu_shares (a) is not supported and is ignored"
     assert restart.startswith('restart: "no" (a) is ignored, as in Docker Swarm')
+
+
+def test_container_name_and_links_are_aliases_on_a_bridge_that_means_overlay() -> None:
+    stack = deploy("""
+services:
+  db: {image: x, container_name: app_postgres}
+  web: {image: x, links: [db, "db:database"]}
+networks: {default: {driver: bridge}}
+""")
+    task: Any = stack.services[0]["TaskTemplate"]
+    assert task["Networks"][0]["Aliases"] == ["db", "app_postgres", "database"]
+    assert [it["Driver"] for it in stack.networks] == ["overlay"]

@@ -1,0 +1,93 @@
+"""Reads the client's files and the cluster state that `relative_mounts` decides on."""
+
+from __future__ import annotations
+
+import secrets
+import stat
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from cluster.cli.stack.relative_mounts import Deployed, resolve_mounts
+from cluster.cli.stack.shipping import LocalFile, LocalSource, Shipper
+from cluster.client.api import Client
+from cluster.compose.fields import STACK_LABEL
+from cluster.compose.mounts import client_paths
+from cluster.compose.project import Project
+from cluster.compose.stack import Stack
+from cluster.linux.file_identity import file_identity
+from cluster.model.secret_config import CONFIG_BYTES_MAX
+
+ENTRIES_MAX = 200
+"""Maximum number of files and subdirectories in a shipped directory. Each file is one mount."""
+DIRECTORY_BYTES_MAX = 4 * 1024 * 1024
+"""Maximum size of a shipped directory. Every manager keeps all configs in memory."""
+_PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".DS_Store")
+"""Files that are not shipped, and that do not make a directory's content worth keeping."""
+
+
+def with_local_sources(daemon: Client, stack: Stack, project: Project) -> Stack:
+    """Return a stack whose relative mounts are replaced. The cluster is not changed.
+
+    Raises:
+        ComposeError: If a mount is rejected.
+    """
+    if not any(client_paths(it, project.directory) for it in stack.definitions.values()):
+        return stack
+    query = {"filters": {"label": [f"{STACK_LABEL}={stack.name}"]}}
+    services = {
+        it.text("Spec.Name"): it.at("Spec") for it in daemon.get("/services", query).items()
+    }
+    deployed = Deployed(services, daemon.get("/hivewire/volume-bindings").items())
+    configs = [it.at("Spec") for it in daemon.get("/configs", query).items()]
+    shipper = Shipper(stack.name, configs, secrets.token_bytes())
+    return resolve_mounts(stack, project, deployed, shipper, partial(_inspect, daemon))
+
+
+def _inspect(daemon: Client, path: str) -> LocalSource:
+    source = read_source(Path(path))
+    # A Unix socket alone proves nothing: it may be forwarded, or mounted into a container.
+    identity = file_identity(path) if daemon.host.startswith("unix://") else ""
+    if identity and identity == daemon.get("/hivewire/file-identity", {"path": path}).text("ID"):
+        return replace(source, node=daemon.get("/info").text("Swarm.NodeID"))
+    return source
+
+
+def read_source(root: Path) -> LocalSource:
+    """Read a file or directory, up to the limits. An unreadable one does not count as missing."""
+    try:
+        if not (root.exists() or root.is_symlink()):
+            return LocalSource(exists=False)
+        return _read_tree(root.resolve(strict=True))
+    except OSError as error:
+        return LocalSource(obstacle=f"{error.filename}: {error.strerror}")
+    except (ValueError, RuntimeError) as error:  # the latter is a loop of symbolic links
+        return LocalSource(obstacle=str(error))
+
+
+def _read_tree(root: Path) -> LocalSource:
+    """Read the files at or below a resolved path. Raise `ValueError` if they cannot be shipped."""
+    files: dict[str, LocalFile] = {}
+    empty: list[str] = []
+    paths = [root]
+    for path in paths:
+        name = "/".join(path.relative_to(root).parts)
+        mode = path.stat().st_mode
+        if not path.resolve().is_relative_to(root):
+            raise ValueError(f"{path} is a symbolic link that leaves the directory")
+        if not name.isprintable() or not (stat.S_ISDIR(mode) or stat.S_ISREG(mode)):
+            raise ValueError(f"{str(path)!r} is not a regular file or directory with a plain name")
+        if stat.S_ISDIR(mode):
+            entries = sorted(it for it in path.iterdir() if it.name not in _PLACEHOLDERS)
+            paths += entries
+            if name and not entries:
+                empty.append(name)
+        elif path.stat().st_size >= CONFIG_BYTES_MAX:
+            raise ValueError(f"{path} has {CONFIG_BYTES_MAX >> 10} KiB or more")
+        else:
+            files[name] = LocalFile(path.read_bytes(), bool(mode & stat.S_IXUSR))
+        size_bytes = sum(len(it.data) for it in files.values())
+        if len(paths) - 1 > ENTRIES_MAX or size_bytes > DIRECTORY_BYTES_MAX:
+            raise ValueError(f"it exceeds {ENTRIES_MAX} entries or {DIRECTORY_BYTES_MAX >> 20} MiB")
+    is_empty = root.is_dir() and not any(root.iterdir())
+    return LocalSource(is_empty_directory=is_empty, files=files, empty_directories=empty)
