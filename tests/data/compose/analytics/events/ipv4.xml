@@ -1,0 +1,1 @@
+<listen>0.0.0.0</listen>

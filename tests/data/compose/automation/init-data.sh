@@ -1,0 +1,2 @@
+#!/bin/sh
+echo created > /var/lib/postgresql/data/role

@@ -1,0 +1,2 @@
+#!/bin/sh
+wget -q -O /files/migrated http://postgres:5432

@@ -1,0 +1,1 @@
+url: http://prometheus:9090
