@@ -9,6 +9,7 @@ from enum import StrEnum
 from typing import cast
 
 from cluster.compose.fields import IMAGE_LABEL, Json
+from cluster.model.text import short_image
 
 _USER_KEYS = frozenset({"Labels", "Options", "DriverOpts", "Sysctls"})
 """Objects with user-defined keys, in which empty values are significant."""
@@ -81,7 +82,9 @@ def _differences(old: object, new: object, path: str) -> Iterator[str]:
             yield from _differences(before.get(key), after.get(key), inner)
         return
     name = path.removeprefix("TaskTemplate.").removeprefix("ContainerSpec.")
-    if isinstance(old, list | None) and isinstance(new, list | None):
+    if name == "Image":  # truncation would hide the digests, which may be the only difference
+        yield f"{name}: {short_image(str(old))} -> {short_image(str(new))}"
+    elif isinstance(old, list | None) and isinstance(new, list | None):
         gone = [item for item in cast("list[object]", old or []) if item not in (new or [])]
         added = [item for item in cast("list[object]", new or []) if item not in (old or [])]
         yield from (f"{name}: - {_text(item)}" for item in gone)

@@ -56,7 +56,9 @@ def follow_readme(registry: Registry, directory: Path) -> None:
         reader.run("local up")
         reader.use_addresses_of(load(CLUSTER))
         output = reader.run("stack deploy")
-        assert len(re.findall(r"shop_web\.\d +nginx:latest +\w+ +Running +Running", output)) == 3
+        assert (
+            len(re.findall(r"shop_web\.\d +nginx:latest@\w+ +\w+ +Running +Running", output)) == 3
+        )
         # The test images respond with their hostname, which is the beginning of the task ID.
         assert re.search(r"^[a-z0-9]{12}\s*Removed the local cluster", output, re.MULTILINE)
 

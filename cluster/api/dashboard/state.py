@@ -50,6 +50,7 @@ from cluster.model.task import (
     replica_name,
     restart_count,
 )
+from cluster.model.text import short_image
 from cluster.state.https import acme_certificates
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
@@ -302,7 +303,7 @@ def _service_row(
     update = Update(status.state.value, status.message, status.started_at, done) if status else None
     return ServiceRow(
         name=spec.name,
-        image=spec.task.image.partition("@")[0],
+        image=short_image(spec.task.image),
         mode=spec.mode.value,
         version=service.meta.version,
         ready=ready,

@@ -18,7 +18,7 @@ import click
 
 from cluster.cli.terminal import template
 from cluster.client.json_object import JsonObject
-from cluster.model.text import printable
+from cluster.model.text import printable, short_image
 from cluster.model.units import human_duration
 
 ID_LENGTH_SHORT = 12
@@ -152,13 +152,8 @@ def short(identifier: str, *, full: bool = False) -> str:
 
 
 def image_name(image: str, *, full: bool = False) -> str:
-    """Shorten an image reference for display: `nginx:1@sha256:...` becomes `nginx:1`.
-
-    The reference is returned unchanged if it has no tag, or if `full` is true.
-    """
-    name = image.partition("@")[0]
-    has_tag = ":" in name.rpartition("/")[2]
-    return name if has_tag and not full else image
+    """Return an image reference with a short digest, or unchanged if `full` is true."""
+    return image if full else short_image(image)
 
 
 def ago(timestamp: str, now: datetime | None = None) -> str:

@@ -116,12 +116,12 @@ def test_json_object_returns_empty_values_for_missing_paths() -> None:
 @pytest.mark.parametrize(
     ("image", "shown"),
     [
-        ("redis:7@sha256:ab", "redis:7"),
-        ("registry:5000/shop@sha256:ab", "registry:5000/shop@sha256:ab"),
+        (f"redis:7@sha256:{'ab' * 32}", "redis:7@abababababab"),
+        (f"registry:5000/shop@sha256:{'ab' * 32}", "registry:5000/shop@abababababab"),
         ("host", "host"),
     ],
 )
-def test_image_name_omits_digest_when_tagged(image: str, shown: str) -> None:
+def test_image_name_shows_the_beginning_of_the_digest(image: str, shown: str) -> None:
     assert image_name(image) == shown
     assert image_name(image, full=True) == image
 
