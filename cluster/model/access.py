@@ -34,6 +34,9 @@ from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec
 from cluster.model.task import Task, is_standalone
 from dataplane.access import Access, shortened
 
+LOOSENED_WARNING = "now admits clients that the previous spec denied"
+"""The end of the warning for each result of `loosened`, by which clients recognize it."""
+
 
 @dataclass(frozen=True, slots=True)
 class AccessPolicy:
@@ -189,7 +192,7 @@ def with_access_of(ports: Iterable[PortSpec], spec: ServiceSpec) -> tuple[PortSp
 
 
 def loosened(old: ServiceSpec, new: ServiceSpec) -> list[str]:
-    """Name the ports and hostnames that admit more clients if `new` replaces `old`.
+    """Name the ports, hostnames and access policy that admit more clients if `new` replaces `old`.
 
     A port is compared with the old one that has its number. If there is none, it is compared with
     the restricted ports that led to the same target port.
@@ -206,6 +209,11 @@ def loosened(old: ServiceSpec, new: ServiceSpec) -> list[str]:
         was, will_be = Access(sources=old.https.sources), Access(sources=new.https.sources)
         if not was.covers(will_be):
             found.append(f"{new.https.names[0]} ({HTTPS_LABEL}.{FROM})")
+        if old.https.client_ca and not new.https.client_ca:
+            found.append(f"{new.https.names[0]} ({HTTPS_LABEL}.client-ca)")
+    allowed, will_allow = old.settings.allowed_names, new.settings.allowed_names
+    if allowed is not None and (will_allow is None or not set(will_allow) <= set(allowed)):
+        found.append(f"the access policy ({ALLOW_LABEL})")
     return found
 
 

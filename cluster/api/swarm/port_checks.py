@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cluster.control.constraints import meets
 from cluster.model import https
-from cluster.model.access import loosened
+from cluster.model.access import LOOSENED_WARNING, loosened
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.labels import HTTPS_LABEL
 from cluster.model.node import SCTP_NEEDS, Node, node_name
@@ -49,8 +49,7 @@ def check_reachable(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapsh
 def port_warnings(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapshot) -> list[str]:
     """Warn about restrictions that replacing `old` loosens, and about ports served only in part."""
     warnings = [
-        f"{subject} now admits clients that the previous spec denied"
-        for subject in (() if old is None else loosened(old, spec))
+        f"{subject} {LOOSENED_WARNING}" for subject in (() if old is None else loosened(old, spec))
     ]
     warnings += displaced_ports(snapshot, spec.ports)
     if spec.https is not None:

@@ -53,6 +53,16 @@ _VIP_LABELS = ("traefik.swarm.lbswarm", "traefik.docker.lbswarm")
 _PARENTS = frozenset(map(dirname, ENGINE_SOCKETS))
 
 
+def rollback_warnings(current: ServiceSpec, previous: ServiceSpec) -> list[str]:
+    """Warn about the effects of `service rollback` that `stack rollback` never has."""
+    effects = {
+        "changes the service's mounts": set(current.task.mounts) != set(previous.task.mounts),
+        "changes the service's secrets": set(current.task.secrets) != set(previous.task.secrets),
+        "runs the job again": current.mode.is_job and current.task != previous.task,
+    }
+    return [f"the rollback {effect}" for effect, applies in effects.items() if applies]
+
+
 def capability_warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[str]:
     """Return a warning for each setting of a service that eligible nodes cannot apply.
 

@@ -44,6 +44,7 @@ from cluster.api.swarm.registries import registry_auth
 from cluster.api.swarm.service_warnings import (
     access_warnings,
     capability_warnings,
+    rollback_warnings,
     socket_warnings,
     socketcall_warnings,
     traefik_warnings,
@@ -74,6 +75,7 @@ from cluster.model.service import (
     UpdateState,
     UpdateStatus,
     check_label_requirements,
+    differs_only_in_update_settings,
     with_order_of,
 )
 from cluster.state.changes import ABSENT, DeleteService, PutService
@@ -171,6 +173,8 @@ async def update(backend: StoreAndLocal, request: web.Request) -> web.Response:
     )
     spec = change.service.spec
     warnings = _warnings(spec, snapshot, backend.engine_info())
+    if rollback == "previous":
+        warnings += rollback_warnings(service.spec, spec)
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if is_dry_run:
         return _dry_run_response(spec, warnings)
@@ -221,10 +225,12 @@ def update_change(
         spec = _with_auth(spec, auth or _kept_auth(service, auth_from, spec.task.image))
     _check_unchangeable(service.spec, spec)
     _check(spec, service.id, snapshot, now, is_dry_run=is_dry_run)
+    # Promoting a canary changes only the update settings, and must not lose the rollback target.
+    keeps_target = body is not None and differs_only_in_update_settings(service.spec, spec)
     changed = replace(
         service,
         spec=spec,
-        previous_spec=service.spec,
+        previous_spec=(keeps_target and service.previous_spec) or service.spec,
         rebalance=None,
         update_status=_requested_rollback(now) if body is None else None,
         meta=replace(service.meta, updated_at=now),
