@@ -11,6 +11,7 @@ from cluster.model.node import Node, NodeState
 from cluster.model.service import Service, TaskSpec
 from cluster.model.task import Task, TaskState, is_ended, is_standalone
 from cluster.state.changes import GrantImage, SetImageCopies
+from cluster.state.secrets_configs import kept_by_releases
 from cluster.state.snapshot import Snapshot
 
 
@@ -43,9 +44,15 @@ def needs_image(task: Task) -> bool:
 
 
 def images_in_use(snapshot: Snapshot) -> dict[str, str]:
-    """Return the local images of services and their rollback versions, as {digest: reference}."""
+    """Return the local images of services, rollback versions and releases: {digest: reference}.
+
+    A release only prolongs the record of an image that a service has used, so its label never
+    makes a node fetch another image.
+    """
+    digests = kept_by_releases(snapshot.files)
+    kept = {digest: it.image for digest, it in snapshot.image_copies.items() if digest in digests}
     specs = (spec for _, it in sorted(snapshot.services.items()) for spec in local_specs(it))
-    return {digest_of(spec.image): spec.image for spec in specs}
+    return kept | {digest_of(spec.image): spec.image for spec in specs}
 
 
 def is_up(node: Node | None) -> bool:

@@ -14,6 +14,7 @@ from cluster.model.errors import (
     OutOfSequenceError,
 )
 from cluster.model.ids import FileId, Meta, ServiceId
+from cluster.model.release import RELEASE_KEEPS_LABEL
 from cluster.model.secret_config import FILES_BYTES_MAX, FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.state.changes import DeleteFile, PutFile, RelabelFile
@@ -90,6 +91,13 @@ def check_references(spec: TaskSpec, files: Files) -> None:
 def references(spec: TaskSpec) -> set[FileId]:
     """Return the IDs of the secrets and configs that a task spec refers to."""
     return {reference.id for reference in (*spec.secrets, *spec.configs)}
+
+
+def kept_by_releases(files: Files) -> set[str]:
+    """Return the image digests and config IDs that the releases of all stacks need."""
+    return {
+        it for file in files.values() for it in file.labels.get(RELEASE_KEEPS_LABEL, "").split()
+    }
 
 
 def _uses(spec: ServiceSpec, file: SecretOrConfig) -> bool:

@@ -137,6 +137,8 @@ def _resolve_digest(
     for used, spec in _pinned_specs(snapshot):
         if used.pinned == name.pinned:
             return LocalImage(name, spec.placement.platforms) if spec.is_image_local else None
+    if name.digest in snapshot.image_copies:  # a release keeps it
+        return LocalImage(name, ())
     # An earlier version of a local tag, which some manager may still have.
     with suppress(ConflictError):  # an archive's tag says nothing about another digest
         if name.tag and resolve_local(name.tagged, snapshot, store):

@@ -18,7 +18,7 @@ from cluster.model.errors import FailedPreconditionError
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service
 from cluster.state.changes import Change, DeleteFile, PutFile, PutService, RelabelFile
-from cluster.state.secrets_configs import references
+from cluster.state.secrets_configs import kept_by_releases, references
 from cluster.state.snapshot import Snapshot
 
 
@@ -45,14 +45,16 @@ def update(
 
     Args:
         snapshot: The cluster state.
-        old: The current version, which is kept for rollback. Unused earlier versions are deleted.
+        old: The current version, which is kept for rollback. Earlier versions are deleted unless
+            a service or a release uses them.
         new: The replacement.
         now: Current Unix time in seconds.
     """
+    kept = kept_by_releases(snapshot.files)
     unused = [
         DeleteFile(file.id)
         for file in _versions(snapshot, old.kind, old.name)
-        if file.replaced and not users(snapshot, file)
+        if file.replaced and file.id not in kept and not users(snapshot, file)
     ]
     return [*unused, _retire(old, now), PutFile(new), *_switch(snapshot, old, new, now)]
 

@@ -10,9 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.control.image_copies import decide, is_assigned, sources
-from cluster.model.ids import NodeId
+from cluster.model.ids import FileId, NodeId
 from cluster.model.local_image import ImageTag
-from cluster.state.changes import PutService, SetImageTag
+from cluster.model.release import RELEASE_KEEPS_LABEL
+from cluster.model.secret_config import FileKind, SecretOrConfig
+from cluster.state.changes import DeleteFile, PutFile, PutService, SetImageTag
 from cluster.state.local_images import live_copies
 from tests.unit.control.world import World
 
@@ -103,3 +105,17 @@ def test_no_node_is_released_without_two_live_copies(
         cluster.handle(f"node {node} role={'manager' if node[0] == 'm' else 'worker'} {state}")
         before, assigned = assigned, set(cluster.place(stored, avoided).split())
         assert before <= assigned or len(live_copies(cluster.snapshot, OLD)) == 2
+
+
+def test_release_keeps_only_images_that_a_service_has_used() -> None:
+    cluster = Cluster()
+    cluster.place({"m1", "m2"})
+    labels = {RELEASE_KEEPS_LABEL: f"{OLD} sha256:unknown"}
+    release = SecretOrConfig(FileId("release"), FileKind.CONFIG, "shop.release.1", b"x", labels)
+    cluster.apply([PutFile(release)])
+    cluster.deploy(NEW)
+    cluster.deploy(NEW)
+    assert cluster.place({"m1", "m2"}) == "m1 m2"
+    assert cluster.snapshot.image_copies.keys() == {OLD, NEW}
+    cluster.apply([DeleteFile(release.id)])
+    assert cluster.place({"m1", "m2"}) == ""
