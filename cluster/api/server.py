@@ -83,6 +83,7 @@ from cluster.api.local_images import blobs
 from cluster.api.node_proxy import NodeProxy
 from cluster.api.swarm import (
     access_logs,
+    jobs,
     logs,
     networks,
     node_logs,
@@ -124,7 +125,7 @@ ROUTE_MODULES = (
     volume_bindings, volume_moves, volume_transfers, image_transfers, blobs, secrets_configs,
     containers, stats, execs, attach, container_create, container_changes, guests,
     container_networks, backups, users, addresses, archives, port_forward, challenges, tls_keys,
-    shutdown, unsupported, node_proxy,
+    shutdown, jobs, unsupported, node_proxy,
 )  # fmt: skip
 """The modules that declare the routes of the complete API, in the order of matching."""
 _WORKER_MODULES = (nodes, services, tasks, networks, secrets_configs)

@@ -79,7 +79,6 @@ Any other key in such a section is reported to the user as ignored, except for `
 Sections that are not listed, such as `labels`, may contain any key.
 """
 ADVICE: Mapping[str, str] = {
-    "jobs": "use a service with `deploy.mode: replicated-job`",
     "services.*.external_links": "attach both services to the same network instead",
     "services.*.expose": "services on the same network can reach all of each other's ports",
     "services.*.network_mode": "use `networks`; for host networking, declare `host` as external",

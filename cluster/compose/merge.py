@@ -2,7 +2,8 @@
 
 Mappings are merged key by key, and lists are concatenated, with two exceptions. In lists such as
 `volumes`, a later item replaces an earlier one that has the same identity, such as the mount
-target. A later command, such as `command` or `entrypoint`, replaces the earlier one entirely.
+target. A later command, such as `command` or `entrypoint`, replaces the earlier one entirely, and
+so does a job's schedule.
 
 Source: the Compose specification, "Merge".
 """
@@ -14,13 +15,15 @@ from collections.abc import Callable, Mapping
 
 from cluster.compose.tree import YamlNode
 
-_REPLACED = re.compile(r"services\.[^.]+\.(command|entrypoint|healthcheck\.test)")
+_REPLACED = re.compile(
+    r"(services|jobs)\.[^.]+\.(command|entrypoint|healthcheck\.test|triggers\.schedule)"
+)
 _MAPPINGS: Mapping[str, str] = {
     "environment": "=", "labels": "=", "sysctls": "=", "annotations": "=",
     "depends_on": "", "networks": "", "args": "=", "additional_contexts": "=", "ssh": "=",
 }  # fmt: skip
 """Keys whose list form is shorthand for a mapping, with the separator between key and value."""
-_SERVICE_KEY = re.compile(r"services\.[^.]+\.(?:deploy\.|build\.)?([a-z_]+)")
+_SERVICE_KEY = re.compile(r"(?:services|jobs)\.[^.]+\.(?:deploy\.|build\.)?([a-z_]+)")
 
 
 def merge(earlier: YamlNode, later: YamlNode, path: str = "") -> YamlNode:

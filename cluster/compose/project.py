@@ -19,7 +19,9 @@ from cluster.compose.tree import ComposeError, Location, Problem, Problems, Yaml
 ReadFile = Callable[[str], bytes]
 """A function that returns the content of the file at a path, or raises `OSError`."""
 
-SECTIONS = ("services", "networks", "volumes", "secrets", "configs")
+SECTIONS = ("services", "networks", "volumes", "secrets", "configs", "jobs")
+_WORKLOADS = ("services", "jobs")
+"""The sections that have `profiles` and `extends`."""
 INCLUDE_DEPTH_MAX = 16
 """Maximum depth of `include` and `extends`. The limit also stops circular references."""
 
@@ -35,6 +37,7 @@ class Project:
     volumes: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     secrets: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     configs: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
+    jobs: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     variables: Mapping[str, str] = field(default_factory=dict[str, str])
     """The variables that were used for interpolation, including those from `.env`."""
     ignored_sections: tuple[str, ...] = ()
@@ -69,11 +72,8 @@ def load(
     root = loader.project(paths, directory, variables)
     problems.check()
     found = {section: root.at(section).entries() for section in SECTIONS}
-    found["services"] = {
-        name: service
-        for name, service in found["services"].items()
-        if _is_enabled(service, profiles)
-    }
+    for section in _WORKLOADS:
+        found[section] = {k: it for k, it in found[section].items() if _is_enabled(it, profiles)}
     ignored = tuple(
         key
         for key in root.entries()
@@ -189,20 +189,20 @@ class _Loader:
             raise reference.error(f"failed to read {path}: {error.strerror}") from None
 
     def _extended(self, tree: YamlNode, variables: Mapping[str, str], depth: int) -> YamlNode:
-        """Return a file's tree with the `extends` key of every service resolved."""
-        services = tree.at("services")
-        if services.is_null:
-            return tree
-        extended: dict[str, YamlNode] = {}
-        for name in services.entries():
-            with self._problems.collect():
-                extended[name] = self._service(tree, name, variables, depth)
-        return tree.with_value({**tree.entries(), "services": services.with_value(extended)})
+        """Return a file's tree with the `extends` key of every service and job resolved."""
+        sections = dict(tree.entries())
+        for section in filter(tree.has, _WORKLOADS):
+            extended: dict[str, YamlNode] = {}
+            for name, node in tree.at(section).entries().items():
+                with self._problems.collect():
+                    extended[name] = self._service(tree, node, variables, depth)
+            sections[section] = tree.at(section).with_value(extended)
+        return tree.with_value(sections)
 
     def _service(
-        self, tree: YamlNode, name: str, variables: Mapping[str, str], depth: int
+        self, tree: YamlNode, service: YamlNode, variables: Mapping[str, str], depth: int
     ) -> YamlNode:
-        service = tree.at("services").at(name)
+        """Return a service or job merged with its base. A job may extend either kind."""
         extends = service.at("extends")
         if extends.is_null:
             return service
@@ -211,11 +211,16 @@ class _Loader:
         if extends.has("file"):
             path = _joined(service.location.directory, extends.at("file"))
             tree = self._file(path, posixpath.dirname(path), variables, extends.location)
-        if requested.text() not in tree.at("services").entries():
+        bases = tree.at("services").entries()
+        if service.path.startswith("jobs."):
+            bases = {**tree.at("jobs").entries(), **bases}
+        if requested.text() not in bases:
             raise requested.error(f"{tree.location.file} has no service {requested.text()!r}")
-        base = self._service(tree, requested.text(), variables, depth + 1)
+        base = self._service(tree, bases[requested.text()], variables, depth + 1)
+        # A manual `restore` that extends `backup` must not inherit its schedule.
+        base = base.with_value({key: it for key, it in base.entries().items() if key != "triggers"})
         own = {key: node for key, node in service.entries().items() if key != "extends"}
-        return replace(merge(base, service.with_value(own), f"services.{name}"), path=service.path)
+        return replace(merge(base, service.with_value(own), "services.*"), path=service.path)
 
 
 def _check_depth(node: YamlNode, depth: int) -> None:

@@ -80,7 +80,8 @@ def _explain(tree: YamlNode, error: ValidationError) -> Iterator[Problem]:
         yield from _unknown_keys(node, cast("Schema", error.schema))
     elif error.validator == "required":
         missing = (key for key in cast("Any", error.validator_value) if key not in node.entries())
-        yield from (node.problem(f"missing required key {key}") for key in missing)
+        # An override file need not repeat a job's triggers, so `jobs` checks them after the merge.
+        yield from (node.problem(f"missing required key {k}") for k in missing if k != "triggers")
     else:
         yield node.problem(_wrong_value(node, error))
 

@@ -12,6 +12,7 @@ from cluster.compose.build import Build, build_only_secrets, read_build
 from cluster.compose.environment import read_env, read_raw_env, service_environment
 from cluster.compose.fields import STACK_LABEL, Json, labels, non_empty, scoped, texts
 from cluster.compose.ignored import ignored_key_notes
+from cluster.compose.jobs import with_jobs_as_services
 from cluster.compose.merge import as_mapping
 from cluster.compose.mounts import external_name, is_external
 from cluster.compose.project import Project, ReadFile
@@ -63,6 +64,7 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
         ComposeError: With all problems that were found.
     """
     problems = Problems()
+    project = with_jobs_as_services(project, problems)
     stack = Stack(name, definitions={})
     definitions: dict[str, YamlNode] = {}
     for key, node in _in_order(project.services, problems).items():

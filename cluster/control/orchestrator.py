@@ -3,7 +3,7 @@
 A replicated service has one slot per replica, and a global service has one per eligible node. A
 job's slot is finished once its task has completed. This module decides which slots exist.
 `slot_updates` maintains each slot, and `rollout` drives rolling updates. The orchestrator never
-restarts a task; it creates a new one in the same slot.
+restarts a task; it creates a new one in the same slot. Scheduled jobs are left to `jobs`.
 
 Invariants:
 - A slot has at most one task that should run, or two during a replacement (see `slot_updates`).
@@ -21,6 +21,7 @@ from dataclasses import dataclass, replace
 from itertools import count, islice
 from random import Random
 
+from cluster.control import jobs
 from cluster.control.clock import DeadlineClock
 from cluster.control.moves import must_leave
 from cluster.control.replacement import Replacements
@@ -39,7 +40,7 @@ from cluster.control.slots import (
 )
 from cluster.control.stateful import takes_bound_tasks
 from cluster.model.access import loosened
-from cluster.model.ids import NodeId, ServiceId
+from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks
 from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, is_standalone
@@ -93,12 +94,29 @@ def due_at(snapshot: Snapshot, now: float, service_id: ServiceId) -> float | Non
     if service is None:
         return None
     is_moving = service.rebalance or any(must_leave(snapshot, task) for task in tasks)
-    if not (is_moving or is_updating(service) or any(map(_has_self_terminated, tasks))):
+    has_timer = is_moving or is_updating(service) or service.spec.is_scheduled
+    if not (has_timer or any(map(_has_self_terminated, tasks))):
         return None
     rng = Random(0)  # noqa: S311 - the generated task IDs are discarded
     context = _Context(snapshot, EligibleNodes(snapshot), DeadlineClock(now), rng)
     _decide_service(context, service, tasks)  # run only to record its deadlines
     return context.clock.next_at
+
+
+def failed_job_task(snapshot: Snapshot, job: Service, now: float) -> TaskId | None:
+    """Return a task that keeps a job from ever completing, at Unix time `now`, or None.
+
+    Such a task has failed, was stopped or is lost, and the restart policy does not replace it.
+    """
+    rng = Random(0)  # noqa: S311 - no task is created
+    updates = SlotUpdates(job, EligibleNodes(snapshot), DeadlineClock(now), rng)
+    tasks = Replacements(snapshot, job, _replicas(snapshot, job.id), now).tasks
+    current = (it for it in tasks if it.spec_version >= job.spec_version)
+    for slot in slots_of(it for it in current if it.desired_state < TaskState.REMOVE).values():
+        is_complete = slot.newest.status.state is TaskState.COMPLETE
+        if not is_complete and updates.action(slot) is SlotAction.FINISHED:
+            return slot.newest.id
+    return None
 
 
 def _replicas(snapshot: Snapshot, service_id: ServiceId) -> list[Task]:
@@ -135,6 +153,8 @@ class _Layout:
 
 
 def _decide_service(context: _Context, service: Service, stored: Sequence[Task]) -> list[Change]:
+    if service.spec.is_scheduled:
+        return jobs.decide(context.snapshot, service, context.clock, context.rng)
     changes = _decide_tasks(context, service, stored)
     if changes and (is_updating(service) or isinstance(changes[0], SetUpdateStatus)):
         # Canceling or replacing a task can leave the update with nothing to wait for.

@@ -267,6 +267,9 @@ def _service_problems(
     service: Service, snapshot: Snapshot, seen: Observations, lost: frozenset[str]
 ) -> Iterator[Problem]:
     spec = service.spec
+    if spec.is_scheduled:
+        yield from _run_problems(service, snapshot, seen.now, lost)
+        return
     slots = snapshot.tasks.by_service.get(service.id, NO_TASKS).derive(_slots)
     by_kind: dict[str, list[_Diagnosis]] = {}
     for found in _replica_problems(service, slots, snapshot, seen, lost):
@@ -285,10 +288,29 @@ def _service_problems(
         yield _of_service("replicas-missing", service, count=missing)
 
 
+def _run_problems(
+    job: Service, snapshot: Snapshot, now: float, lost: frozenset[str]
+) -> Iterator[Problem]:
+    """Yield the problems of a scheduled job's last run and of its current one."""
+    runs = job.runs
+    if runs.result is not None and runs.result.error:
+        yield _of_service("job-failed", job, error=runs.result.error)
+    if runs.task is None or (task := snapshot.tasks.get(runs.task)) is None:
+        return
+    is_waiting = task.status.state < TaskState.RUNNING
+    timeout_s = CHANGE_TIMEOUT_S if task.status.error else SLOW_START_S
+    if task.node in lost:
+        yield _of_service("job-stuck", job, error="its node is not responding")
+    elif is_waiting and now > creation_time(task) + timeout_s:
+        yield _of_service("job-stuck", job, error=task.status.error)
+    elif runs.has_overrun:
+        yield _of_service("job-overdue", job)
+
+
 def _setting_problems(service: Service, snapshot: Snapshot, now: float) -> Iterator[Problem]:
     """Yield the problems of a service's update and certificates."""
     status = service.update_status
-    if status is not None and status.state in _UPDATES and not service.spec.mode.is_job:
+    if status is not None and status.state in _UPDATES:
         is_over = status.state is UpdateState.ROLLBACK_COMPLETED
         if not is_over or now < status.completed_at + RECENT_S:
             yield _of_service(_UPDATES[status.state], service)
@@ -334,9 +356,12 @@ def _replica_problems(
 def _has_crashed(spec: ServiceSpec, task: Task) -> bool:
     """Return whether a task has failed, or has exited although it should keep running."""
     policy = spec.task.restart
+    state = task.status.state
+    if spec.mode.is_job and policy.condition is RestartCondition.NONE and is_ended(state):
+        return state is not TaskState.COMPLETE  # a stopped or lost task is not replaced either
     is_periodic = policy.delay_s >= RECENT_S
     may_exit = spec.mode.is_job or is_periodic or policy.condition is not RestartCondition.ANY
-    return has_failed(task) or (task.status.state is TaskState.COMPLETE and not may_exit)
+    return has_failed(task) or (state is TaskState.COMPLETE and not may_exit)
 
 
 def _filled(spec: ServiceSpec, slots: _Slots) -> int:

@@ -37,7 +37,7 @@ def stop_users(snapshot: Snapshot, now: float, rng: Random) -> list[Change]:
     """Return the changes that stop and replace the tasks which use a volume that is being moved.
 
     Each task gets a replacement regardless of its restart policy. The replacement stays pending
-    until the move ends.
+    until the move ends. The run of a scheduled job fails instead, because it has only one task.
 
     Once no task uses the volumes, this function marks the move as ready for copying. It must run in
     the same loop as the scheduler. Otherwise, the scheduler could choose a node before the move
@@ -58,7 +58,7 @@ def stop_users(snapshot: Snapshot, now: float, rng: Random) -> list[Change]:
     for task in stopping.values():
         service = snapshot.services.get(task.service)
         slot = slots_of(snapshot.tasks.by_service[task.service].values())[slot_key(task)]
-        if service is not None and slot.newest is task:
+        if service is not None and slot.newest is task and not service.spec.is_scheduled:
             updates = SlotUpdates(service, EligibleNodes(snapshot), DeadlineClock(now), rng)
             changes.append(updates.new_task(slot.key, before=task))
         changes += stop(task, TaskState.SHUTDOWN, now)

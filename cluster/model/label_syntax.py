@@ -46,6 +46,7 @@ class Requirement(Enum):
         "needs a load balancer: give the service a VIP, a port in ingress mode or an HTTPS "
         "hostname, or remove the label"
     )
+    SCHEDULE = "needs a cron expression in the label hivewire.schedule"
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,10 +33,14 @@ from cluster.model.label_syntax import (
     read_labels,
 )
 from cluster.model.port_labels import ADDRESS, FROM, PORT_LABEL, port_label, split_port_label
+from cluster.model.schedule import SCHEDULE, TIMEZONE
 
 NODE_BOUND_LABEL = "hivewire.node-bound"
 AT_MOST_ONE_LABEL = "hivewire.at-most-one"
 STOP_DELAY_LABEL = "hivewire.stop-delay"
+SCHEDULE_LABEL = "hivewire.schedule"
+TIMEZONE_LABEL = f"{SCHEDULE_LABEL}.timezone"
+MISSED_RUNS_LABEL = f"{SCHEDULE_LABEL}.missed"
 REPLACEMENT_DELAY_S_MAX = DURATION_S_MAX
 """Longest configurable delay before the tasks of a DOWN node are replaced.
 
@@ -233,6 +237,37 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             "it with proxies that connect to task addresses directly.",
         ),
     ] = 0.0
+    schedule: Annotated[
+        str,
+        Label(
+            SCHEDULE_LABEL,
+            SCHEDULE,
+            "Runs a replicated job at these times and with `hivewire job run`, instead of when it "
+            "is created or updated. Set it when you create the job.",
+            default="No schedule",
+        ),
+    ] = ""
+    schedule_timezone: Annotated[
+        str,
+        Label(
+            TIMEZONE_LABEL,
+            TIMEZONE,
+            "Sets the time zone of the schedule.",
+            default="`UTC`",
+            requires=Requirement.SCHEDULE,
+        ),
+    ] = "UTC"
+    skips_missed_runs: Annotated[
+        bool,
+        Label(
+            MISSED_RUNS_LABEL,
+            one_of({"one": False, "skip": True}),
+            "Selects whether one run makes up for the due times at which the cluster had no "
+            "leader.",
+            default="`one`",
+            requires=Requirement.SCHEDULE,
+        ),
+    ] = False
 
 
 @dataclass(frozen=True, slots=True)

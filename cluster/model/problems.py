@@ -311,6 +311,24 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
             "{service}`"
         ),
     ),
+    "job-failed": (
+        ERROR,
+        "has failed in its last run: {error}",
+        "Read `hivewire job logs {service}`, fix the cause, and run `hivewire job run {service}`",
+    ),
+    "job-stuck": (
+        ERROR,
+        "has a run that makes no progress and blocks later runs: {error}",
+        (
+            "Check `hivewire service ps --no-trunc {service}`. Activate or restore the node that "
+            "the run needs, or remove that node if it is gone for good"
+        ),
+    ),
+    "job-overdue": (
+        WARNING,
+        "has skipped a run, because the previous one has not ended",
+        "Read `hivewire job logs {service}`. If the run hangs, use `hivewire job stop {service}`",
+    ),
     "update-paused": (
         ERROR,
         "has an update or rollback that failed and is paused",

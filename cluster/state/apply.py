@@ -170,6 +170,8 @@ class SnapshotDraft:
                 self._services = _without(self._services, change.id)
             case c.SetUpdateStatus() | c.RollBackService():
                 self._merge_service(change)
+            case c.SetJobRuns():
+                self._set_job_runs(change)
             case c.PutTask():
                 if self._tasks.get(change.task.id) is None:
                     task = replace(change.task, meta=self._stamp(change.task.meta))
@@ -366,6 +368,7 @@ class SnapshotDraft:
                     else self._index
                 ),
                 endpoint=old.endpoint if old is not None else None,
+                runs=old.runs if old is not None else service.runs,
                 # The status of the previous update does not apply to the next one.
                 update_status=service.update_status if has_changed else None,
             ),
@@ -406,6 +409,13 @@ class SnapshotDraft:
         self._services = {**self._services, change.id: merged}
         if isinstance(change, c.RollBackService):
             self._update_access(change.id)
+
+    def _set_job_runs(self, change: c.SetJobRuns) -> None:
+        service = self._services.get(change.id)
+        if service is not None and service.runs == change.expect:
+            self._services = {**self._services, change.id: replace(service, runs=change.runs)}
+            if change.task is not None:
+                self.apply(c.PutTask(change.task))
 
     def _allocate_network(self, change: c.AllocateNetwork) -> None:
         network = self._networks.get(change.id)

@@ -23,7 +23,14 @@ from cluster.model.local_image import ImageCopies, ImageTag
 from cluster.model.network import Network
 from cluster.model.node import Absence, Node, NodeDescription, NodeState
 from cluster.model.secret_config import SecretOrConfig
-from cluster.model.service import Endpoint, NetworkAttachmentSpec, PortSpec, Service, UpdateStatus
+from cluster.model.service import (
+    Endpoint,
+    JobRuns,
+    NetworkAttachmentSpec,
+    PortSpec,
+    Service,
+    UpdateStatus,
+)
 from cluster.model.standalone import ContainerRestart
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding, VolumeMove
@@ -443,6 +450,20 @@ class GrantImage:
     node: NodeId
 
 
+@dataclass(frozen=True, slots=True)
+class SetJobRuns:
+    """Record the state of a scheduled job, and create the task of a new run along with it.
+
+    The whole change is ignored if the current state differs from `expect`. It does not increase the
+    service's version, so a run does not make a concurrent deployment fail.
+    """
+
+    id: ServiceId
+    runs: JobRuns
+    expect: JobRuns
+    task: Task | None = None
+
+
 Change = (
     PutCluster | PutNode | DeleteNode | PutNetwork | DeleteNetwork | PutService | DeleteService
     | PutTask | DeleteTask | AllocateNetwork | AllocateService | AllocateTask | AssignTask
@@ -451,7 +472,7 @@ Change = (
     | PutVolumeBinding | ReleaseVolume
     | BeginMove | AdvanceMove | ForgetStaleCopy | PutGuest
     | ConnectTask | AttachTask | DisconnectTask | ChangeContainer | RequestRun | BeginRun
-    | SetImageTag | SetImageCopies | GrantImage
+    | SetImageTag | SetImageCopies | GrantImage | SetJobRuns
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
@@ -462,6 +483,6 @@ CHANGES: tuple[type[Change], ...] = (
     ReleaseVolume,
     BeginMove, AdvanceMove, ForgetStaleCopy, PutGuest,
     ConnectTask, AttachTask, DisconnectTask, ChangeContainer, RequestRun, BeginRun,
-    SetImageTag, SetImageCopies, GrantImage,
+    SetImageTag, SetImageCopies, GrantImage, SetJobRuns,
 )  # fmt: skip
 """All change types. The position of a type is its tag on the wire, so only append to this tuple."""

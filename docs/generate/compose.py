@@ -63,6 +63,11 @@ _ONE_CACHE = "With buildah and podman, one repository."
 _IMAGES_ONLY = "Not for image `host`."
 _NOTES: Mapping[str, str] = {
     "version": "Obsolete: any value is accepted and has no effect.",
+    "jobs": (
+        "A job has `triggers`, and otherwise the keys of a service with the same status. `manual: "
+        "false`, `concurrency: queue` and a second schedule are rejected. See "
+        "[Run scheduled jobs](../guides/jobs.md)."
+    ),
     "services.*.build": "See [Build images](../guides/build.md).",
     "services.*.build.additional_contexts": "Directories and URLs, but not `service:NAME`.",
     "services.*.build.cache_from": _ONE_CACHE,
@@ -155,7 +160,7 @@ def schema_keys(
         for key, child in variant.get("properties", {}).items():
             support = _support(prefix + key)
             yield prefix + key, support, child
-            if support is KeySupport.SUPPORTED:
+            if support is KeySupport.SUPPORTED and prefix + key != "jobs":  # see its note
                 yield from schema_keys(child, f"{prefix}{key}.")
 
 

@@ -483,6 +483,8 @@ class MemoryBackend:
                 ),
             )
             return [AllocateService(service.id, endpoint, service.meta.version)]
+        if service.spec.is_scheduled:
+            return []  # a test runs the real control loops for these
         nodes = sorted(state.nodes)
         is_global = service.spec.mode is ServiceMode.GLOBAL
         desired = len(nodes) if is_global else service.spec.replicas

@@ -130,6 +130,11 @@ _NO_SUBPATH = Unsupported("the API rejects VolumeOptions.Subpath as not supporte
 _NOT_IN_DOCKER = Unsupported("Docker has a process limit, but no process reservation")
 _PORT_LABELS = {"hivewire.port.8080.address": "10.0.0.5", "hivewire.port.8080.from": "192.0.2.0/24"}
 _ACCESS_LABELS = {"hivewire.allow": "API", "hivewire.anti-spoofing": "false"}
+_SCHEDULE = {
+    "hivewire.schedule": "@daily",
+    "hivewire.schedule.timezone": "Asia/Tokyo",
+    "hivewire.schedule.missed": "skip",
+}
 _HTTPS = {"hivewire.https": "a.test", "hivewire.https.port": "80"}
 _HTTPS_OPTIONS = {
     "hivewire.https.tls": "site", "hivewire.https.client-ca": "ca",
@@ -458,7 +463,7 @@ ROWS = [
             "mode": "replicated-job",
             "replicas": 3,
             "concurrency_max": 3,
-            "task.restart.condition": "on-failure",
+            **under("task.restart", condition="on-failure", attempts_max=12),
         },
         {"Mode.ReplicatedJob": {"TotalCompletions": 3, "MaxConcurrent": 3}},
         "--mode replicated-job --replicas 3",
@@ -469,12 +474,20 @@ ROWS = [
             "concurrency_max": 2,
             "mode": "replicated-job",
             "replicas": 3,
-            "task.restart.condition": "on-failure",
+            **under("task.restart", condition="on-failure", attempts_max=12),
         },
         {"Mode.ReplicatedJob": {"TotalCompletions": 3, "MaxConcurrent": 2}},
         "--mode replicated-job --replicas 3 --max-concurrent 2",
         Unsupported("`replicas` sets both the completions and the concurrency, as in Docker"),
         Reported("MaxConcurrent: 2 -> 3"),
+    ),
+    Row(
+        {"labels": _SCHEDULE, "mode": "replicated-job", "task.restart.condition": "none"}
+        | under("settings", schedule="0 0 * * *", schedule_timezone="Asia/Tokyo")
+        | under("settings", skips_missed_runs=True),
+        {"Labels": _SCHEDULE, "Mode.ReplicatedJob": {}},
+        "--mode replicated-job " + " ".join(f"-l {key}={it}" for key, it in _SCHEDULE.items()),
+        f"deploy: {{mode: replicated-job, labels: {_SCHEDULE}}}",
     ),
     Row(
         under("update", delay_s=3, order="start-first"),

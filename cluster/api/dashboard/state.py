@@ -295,6 +295,8 @@ def _service_row(
         relevant = [row for row in tasks.values() if row.level != "ended" or row.node in usable]
         selected = {row.node for row in relevant if row.level != "ended" or row.state in _FAILED}
         desired = len(selected | {row.node for row in completed})
+    elif spec.is_scheduled:
+        ready, desired = sum(row.state == "running" for row in live), int(bool(service.runs.task))
     level, problem = health
     vips: dict[str, str] = {
         v.network: v.address for v in (endpoint or Endpoint()).virtual_addresses

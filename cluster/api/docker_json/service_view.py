@@ -12,6 +12,7 @@ from cluster.api.docker_json.fields import Json, as_object
 from cluster.api.docker_json.formats import nanoseconds, timestamp
 from cluster.api.docker_json.generic_resources import generic_resources_view
 from cluster.api.docker_json.health import health_check_view
+from cluster.api.docker_json.job_status import job_status_view
 from cluster.api.docker_json.mounts import mount_view
 from cluster.api.docker_json.node_network import NODE_NETWORK_IDS, dns_options_view
 from cluster.api.docker_json.service_defaults import normalized_spec, replace_network_targets
@@ -101,10 +102,7 @@ def service_view(
     if images := dict.fromkeys(spec.image for spec in local_specs(service)):
         view["ImageCopies"] = [_image_copies(image, snapshot) for image in images]
     if service.spec.mode.is_job:
-        view["JobStatus"] = {
-            "JobIteration": {"Index": service.spec_version},
-            "LastExecution": timestamp(_last_execution_at(service, snapshot)),
-        }
+        view["JobStatus"] = job_status_view(service, snapshot, now)
     if service.update_status is not None:
         view["UpdateStatus"] = update_status_view(service.update_status)
     if status is not None:
@@ -145,16 +143,6 @@ def _certificate(certificate: AcmeCertificate, now: float) -> Json:
     if certificate.error and certificate.next_attempt_at > now:
         view["RetryAt"] = timestamp(certificate.next_attempt_at)
     return view
-
-
-def _last_execution_at(service: Service, snapshot: Snapshot) -> float:
-    """Return the Unix time at which the first task of a job's latest run was created."""
-    made = (
-        task.meta.created_at
-        for task in snapshot.tasks.values()
-        if task.service == service.id and task.spec_version == service.spec_version
-    )
-    return min(made, default=service.meta.updated_at)
 
 
 def spec_view(spec: ServiceSpec, *, insert_defaults: bool = False) -> Json:
@@ -337,6 +325,7 @@ def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:
         if t.status.state is TaskState.COMPLETE
         and t.service in snapshot.services
         and snapshot.services[t.service].spec.mode.is_job
+        and not snapshot.services[t.service].spec.is_scheduled
         and t.spec_version == snapshot.services[t.service].spec_version
     )
 
@@ -344,6 +333,8 @@ def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:
         match service.spec.mode:
             case ServiceMode.REPLICATED:
                 return service.spec.replicas
+            case ServiceMode.REPLICATED_JOB if service.spec.is_scheduled:
+                return int(service.runs.task is not None)
             case ServiceMode.REPLICATED_JOB:
                 left = service.spec.replicas - completed[service.id]
                 return min(service.spec.concurrency_max, left)

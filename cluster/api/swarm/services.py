@@ -68,6 +68,7 @@ from cluster.model.errors import (
     UnimplementedError,
 )
 from cluster.model.ids import Meta, ServiceId, is_same_name, new_id
+from cluster.model.labels import SCHEDULE_LABEL
 from cluster.model.problems import by_object
 from cluster.model.service import (
     Service,
@@ -227,12 +228,13 @@ def update_change(
     _check(spec, service.id, snapshot, now, is_dry_run=is_dry_run)
     # Promoting a canary changes only the update settings, and must not lose the rollback target.
     keeps_target = body is not None and differs_only_in_update_settings(service.spec, spec)
+    has_rollout = body is None and not spec.mode.is_job  # nothing would complete a job's status
     changed = replace(
         service,
         spec=spec,
         previous_spec=(keeps_target and service.previous_spec) or service.spec,
         rebalance=None,
-        update_status=_requested_rollback(now) if body is None else None,
+        update_status=_requested_rollback(now) if has_rollout else None,
         meta=replace(service.meta, updated_at=now),
     )
     return PutService(changed, expect=service.meta.version)
@@ -347,6 +349,11 @@ def _check_unchangeable(old: ServiceSpec, new: ServiceSpec) -> None:
     if old.mode is not new.mode:
         raise UnimplementedError(
             "rpc error: code = Unimplemented desc = service mode change is not allowed"
+        )
+    if old.is_scheduled != new.is_scheduled:
+        raise InvalidArgumentError(
+            f"the label {SCHEDULE_LABEL} cannot be added to or removed from an existing job: use "
+            f"`hivewire service rm {old.name}` first. To pause a schedule, set it to `manual`"
         )
 
 

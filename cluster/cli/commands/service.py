@@ -31,7 +31,7 @@ from cluster.cli.terminal.output import (
     show_objects,
     with_problems,
 )
-from cluster.cli.terminal.progress import POLL_PERIOD_S, wait_until_converged
+from cluster.cli.terminal.progress import POLL_PERIOD_S, is_scheduled, wait_until_converged
 from cluster.cli.terminal.publish import format_port
 from cluster.cli.terminal.target import find_task
 from cluster.cli.terminal.values import filters as parse_filters
@@ -98,7 +98,9 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
     desired = item.number("ServiceStatus.DesiredTasks")
     per_node = item.number("Spec.TaskTemplate.Placement.MaxReplicas")
     note = f" (max {per_node} per node)" if per_node else ""
-    if mode_of(item).endswith("job"):
+    if is_scheduled(item):
+        note = " (scheduled)"
+    elif mode_of(item).endswith("job"):
         done = item.number("ServiceStatus.CompletedTasks")
         total = item.number("Spec.Mode.ReplicatedJob.TotalCompletions") or done + desired
         note = f" ({done}/{total} completed)"

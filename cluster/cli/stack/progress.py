@@ -17,6 +17,7 @@ from cluster.cli.terminal.progress import (
     ServiceProgress,
     has_crashed,
     is_completion_expected,
+    is_scheduled,
     outdated_tasks,
     status_of,
 )
@@ -165,7 +166,7 @@ def _observe(
     query = {"label": labels, "_up-to-date": ["true"]}
     tasks = daemon.get("/tasks", {"filters": query}).items()
     nodes = {n.text("ID"): n.text("Status.State") for n in daemon.get("/nodes").items()}
-    for service in services:
+    for service in (it for it in services if not is_scheduled(it)):
         own, former = _own(service, tasks), _own(service, outdated)
         status = status_of(service, own, nodes, former)
         watch = watches.setdefault(service.text("Spec.Name"), _Watch(service, status))

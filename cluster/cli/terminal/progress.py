@@ -39,6 +39,10 @@ When the CLI waits for such a service, a task that exits with code 0 counts as a
 """
 
 FAILED = ("failed", "rejected")
+JOB_FAILED = (*FAILED, "shutdown", "orphaned")
+"""The states in which a job's task has ended without completing."""
+SCHEDULE_LABEL = "hivewire.schedule"
+"""Repeats a constant of `cluster.model.labels`, which is slow to import."""
 _PAUSED = ("paused", "rollback_paused")
 _ROLLED_BACK = ("rollback_started", "rollback_completed")
 _PENDING = ("new", "allocated", "pending", "assigned", "accepted", "preparing", "ready", "starting")
@@ -66,7 +70,10 @@ class ServiceProgress:
     is_job: bool = False
     """Whether the service is a job, for which `running` counts only completed tasks."""
     failure: str = ""
-    """Error of a failed task that will not be restarted, or an empty string."""
+    """Error of a failed task that will not be restarted, or an empty string.
+
+    For a job, this includes a task that was stopped or whose node is lost.
+    """
 
     @property
     def is_converged(self) -> bool:
@@ -88,14 +95,16 @@ def status_of(
         outdated: Its tasks with an earlier spec. A global service has not converged while any of
             them is active.
     """
+    if is_scheduled(service):
+        return ServiceProgress(0, 0, {}, is_job=True)  # its runs are not part of an update
     newest: dict[str, JsonObject] = {}
     failures: Counter[str] = Counter()
     for task in sorted(tasks, key=lambda t: t.text("CreatedAt")):
         state = task.text("Status.State")
         is_desired = task.text("DesiredState") in ("running", "ready", "accepted", "complete")
         if is_desired or state in ("complete", *FAILED):
-            newest[_slot(task)] = task
-            failures[_slot(task)] += state in FAILED
+            newest[_slot(service, task)] = task
+            failures[_slot(service, task)] += state in FAILED
     is_done_once_complete = is_completion_expected(service)
     failures_max = _failures_max(service)
     slots: dict[str, str] = {}
@@ -107,8 +116,13 @@ def status_of(
         if state in FAILED and 0 < failures_max <= failures[key]:
             failure = error or task.text("Status.Message") or state
         slots[key] = state if state in ("running", *_PENDING) else error or state
+    for task in tasks:
+        if task.text("ID") and task.text("ID") == service.text("JobStatus.FailedTask"):
+            is_stopped = task.text("Status.State") in JOB_FAILED
+            cause = "it was stopped" if is_stopped else "its node is down"
+            failure = printable(task.text("Status.Err")) or cause
     left = {
-        _slot(task)
+        _slot(service, task)
         for task in outdated
         if task.text("Status.State") in ("running", *_PENDING)
         and nodes.get(task.text("NodeID"), "") != "down"
@@ -125,6 +139,11 @@ def has_crashed(task: JsonObject) -> bool:
 def is_job(service: JsonObject) -> bool:
     """Return whether a service is a replicated or global job."""
     return bool({"ReplicatedJob", "GlobalJob"} & service.fields("Spec.Mode").keys())
+
+
+def is_scheduled(service: JsonObject) -> bool:
+    """Return whether a service is a job that runs only when it is due, or on request."""
+    return SCHEDULE_LABEL in service.fields("Spec.Labels")
 
 
 def is_completion_expected(service: JsonObject) -> bool:
@@ -160,7 +179,9 @@ def _desired_count(service: JsonObject, used: set[str]) -> int:
     )
 
 
-def _slot(task: JsonObject) -> str:
+def _slot(service: JsonObject, task: JsonObject) -> str:
+    if "ReplicatedJob" in service.fields("Spec.Mode"):
+        return str(task.number("Slot") + 1)  # the API numbers these slots from 0
     return str(task.number("Slot") or task.text("NodeID"))
 
 
@@ -236,7 +257,9 @@ def _wait(
             converged_at = None
         elif converged_at is None:
             converged_at = now
-        failed = {t.text("ID"): _slot(t) for t in tasks if t.text("Status.State") in FAILED}
+        failed = {
+            t.text("ID"): _slot(service, t) for t in tasks if t.text("Status.State") in FAILED
+        }
         past = set(failed) if past is None else past
         failures |= {task: slot for task, slot in failed.items() if task not in past}
         new = (task for task in tasks if task.text("ID") in failures)
@@ -270,9 +293,10 @@ def _failure(
     if status.failure:
         return f"a task failed and will not be restarted: {status.failure}"
     is_looping = max(Counter(failures.values()).values(), default=0) >= FAILURES_MAX
-    # A job and a limited restart policy end by themselves, and may still succeed.
-    if is_looping and not (status.is_converged or status.is_job or _failures_max(service)):
-        return "a task fails repeatedly; the cluster keeps restarting it"
+    # A limit that the user has set is waited for, because the task may still succeed.
+    if is_looping and not (status.is_converged or _failures_max(service)):
+        limit = " up to the job's limit" if status.is_job else ""
+        return f"a task fails repeatedly; the cluster keeps restarting it{limit}"
     return ""
 
 

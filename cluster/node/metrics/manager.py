@@ -122,6 +122,15 @@ CLUSTER: tuple[Metric[Snapshot], ...] = (
         "Copies that each such image should have: 2, or 1 in a cluster with a single node.",
         copies_wanted,
     ),
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_cluster_job_last_success_timestamp_seconds",
+        "Unix time at which each scheduled job last succeeded, or 0 if it never has.",
+        lambda s: {
+            it.spec.name: it.runs.succeeded_at for it in s.services.values() if it.spec.is_scheduled
+        },
+        ("service",),
+    ),
 )
 
 

@@ -133,3 +133,5 @@ configs:
   variable: {environment: VALUE}
   inline: {content: text}
   outer: *outer
+jobs:
+  nightly: {image: a, triggers: {schedule: ["0 3 * * *"]}}

@@ -104,3 +104,31 @@ def test_global_update_waits_for_every_node_with_an_old_task() -> None:
     nodes = {**UP, "n3": "ready", "n4": "down"}
     status = status_of(GLOBAL, [task(0, "running", at=5)], nodes, old)
     assert (status.running, status.desired, status.is_converged) == (1, 3, False)
+
+
+def job(status: object = None, **policy: int) -> JsonObject:
+    return JsonObject({"JobStatus": status, "Spec": {
+        "Mode": {"ReplicatedJob": {"TotalCompletions": 1}},
+        "TaskTemplate": {"RestartPolicy": policy},
+    }})  # fmt: skip
+
+
+def test_attempts_of_a_job_are_counted_across_nodes() -> None:
+    failed = [task(0, "rejected", at=n, node=f"n{n}", err="no such path") for n in (1, 2)]
+    assert status_of(job(MaxAttempts=1), failed, UP).failure == "no such path"
+
+
+@pytest.mark.parametrize(
+    ("state", "error", "failure"),
+    [
+        ("orphaned", "the node was removed", "the node was removed"),
+        ("shutdown", "", "it was stopped"),
+        ("running", "", "its node is down"),
+    ],
+)
+def test_job_fails_when_the_manager_gives_up_on_a_task(
+    state: str, error: str, failure: str
+) -> None:
+    tasks = [JsonObject({**task(0, state, desired="shutdown", err=error).fields(), "ID": "t"})]
+    assert not status_of(job(), tasks, UP).failure
+    assert status_of(job({"FailedTask": "t"}), tasks, UP).failure == failure

@@ -1,0 +1,64 @@
+"""Handles the routes that start and stop the runs of scheduled jobs."""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from cluster.api.backend.cluster_store import ClusterStore
+from cluster.api.http.lookup import find_service
+from cluster.api.http.request import fresh_snapshot, json_response
+from cluster.api.http.routes import RouteTable
+from cluster.control.jobs import start_now
+from cluster.model.errors import ConflictError, InvalidArgumentError
+from cluster.model.service import Service
+from cluster.model.task import TaskState
+from cluster.state.changes import SetDesiredState
+from cluster.state.snapshot import Snapshot
+
+START_ATTEMPTS_MAX = 3
+"""Limit on the attempts to start a run. One fails if the leader changes the job's state first."""
+
+routes = RouteTable()
+
+
+@routes.post("/hivewire/services/{id}/run")
+async def start_run(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Start a run of a scheduled job now, and respond with the ID of its task.
+
+    Raises:
+        ConflictError: If the previous run has not ended.
+    """
+    for _ in range(START_ATTEMPTS_MAX):
+        snapshot = await fresh_snapshot(backend)
+        change = start_now(snapshot, _find_job(snapshot, request), backend.now(), backend.rng)
+        await backend.propose([change])
+        if change.runs.task in (await fresh_snapshot(backend)).tasks:
+            return json_response({"TaskID": change.runs.task}, 201)
+    raise ConflictError("failed to run the job: its state keeps changing. Try again")
+
+
+@routes.post("/hivewire/services/{id}/stop")
+async def stop_run(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Stop the current run of a scheduled job. Its task stops asynchronously.
+
+    Raises:
+        ConflictError: If the job is not running.
+    """
+    snapshot = await fresh_snapshot(backend)
+    job = _find_job(snapshot, request)
+    task = snapshot.tasks.get(job.runs.task) if job.runs.task else None
+    if task is None:
+        raise ConflictError(f"failed to stop job {job.spec.name}: it is not running")
+    # Only the leader may end a task that has no node, because it may be assigning one right now.
+    await backend.propose([SetDesiredState(task.id, TaskState.SHUTDOWN)])
+    return json_response({"TaskID": task.id})
+
+
+def _find_job(snapshot: Snapshot, request: web.Request) -> Service:
+    service = find_service(snapshot, request.match_info["id"])
+    if not service.spec.is_scheduled:
+        raise InvalidArgumentError(
+            f"invalid job {service.spec.name!r}: expected one that `hivewire job ls` lists. To run "
+            "another job again, use `hivewire service update --force`"
+        )
+    return service
