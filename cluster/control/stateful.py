@@ -92,8 +92,8 @@ def is_bound_to(snapshot: Snapshot, task: Task, node: Node) -> bool:
 def volume_nodes(snapshot: Snapshot, task: Task) -> set[NodeId]:
     """Return the nodes that store the data of the local volumes which a task mounts.
 
-    Normally, only the volumes of the task's own replica count. For a replicated job or a
-    single-replica service, volumes that other services write to count as well.
+    Normally, only the volumes of the task's own replica count. If the service `follows_volumes`,
+    the volumes that others write to count as well.
     """
     follows = follows_volumes(snapshot.services.get(task.service))
     return {
@@ -115,11 +115,13 @@ def is_slot_in_use(snapshot: Snapshot, standby: Task) -> bool:
 def follows_volumes(service: Service | None) -> bool:
     """Return whether a service must run on the node where another service stores a shared volume.
 
-    This applies to replicated jobs and single-replica services, such as a backup of a database.
+    This applies to replicated jobs and single-replica services, such as a backup of a database,
+    and to services whose replicas share their volumes.
     """
     if service is None or service.spec.mode.is_global:
         return False
-    return service.spec.mode.is_job or service.spec.replicas == 1
+    spec = service.spec
+    return spec.mode.is_job or spec.replicas == 1 or spec.settings.shares_volumes
 
 
 def volume_readers(snapshot: Snapshot) -> list[ServiceId]:
@@ -243,7 +245,8 @@ class StatefulPlacement:
 
         The result is a subset of the nodes that `restriction` allows. It leaves out nodes on which
         another replica uses a volume of the same name. Of the rest, it favors a node to which the
-        volume was moved, or else a node on which other tasks already mount the volume read-only.
+        volume was moved, or else the node of the volumes in the label `hivewire.near-volumes`, or
+        else a node on which other tasks already mount the volume read-only.
         """
         if task.node is not None or not task.spec.mounts:
             return None
@@ -253,7 +256,12 @@ class StatefulPlacement:
         unshared = allowed - self._sibling_nodes(task)
         stale = self._snapshot.stale_copies
         moved_to = {node for it in mounted_volumes(task) for node in stale.get(it, {}).values()}
-        nodes = unshared & (moved_to or self._reader_nodes(task)) or unshared
+        near = {
+            it.node
+            for volume in service_settings(self._snapshot, task).near_volumes
+            for it in (*bindings_of(self._snapshot, volume), *self._added[volume].values())
+        }
+        nodes = unshared & (moved_to or near or self._reader_nodes(task)) or unshared
         return Restriction(nodes, "") if nodes and nodes != allowed else None
 
     def _reader_nodes(self, task: Task) -> frozenset[NodeId]:
@@ -310,14 +318,15 @@ class StatefulPlacement:
                 and not it.is_released
                 and not self._belongs_to_sibling(it, task, bindings)
             ]
-        if not mount.is_read_only and not service.spec.mode.is_job:
+        is_shared = mount.is_read_only or service.spec.settings.shares_volumes
+        if not is_shared and not service.spec.mode.is_job:
             bindings = [it for it in bindings if not self._belongs_to_sibling(it, task, bindings)]
         return self._current(bindings) or [
             it
             for it in bindings
             if not it.is_released
             # Two replicas of one service must not be sent to write to the same files.
-            and (mount.is_read_only or not it.slot or it.service != task.service_name)
+            and (is_shared or not it.slot or it.service != task.service_name)
         ]
 
     def _belongs_to_sibling(

@@ -37,6 +37,9 @@ from cluster.model.schedule import SCHEDULE, TIMEZONE
 
 NODE_BOUND_LABEL = "hivewire.node-bound"
 AT_MOST_ONE_LABEL = "hivewire.at-most-one"
+SHARED_VOLUMES_LABEL = "hivewire.shared-volumes"
+NEAR_VOLUMES_LABEL = "hivewire.near-volumes"
+NEAR_VOLUMES_MAX = 100
 STOP_DELAY_LABEL = "hivewire.stop-delay"
 SCHEDULE_LABEL = "hivewire.schedule"
 TIMEZONE_LABEL = f"{SCHEDULE_LABEL}.timezone"
@@ -106,6 +109,11 @@ def _callers(text: str) -> tuple[str, ...] | None:
     return tuple(sorted({name.lower() for name in names}))
 
 
+def _volume_names(text: str) -> tuple[str, ...] | None:
+    names = tuple(name.strip() for name in text.split(","))
+    return names if all(names) and len(names) <= NEAR_VOLUMES_MAX else None
+
+
 def _rate_limit(text: str) -> RateLimit | None:
     match = _RATE.fullmatch(text)
     if match is None or int(match[1]) > REQUESTS_MAX:
@@ -115,6 +123,7 @@ def _rate_limit(text: str) -> RateLimit | None:
 
 _NAMES = f"{ALLOWED_NAMES_MAX} service names or GUEST@NODE_ID, separated by commas"
 _CALLERS = Syntax(f"Up to {_NAMES}", f"up to {_NAMES}", _callers)
+_VOLUME_NAMES = f"{NEAR_VOLUMES_MAX} volume names, separated by commas"
 _RATE_LIMIT = Syntax(
     "Requests per second, minute or hour, such as `100/s`, `600/m` or `50/h`",
     f"1 to {REQUESTS_MAX} requests per second, minute or hour, such as 100/s or 10/m",
@@ -206,10 +215,29 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             AT_MOST_ONE_LABEL,
             BOOLEAN,
             "Prevents two tasks of the same replica from running at the same time.",
-            default="`true` for node-bound services, otherwise `false`",
+            default="`true` for node-bound services without shared volumes, otherwise `false`",
         ),
     ] = None
     """None leaves it to the task's mounts. Use `volume.is_at_most_one` for the result."""
+    shares_volumes: Annotated[
+        bool,
+        Label(
+            SHARED_VOLUMES_LABEL,
+            BOOLEAN,
+            "Runs all replicas on the node of their volumes, so that they have the same files, and "
+            "allows `start-first`. Do not set it on a database.",
+        ),
+    ] = False
+    near_volumes: Annotated[
+        tuple[str, ...],
+        Label(
+            NEAR_VOLUMES_LABEL,
+            Syntax(f"Up to {_VOLUME_NAMES}", f"up to {_VOLUME_NAMES}", _volume_names),
+            "Prefers the node of these volumes for the service's new volumes. `hivewire stack "
+            "deploy` sets it on services that are connected through shared volumes.",
+            default="No preference",
+        ),
+    ] = ()
     replacement_delay_s: Annotated[
         float | None,
         Label(

@@ -9,13 +9,14 @@ See `docs/guides/volumes.md` for the rules, and
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from cluster.model.container import Mount, MountKind, is_engine_socket
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId
-from cluster.model.labels import NODE_BOUND_LABEL, ServiceSettings
-from cluster.model.service import TaskSpec
+from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL, ServiceSettings
+from cluster.model.service import ServiceMode, TaskSpec
 from cluster.model.task import Task, is_standalone
 from cluster.model.templates import expand, is_template, values_of
 
@@ -99,10 +100,12 @@ def is_node_bound(spec: TaskSpec, settings: ServiceSettings) -> bool:
 def is_at_most_one(spec: TaskSpec, settings: ServiceSettings) -> bool:
     """Return whether a task must never run at the same time as another task of the same replica.
 
-    This is the default for tasks that write to a local volume. The `hivewire.at-most-one` service
-    label overrides it.
+    This is the default for tasks that write to a local volume, unless the replicas share it. The
+    `hivewire.at-most-one` service label overrides it.
     """
-    return is_node_bound(spec, settings) if settings.at_most_one is None else settings.at_most_one
+    if settings.at_most_one is not None:
+        return settings.at_most_one
+    return is_node_bound(spec, settings) and not settings.shares_volumes
 
 
 def volume_name(task: Task, mount: Mount) -> str:
@@ -142,13 +145,29 @@ def check_node_bound(spec: TaskSpec, settings: ServiceSettings) -> None:
         )
 
 
+def check_shared_volumes(spec: TaskSpec, settings: ServiceSettings, mode: ServiceMode) -> None:
+    """Validate a service's `hivewire.shared-volumes` label.
+
+    Raises:
+        InvalidArgumentError: If the service is global, or has no local volume to share.
+    """
+    if settings.shares_volumes and (mode.is_global or not local_mounts(spec, settings)):
+        raise InvalidArgumentError(
+            f"invalid label {SHARED_VOLUMES_LABEL} 'true': expected a replicated service with a "
+            f"local named volume, or with a bind mount and {NODE_BOUND_LABEL}=true"
+        )
+
+
+def is_node_directory(driver_options: Mapping[str, object]) -> bool:
+    """Return whether a volume is a directory of its node, rather than NFS, CIFS or tmpfs."""
+    flags = str(driver_options.get("o", "")).split(",")
+    return not driver_options or not {"bind", "rbind"}.isdisjoint(flags)
+
+
 def _is_local_storage(mount: Mount, *, includes_bind_mounts: bool) -> bool:
     if mount.kind is MountKind.BIND:
         return includes_bind_mounts and not is_engine_socket(mount)
-    # Driver options mount NFS, CIFS or tmpfs, unless they name a directory of the node.
-    options = dict(mount.driver_options)
-    is_directory = not options or not {"bind", "rbind"}.isdisjoint(options.get("o", "").split(","))
-    return mount.kind is MountKind.VOLUME and is_directory
+    return mount.kind is MountKind.VOLUME and is_node_directory(dict(mount.driver_options))
 
 
 def _is_per_task(source: str) -> bool:

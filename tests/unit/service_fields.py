@@ -125,6 +125,7 @@ DERIVED = {
 """Fields that have no row, with the reason."""
 
 _VOLUME = under("task.mounts", kind="volume", source="data", target="/d")
+_SHARED_LABELS = {"hivewire.shared-volumes": "true"}
 _BIND = under("task.mounts", kind="bind", source="/srv", target="/d")
 _NO_SUBPATH = Unsupported("the API rejects VolumeOptions.Subpath as not supported")
 _NOT_IN_DOCKER = Unsupported("Docker has a process limit, but no process reservation")
@@ -565,6 +566,14 @@ ROWS = [
         | {"hivewire.drain-timeout": "2s", "hivewire.stop-delay": "3s"},
         under("settings", allows_link_local=True, node_bound=False, at_most_one=True)
         | under("settings", replacement_delay_s=1, drain_timeout_s=2, stop_delay_s=3),
+    ),
+    labeled({"hivewire.near-volumes": "a,b"}, under("settings", near_volumes=("a", "b"))),
+    Row(
+        _VOLUME | {"labels": _SHARED_LABELS, "settings.shares_volumes": True},
+        {"Labels": _SHARED_LABELS}
+        | container(Mounts=[{"Type": "volume", "Source": "data", "Target": "/d"}]),
+        "--mount source=data,target=/d --label hivewire.shared-volumes=true",
+        f"volumes: ['data:/d'], deploy: {{labels: {_SHARED_LABELS}}}",
     ),
     labeled({"hivewire.allow-socketcall": "true"}, under("settings", allows_socketcall=True)),
     labeled(

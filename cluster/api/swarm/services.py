@@ -54,6 +54,7 @@ from cluster.api.swarm.tls_keys import admission_warnings
 from cluster.api.swarm.volume_bindings import (
     second_writer_warnings,
     shared_volume_warnings,
+    split_volume_warnings,
     update_order_warnings,
 )
 from cluster.control.admission import check_ingress, check_ports
@@ -256,6 +257,7 @@ def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[
         *traefik_warnings(spec),
         *access_warnings(spec, snapshot),
         *shared_volume_warnings(spec),
+        *split_volume_warnings(spec, snapshot),
         *second_writer_warnings(spec, snapshot),
         *capability_warnings(spec, snapshot, facts),
         *certificate_warnings(spec, snapshot),

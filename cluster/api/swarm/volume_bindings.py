@@ -16,7 +16,7 @@ from cluster.control.replacement import down_node
 from cluster.control.slots import is_live
 from cluster.model.errors import FailedPreconditionError, NotFoundError
 from cluster.model.ids import NodeId
-from cluster.model.labels import AT_MOST_ONE_LABEL
+from cluster.model.labels import SHARED_VOLUMES_LABEL
 from cluster.model.node import Node, node_name
 from cluster.model.service import ServiceSpec, UpdateOrder
 from cluster.model.task import TaskState, slot_name
@@ -116,35 +116,53 @@ def update_order_warnings(spec: ServiceSpec) -> list[str]:
         return []
     warning = (
         "stop-first is used instead of start-first, because two tasks of one slot could corrupt "
-        f"their data. If they can share it, set the service label {AT_MOST_ONE_LABEL}=false"
+        f"their data. If they can share it, set the service label {SHARED_VOLUMES_LABEL}=true"
     )
     return [warning]
 
 
 def shared_volume_warnings(spec: ServiceSpec) -> list[str]:
-    """Return a warning for each volume that two replicas could write to at the same time."""
+    """Return a warning for each volume that only the replicas on the same node would share."""
     replicas = min(spec.replicas, spec.concurrency_max) if spec.mode.is_job else spec.replicas
     is_one_per_node = spec.mode.is_global or spec.task.placement.replicas_max_per_node == 1
-    if replicas <= 1 or is_one_per_node or not is_at_most_one(spec.task, spec.settings):
+    if replicas <= 1 or is_one_per_node or spec.settings.shares_volumes:
         return []
     return [
-        f"replicas on the same node share the volume {mount.source}, which corrupts a database. "
-        "Use --replicas-max-per-node 1 or, if they can share it, set the service label "
-        f"{AT_MOST_ONE_LABEL}=false"
+        f"each node has its own copy of the volume {mount.source}, which only replicas on the same "
+        "node share. If all replicas need the same files, such as uploads, set the service label "
+        f"{SHARED_VOLUMES_LABEL}=true. If each needs its own, as a database does, use "
+        "--replicas-max-per-node 1"
         for mount in local_mounts(spec.task, spec.settings)
         if not mount.is_read_only and ".Task.Slot" not in mount.source
     ]
 
 
+def split_volume_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
+    """Return a warning for each volume that replicas should share, but have on several nodes."""
+    warnings: list[str] = []
+    for mount in local_mounts(spec.task, spec.settings) if spec.settings.shares_volumes else ():
+        nodes = {it.node: it.node_name for it in bindings_of(snapshot, mount.source) if it.slot}
+        if len(nodes) > 1:
+            warnings.append(
+                f"the volume {mount.source} already has separate copies on "
+                f"{', '.join(sorted(nodes.values()))}, and each replica stays with its copy. Scale "
+                "its services to 0, merge the files on one node, and run `hivewire volume release "
+                f"{mount.source} --node NODE` for the others"
+            )
+    return warnings
+
+
 def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
-    """Return a warning for each volume that both this service and another service write to."""
+    """Return a warning for each volume that both this service and another server write to."""
     if not is_at_most_one(spec.task, spec.settings):
         return []
-    others = {service.spec.name for service in snapshot.services.values()} - {spec.name}
+    specs = (service.spec for service in snapshot.services.values())
+    others = {it.name for it in specs if not (it.mode.is_job or it.settings.shares_volumes)}
+    others.discard(spec.name)
     return [
         f"service {owner} also writes to the volume {mount.source}, and two servers corrupt a "
         "database. Remove one service, mount the volume read-only or, if they can share it, set "
-        f"the service label {AT_MOST_ONE_LABEL}=false"
+        f"the service label {SHARED_VOLUMES_LABEL}=true"
         for mount in local_mounts(spec.task, spec.settings)
         if not mount.is_read_only
         for owner in sorted(others & {it.service for it in bindings_of(snapshot, mount.source)})

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import cast
 
 from cluster.cli.stack.images import ImageResolver
+from cluster.cli.stack.shared_volumes import with_shared_volumes
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
@@ -83,7 +84,7 @@ class Deployment:
         existing = {s.text("Spec.Name"): s for s in self._daemon.get("/services", query).items()}
         desired = {str(service["Name"]) for service in self._stack.services}
         removed = [s for name, s in existing.items() if self._is_pruned and name not in desired]
-        for service in self._stack.services:
+        for service in with_shared_volumes(self._stack.services):
             self._plan_service(service, existing.get(str(service["Name"])), removed)
         for name, problem in hostname_conflicts(self._stack.services):
             self._reject("service", name, problem)

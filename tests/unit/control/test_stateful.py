@@ -150,6 +150,32 @@ def test_start_first_overlaps_only_with_label(world: World, label: str, tasks: i
     ] * tasks
 
 
+@pytest.mark.parametrize("separator", ["\n", "\nrun\n"])
+@pytest.mark.parametrize("step", [1, -1])
+def test_replicas_with_shared_volumes_run_and_overlap_on_one_node(
+    world: World, separator: str, step: int
+) -> None:
+    web = "service web volumes=data label.hivewire.shared-volumes=true update=order:start-first"
+    commands = [f"{web} replicas=2", "service worker volumes=data"][::step]
+    assert set(run(world, separator.join(commands), f"{web} replicas=3").values()) == {"a"}
+    world.handle(f"{web} replicas=3 image=v2\ndecide")
+    assert [it.node for it in world.tasks() if it.desired_state is TaskState.RUNNING] == ["a"] * 5
+
+
+def test_shared_volume_is_not_split_by_the_loss_of_its_node(world: World) -> None:
+    web = "service web volumes=data label.hivewire.shared-volumes=true"
+    waiting = run(world, f"{web} replicas=2", "node c", "node a state=down", f"{web} replicas=3")
+    assert all("volume data is on node a" in str(it) for it in waiting.values())
+    run(world, "remove a")
+    world.apply([c.ReleaseVolume("data", NodeId("a"))])
+    assert list(run(world, "run").values()) == ["b"] * 3
+
+
+def test_shared_volumes_label_moves_no_replica_away_from_its_copy(world: World) -> None:
+    before = run(world, f"{DB} replicas=2")
+    assert run(world, f"{DB} replicas=2 image=v2 label.hivewire.shared-volumes=true") == before
+
+
 def test_renamed_service_waits_for_the_removed_one(world: World) -> None:
     run(world, DB)
     assert "waiting for node a" in world.handle(

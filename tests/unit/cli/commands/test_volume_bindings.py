@@ -41,7 +41,11 @@ async def test_drain_and_node_rm_name_the_volumes(shell: Shell) -> None:
 @pytest.mark.parametrize(
     ("options", "code", "message"),
     [
-        ("--mount src=data,dst=/d --update-order start-first", 0, "hivewire.at-most-one=false"),
+        ("--mount src=data,dst=/d --update-order start-first", 0, "hivewire.shared-volumes=true"),
+        ("--label hivewire.shared-volumes=true", 1, "expected a replicated service with a local"),
+        ("--label hivewire.shared-volumes=true --mount src=d,dst=/d --mode global", 1, "expected"),
+        ("--label hivewire.shared-volumes=true --mount src=data,dst=/d", 0, "copies on w1, w2"),
+        ("--label hivewire.near-volumes=a,,b", 1, "expected up to 100 volume names"),
         ("--label hivewire.replacement-delay=30", 1, "expected a duration"),
         ("--label hivewire.at-most-one=yes", 1, "expected true or false"),
         ("--label hivewire.node-bound=true", 1, "expected a service with a bind mount"),
@@ -63,7 +67,8 @@ async def test_setting_without_effect_is_reported(
         ("src=data,ro", False),
         ("src=data{{.Task.Slot}}", False),
         ("src=data --replicas-max-per-node 1", False),
-        ("src=data --label hivewire.at-most-one=false", False),
+        ("src=data --label hivewire.at-most-one=false", True),
+        ("src=data --label hivewire.shared-volumes=true", False),
     ],
 )
 async def test_scaling_warns_if_replicas_could_share_a_volume(
