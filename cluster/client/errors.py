@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from typing import IO, Any
 
@@ -15,6 +16,8 @@ EXIT_UNREACHABLE = 125
 """Exit code when the daemon is unreachable."""
 EXIT_INTERRUPTED = 130
 """Exit code after Ctrl-C (128 + SIGINT)."""
+_GRPC_STATUS = re.compile(r"rpc error: code = \w+ desc = ")
+"""Prefix that the daemon adds to some messages, because Docker's clients expect it."""
 
 
 class CliError(click.ClickException):
@@ -37,9 +40,9 @@ class ApiError(CliError):
     """
 
     def __init__(self, status: int, message: str) -> None:
-        super().__init__(f"Error response from daemon: {message}")
         self.status = status
-        self.reason = message
+        self.reason = _GRPC_STATUS.sub("", message)
+        super().__init__(f"Error response from daemon: {self.reason}")
 
 
 class DaemonUnreachableError(CliError):

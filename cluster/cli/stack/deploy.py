@@ -235,7 +235,7 @@ class Deployment:
         try:
             return self._daemon.post(path, query, body)
         except ApiError as error:
-            reason = error.reason.removeprefix(_RPC_ERROR)
+            reason = error.reason
             if reason == _LABELS_ONLY:
                 reason = (f"its content cannot change: give it another `name`, such as {name}-2, "
 "which also updates the services that use it")  # fmt: skip
@@ -314,7 +314,6 @@ _VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
 """Network option that the cluster sets itself, and that comparisons therefore ignore."""
 _ENCRYPTED_OPTION = "encrypted"
 """Network option that the cluster sets itself if it encrypts all networks."""
-_RPC_ERROR = "rpc error: code = InvalidArgument desc = "
 _LABELS_ONLY = "only updates to Labels are allowed"
 """Swarm's error message for an attempt to change the data of a secret or config."""
 

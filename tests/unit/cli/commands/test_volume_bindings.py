@@ -31,6 +31,11 @@ async def test_release_needs_one_node_and_confirmation(shell: Shell) -> None:
     assert [it.owner for it in all_bindings(shell.backend.snapshot())] == ["db.2"]
 
 
+async def test_error_is_printed_without_its_grpc_status(shell: Shell) -> None:
+    refusal = await shell.run("node", "rm", "w1", code=1)
+    assert refusal.startswith("Error response from daemon: node w1 holds")
+
+
 async def test_drain_and_node_rm_name_the_volumes(shell: Shell) -> None:
     assert "data (db.1)" in await shell.run("node", "update", "--availability=drain", "w1")
     assert "data (db.1)" in await shell.run("node", "rm", "w1", code=1)
