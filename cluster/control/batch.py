@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from random import Random
 
-from cluster.control import orchestrator, reaper, standalone, stateful, volume_moves
+from cluster.control import moves, orchestrator, reaper, standalone, stateful, volume_moves
 from cluster.control.ipam import allocator
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.scheduler import assign
@@ -61,6 +61,7 @@ def decide_all(
         lambda view: standalone.enforce_constraints(view, now),
         lambda view: stateful.adopt(view, services),
         lambda view: volume_moves.stop_users(view, now, rng),
+        lambda view: moves.keep_placed(view, services),
         lambda view: orchestrator.decide(view, now, rng, services),
         lambda view: allocator.decide(view, now, services, index, barrier),
         lambda view: assign.decide(view, now, barrier),

@@ -13,17 +13,20 @@ service's update status. See `docs/decisions/0027-planned-replacements-prepare-f
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 
 from cluster.control.clock import DeadlineClock, wait_start
 from cluster.control.constraints import meets
 from cluster.control.replacement import down_node
-from cluster.control.slots import Slot, is_serving, serving_since
-from cluster.model.ids import NodeId
+from cluster.control.slots import Slot, is_live, is_outdated, is_serving, serving_since
+from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import Availability, Node, NodeState
 from cluster.model.service import Service, UpdateOrder
 from cluster.model.task import Task, TaskState
 from cluster.model.volume import is_at_most_one, is_node_bound
+from cluster.state.changes import Change, SetPlacement
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volumes import may_be_running, service_settings
@@ -66,6 +69,40 @@ def must_leave(snapshot: Snapshot, task: Task) -> bool:
     if node is None:
         return False
     return _is_displaced_from(snapshot, task, node) or _is_evacuated(snapshot, task, node)
+
+
+def keep_placed(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
+    """Return the changes that update a task's placement without replacing it.
+
+    This applies if nothing else in the spec has changed, and the task's node satisfies the new
+    placement, as in SwarmKit's `IsTaskDirty`. Jobs are exempt, because any update runs them again.
+
+    Args:
+        snapshot: The cluster state.
+        services: The services to process, or None for all.
+    """
+    found = map(snapshot.services.get, snapshot.services if services is None else services)
+    return [
+        SetPlacement(task.id, service.spec.task.placement, service.spec_version)
+        for service in found
+        if service is not None and not service.spec.mode.is_job
+        for task in _still_placed(snapshot, service)
+    ]
+
+
+def _still_placed(snapshot: Snapshot, service: Service) -> Iterator[Task]:
+    placement = service.spec.task.placement
+    tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
+    placed = [it for it in tasks if is_live(it) and may_be_running(it)]
+    counts = Counter(it.node for it in placed)
+    for task in placed:
+        if is_outdated(service, task) and task.spec.placement != placement:
+            node = snapshot.nodes.get(task.node) if task.node else None
+            has_room = not 0 < placement.replicas_max_per_node < counts[task.node]
+            fits = node is not None and has_room and meets(node, placement.constraints)
+            updated = replace(task, spec=replace(task.spec, placement=placement))
+            if fits and not is_outdated(service, updated):
+                yield task
 
 
 def rebalance_target(snapshot: Snapshot, task: Task) -> NodeId | None:

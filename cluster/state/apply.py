@@ -188,6 +188,8 @@ class SnapshotDraft:
                 self._allocate_service(change)
             case c.AllocateTask() | c.AssignTask() | c.SetDesiredState() | c.ReportStatus():
                 self._merge_task(change)
+            case c.SetPlacement():
+                self._set_placement(change)
             case c.ConnectTask() | c.AttachTask() | c.DisconnectTask():
                 self._change_networks(change)
             case c.ChangeContainer() | c.RequestRun() | c.BeginRun():
@@ -459,6 +461,11 @@ class SnapshotDraft:
             spec = self._services[task.service].spec
             merged = replace(merged, host_ports=with_access_of(merged.host_ports or (), spec))
         self._tasks.put(merged)
+
+    def _set_placement(self, change: c.SetPlacement) -> None:
+        if (task := self._tasks.get(change.id)) is not None:
+            spec, meta = replace(task.spec, placement=change.placement), self._stamp(task.meta)
+            self._tasks.put(replace(task, spec=spec, spec_version=change.spec_version, meta=meta))
 
     def _change_networks(self, change: c.ConnectTask | c.AttachTask | c.DisconnectTask) -> None:
         if (task := self._tasks.get(change.id)) is not None:

@@ -27,6 +27,7 @@ from cluster.model.service import (
     Endpoint,
     JobRuns,
     NetworkAttachmentSpec,
+    Placement,
     PortSpec,
     Service,
     UpdateStatus,
@@ -271,6 +272,15 @@ class SetDesiredState:
 
 
 @dataclass(frozen=True, slots=True)
+class SetPlacement:
+    """Bring a task up to date with a service spec that differs only in its placement."""
+
+    id: TaskId
+    placement: Placement
+    spec_version: int
+
+
+@dataclass(frozen=True, slots=True)
 class ReportStatus:
     """Record the observed status of a task. Ignored if a later state is already recorded.
 
@@ -472,7 +482,7 @@ Change = (
     | PutVolumeBinding | ReleaseVolume
     | BeginMove | AdvanceMove | ForgetStaleCopy | PutGuest
     | ConnectTask | AttachTask | DisconnectTask | ChangeContainer | RequestRun | BeginRun
-    | SetImageTag | SetImageCopies | GrantImage | SetJobRuns
+    | SetImageTag | SetImageCopies | GrantImage | SetJobRuns | SetPlacement
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
@@ -483,6 +493,6 @@ CHANGES: tuple[type[Change], ...] = (
     ReleaseVolume,
     BeginMove, AdvanceMove, ForgetStaleCopy, PutGuest,
     ConnectTask, AttachTask, DisconnectTask, ChangeContainer, RequestRun, BeginRun,
-    SetImageTag, SetImageCopies, GrantImage, SetJobRuns,
+    SetImageTag, SetImageCopies, GrantImage, SetJobRuns, SetPlacement,
 )  # fmt: skip
 """All change types. The position of a type is its tag on the wire, so only append to this tuple."""
