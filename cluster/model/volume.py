@@ -9,6 +9,7 @@ See `docs/guides/volumes.md` for the rules, and
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -21,6 +22,11 @@ from cluster.model.task import Task, is_standalone
 from cluster.model.templates import expand, is_template, values_of
 
 _NODE_PLACEHOLDERS = {"Node.ID": "{{.Node.ID}}"}
+_NOT_DATA = re.compile(
+    r"/(dev|proc|sys|run|var/run|lib/modules|tmp/\.X11-unix)(/.*)?"
+    r"|/(etc/(localtime|timezone))?|.*\.(sock|socket)"
+)
+"""Host paths of sockets, devices and system information, which every node has for itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +101,16 @@ def is_node_bound(spec: TaskSpec, settings: ServiceSettings) -> bool:
         settings: The settings of its service.
     """
     return bool(spec.mounts) and any(not it.is_read_only for it in local_mounts(spec, settings))
+
+
+def unbound_paths(spec: TaskSpec, settings: ServiceSettings) -> list[str]:
+    """Return the host paths in which a task may store data that does not keep it on its node.
+
+    The result is empty if the label `hivewire.node-bound` states either choice.
+    """
+    mounts = spec.mounts if settings.node_bound is None else ()
+    written = (it.source for it in mounts if it.kind is MountKind.BIND and not it.is_read_only)
+    return [path for path in written if not _NOT_DATA.fullmatch(path)]
 
 
 def is_at_most_one(spec: TaskSpec, settings: ServiceSettings) -> bool:

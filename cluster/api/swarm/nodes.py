@@ -31,7 +31,7 @@ from cluster.api.swarm.tls_keys import (
     check_tls_node_remains,
     node_removal_warnings,
 )
-from cluster.api.swarm.volume_bindings import bound_volume_warnings, check_unforced_removal
+from cluster.api.swarm.volume_bindings import bound_volume_warnings, check_unforced_removal, left_path_warnings
 from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.control.problems import find_problems
 from cluster.model.errors import FailedPreconditionError
@@ -114,7 +114,8 @@ async def update(backend: ClusterStore, request: web.Request) -> web.Response:
         warnings += admission_warnings(specs, replace(snapshot, nodes=nodes))
     if changed.spec.availability is Availability.DRAIN:
         consequence = "a drain does not move or stop their tasks"
-        for warning in bound_volume_warnings(snapshot, node, consequence):
+        left = left_path_warnings(replace(snapshot, nodes=nodes), node)
+        for warning in (*bound_volume_warnings(snapshot, node, consequence), *left):
             warnings.append(warning)
             # The Docker CLI ignores the response body.
             logger.warning("node drained: node=%s advice=%s", node.id, warning)

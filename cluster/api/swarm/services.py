@@ -52,6 +52,7 @@ from cluster.api.swarm.service_warnings import (
 )
 from cluster.api.swarm.tls_keys import admission_warnings
 from cluster.api.swarm.volume_bindings import (
+    bind_mount_warnings,
     second_writer_warnings,
     shared_volume_warnings,
     split_volume_warnings,
@@ -259,6 +260,7 @@ def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[
         *shared_volume_warnings(spec),
         *split_volume_warnings(spec, snapshot),
         *second_writer_warnings(spec, snapshot),
+        *bind_mount_warnings(spec),
         *capability_warnings(spec, snapshot, facts),
         *certificate_warnings(spec, snapshot),
         *routing_warnings(spec, snapshot),

@@ -12,15 +12,16 @@ from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.fields import Json
 from cluster.api.http.request import fresh_snapshot, json_response
 from cluster.api.http.routes import RouteTable
+from cluster.control.moves import is_displaced
 from cluster.control.replacement import down_node
 from cluster.control.slots import is_live
 from cluster.model.errors import FailedPreconditionError, NotFoundError
 from cluster.model.ids import NodeId
-from cluster.model.labels import SHARED_VOLUMES_LABEL
+from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL
 from cluster.model.node import Node, node_name
 from cluster.model.service import ServiceSpec, UpdateOrder
 from cluster.model.task import TaskState, slot_name
-from cluster.model.volume import VolumeBinding, is_at_most_one, local_mounts, written_volumes
+from cluster.model.volume import VolumeBinding, is_at_most_one, local_mounts, unbound_paths, written_volumes
 from cluster.state.changes import Change, ForgetStaleCopy, ReleaseVolume, SetDesiredState
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
@@ -166,6 +167,34 @@ def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
         for mount in local_mounts(spec.task, spec.settings)
         if not mount.is_read_only
         for owner in sorted(others & {it.service for it in bindings_of(snapshot, mount.source)})
+    ]
+
+
+def bind_mount_warnings(spec: ServiceSpec) -> list[str]:
+    """Return a warning for each bind mount whose data a replica could leave behind."""
+    return [
+        f"the bind mount {path} does not keep a replica on its node, so after a drain or a "
+        "failure, it may start on another node without these files. If they are data, set the "
+        f"service label {NODE_BOUND_LABEL}=true. If all nodes share them, set it to false"
+        for path in (() if spec.mode.is_global else unbound_paths(spec.task, spec.settings))
+    ]
+
+
+def left_path_warnings(snapshot: Snapshot, node: Node) -> list[str]:
+    """Return a warning for each bind mount that a replica leaves behind on a drained node.
+
+    Args:
+        snapshot: The cluster state, in which the node is drained.
+        node: The node.
+    """
+    name, tasks = node_name(node), snapshot.tasks.by_node.get(node.id, NO_TASKS).values()
+    return [
+        f"{slot_name(task)} moves to another node without the files in {path} on {name}. If they "
+        f"are its data, activate {name} and add the constraint node.id=={node.id}. Once the "
+        f"replica is back, set the service label {NODE_BOUND_LABEL}=true"
+        for task in tasks
+        if task.slot and is_live(task) and is_displaced(snapshot, task)
+        for path in unbound_paths(task.spec, service_settings(snapshot, task))
     ]
 
 

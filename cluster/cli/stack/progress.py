@@ -34,6 +34,11 @@ _TERMINAL_STATES = (*FAILED, "complete")
 _EXITS_CLEANLY = "its command exits with code 0 and is restarted repeatedly"
 _STOPPED_UPDATES = ("paused", "rollback_started", "rollback_paused", "rollback_completed")
 _REMEDIES = {
+    r"bind source path": (
+        "add a constraint for the node that has the data, and the label hivewire.node-bound=true "
+        "under deploy.labels. Do not create the path on other nodes, where the service would "
+        "start without its data. For new data, use a named volume"
+    ),
     r"constraint": (
         "label a node (`hivewire node update --label-add KEY=VALUE NODE`), or change "
         "deploy.placement"
@@ -43,9 +48,7 @@ _REMEDIES = {
         "check the image name and that the nodes can reach its registry; a private registry "
         "requires --with-registry-auth"
     ),
-    r"bind source path|no such file or directory": (
-        "the path must exist on every node where the task may run: create it, or use a volume"
-    ),
+    r"no such file or directory": "check that the path exists in the image, or on the node",
     r"restarted repeatedly": (
         "use a long-running command, or run it once with deploy.restart_policy.condition: none"
     ),

@@ -88,3 +88,27 @@ async def test_create_warns_if_another_service_writes_to_the_volume(shell: Shell
     for name, options, is_warned in (("db", "", False), ("backup", ",ro", False), ("pg", "", True)):
         create = f"service create -d --name {name} --mount src=data,dst=/d{options} nginx"
         assert ("service db also writes" in await shell.run(*create.split())) is is_warned
+
+
+@pytest.mark.parametrize(
+    ("options", "is_warned"),
+    [
+        ("src=/srv/pg", True),
+        ("src=/devel", True),
+        ("src=/srv/pg,ro", False),
+        ("src=/srv/pg --label hivewire.node-bound=true", False),
+        ("src=/srv/pg --label hivewire.node-bound=false", False),
+        ("src=/srv/pg --mode global", False),
+        ("src=/var/run/docker.sock", False),
+        ("src=/srv/agent.sock", False),
+        ("src=/dev/dri", False),
+        ("src=/etc/localtime", False),
+    ],
+)
+async def test_writable_bind_mount_gets_a_warning_at_creation_and_at_a_drain(
+    shell: Shell, options: str, is_warned: bool
+) -> None:
+    create = f"service create -d --name pg --mount type=bind,dst=/d,{options} nginx"
+    assert ("hivewire.node-bound=true" in await shell.run(*create.split())) is is_warned
+    drained = await shell.run("node", "update", "--availability=drain", "n1")
+    assert ("pg.1 moves to another node without the files in /" in drained) is is_warned
