@@ -5,6 +5,8 @@ name and labels. Every service that used the old object is switched to the new o
 normal rolling update. The old object is renamed to `NAME@1`, `NAME@2` and so on; users cannot
 create such names. A rollback swaps the current version with the previous one.
 
+A stack deployment switches its own services, each in the same update as its other changes.
+
 Invariant: each rotation or rollback is a single atomic transaction.
 """
 
@@ -15,6 +17,7 @@ from dataclasses import replace
 
 from cluster.api.docker_json.container_spec import with_file
 from cluster.model.errors import FailedPreconditionError
+from cluster.model.labels import STACK_LABEL
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service
 from cluster.state.changes import Change, DeleteFile, PutFile, PutService, RelabelFile
@@ -33,13 +36,14 @@ def next_revision(snapshot: Snapshot, kind: FileKind, name: str) -> int:
     return 1 + max((file.revision for file in _versions(snapshot, kind, name)), default=0)
 
 
-def users(snapshot: Snapshot, file: SecretOrConfig) -> list[Service]:
-    """Return the services that refer to a secret or config."""
-    return [it for it in snapshot.services.values() if file.id in references(it.spec.task)]
+def users(snapshot: Snapshot, file: SecretOrConfig, stack: str | None = None) -> list[Service]:
+    """Return the services that refer to a secret or config, except for those of `stack`."""
+    found = (it for it in snapshot.services.values() if file.id in references(it.spec.task))
+    return [it for it in found if stack is None or it.spec.labels.get(STACK_LABEL) != stack]
 
 
 def update(
-    snapshot: Snapshot, old: SecretOrConfig, new: SecretOrConfig, now: float
+    snapshot: Snapshot, old: SecretOrConfig, new: SecretOrConfig, now: float, stack: str | None
 ) -> list[Change]:
     """Return the changes that replace a secret or config in all services that use it.
 
@@ -49,6 +53,7 @@ def update(
             a service or a release uses them.
         new: The replacement.
         now: Current Unix time in seconds.
+        stack: The stack whose services keep the old version, if any.
     """
     kept = kept_by_releases(snapshot.files)
     unused = [
@@ -56,7 +61,8 @@ def update(
         for file in _versions(snapshot, old.kind, old.name)
         if file.replaced and file.id not in kept and not users(snapshot, file)
     ]
-    return [*unused, _retire(old, now), PutFile(new), *_switch(snapshot, old, new, now)]
+    switched = _switch(users(snapshot, old, stack), old, new, now)
+    return [*unused, _retire(old, now), PutFile(new), *switched]
 
 
 def rollback(
@@ -79,7 +85,8 @@ def rollback(
         )
     last = max(kept, key=lambda file: file.meta.version)
     restored = RelabelFile(last.id, current.name, last.labels, now, expect=last.meta.version)
-    return last, [_retire(current, now), restored, *_switch(snapshot, current, last, now)]
+    switched = _switch(users(snapshot, current), current, last, now)
+    return last, [_retire(current, now), restored, *switched]
 
 
 def _versions(snapshot: Snapshot, kind: FileKind, name: str) -> list[SecretOrConfig]:
@@ -98,10 +105,10 @@ def _retire(file: SecretOrConfig, now: float) -> RelabelFile:
 
 
 def _switch(
-    snapshot: Snapshot, old: SecretOrConfig, new: SecretOrConfig, now: float
+    services: list[Service], old: SecretOrConfig, new: SecretOrConfig, now: float
 ) -> Iterator[PutService]:
-    """Yield an update for each service that uses `old`, so that it uses `new`."""
-    for service in users(snapshot, old):
+    """Yield an update for each service, so that it uses `new` instead of `old`."""
+    for service in services:
         changed = replace(
             service,
             spec=with_file(service.spec, old.id, new.id),

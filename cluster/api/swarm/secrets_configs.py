@@ -76,7 +76,7 @@ async def create(backend: ClusterStore, request: web.Request) -> web.Response:
     spec = read_file_spec(kind, body)
     check_file_name(spec.name)
     snapshot = await fresh_snapshot(backend)
-    file = _new(backend, kind, spec, snapshot)
+    file = new_file(backend, kind, spec, snapshot)
     if file.name not in secrets_by_name(snapshot):  # a duplicate is rejected as a conflict
         check_new_secret(file, snapshot, backend.now())
     if query_flag(request, DRY_RUN):
@@ -120,20 +120,28 @@ async def update(backend: ClusterStore, request: web.Request) -> web.Response:
 @routes.post("/hivewire/secrets/{id}/replace")
 @routes.post("/hivewire/configs/{id}/replace")
 async def replace_data(backend: ClusterStore, request: web.Request) -> web.Response:
-    """Rotate the data of a secret or config, and return the IDs of the updated services."""
-    kind = _kind(request)
+    """Rotate the data of a secret or config, and return the IDs of the updated services.
+
+    With the query parameter `stack`, the request also sets the labels and the templating, and the
+    services of that stack keep the old version. A dry run reports whether the content differs, and
+    the names of the services that would be updated.
+    """
+    kind, stack = _kind(request), request.query.get("stack")
     sent = read_file_spec(kind, await read_body_untrusted(request))
     snapshot = await fresh_snapshot(backend)
     old = find_file(snapshot, kind, request.match_info["id"])
     _check_current(old)
-    is_template = sent.is_template or old.is_template
-    new = _new(
-        backend, kind, SecretConfigSpec(old.name, old.labels, sent.data, is_template), snapshot
-    )
+    if stack is None:
+        sent = replace(sent, labels=old.labels, is_template=sent.is_template or old.is_template)
+    new = new_file(backend, kind, replace(sent, name=old.name), snapshot)
+    users = rotation.users(snapshot, old, stack)
+    if query_flag(request, DRY_RUN):
+        is_changed = (new.data, new.is_template) != (old.data, old.is_template)
+        return json_response({"Changed": is_changed, "Names": [it.spec.name for it in users]})
     check_new_secret(new, snapshot, backend.now())
-    changes = rotation.update(snapshot, old, new, backend.now())
+    changes = rotation.update(snapshot, old, new, backend.now(), stack)
     await commit_file(backend, snapshot, new, changes)
-    return _replaced(new, rotation.users(snapshot, old))
+    return _replaced(new, users)
 
 
 @routes.post("/hivewire/secrets/{id}/rollback")
@@ -165,7 +173,7 @@ def _kind(request: web.Request) -> FileKind:
     return FileKind.CONFIG if is_config else FileKind.SECRET
 
 
-def _new(
+def new_file(
     backend: ClusterStore, kind: FileKind, spec: SecretConfigSpec, snapshot: Snapshot
 ) -> SecretOrConfig:
     """Validate the size and template of a spec, and build a new object from it."""

@@ -64,6 +64,8 @@ class Deployment:
         """IDs of existing secrets and configs, keyed by (kind, name)."""
         self._planned: set[str] = set()
         """Names of objects that do not exist yet, which dry runs must omit."""
+        self._replaced: set[tuple[str, str]] = set()
+        """The (kind, name) of each secret and config that gets new content."""
 
     def plan(self) -> None:
         """Compute the required changes and validate each one with a dry run.
@@ -186,6 +188,9 @@ class Deployment:
             self._add(StackAction.CREATE, kind, name, lambda: self._create_file(kind, request))
             return
         self._ids[kind, name] = found.text("ID")
+        is_own = found.fields("Spec.Labels").get(STACK_LABEL) == self._stack.name
+        if is_own and self._plan_replacement(kind, request):
+            return
         path = f"/{kind}s/{segment(found.text('ID'))}/update"
         query = {"version": str(found.number("Version.Index"))}
         self._dry_run(kind, name, path, {**query, **_DRY_RUN}, request)
@@ -195,6 +200,26 @@ class Deployment:
                       lambda: self._daemon.post(path, query, request), changed)  # fmt: skip
         else:
             self._add(StackAction.UNCHANGED, kind, name, lambda: None)
+
+    def _plan_replacement(self, kind: str, request: Json) -> bool:
+        """Plan a new version of a secret or config. Return False if its content is unchanged.
+
+        The manager compares the content. The step updates no service of the stack: each gets the
+        new version in its own step, which may have to wait for a migration.
+        """
+        name, query = str(request["Name"]), {"stack": self._stack.name}
+        path = f"/hivewire/{kind}s/{segment(self._ids[kind, name])}/replace"
+        compared = self._dry_run(kind, name, path, {**query, **_DRY_RUN}, request)
+        if compared is None or not compared.flag("Changed"):
+            return compared is None
+
+        def perform() -> None:
+            self._ids[kind, name] = self._daemon.post(path, query, request).text("ID")
+
+        self._replaced.add((kind, name))
+        others = tuple(f"also updates service {it}" for it in compared.texts("Names"))
+        self._add(StackAction.UPDATE, kind, name, perform, others)
+        return True
 
     def _create_file(self, kind: str, request: Json) -> None:
         response = self._daemon.post(f"/{kind}s/create", body=request)
@@ -237,8 +262,7 @@ class Deployment:
         except ApiError as error:
             reason = error.reason
             if reason == _LABELS_ONLY:
-                reason = (f"its content cannot change: give it another `name`, such as {name}-2, "
-"which also updates the services that use it")  # fmt: skip
+                reason = "exists outside this stack with other content: add `external: true`"
             self._reject(kind, name, reason)
             return None
 
@@ -302,7 +326,14 @@ class Deployment:
         ports += [it for it in desired.items("EndpointSpec.Ports") if _port(it) not in checked]
         endpoint = {**validated.fields("Spec.EndpointSpec"), "Ports": [it.raw() for it in ports]}
         task["ContainerSpec"] = container
-        return differences(stored.raw(), {**new, "TaskTemplate": task, "EndpointSpec": endpoint})
+        replaced = [
+            f"{kind} {name}: new content"
+            for kind in _FILE_KINDS
+            for it in desired.items(f"TaskTemplate.ContainerSpec.{kind.title()}s")
+            if (kind, name := it.text(f"{kind.title()}Name")) in self._replaced
+        ]
+        after = {**new, "TaskTemplate": task, "EndpointSpec": endpoint}
+        return (*differences(stored.raw(), after), *replaced)
 
     def _removal(self, service: JsonObject) -> _Step:
         path = f"/services/{segment(service.text('ID'))}"

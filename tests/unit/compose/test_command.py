@@ -11,8 +11,9 @@ import pytest
 from cluster.cli.stack import progress
 from cluster.client.api import Client
 from cluster.client.errors import CliError
-from cluster.model.service import UpdateState, UpdateStatus
+from cluster.model.service import ServiceSpec, UpdateState, UpdateStatus
 from cluster.state.changes import PutService
+from cluster.state.secrets_configs import references
 from tests.unit.cli.conftest import Shell
 
 FIRST = """
@@ -134,10 +135,10 @@ networks:
 
 
 @pytest.mark.parametrize("kind", ["secret", "config"])
-async def test_changed_content_is_rejected_before_any_change(
+async def test_unusable_content_is_rejected_before_any_change(
     shell: Shell, here: Path, kind: str
 ) -> None:
-    files = f"{kind}s: {{key: {{file: ./key}}, more: {{file: ./more}}}}\n"
+    files = f"{kind}s: {{key: {{file: ./key, name: myshop_key}}, more: {{file: ./more}}}}\n"
     (here / "compose.yaml").write_text(FIRST + files)
     (here / "key").write_text("one")
     (here / "more").touch()
@@ -148,11 +149,62 @@ async def test_changed_content_is_rejected_before_any_change(
     (here / "more").write_text("more")
     await shell.run("stack", "deploy", "--detach")
     (here / "key").write_text("two")
+    refused = await shell.run("stack", "deploy", "--detach", "other", code=1)
+    assert f"{kind} myshop_key: exists outside this stack with other content" in refused
+    (here / "key").write_text("")
     (here / "compose.yaml").write_text(SECOND + files)
     refused = await shell.run("stack", "deploy", "--detach", "--prune", code=1)
-    assert f"{kind} myshop_key: its content cannot change" in refused
+    assert f"{kind} myshop_key: {kind} data must be larger than 0" in refused
     names = await shell.run("stack", "services", "myshop", "--format", "{{.Name}}")
     assert names.split() == ["myshop_old", "myshop_web"]
+
+
+@pytest.mark.parametrize("kind", ["secret", "config"])
+async def test_changed_content_is_deployed_in_one_update_with_the_other_changes(
+    shell: Shell, here: Path, kind: str
+) -> None:
+    def write(content: str, argument: int) -> None:
+        (here / "stack.yml").write_text(f"""
+services:
+  web: {{image: host, command: sleep {argument}, {kind}s: [key]}}
+  worker: {{image: host, command: work, {kind}s: [key]}}
+  db: {{image: host, command: serve}}
+{kind}s: {{key: {{file: ./key}}}}
+""")
+        (here / "key").write_text(content)
+
+    def content(spec: ServiceSpec | None) -> list[bytes]:
+        assert spec is not None
+        return [shell.backend.snapshot().files[it].data for it in references(spec.task)]
+
+    write("hunter1", 1)
+    await shell.run("stack", "deploy", "--detach", "x")
+    await shell.run("service", "create", "-d", "--name=guest", f"--{kind}=x_key", "host", "true")
+    write("hunter2", 2)
+    before = shell.backend.snapshot()
+    planned = await shell.run("stack", "deploy", "--dry-run", "x")
+    assert shell.backend.snapshot() is before
+    assert planned.splitlines()[1:] == [
+        f"~ update    {kind}  x_key",
+        "      also updates service guest",
+        "~ update    service x_web",
+        "      Args: - 1",
+        "      Args: + 2",
+        f"      {kind} x_key: new content",
+        "~ update    service x_worker",
+        f"      {kind} x_key: new content",
+        "  unchanged service x_db",
+    ]
+
+    await shell.run("stack", "deploy", "--detach", "x")
+    for service in shell.backend.snapshot().services.values():
+        if service.spec.name != "x_db":  # a second update would have replaced the previous spec
+            assert content(service.previous_spec) == [b"hunter1"]
+            assert content(service.spec) == [b"hunter2"]
+    assert "~" not in await shell.run("stack", "deploy", "--dry-run", "x")
+    await shell.run("service", "rm", "guest")
+    await shell.run("stack", "rm", "x")
+    assert not shell.backend.snapshot().files
 
 
 async def test_deploy_reports_why_tasks_fail_to_start(shell: Shell, here: Path) -> None:
