@@ -94,15 +94,16 @@ def _still_placed(snapshot: Snapshot, service: Service) -> Iterator[Task]:
     placement = service.spec.task.placement
     tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
     placed = [it for it in tasks if is_live(it) and may_be_running(it)]
-    counts = Counter(it.node for it in placed)
-    for task in placed:
-        if is_outdated(service, task) and task.spec.placement != placement:
-            node = snapshot.nodes.get(task.node) if task.node else None
-            has_room = not 0 < placement.replicas_max_per_node < counts[task.node]
-            fits = node is not None and has_room and meets(node, placement.constraints)
-            updated = replace(task, spec=replace(task.spec, placement=placement))
-            if fits and not is_outdated(service, updated):
-                yield task
+    outdated = [it for it in placed if it.spec.placement != placement and is_outdated(service, it)]
+    counts = Counter(it.node for it in placed) - Counter(it.node for it in outdated)
+    for task in outdated:
+        node = snapshot.nodes.get(task.node) if task.node else None
+        has_room = not 0 < placement.replicas_max_per_node <= counts[task.node]
+        fits = node is not None and has_room and meets(node, placement.constraints)
+        updated = replace(task, spec=replace(task.spec, placement=placement))
+        if fits and not is_outdated(service, updated):
+            counts[task.node] += 1
+            yield task
 
 
 def rebalance_target(snapshot: Snapshot, task: Task) -> NodeId | None:

@@ -166,7 +166,7 @@ def _parts(spec: Fields) -> Iterator[Json]:
     """Yield a minimal spec for each setting, because the API reports only the first error."""
     task = spec.fields("TaskTemplate")
     container = task.fields("ContainerSpec")
-    base = {"Image": container.text("Image"), "Args": ["true"]}
+    base: Json = {"Image": container.text("Image"), "Args": ["true"]}
     settings: list[Json] = [{"Mounts": [mount.raw()]} for mount in container.items("Mounts")]
     # References to secrets and configs have no IDs yet, so they would be rejected.
     settings += ({k: v} for k, v in container.raw().items() if k not in ("Secrets", "Configs"))
@@ -175,6 +175,8 @@ def _parts(spec: Fields) -> Iterator[Json]:
     for key, value in task.raw().items():
         yield {"Name": "part", "TaskTemplate": {key: value, "ContainerSpec": base}}
     networks = task.raw()["Networks"]
+    if container.items("Mounts"):  # some labels require a mount
+        base = {**base, "Mounts": [{"Type": "volume", "Source": "part", "Target": "/part"}]}
     yield {**spec.raw(), "TaskTemplate": {"ContainerSpec": base, "Networks": networks}}
 
 

@@ -574,6 +574,7 @@ ROWS = [
         | container(Mounts=[{"Type": "volume", "Source": "data", "Target": "/d"}]),
         "--mount source=data,target=/d --label hivewire.shared-volumes=true",
         f"volumes: ['data:/d'], deploy: {{labels: {_SHARED_LABELS}}}",
+        volumes="{data: {name: data}}",
     ),
     labeled({"hivewire.allow-socketcall": "true"}, under("settings", allows_socketcall=True)),
     labeled(

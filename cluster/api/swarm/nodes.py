@@ -31,7 +31,11 @@ from cluster.api.swarm.tls_keys import (
     check_tls_node_remains,
     node_removal_warnings,
 )
-from cluster.api.swarm.volume_bindings import bound_volume_warnings, check_unforced_removal, left_path_warnings
+from cluster.api.swarm.volume_bindings import (
+    bound_volume_warnings,
+    check_unforced_removal,
+    left_path_warnings,
+)
 from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.control.problems import find_problems
 from cluster.model.errors import FailedPreconditionError

@@ -21,7 +21,13 @@ from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL
 from cluster.model.node import Node, node_name
 from cluster.model.service import ServiceSpec, UpdateOrder
 from cluster.model.task import TaskState, slot_name
-from cluster.model.volume import VolumeBinding, is_at_most_one, local_mounts, unbound_paths, written_volumes
+from cluster.model.volume import (
+    VolumeBinding,
+    is_at_most_one,
+    local_mounts,
+    unbound_paths,
+    written_volumes,
+)
 from cluster.state.changes import Change, ForgetStaleCopy, ReleaseVolume, SetDesiredState
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS

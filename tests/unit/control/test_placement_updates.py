@@ -34,7 +34,7 @@ def test_satisfied_placement_restarts_nothing(world: World, options: str, placem
 def test_only_tasks_on_excluded_nodes_are_replaced(world: World) -> None:
     web = "service web replicas=2 update=monitor:0"
     assert running(world, web, f"{web} constraints=node.id==a") == ["web.1#1@a", "web.2#2@a"]
-    assert sorted(it[-1] for it in running(world, f"{web} max=1")) == ["a", "b"]
+    assert running(world, f"{web} max=1") == ["web.1#1@a", "web.2#3@b"]
 
 
 def test_task_is_replaced_if_more_than_its_placement_changes(world: World) -> None:

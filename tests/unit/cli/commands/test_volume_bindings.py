@@ -48,7 +48,7 @@ async def test_drain_and_node_rm_name_the_volumes(shell: Shell) -> None:
     [
         ("--mount src=data,dst=/d --update-order start-first", 0, "hivewire.shared-volumes=true"),
         ("--label hivewire.shared-volumes=true", 1, "expected a replicated service with a local"),
-        ("--label hivewire.shared-volumes=true --mount src=d,dst=/d --mode global", 1, "expected"),
+        ("--label hivewire.shared-volumes=true --mount src=db,dst=/d --mode global", 1, "expected"),
         ("--label hivewire.shared-volumes=true --mount src=data,dst=/d", 0, "copies on w1, w2"),
         ("--label hivewire.near-volumes=a,,b", 1, "expected up to 100 volume names"),
         ("--label hivewire.replacement-delay=30", 1, "expected a duration"),
@@ -110,5 +110,5 @@ async def test_writable_bind_mount_gets_a_warning_at_creation_and_at_a_drain(
 ) -> None:
     create = f"service create -d --name pg --mount type=bind,dst=/d,{options} nginx"
     assert ("hivewire.node-bound=true" in await shell.run(*create.split())) is is_warned
-    drained = await shell.run("node", "update", "--availability=drain", "n1")
+    drained = await shell.run("node", "update", "--availability=drain", "w1")
     assert ("pg.1 moves to another node without the files in /" in drained) is is_warned

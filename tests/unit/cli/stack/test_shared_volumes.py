@@ -15,13 +15,16 @@ from cluster.model.service import Service, ServiceSpec
 from cluster.state.changes import PutService
 from tests.unit.control.world import World
 
-VOLUMES = "volumes: {v1: {}, v2: {}, v3: {}, nfs: {driver_opts: {type: nfs, device: ':/x'}}}"
+DEFINITIONS = """
+volumes: {v1: {}, v2: {}, v3: {}, nfs: {driver_opts: {type: nfs, device: ':/x', o: addr=nas}}}
+networks: {host: {external: true}}
+"""
 
 
 def specs(*services: str) -> list[ServiceSpec]:
     """Translate services, each given as the inside of a YAML mapping, and name them s0, s1..."""
-    lines = [f"  s{n}: {{network_mode: host, {it}}}" for n, it in enumerate(services)]
-    text = "\n".join([VOLUMES, "services:", *lines]).encode()
+    lines = [f"  s{n}: {{networks: [host], {it}}}" for n, it in enumerate(services)]
+    text = "\n".join([DEFINITIONS, "services:", *lines]).encode()
     project = load(["/compose.yaml"], {}, lambda path: text if path.endswith("yaml") else b"", [])
     stack = translate(project, "x", lambda _: b"")
     return [read_service_spec(it) for it in with_shared_volumes(stack.services)]
