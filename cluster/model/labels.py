@@ -80,6 +80,7 @@ _PREFIX = "hivewire."
 ALLOWED_NAMES_MAX = 100
 REQUESTS_MAX = 1_000_000
 _CALLER = re.compile(rf"[A-Za-z0-9][A-Za-z0-9_.-]{{0,62}}(@[a-z0-9]{{{ID_LENGTH}}})?")
+_VOLUME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,254}")
 _RATE = re.compile(r"([1-9][0-9]{0,6})/([smh])")
 _PERIODS_S = {"s": 1, "m": 60, "h": 3600}
 
@@ -111,7 +112,7 @@ def _callers(text: str) -> tuple[str, ...] | None:
 
 def _volume_names(text: str) -> tuple[str, ...] | None:
     names = tuple(name.strip() for name in text.split(","))
-    return names if all(names) and len(names) <= NEAR_VOLUMES_MAX else None
+    return names if all(map(_VOLUME.fullmatch, names)) and len(names) <= NEAR_VOLUMES_MAX else None
 
 
 def _rate_limit(text: str) -> RateLimit | None:

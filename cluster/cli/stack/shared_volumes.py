@@ -56,20 +56,26 @@ def _shares_by_default(service: JsonObject, services: Sequence[JsonObject]) -> b
     is_per_node = service.number(f"{_PLACEMENT}.MaxReplicas") or NODE_BOUND_LABEL in labels
     if is_per_node or service.number("Mode.Replicated.Replicas") <= 1:
         return False
-    others = [it for it in services if it is not service and it.get("Mode.Replicated") is not None]
+    others = [it for it in services if it is not service and not _is_global(it)]
     if not _written(service):
         return any(_written(it) & _volumes(service) for it in others)
     # Two roles of one database have the same image too, but are usually placed apart.
     return not service.fields(_PLACEMENT) and any(
         it.text(_IMAGE) == service.text(_IMAGE) and _written(service) <= _written(it)
         for it in others
+        if it.get("Mode.ReplicatedJob") is None  # it may only initialize a database
     )
 
 
+def _is_global(service: JsonObject) -> bool:
+    return not {"Global", "GlobalJob"}.isdisjoint(service.fields("Mode"))
+
+
 def _is_on_one_node(service: JsonObject) -> bool:
-    is_global = not {"Global", "GlobalJob"}.isdisjoint(service.fields("Mode"))
     is_shared = service.fields("Labels").get(SHARED_VOLUMES_LABEL) == "true"
-    return not is_global and (is_shared or service.number("Mode.Replicated.Replicas") <= 1)
+    return not _is_global(service) and (
+        is_shared or service.number("Mode.Replicated.Replicas") <= 1
+    )
 
 
 def _volumes(service: JsonObject, *, only_written: bool = False) -> set[str]:
