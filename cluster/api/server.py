@@ -38,6 +38,7 @@ from cluster.api.admin import (
     shutdown,
     users,
     volume_moves,
+    volume_restores,
     volume_transfers,
 )
 from cluster.api.admin.metrics import REQUEST_STATS, RequestStats
@@ -125,7 +126,7 @@ ROUTE_MODULES = (
     volume_bindings, volume_moves, volume_transfers, image_transfers, blobs, secrets_configs,
     containers, stats, execs, attach, container_create, container_changes, guests,
     container_networks, backups, users, addresses, archives, port_forward, challenges, tls_keys,
-    shutdown, jobs, unsupported, node_proxy,
+    volume_restores, shutdown, jobs, unsupported, node_proxy,
 )  # fmt: skip
 """The modules that declare the routes of the complete API, in the order of matching."""
 _WORKER_MODULES = (nodes, services, tasks, networks, secrets_configs)

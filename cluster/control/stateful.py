@@ -30,6 +30,7 @@ from cluster.model.node import Availability, Node, NodeState, can_start_tasks, n
 from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, is_standalone, slot_name
 from cluster.model.volume import (
+    RESTORED,
     VolumeBinding,
     is_at_most_one,
     local_mounts,
@@ -186,8 +187,7 @@ class StatefulPlacement:
     def _excluded(self, task: Task, *, is_bound: bool) -> dict[NodeId, str]:
         """Return the nodes on which a task must not start, each with the reason."""
         excluded = {
-            node: f"node {node_name(self._snapshot.nodes[node])} has a stale copy of volume "
-            f"{volume}: see `hivewire volume rm --node`"
+            node: self._stale_reason(volume, node)
             for volume in sorted(mounted_volumes(task))
             for node in self._nodes.intersection(self._snapshot.stale_copies.get(volume, ()))
         }
@@ -199,6 +199,12 @@ class StatefulPlacement:
             reason = "replicas of this service do not share a volume"
             excluded |= dict.fromkeys(self._sibling_nodes(task), reason)
         return excluded
+
+    def _stale_reason(self, volume: str, node: NodeId) -> str:
+        name = node_name(self._snapshot.nodes[node])
+        if self._snapshot.stale_copies[volume][node] == node:
+            return f"volume {volume} was not fully restored on node {name}: repeat the restore"
+        return f"node {name} has a stale copy of volume {volume}: see `hivewire volume rm --node`"
 
     def _sibling_nodes(self, task: Task) -> set[NodeId]:
         """Return the nodes on which an at-most-one task would write to another replica's volume."""
@@ -313,7 +319,8 @@ class StatefulPlacement:
             return [
                 it
                 for it in (() if mount.is_read_only else bindings)
-                if it.slot == task.slot
+                # A templated name, such as `data-{{.Task.Slot}}`, identifies the slot by itself.
+                if (it.slot == task.slot or (it.service == RESTORED and volume != mount.source))
                 and it.service not in self._replicas
                 and not it.is_released
                 and not self._belongs_to_sibling(it, task, bindings)
@@ -411,7 +418,11 @@ class StatefulPlacement:
         node = self._snapshot.nodes.get(binding.node)
         text = f"volume {binding.volume} is on node "
         if node is None:
-            return f"{text}{binding.node_name}, which was removed: see `hivewire volume release`"
+            return (
+                f"{text}{binding.node_name}, which was removed: run `hivewire volume restore "
+                f"{binding.volume} --node NODE <FILE`, or `hivewire volume release "
+                f"{binding.volume}` to start with an empty volume"
+            )
         text += node_name(node)
         if node.state is not NodeState.READY:
             return f"{text}, which is {node.state}"

@@ -16,7 +16,6 @@ from cluster.control.slot_updates import EligibleNodes, SlotUpdates
 from cluster.control.slots import is_live, slot_key, slots_of, stop
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.node import node_name
 from cluster.model.task import Task, TaskState, is_standalone, slot_name
 from cluster.model.volume import VolumeMove, local_mounts, mounted_volumes, volume_name
 from cluster.state.changes import AdvanceMove, Change, MoveStep
@@ -142,9 +141,8 @@ def check_move(snapshot: Snapshot, move: VolumeMove, now: float) -> None:
     for task in users:
         if not task.slot:
             raise ConflictError(
-                f"cannot move a volume off node {node_name(snapshot.nodes[move.source])} "
-                f"while global service {task.service_name} uses it there. Remove that service "
-                "first"
+                f"cannot move a volume off its node while global service {task.service_name} "
+                "uses it there. Remove that service first"
             )
     if misfit := first_misfit(snapshot, users, move.target, now):
         task, reason = misfit

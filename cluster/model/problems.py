@@ -301,7 +301,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     "volume-unavailable": (
         ERROR,
         "cannot schedule {replica} with its volume: {error}",
-        "Restore or activate the volume's node. If the data is lost, see `hivewire volume release`",
+        (
+            "Bring back or activate the volume's node. If it is lost, remove it with "
+            "`hivewire node rm --force`. Then run `hivewire volume restore` with an export, or "
+            "`hivewire volume release` to start with an empty volume"
+        ),
     ),
     "replicas-missing": (
         WARNING,

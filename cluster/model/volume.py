@@ -21,6 +21,11 @@ from cluster.model.service import ServiceMode, TaskSpec
 from cluster.model.task import Task, is_standalone
 from cluster.model.templates import expand, is_template, values_of
 
+RESTORED = "(restored)"
+"""The service of the binding that a restore creates for a volume that no replica was bound to.
+
+No service can have this name, so it counts as a removed one, whose successors follow its volume.
+"""
 _NODE_PLACEHOLDERS = {"Node.ID": "{{.Node.ID}}"}
 _NOT_DATA = re.compile(
     r"/(dev|proc|sys|run|var/run|lib/modules|tmp/\.X11-unix)(/.*)?"
@@ -74,6 +79,8 @@ class VolumeMove:
     renewals: int = 0
     is_stopped: bool = False
     """Whether all tasks that use the volumes are confirmed stopped, so that copying may begin."""
+    is_restore: bool = False
+    """Whether the data comes from an export. The source may then be removed, or be the target."""
 
 
 def local_mounts(spec: TaskSpec, settings: ServiceSettings) -> list[Mount]:

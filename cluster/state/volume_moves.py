@@ -14,10 +14,11 @@ from typing import assert_never
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
 from cluster.model.task import Task, TaskState, is_ended
-from cluster.model.volume import VolumeMove, mounted_volumes
+from cluster.model.volume import RESTORED, VolumeBinding, VolumeMove, mounted_volumes
 from cluster.state import changes as c
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
+from cluster.state.volumes import bindings_of
 
 
 def locked_nodes(snapshot: Snapshot, volume: str) -> set[NodeId]:
@@ -58,7 +59,8 @@ def apply_move(snapshot: Snapshot, change: c.BeginMove | c.AdvanceMove) -> Snaps
         case c.MoveStep.COMPLETE:
             move = _require_exclusive(snapshot, move)
             snapshot = _mark_stale(snapshot, move, stale=move.source, current=move.target)
-            return _delete(_rebind(snapshot, move), move.id)
+            snapshot = _delete(_rebind(snapshot, move), move.id)
+            return _claim_restored(snapshot, move) if move.is_restore else snapshot
         case c.MoveStep.ABORT:
             return _delete(snapshot, change.id)
         case _:
@@ -68,8 +70,8 @@ def apply_move(snapshot: Snapshot, change: c.BeginMove | c.AdvanceMove) -> Snaps
 def _begin(snapshot: Snapshot, move: VolumeMove) -> Snapshot:
     for volume in move.volumes:
         if locked_nodes(snapshot, volume) & {move.source, move.target}:
-            raise ConflictError(f"volume {volume} is already being moved")
-        if move.source in snapshot.stale_copies.get(volume, {}):
+            raise ConflictError(f"volume {volume} is already being moved or restored")
+        if move.source in snapshot.stale_copies.get(volume, {}) and not move.is_restore:
             raise ConflictError(
                 f"cannot move volume {volume}: the source node has only a stale copy, left by "
                 "an earlier move. Run `hivewire volume ls` to find the node with the current "
@@ -85,7 +87,8 @@ def _require_exclusive(snapshot: Snapshot, move: VolumeMove | None) -> VolumeMov
         raise ConflictError(
             f"failed to move volume {', '.join(move.volumes)}: a task is still using it"
         )
-    if move.source not in snapshot.nodes or move.target not in snapshot.nodes:
+    has_source = move.is_restore or move.source in snapshot.nodes
+    if not has_source or move.target not in snapshot.nodes:
         raise ConflictError(
             f"failed to move volume {', '.join(move.volumes)}: the source or target node was "
             "removed from the cluster"
@@ -112,6 +115,18 @@ def _mark_stale(
             if node != current and node in snapshot.nodes
         } | {stale: current}
     return replace(snapshot, stale_copies=table)
+
+
+def _claim_restored(snapshot: Snapshot, move: VolumeMove) -> Snapshot:
+    """Make a restored volume usable, and bind it so that no later task starts on an empty one."""
+    (volume,) = move.volumes
+    stale = {k: v for k, v in snapshot.stale_copies[volume].items() if k != move.target}
+    copies = {k: v for k, v in {**snapshot.stale_copies, volume: stale}.items() if v}
+    owners = snapshot.volumes.get(volume, {})
+    if not any(it.slot and it.node == move.target for it in bindings_of(snapshot, volume)):
+        binding = VolumeBinding(volume, RESTORED, 1, move.target, move.target_name)
+        owners = {**owners, binding.owner: binding}
+    return replace(snapshot, stale_copies=copies, volumes={**snapshot.volumes, volume: owners})
 
 
 def _rebind(snapshot: Snapshot, move: VolumeMove) -> Snapshot:

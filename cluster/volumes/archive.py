@@ -2,8 +2,8 @@
 
 A stream is a sequence of records in depth-first order, each one line of JSON. A directory has one
 record before its contents and one after them. The record of a regular file is followed by extents
-(offset, length, data), and then by an empty one. Tar is not used because `tarfile` cannot write
-sparse files, and a confined process cannot execute GNU tar.
+(offset, length, data), and then by an empty one. Exports contain the same records in the format of
+`tar_format`.
 
 Invariants: the unpacker creates each entry exclusively, and only enters directories that it has
 created. It fails on a truncated stream, on one that is larger than measured, and on metadata that
@@ -23,7 +23,7 @@ import stat
 import struct
 import sys
 from collections.abc import Iterator
-from typing import IO, NamedTuple
+from typing import IO
 
 from cluster.linux import syscalls
 from cluster.linux.allowed_calls import file_filter
@@ -36,9 +36,10 @@ from cluster.linux.confinement import (
 )
 from cluster.linux.file_tree import Entry, TreeUsage, walk
 from cluster.linux.free_space import check_space
+from cluster.volumes.record import EXTENT_BYTES_MAX, Extents, Record
+from cluster.volumes.tar_format import ArchiveReader, encode_archive, encode_member
 
 RECORD_BYTES_MAX = 4 * 1024 * 1024
-EXTENT_BYTES_MAX = 256 * 1024
 _EXTENT = struct.Struct(">QI")
 _BLOCK_BYTES = 512
 _PAGE_BYTES = 4096
@@ -47,58 +48,16 @@ _HOST_ATTRIBUTES = (
     "security.selinux", "security.SMACK64", "security.ima", "security.evm", "trusted.SGI_ACL_",
 )  # fmt: skip
 """Prefixes of the attributes that are omitted: security modules' labels, and XFS's copy of ACLs."""
-_ATTRIBUTES = (
-    "security.capability", "system.posix_acl_access", "system.posix_acl_default",
-    "system.nfs4_acl", "btrfs.compression",
-)  # fmt: skip
-"""The extended attributes that are copied, besides `user.*`. Any other fails the move."""
 
 
-class Record(NamedTuple):
-    """The metadata of one file or directory in a volume stream."""
-
-    name: str
-    mode: int
-    uid: int
-    gid: int
-    atime_ns: int
-    mtime_ns: int
-    attributes: dict[str, str]
-    """Extended attributes, including ACLs, with hexadecimal values."""
-    size_bytes: int = 0
-    symlink: str = ""
-    hard_link: str = ""
-    """If this file is a hard link, the absolute path of its target, which is earlier in the stream.
-    """
-    is_leaving: bool = False
-
-    @property
-    def has_data(self) -> bool:
-        """Whether the file's contents follow this metadata record in the stream."""
-        return stat.S_ISREG(self.mode) and not self.hard_link
-
-    @property
-    def usage(self) -> TreeUsage:
-        """The record's part of a volume's measured size, without the data of a file."""
-        metadata_bytes = len(self._replace(atime_ns=0).encode())  # reading can change the time
-        if self.is_leaving or (self.hard_link and not stat.S_ISDIR(self.mode)):
-            return TreeUsage(0, metadata_bytes, 0)
-        has_page = stat.S_ISDIR(self.mode) or bool(self.symlink or self.attributes)
-        size_bytes = self.size_bytes if self.has_data else 0
-        return TreeUsage(size_bytes, metadata_bytes + has_page * _PAGE_BYTES, 1)
-
-    def check_attributes(self) -> None:
-        """Raise ValueError if an extended attribute may not be copied to another node."""
-        for key in self.attributes:
-            if key not in _ATTRIBUTES and not key.startswith("user."):
-                raise ValueError(
-                    f"a volume with the extended attribute {key!r} (on {self.name!r}) cannot be "
-                    "moved: only `user.*`, ACLs and file capabilities are copied"
-                )
-
-    def encode(self) -> bytes:
-        """Serialize the record as one line of JSON."""
-        return json.dumps(self).encode() + b"\n"
+def _usage(record: Record) -> TreeUsage:
+    """Return a record's part of a volume's measured size, without the data of a file."""
+    metadata_bytes = len(record._replace(atime_ns=0).encode())  # reading can change the time
+    if record.is_leaving or (record.hard_link and not stat.S_ISDIR(record.mode)):
+        return TreeUsage(0, metadata_bytes, 0)
+    has_page = stat.S_ISDIR(record.mode) or bool(record.symlink or record.attributes)
+    size_bytes = record.size_bytes if record.has_data else 0
+    return TreeUsage(size_bytes, metadata_bytes + has_page * _PAGE_BYTES, 1)
 
 
 class _Allowance:
@@ -115,31 +74,38 @@ class _Allowance:
 
 
 def main(verb: str, directory: str, *usage: str) -> None:
-    """Run `measure`, `pack`, `unpack` or `digest` on a volume, using the standard streams.
+    """Run `measure`, `pack`, `unpack`, `export`, `restore` or `digest` on a volume.
 
     `measure` prints the numbers of a `TreeUsage` as JSON. `unpack` takes them as its limit `usage`.
+    `export` reads a manifest and writes a tar archive. `restore` unpacks such an archive, and
+    prints the volume's labels as JSON.
     """
     digest = hashlib.sha256()  # OpenSSL may read files on first use
+    is_writing = verb in ("unpack", "restore")
     # Without CAP_SYS_ADMIN, readers would not see `trusted.*` attributes, and lose them silently.
-    capabilities = FILE_CAPABILITIES | (CAP_SETFCAP if verb == "unpack" else CAP_SYS_ADMIN)
-    confine(
-        image_root(directory, is_read_only=verb != "unpack"), capabilities, seccomp=file_filter()
-    )
+    capabilities = FILE_CAPABILITIES | (CAP_SETFCAP if is_writing else CAP_SYS_ADMIN)
+    confine(image_root(directory, is_read_only=not is_writing), capabilities, seccomp=file_filter())
     if verb == "measure":
         sys.stdout.write(json.dumps(_measure()))
     elif verb == "pack":
         sys.stdout.buffer.writelines(_pack())
     elif verb == "unpack":
-        unpack_untrusted(sys.stdin.buffer, TreeUsage(*map(int, usage)))
-        syscalls.sync_file_system("/")
+        unpack_untrusted(_read_untrusted(sys.stdin.buffer, TreeUsage(*map(int, usage))))
+    elif verb == "export":
+        sys.stdout.buffer.writelines(encode_archive(sys.stdin.buffer.read(), _tar_members()))
+    elif verb == "restore":
+        reader = ArchiveReader(sys.stdin.buffer)
+        check_space(".", reader.size_bytes)
+        unpack_untrusted(reader.members_untrusted())
+        sys.stdout.write(json.dumps(reader.labels))
     else:
         for piece in _canonical_form():
             digest.update(piece)
         sys.stdout.write(json.dumps(digest.hexdigest()))
 
 
-def unpack_untrusted(stream: IO[bytes], usage: TreeUsage) -> None:
-    """Unpack a volume's files from `stream` into `/`, up to the measured `usage`.
+def unpack_untrusted(members: Iterator[tuple[Record, Extents]]) -> None:
+    """Create a volume's files in `/`, and sync them to disk.
 
     The process must already have made the empty destination directory its root directory.
 
@@ -148,15 +114,14 @@ def unpack_untrusted(stream: IO[bytes], usage: TreeUsage) -> None:
         ValueError, TypeError, OverflowError, AttributeError: If the stream is malformed or too
             large.
     """
-    check_space(".", usage.allocated_bytes, usage.inodes)
-    allowance = _Allowance(usage)
-    if not stat.S_ISDIR(_read_record(stream, allowance).mode):  # the root exists already
+    if not stat.S_ISDIR(next(members)[0].mode):  # the root exists already
         raise ValueError("invalid volume data: the root is not a directory")
     for name in _attributes("."):  # such as an inherited default ACL
         os.removexattr(".", name)
     depth = 1
     while depth:
-        record = _read_record(stream, allowance)
+        record, extents = next(members)
+        record.check_attributes()
         if record.is_leaving:
             _set_metadata(".", record)
             os.chdir("..")
@@ -172,18 +137,29 @@ def unpack_untrusted(stream: IO[bytes], usage: TreeUsage) -> None:
         elif record.hard_link:
             os.link(record.hard_link, record.name, follow_symlinks=False)
         else:
-            _create(record, stream, allowance)
+            _create(record, extents)
             _set_metadata(record.name, record)
+    syscalls.sync_file_system("/")
 
 
-def _read_record(stream: IO[bytes], allowance: _Allowance) -> Record:
-    line = stream.readline(RECORD_BYTES_MAX)
-    if not line.endswith(b"\n"):
-        raise ValueError("truncated record")
-    record = Record(*json.loads(line.decode()))
-    record.check_attributes()
-    allowance.spend(record.usage)
-    return record
+def _read_untrusted(stream: IO[bytes], usage: TreeUsage) -> Iterator[tuple[Record, Extents]]:
+    """Yield the records of a stream, up to the measured `usage`."""
+    check_space(".", usage.allocated_bytes, usage.inodes)
+    allowance = _Allowance(usage)
+    while (line := stream.readline(RECORD_BYTES_MAX)).endswith(b"\n"):
+        record = Record(*json.loads(line.decode()))
+        allowance.spend(_usage(record))
+        yield record, _read_extents(stream, allowance)
+    raise ValueError("truncated record")
+
+
+def _read_extents(stream: IO[bytes], allowance: _Allowance) -> Extents:
+    while True:
+        offset, length = _EXTENT.unpack(_read_exactly(stream, _EXTENT.size))
+        if not length:
+            return
+        allowance.spend(TreeUsage(0, _whole_pages(offset % _PAGE_BYTES + length), 0))
+        yield offset, _read_exactly(stream, length)
 
 
 def _read_exactly(stream: IO[bytes], size_bytes: int) -> bytes:
@@ -193,7 +169,7 @@ def _read_exactly(stream: IO[bytes], size_bytes: int) -> bytes:
     return data
 
 
-def _create(record: Record, stream: IO[bytes], allowance: _Allowance) -> None:
+def _create(record: Record, extents: Extents) -> None:
     if stat.S_ISLNK(record.mode):
         os.symlink(record.symlink, record.name)
     elif not record.has_data:  # a FIFO, a socket or a whiteout: the helper lacks CAP_MKNOD
@@ -201,16 +177,12 @@ def _create(record: Record, stream: IO[bytes], allowance: _Allowance) -> None:
     else:
         with open(record.name, "xb") as file:
             file.truncate(record.size_bytes)
-            while True:
-                offset, length = _EXTENT.unpack(_read_exactly(stream, _EXTENT.size))
-                if not length:
-                    break
-                if offset + length > record.size_bytes:
+            for offset, data in extents:
+                if offset + len(data) > record.size_bytes:
                     raise ValueError(f"file {record.name!r} is larger than its stated size")
-                allowance.spend(TreeUsage(0, _whole_pages(offset % _PAGE_BYTES + length), 0))
-                check_space(".", length)
+                check_space(".", len(data))
                 file.seek(offset)
-                file.write(_read_exactly(stream, length))
+                file.write(data)
 
 
 def _set_metadata(name: str, record: Record) -> None:
@@ -230,11 +202,11 @@ def _set_metadata(name: str, record: Record) -> None:
 def _measure() -> TreeUsage:
     """Return a limit that the volume's stream meets, unless tasks are still writing."""
     total = TreeUsage(0, 0, 0)
-    for entry, hard_link in _entries():
+    for entry, _, hard_link in _entries():
         with contextlib.suppress(OSError):  # a task has replaced it; `pack` reports other causes
             record = _record(entry, hard_link)
             data = TreeUsage(0, _data_bytes(entry) if record.has_data else 0, 0)
-            total = TreeUsage(*map(sum, zip(total, record.usage, data, strict=True)))
+            total = TreeUsage(*map(sum, zip(total, _usage(record), data, strict=True)))
     return total
 
 
@@ -261,6 +233,28 @@ def _pack() -> Iterator[bytes]:
             yield _EXTENT.pack(0, 0)
 
 
+def _tar_members() -> Iterator[bytes]:
+    """Yield the members of an export, without sockets and the files that tasks delete meanwhile."""
+    deleted: set[str] = set()
+    for entry, path, hard_link in _entries():
+        if entry.is_leaving or stat.S_ISSOCK(entry.status.st_mode):
+            continue
+        is_linked = entry.status.st_nlink > 1 and hard_link not in deleted
+        try:
+            record = _record(entry, hard_link if is_linked else "")
+            if not record.has_data:
+                yield from encode_member(path, record)
+                continue
+            with _opened(entry.name) as file:
+                size = os.fstat(file.fileno()).st_size  # a task may have replaced the file
+                spans = [(a, min(b, size)) for a, b in _spans(file, _PAGE_BYTES) if a < size]
+                yield from encode_member(
+                    path, record._replace(size_bytes=size), spans, file.fileno()
+                )
+        except FileNotFoundError:
+            deleted.add(path)
+
+
 def _canonical_form() -> Iterator[bytes]:
     """Yield the contents without access times, and independently of where the holes are."""
     for record in _records():
@@ -270,17 +264,19 @@ def _canonical_form() -> Iterator[bytes]:
                 yield _EXTENT.pack(offset, len(data)) + data
 
 
-def _entries() -> Iterator[tuple[Entry, str]]:
-    """Yield each entry with the path of an earlier hard link to it, or an empty string."""
+def _entries() -> Iterator[tuple[Entry, str, str]]:
+    """Yield each entry with its path, and that of an earlier hard link to it or an empty string."""
     parts: list[str] = []
     paths: dict[tuple[int, int], str] = {}
     for entry in walk("/.", _fail):
         parts[entry.depth :] = [entry.name]
         status, path = entry.status, "/" + "/".join(parts[1:])
         if stat.S_ISBLK(status.st_mode) or (stat.S_ISCHR(status.st_mode) and status.st_rdev):
-            raise OSError(errno.EPERM, "a volume that contains a device file cannot be moved", path)
+            raise OSError(
+                errno.EPERM, "a volume that contains a device file cannot be copied", path
+            )
         inode = (status.st_dev, status.st_ino)
-        yield entry, paths.get(inode, "")
+        yield entry, path, paths.get(inode, "")
         if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
             paths.setdefault(inode, path)
 
@@ -288,14 +284,14 @@ def _entries() -> Iterator[tuple[Entry, str]]:
 def _fail(error: OSError) -> None:
     if error.errno == errno.EXDEV:
         raise OSError(
-            error.errno, "a volume that contains a mount point cannot be moved", error.filename
+            error.errno, "a volume that contains a mount point cannot be copied", error.filename
         )
     raise error
 
 
 def _records() -> Iterator[Record]:
     """Yield each record while its parent is the working directory."""
-    return (_record(entry, hard_link) for entry, hard_link in _entries())
+    return (_record(entry, hard_link) for entry, _, hard_link in _entries())
 
 
 def _record(entry: Entry, hard_link: str) -> Record:

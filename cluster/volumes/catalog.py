@@ -5,7 +5,7 @@
     volumes.json                   labels, options and users; replaced atomically
     docker/volumes/NAME/_data      Docker's layout, so that tools that look for volumes find them
     docker/.deleted/               removed volumes whose files are not yet deleted
-    docker/.staging/MOVE/NAME      an incoming copy of `volume move`
+    docker/.staging/MOVE/NAME      an incoming copy of `volume move` or `volume restore`
 
 Invariants:
 - A volume exists if its directory exists. The directory is created after the JSON entry, and moved
@@ -332,6 +332,29 @@ class Catalog:
         self._volumes[volume.name] = volume
         sync_directory(final.parent)
         sync_directory(staged.parent)
+
+    def set_aside(self, name: str, new_name: str, ended: Collection[str]) -> bool:
+        """Rename a volume without driver options, and return whether it existed.
+
+        It loses its labels, so that it no longer belongs to a stack or counts as anonymous.
+
+        Args:
+            name: Name of the volume.
+            new_name: An unused name.
+            ended: IDs of exited tasks, whose use of the volume does not prevent this.
+
+        Raises:
+            ConflictError: If another task uses the volume, or the new name is taken.
+        """
+        check_name(new_name)
+        self._load()
+        if name not in self._volumes:
+            return False
+        if new_name in self._volumes or not set(self.users(name)).issubset(ended):
+            raise ConflictError(f"failed to rename volume {name}: it or {new_name} is in use")
+        (self._directories / name).rename(self._directories / new_name)
+        self._volumes[new_name] = Volume(new_name, self._volumes.pop(name).created_at)
+        return True
 
     def _use(self, requested: VolumeRequest, held: VolumeRef | None) -> VolumeRef:
         if (

@@ -179,6 +179,10 @@ class VolumeStore:
         """
         await self._change(partial(self._catalog.install, move, volume))
 
+    async def set_aside(self, name: str, new_name: str, ended: Collection[str]) -> bool:
+        """Rename a volume, and return whether it existed. See `Catalog.set_aside`."""
+        return await self._change(partial(self._catalog.set_aside, name, new_name, ended))
+
     async def delete_leftovers(self) -> None:
         """Try to delete the files that interrupted volume moves and removals left on disk."""
         with suppress(OSError):

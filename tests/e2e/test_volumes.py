@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 from cluster.cli.main import main
 from cluster.linux import state_version
 from cluster.local.layout import Layout
 from cluster.node.storage.directories import VERSIONED_FILES
+from cluster.volumes.catalog import data_directory
 from tests.e2e.lab import wait_until
+from tests.e2e.test_damage import stopped
 from tests.prerequisites import CLUSTER_CONTAINERS, requires
 
 pytestmark = requires(CLUSTER_CONTAINERS)
@@ -67,3 +72,37 @@ def test_service_keeps_its_volume_through_update_and_redeployment(layout: Layout
     hivewire("volume move data m1")
     wait_for_start(4, "m1")
     assert_files_have_versions(layout.data_root(layout.node("m1")))
+
+
+@pytest.mark.slow
+def test_volumes_of_a_lost_node_are_restored_or_replaced(layout: Layout) -> None:
+    """Runs last, because it removes the worker."""
+
+    def run(command: str, *more: str, stdin: bytes = b"", code: int = 0) -> tuple[bytes, str]:
+        host = f"unix://{layout.socket(layout.node('m1'))}"
+        line = [sys.executable, "-m", "cluster.cli.main", "-H", host, *command.split(), *more]
+        done = subprocess.run(line, input=stdin, capture_output=True, check=False, timeout=60)
+        assert done.returncode == code, done.stderr
+        return done.stdout, done.stderr.decode()
+
+    def log(node: str, volume: str) -> str:
+        path = data_directory(layout.data_root(layout.node(node)), volume) / "log"
+        return path.read_text() if path.exists() else ""
+
+    run("node update --availability pause m1")
+    for name in ("restored", "emptied"):
+        run(f"service create -d --name {name} --mount src={name},dst=/data alpine sh -c", SCRIPT)
+    wait_until("both start", lambda: log("w1", "restored") and log("w1", "emptied"))
+    run("node update --availability active m1")
+    archive, note = run("volume export restored")
+    assert "it was in use" in note
+    restore = "volume restore restored --node m1 --force"
+    assert "service scale restored=0" in run(restore, stdin=archive, code=1)[1]
+    with stopped(layout, "w1"):
+        assert "volume restore" in str(run("node rm --force w1"))
+        assert "truncated" in run(restore, stdin=archive[:-1], code=1)[1]
+        assert b"volume release restored" in run("service ps --no-trunc restored")[0]
+        run(restore, stdin=archive)
+        run("volume release --force emptied")
+        wait_until("it starts with its data", lambda: log("m1", "restored") == "start\n" * 2)
+        wait_until("it starts without data", lambda: log("m1", "emptied") == "start\n")

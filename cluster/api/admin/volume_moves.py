@@ -16,8 +16,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from urllib.parse import urlencode
 
@@ -40,7 +40,7 @@ from cluster.model.container import is_container_image
 from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError, UnavailableError
 from cluster.model.ids import new_id
 from cluster.model.local_image import digest_of
-from cluster.model.node import Availability, Node, NodeState
+from cluster.model.node import Availability, Node, NodeState, node_name
 from cluster.model.task import Task, TaskState, slot_name
 from cluster.model.volume import VolumeMove
 from cluster.state.changes import AdvanceMove, BeginMove, GrantImage, MoveStep
@@ -111,6 +111,101 @@ async def move_volume(backend: StoreAndRemote, request: web.Request) -> web.Stre
     )
 
 
+class MoveLease:
+    """Commits the steps of a move or restore to the cluster state, and keeps it from expiring."""
+
+    def __init__(self, backend: StoreAndRemote, move: VolumeMove) -> None:
+        self.move = move
+        """The planned move, which may be replaced until `begin`."""
+        self._backend = backend
+        self._is_held = False
+
+    @asynccontextmanager
+    async def supervised(self) -> AsyncGenerator[None]:
+        """Complete the move after the block, or abort it if the block fails.
+
+        The block is canceled as soon as the move cannot succeed.
+        """
+        try:
+            async with TaskGroup() as group:
+                supervisor = group.create_task(self._supervise())
+                yield
+                supervisor.cancel()
+            await self._complete()
+        finally:
+            if self._is_held:
+                with suppress(ClusterError):  # the lease then expires
+                    await self._backend.propose([AdvanceMove(self.move.id, MoveStep.ABORT)])
+
+    def check_nodes(self) -> None:
+        """Raise ConflictError if a node that is needed is unavailable.
+
+        A restore needs no source, and may fill a node before the operator activates it.
+        """
+        nodes, move = self._backend.snapshot().nodes, self.move
+        for peer in (move.target,) if move.is_restore else (move.source, move.target):
+            if peer not in nodes:
+                raise ConflictError(f"node {peer} was removed")
+            if nodes[peer].state is NodeState.DOWN:
+                raise ConflictError(f"node {node_name(nodes[peer])} is down")
+        availability = nodes[move.target].spec.availability
+        if availability is not Availability.ACTIVE and not move.is_restore:
+            raise ConflictError(
+                f"target node {move.target_name} has availability {availability}. Activate "
+                f"it first with `hivewire node update --availability active {move.target_name}`"
+            )
+
+    async def begin(self) -> None:
+        """Lock the volumes, and wait until the tasks that use them have stopped."""
+        move = self.move
+        users = running_users(self._backend.snapshot(), move)
+        try:
+            await self._backend.propose([BeginMove(move)])
+        finally:
+            self._is_held = True  # an interrupted proposal may have been committed
+        timeout_s = STOP_MARGIN_S + max((it.spec.stop_grace_s for it in users), default=0)
+        if not await _wait(
+            self._backend, lambda it: it.moves.get(move.id, move).is_stopped, timeout_s
+        ):
+            raise ConflictError(
+                f"the tasks that use volume {move.volumes[0]} did not stop within {timeout_s:g} s"
+            )
+
+    async def advance(self, step: MoveStep) -> None:
+        """Commit a step, retrying during an election."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + LEASE_S
+        while clock() < deadline:
+            with suppress(UnavailableError):
+                await self._backend.propose([AdvanceMove(self.move.id, step)])
+                return
+            await asyncio.sleep(RETRY_S)
+        raise UnavailableError("the cluster has no leader")
+
+    async def _supervise(self) -> None:
+        while True:
+            await asyncio.sleep(RENEW_PERIOD_S)
+            self.check_nodes()
+            if self._is_held:
+                await self.advance(MoveStep.RENEW)
+                if self.move.id not in self._backend.snapshot().moves:
+                    raise ConflictError(
+                        "the cluster aborted the volume move because this manager did not renew "
+                        "its lease in time; try again"
+                    )
+
+    async def _complete(self) -> None:
+        move = self.move
+        try:
+            await self.advance(MoveStep.COMPLETE)
+        except ConflictError:  # an attempt that timed out may have been committed
+            stale = (await self._backend.fresh_snapshot()).stale_copies.get(move.volumes[0], {})
+            is_replaced = move.source == move.target or stale.get(move.source) == move.target
+            if move.target in stale or not is_replaced:
+                raise
+        self._is_held = False
+
+
 class _Mover:
     """Runs one volume move, from the initial checks to the restart of the volume's tasks."""
 
@@ -121,12 +216,10 @@ class _Mover:
         self._name = name
         self._source, self._target = NodeApi(backend, source), NodeApi(backend, target)
         self._write = write
-        self._move = VolumeMove(
-            new_id(backend.rng), (name,), source.id, target.id, self._target.name
-        )
-        self._staging = f"{STAGING_PATH}/{self._move.id}"
+        move = VolumeMove(new_id(backend.rng), (name,), source.id, target.id, self._target.name)
+        self._lease = MoveLease(backend, move)
+        self._staging = f"{STAGING_PATH}/{move.id}"
         self._users: Sequence[Task] = ()
-        self._holds_lease = False
         self._outcome = f"The volume remains on node {self._source.name}"
 
     async def run(self) -> None:
@@ -143,57 +236,25 @@ class _Mover:
             await self._await_users()
 
     async def _transfer(self) -> None:
-        self._check_nodes()
-        try:
-            async with TaskGroup() as group:
-                supervisor = group.create_task(self._supervise())
-                sizes = await self._plan()
-                staging = f"{self._staging}?size={sum(sizes.values())}"
-                async with self._target.request("POST", staging):
-                    await self._pull_images()
-                    await self._stop_users()
-                    for name in sizes:
-                        await self._copy(name)
-                    for name in sizes:
-                        await self._verify(name)
-                    await self._install()
-                supervisor.cancel()
-            await self._complete()
-        finally:
-            if self._holds_lease:
-                with suppress(ClusterError):  # the lease then expires
-                    await self._backend.propose([AdvanceMove(self._move.id, MoveStep.ABORT)])
-
-    async def _supervise(self) -> None:
-        """Renew the lease, and fail as soon as the move cannot succeed."""
-        while True:
-            await asyncio.sleep(RENEW_PERIOD_S)
-            self._check_nodes()
-            if self._holds_lease:
-                await self._advance(MoveStep.RENEW)
-                if self._move.id not in self._backend.snapshot().moves:
-                    raise ConflictError(
-                        "the cluster aborted the volume move because this manager did not renew "
-                        "its lease in time; try again"
-                    )
-
-    def _check_nodes(self) -> None:
-        nodes = self._backend.snapshot().nodes
-        for peer in (self._source, self._target):
-            if peer.id not in nodes or nodes[peer.id].state is NodeState.DOWN:
-                raise ConflictError(f"node {peer.name} is down")
-        if (availability := nodes[self._target.id].spec.availability) is not Availability.ACTIVE:
-            raise ConflictError(
-                f"target node {self._target.name} has availability {availability}. Activate "
-                "it first with `hivewire node update --availability active "
-                f"{self._target.name}`"
-            )
+        self._lease.check_nodes()
+        async with self._lease.supervised():
+            sizes = await self._plan()
+            staging = f"{self._staging}?size={sum(sizes.values())}"
+            async with self._target.request("POST", staging):
+                await self._pull_images()
+                await self._stop_users()
+                for name in sizes:
+                    await self._copy(name)
+                for name in sizes:
+                    await self._verify(name)
+                await self._install()
+            self._outcome = "No data was lost: `hivewire volume ls` shows which copy is current"
 
     async def _plan(self) -> dict[str, int]:
         """Check the move without stopping anything, and return each volume's size in bytes."""
-        present, taken = await _volumes(self._source), await _volumes(self._target)
+        present, taken = await volume_names(self._source), await volume_names(self._target)
         names = volume_group(self._backend.snapshot(), self._name, self._source.id, present - taken)
-        self._move = replace(self._move, volumes=names)
+        self._lease.move = replace(self._lease.move, volumes=names)
         self._check_target(taken)
         sizes: dict[str, int] = {}
         for name in names:
@@ -212,10 +273,10 @@ class _Mover:
         return TreeUsage(*(min(max(1, it), VOLUME_BYTES_MAX) for it in usage))
 
     def _check_target(self, taken: set[str]) -> None:
-        self._check_nodes()
+        self._lease.check_nodes()
         snapshot, target = self._backend.snapshot(), self._target
-        check_move(snapshot, self._move, self._backend.now())
-        if names := sorted(taken.intersection(self._move.volumes)):
+        check_move(snapshot, self._lease.move, self._backend.now())
+        if names := sorted(taken.intersection(self._lease.move.volumes)):
             is_stale = all(target.id in snapshot.stale_copies.get(it, {}) for it in names)
             raise ConflictError(
                 f"node {target.name} already has {'a stale copy of' if is_stale else 'a volume'} "
@@ -228,7 +289,7 @@ class _Mover:
         snapshot = self._backend.snapshot()
         specs = {
             service.spec.task.image: service.spec.task
-            for user in filter(is_live, running_users(snapshot, self._move))
+            for user in filter(is_live, running_users(snapshot, self._lease.move))
             if (service := snapshot.services.get(user.service))
         }
         for image in filter(is_container_image, sorted(specs)):
@@ -239,20 +300,11 @@ class _Mover:
             await self._target.post(IMAGE_PATH, ImageRequest(image, auth, is_local))
 
     async def _stop_users(self) -> None:
-        move = self._move
-        users = running_users(self._backend.snapshot(), move)
+        users = running_users(self._backend.snapshot(), self._lease.move)
         self._users = list(filter(is_live, users))
-        try:
-            await self._backend.propose([BeginMove(move)])
-        finally:
-            self._holds_lease = True  # an interrupted proposal may have been committed
         if users:
             await self._report(MoveProgress(f"Stopping {_slots(users)}"))
-        timeout_s = STOP_MARGIN_S + max((it.spec.stop_grace_s for it in users), default=0)
-        if not await self._wait(lambda it: it.moves.get(move.id, move).is_stopped, timeout_s):
-            raise ConflictError(
-                f"the tasks that use volume {self._name} did not stop within {timeout_s:g} s"
-            )
+        await self._lease.begin()
 
     async def _copy(self, name: str) -> None:
         """Copy a volume whose tasks have stopped. The target accepts no more than its size now."""
@@ -290,55 +342,37 @@ class _Mover:
             )
 
     async def _install(self) -> None:
-        names = self._move.volumes
+        names = self._lease.move.volumes
         entries = {it: await self._source.get(f"{EXPORT_PATH}/{it}", Volume) for it in names}
-        self._check_target(await _volumes(self._target))
-        await self._advance(MoveStep.INSTALL)
+        self._check_target(await volume_names(self._target))
+        await self._lease.advance(MoveStep.INSTALL)
         for name, entry in entries.items():
             await self._target.post(f"{self._staging}/{name}", entry)
 
-    async def _complete(self) -> None:
-        self._outcome = "No data was lost: `hivewire volume ls` shows which copy is current"
-        try:
-            await self._advance(MoveStep.COMPLETE)
-        except ConflictError:  # an attempt that timed out may have been committed
-            stale = (await self._backend.fresh_snapshot()).stale_copies.get(self._name, {})
-            if stale.get(self._source.id) != self._target.id:
-                raise
-        self._holds_lease = False
-
     async def _await_users(self) -> None:
-        users, source, names = self._users, self._source.name, self._move.volumes
+        users, source, names = self._users, self._source.name, self._lease.move.volumes
         result = (
             f"Moved {', '.join(names)} to node {self._target.name}. To delete the stale copy on "
             f"node {source}, run `hivewire volume rm --node {source} {' '.join(names)}`"
         )
         if users:
             await self._report(MoveProgress(f"Starting {_slots(users)}"))
-        if await self._wait(lambda it: not _starting(it, users), START_TIMEOUT_S):
+        if await _wait(self._backend, lambda it: not _starting(it, users), START_TIMEOUT_S):
             await self._report(MoveProgress(result, done=True))
         else:
             late = _slots(_starting(self._backend.snapshot(), users))
             text = f"{result}\nNot running yet: {late}. See `hivewire service ps --no-trunc`"
             await self._report(MoveProgress(error=text))
 
-    async def _advance(self, step: MoveStep) -> None:
-        """Commit a step, retrying during an election."""
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + LEASE_S
-        while clock() < deadline:
-            with suppress(UnavailableError):
-                await self._backend.propose([AdvanceMove(self._move.id, step)])
-                return
-            await asyncio.sleep(RETRY_S)
-        raise UnavailableError("the cluster has no leader")
-
-    async def _wait(self, condition: Callable[[Snapshot], bool], timeout_s: float) -> bool:
-        with self._backend.watch() as changed:
-            return await wait_until(lambda: condition(self._backend.snapshot()), changed, timeout_s)
-
     async def _report(self, progress: MoveProgress) -> None:
         await self._write(msgspec.json.encode(progress) + b"\n")
+
+
+async def _wait(
+    backend: StoreAndRemote, condition: Callable[[Snapshot], bool], timeout_s: float
+) -> bool:
+    with backend.watch() as changed:
+        return await wait_until(lambda: condition(backend.snapshot()), changed, timeout_s)
 
 
 def _slots(tasks: Sequence[Task]) -> str:
@@ -357,6 +391,6 @@ def _starting(snapshot: Snapshot, users: Sequence[Task]) -> list[Task]:
     ]
 
 
-async def _volumes(node: NodeApi) -> set[str]:
+async def volume_names(node: NodeApi) -> set[str]:
     """Return the names of a node's volumes."""
     return {it.name for it in (await node.get("/volumes", _Listing)).volumes}

@@ -1,4 +1,4 @@
-"""The routes that a manager calls on the source and target nodes of a volume move.
+"""The routes that a manager calls on the nodes of a volume move, export or restore.
 
 The target first unpacks the data into a temporary directory, the staging area. One long-running
 request from the manager creates that directory, and it is deleted when the request ends. A manager
@@ -36,8 +36,9 @@ from cluster.api.http.streaming import (
 from cluster.images.image import ImageError
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import TreeUsage
-from cluster.model.errors import ConflictError, InvalidArgumentError
+from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
 from cluster.volumes.catalog import Volume
+from cluster.volumes.tar_format import FORMAT
 
 EXPORT_PATH = "/hivewire/volume-exports"
 STAGING_PATH = "/hivewire/volume-staging"
@@ -113,15 +114,33 @@ async def digest(backend: LocalNode, request: web.Request) -> web.Response:
 @_reporting_disk_errors
 async def export(backend: LocalNode, request: web.Request) -> web.StreamResponse:
     """Stream the contents of a volume that no task is using, as an archive."""
+    return await _stream_output(request, "pack", await _unused(backend, request))
 
-    async def read(process: Process) -> AsyncIterator[bytes]:
-        async for chunk in read_chunks(cast("asyncio.StreamReader", process.stdout)):
-            yield chunk
-        await _finish(process)
 
-    async with _helper(request, "pack", await _unused(backend, request)) as process:
-        chunks = abort_on_error(request, read(process))
-        return await stream(request, "application/octet-stream", chunks)
+@routes.get(EXPORT_PATH + "/{name}/archive")
+@_reporting_disk_errors
+async def export_archive(backend: LocalNode, request: web.Request) -> web.StreamResponse:
+    """Stream a volume as the tar archive of `volume export`, even if tasks are using it."""
+    volume = await _find(backend, request)
+    directory = backend.volumes.mount_point(volume)
+    async with _helper(request, "measure", directory) as process:
+        usage = TreeUsage(*msgspec.json.decode(await while_connected(request, _finish(process))))
+    manifest = {
+        "format": FORMAT,
+        "exported_at": int(backend.now()),
+        "name": volume.name,
+        "labels": volume.labels,
+        "size_bytes": usage.allocated_bytes,
+    }
+    return await _stream_output(request, "export", directory, msgspec.json.encode(manifest))
+
+
+@routes.get(EXPORT_PATH + "/{name}/users")
+@_reporting_disk_errors
+async def list_users(backend: LocalNode, request: web.Request) -> web.Response:
+    """Respond with the IDs of the tasks that mount a volume: `All`, and those that are `Active`."""
+    users = set(await backend.volumes.users((await _find(backend, request)).name))
+    return json_response({"All": sorted(users), "Active": sorted(users - _ended(backend))})
 
 
 @routes.post(IMAGE_PATH)
@@ -167,29 +186,31 @@ async def open_staging(backend: LocalNode, request: web.Request) -> web.StreamRe
 
 
 @routes.put(STAGING_PATH + "/{move}/{name}/data")
+@routes.put(STAGING_PATH + "/{move}/{name}/archive")
 @_reporting_disk_errors
 async def receive(backend: LocalNode, request: web.Request) -> web.Response:
     """Unpack the volume archive in the request body into the move's temporary directory.
 
-    The query parameters `size_bytes`, `allocated_bytes` and `inodes` are the volume's measured
-    size, which the archive must not exceed. The files are flushed to disk before the response.
+    For `data`, the query parameters `size_bytes`, `allocated_bytes` and `inodes` are the volume's
+    measured size, which the archive must not exceed. For `archive`, the body is an export, and the
+    response has its labels. The files are flushed to disk before the response.
     """
 
-    async def write(process: Process) -> None:
+    async def write(process: Process) -> bytes:
         pipe = cast("asyncio.StreamWriter", process.stdin)
         with suppress(ConnectionError):  # the helper reports the cause
             async for chunk in request.content.iter_any():
                 pipe.write(chunk)
                 await pipe.drain()
         pipe.close()
-        await _finish(process)
+        return await _finish(process)
 
     directory = await _staged(backend, request)
     await asyncio.to_thread(directory.mkdir, parents=True)
     usage = (parse_bounded_int(request.query.get(it, ""), UINT64_MAX) for it in TreeUsage._fields)
-    async with _helper(request, "unpack", directory, *(str(it or 0) for it in usage)) as process:
-        await while_connected(request, write(process))
-    return json_response(None)
+    verb = "restore" if request.path.endswith("/archive") else "unpack"
+    async with _helper(request, verb, directory, *(str(it or 0) for it in usage)) as process:
+        return json_response(msgspec.Raw(await while_connected(request, write(process)) or b"null"))
 
 
 @routes.post(STAGING_PATH + "/{move}/{name}")
@@ -197,7 +218,9 @@ async def receive(backend: LocalNode, request: web.Request) -> web.Response:
 async def install(backend: LocalNode, request: web.Request) -> web.Response:
     """Turn a copy in the move's temporary directory into a volume that tasks can mount.
 
-    The request body is the original volume's metadata, as returned by `describe`.
+    The request body is the original volume's metadata, as returned by `describe`. If the query
+    parameter `keep` is set, an existing volume is renamed to its value. The response is whether
+    that happened.
 
     Raises:
         InvalidArgumentError: If the body is not valid volume metadata.
@@ -215,16 +238,22 @@ async def install(backend: LocalNode, request: web.Request) -> web.Response:
         volume.labels,
         is_being_filled=volume.is_being_filled,
     )
+    is_kept = False
+    if kept_as := request.query.get("keep"):
+        with suppress(NotFoundError):
+            await _unused(backend, request)
+        await _staged(backend, request)  # fails if the manager has given up
+        is_kept = await backend.volumes.set_aside(safe.name, kept_as, _ended(backend))
     await backend.volumes.install(request.match_info["move"], safe)
-    return json_response(None)
+    return json_response(is_kept)
 
 
 async def _find(backend: LocalNode, request: web.Request) -> Volume:
     volume = await backend.volumes.find(request.match_info["name"])
     if volume.options:
         raise ConflictError(
-            f"cannot move volume {volume.name}: it has driver options, so its data is stored "
-            "outside the node's volume directory"
+            f"volume {volume.name} has driver options, so its data is stored outside the node's "
+            "volume directory, and cannot be moved, exported or replaced"
         )
     return volume
 
@@ -237,10 +266,14 @@ async def _unused(backend: LocalNode, request: web.Request) -> Path:
     store, volume = backend.volumes, await _find(backend, request)
     for _ in range(RELEASE_ATTEMPTS_MAX):
         users = set(await store.users(volume.name))
-        if users <= {task.id for task in ended_tasks(backend)}:
+        if users <= _ended(backend):
             return store.mount_point(volume)
         await asyncio.sleep(RELEASE_RETRY_S)
     raise ConflictError(f"volume {volume.name} is still in use")
+
+
+def _ended(backend: LocalNode) -> set[str]:
+    return {task.id for task in ended_tasks(backend)}
 
 
 async def _staged(backend: LocalNode, request: web.Request) -> Path:
@@ -253,13 +286,29 @@ async def _query(request: web.Request, verb: str, directory: Path) -> web.Respon
         return json_response(msgspec.Raw(await while_connected(request, _finish(process))))
 
 
+async def _stream_output(
+    request: web.Request, verb: str, directory: Path, stdin: bytes = b""
+) -> web.StreamResponse:
+    async def read(process: Process) -> AsyncIterator[bytes]:
+        pipe = cast("asyncio.StreamWriter", process.stdin)
+        pipe.write(stdin)
+        pipe.close()
+        async for chunk in read_chunks(cast("asyncio.StreamReader", process.stdout)):
+            yield chunk
+        await _finish(process)
+
+    async with _helper(request, verb, directory) as process:
+        chunks = abort_on_error(request, read(process))
+        return await stream(request, "application/octet-stream", chunks)
+
+
 @asynccontextmanager
 async def _helper(
     request: web.Request, verb: str, directory: Path, *arguments: str
 ) -> AsyncGenerator[Process]:
     if _HELPERS.of(request).locked():
         raise ConflictError(
-            f"{HELPERS_MAX} volumes are already being moved to or from this node, which is "
+            f"{HELPERS_MAX} volumes are already being copied to or from this node, which is "
             "the limit; try again when one has finished"
         )
     command = helper_command("cluster.volumes.archive", verb, str(directory), *arguments)

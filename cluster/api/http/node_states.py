@@ -59,6 +59,7 @@ CLUSTER = Rule(
         "/hivewire/services/* /hivewire/nodes/* /hivewire/secrets/* /hivewire/configs/* "
         "/hivewire/users* /hivewire/backup* /hivewire/addresses* /hivewire/revocations "
         "/hivewire/volume-bindings /hivewire/volume-moves /hivewire/stale-volumes "
+        "/hivewire/volume-restores "
         "/hivewire/tls-keys/* /hivewire/diagnose /hivewire/ui/actions /networks/create",
         "DELETE": "/networks/{id}",
     },

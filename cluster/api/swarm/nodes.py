@@ -153,7 +153,10 @@ async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
         check_unforced_removal(snapshot, node)
     await backend.propose([DeleteNode(node.id, timestamp=backend.now())])
     warnings = node_removal_warnings(snapshot) + bound_volume_warnings(
-        snapshot, node, "their tasks stay pending until you run `hivewire volume release`"
+        snapshot,
+        node,
+        "their tasks stay pending until you run `hivewire volume restore` with an export, or "
+        "`hivewire volume release` to start with an empty volume",
     )
     for warning in warnings:  # the Docker CLI ignores the response body
         logger.warning("node removed: node=%s advice=%s", node.id, warning)

@@ -1,12 +1,16 @@
-"""`hivewire volume`: manages volumes, and moves them between nodes.
+"""`hivewire volume`: manages volumes, moves them between nodes, and exports and restores them.
 
 A replica that uses a volume is bound to the node that stores the volume, and runs only there. The
-`ls`, `move` and `release` commands show and change these bindings.
+`ls`, `move`, `restore` and `release` commands show and change these bindings.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import os
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
 
 import click
 
@@ -23,23 +27,35 @@ from cluster.cli.terminal.output import (
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.cli.terminal.values import key_values
 from cluster.client.api import Client, segment
-from cluster.client.errors import CliError, for_each
+from cluster.client.errors import CliError, DaemonUnreachableError, for_each
 from cluster.client.json_object import JsonObject, decode
 from cluster.model.text import printable
 from cluster.model.units import human_size
+from cluster.volumes.record import EXTENT_BYTES_MAX
+from cluster.volumes.tar_format import ArchiveReader
 
 _HEADERS = {"Driver": "DRIVER", "Name": "VOLUME NAME"}
 _CLUSTER_HEADERS = {**_HEADERS, "Node": "NODE", "Owner": "OWNER", "Status": "STATUS"}
 BINDINGS_PATH = "/hivewire/volume-bindings"
 _STALE_PATH = "/hivewire/stale-volumes"
+_RESTORES_PATH = "/hivewire/volume-restores"
 _STALE = "stale copy"
+REDRAW_PERIOD_S = 0.1
+_source_option = click.option(
+    "--from",
+    "source",
+    default="",
+    metavar="NODE",
+    help="Node that has the volume now. Required if several nodes have one with this name.",
+)
 
 
 @click.group()
 def volume() -> None:
     """Manage volumes.
 
-    The ls, move and release commands act on the whole cluster. The others act on the current node.
+    The ls, move, export, restore and release commands act on the whole cluster. The others act on
+    the current node.
     """
 
 
@@ -114,13 +130,7 @@ def _remote_volumes(daemon: Client, node: JsonObject, filters: tuple[str, ...]) 
 @volume.command()
 @click.argument("name", metavar="VOLUME", help="Volume name.")
 @click.argument("node", help="Name or ID of the destination node.")
-@click.option(
-    "--from",
-    "source",
-    default="",
-    metavar="NODE",
-    help="Source node. Required if several nodes have a volume with this name.",
-)
+@_source_option
 def move(*, name: str, node: str, source: str) -> None:
     """Move a volume, and the tasks that use it, to another node.
 
@@ -187,6 +197,97 @@ def show_move(events: Iterable[JsonObject], draw: DrawBars | None) -> None:
 
 @volume.command()
 @click.argument("name", metavar="VOLUME", help="Volume name.")
+@_source_option
+def export(*, name: str, source: str) -> None:
+    """Write a volume of any node to standard output, as a tar archive.
+
+    Tasks keep running, and the command reports whether any was using the volume. For a consistent
+    copy of a database, scale its service to 0 first.
+    """
+    if sys.stdout.isatty():
+        raise CliError("refusing to write an archive to a terminal: redirect it with >FILE")
+    daemon = client()
+    node = segment(source or _only_holder(daemon, name))
+    path = f"/hivewire/nodes/{node}/hivewire/volume-exports/{segment(name)}"
+    before = daemon.get(f"{path}/users")
+    try:
+        with daemon.stream(f"{path}/archive") as response, progress_display(err=True) as draw:
+            reader = ArchiveReader(response, sys.stdout.buffer.write)
+            chunks = (data for _, extents in reader.members_untrusted() for _, data in extents)
+            for _ in _with_progress(chunks, f"Exporting {name}", reader.size_bytes, draw):
+                pass
+        sys.stdout.buffer.flush()
+    except (ValueError, OSError, DaemonUnreachableError) as error:
+        raise CliError(f"failed to export volume {name}: {error}\nThe file is unusable.") from error
+    started = {*daemon.get(f"{path}/users").texts("All")} - {*before.texts("All")}
+    use = "It was not in use."
+    if started or before.texts("Active"):
+        use = "WARNING: it was in use, so files that changed meanwhile may be inconsistent."
+    echo(f"Exported {name} ({human_size(reader.tell())}). {use}", err=True)
+
+
+@volume.command()
+@click.argument("name", metavar="VOLUME", help="Volume name.")
+@click.option("--node", required=True, help="Name or ID of the node that gets the data.")
+@_source_option
+@click.option("-f", "--force", is_flag=True, help="Do not prompt for confirmation.")
+def restore(*, name: str, node: str, source: str, force: bool) -> None:
+    """Restore a volume from an export on standard input, and run its tasks on that node.
+
+    The tasks that used the volume must have stopped, or their node must have been removed. Nothing
+    changes until the whole archive is verified. If the node already has the volume, that data is
+    kept under another name.
+    """
+    if sys.stdin.isatty():
+        raise CliError("expected the output of `hivewire volume export`: redirect it with <FILE")
+    daemon, query = client(), {"volume": name, "to": node, "from": source}
+    daemon.get(_RESTORES_PATH, query)
+    if not force:
+        _confirm_on_terminal(
+            f"The tasks that use volume {name} will run on node {node} with the archive's data. "
+            "Existing data is kept. Continue?"
+        )
+    chunks = iter(lambda: sys.stdin.buffer.read(EXTENT_BYTES_MAX), b"")
+    with progress_display(err=True) as draw:
+        size_bytes = os.fstat(0).st_size  # 0 for a pipe
+        body = _with_progress(chunks, f"Restoring {name}", size_bytes, draw)
+        result = daemon.post(_RESTORES_PATH, query, body)
+    echo(f"Restored {name} on node {node}.")
+    if kept := result.text("KeptAs"):
+        echo(f"The data that was there before is now in the volume {kept}.")
+    if others := ", ".join(result.texts("LeftBehind")):
+        echo(f"Its tasks also use {others}, and wait until you restore, move or release that too.")
+
+
+def _confirm_on_terminal(question: str) -> None:
+    """Ask on the controlling terminal, because standard input carries data."""
+    try:
+        with Path("/dev/tty").open(encoding="utf-8") as terminal:
+            click.echo(f"{question} [y/N]: ", nl=False, err=True)
+            answer = terminal.readline()
+    except OSError as error:
+        raise CliError("failed to ask for confirmation: no terminal. Use --force") from error
+    if answer.strip().lower() not in ("y", "yes"):
+        raise click.Abort
+
+
+def _with_progress(
+    chunks: Iterable[bytes], label: str, total_bytes: int, draw: DrawBars | None
+) -> Iterator[bytes]:
+    """Yield the chunks, and draw their progress toward an estimated total (0 if unknown)."""
+    done_bytes, due_at = 0, 0.0
+    for chunk in chunks:
+        yield chunk
+        done_bytes += len(chunk)
+        if draw and time.monotonic() >= due_at:
+            draw([(label, done_bytes, total_bytes, human_size(done_bytes))])
+            due_at = time.monotonic() + REDRAW_PERIOD_S
+    if draw:
+        draw([(label, 1, 1, human_size(done_bytes))])
+
+
+@volume.command()
+@click.argument("name", metavar="VOLUME", help="Volume name.")
 @click.option(
     "--node",
     default="",
@@ -197,7 +298,8 @@ def release(*, name: str, node: str, force: bool) -> None:
     """Allow the tasks that use a volume to start on another node, without its data.
 
     Tasks normally run only on the node that stores their volume. This command removes that binding,
-    and deletes no files.
+    and deletes no files. Use it to start with an empty volume after a node is lost. If you have an
+    export, use `hivewire volume restore` instead.
 
     After `hivewire volume move`, the source node keeps an outdated copy that tasks may not use. To
     allow them to use it again, specify that node with --node.

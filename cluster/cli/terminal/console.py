@@ -85,13 +85,15 @@ def _style(field: str, cell: str) -> str:
 
 
 @contextmanager
-def progress_bars() -> Generator[Callable[[Sequence[tuple[str, int, int, str]]], None]]:
-    """Yield a function that redraws a group of progress bars in place.
+def progress_bars(
+    *, err: bool = False
+) -> Generator[Callable[[Sequence[tuple[str, int, int, str]]], None]]:
+    """Yield a function that redraws a group of progress bars in place, on standard error if `err`.
 
     The function takes one (label, completed, total, status) per line; a total of 0 omits the bar.
     The last state stays on the screen after the context exits.
     """
-    console = _console()
+    console = _console(err=err)
 
     def draw(bars: Sequence[tuple[str, int, int, str]]) -> None:
         grid = Table.grid(padding=(0, 2))
@@ -125,8 +127,8 @@ def full_screen() -> Generator[Callable[[Sequence[tuple[str, str]]], None]]:
         yield draw
 
 
-def _console() -> Console:
-    return Console(force_terminal=True, markup=False, emoji=False, highlight=False)
+def _console(*, err: bool = False) -> Console:
+    return Console(stderr=err, force_terminal=True, markup=False, emoji=False, highlight=False)
 
 
 def _live(console: Console, *, is_full_screen: bool) -> Live:

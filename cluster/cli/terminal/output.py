@@ -56,9 +56,10 @@ def with_problems(table: Table, objects: Sequence[JsonObject]) -> Table:
     return Table({**table.headers, **extra}, rows)
 
 
-def is_terminal() -> bool:
-    """Return whether standard output is a terminal that supports control sequences."""
-    return sys.stdout.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
+def is_terminal(*, err: bool = False) -> bool:
+    """Return whether standard output, or error, is a terminal that supports control sequences."""
+    stream = sys.stderr if err else sys.stdout
+    return stream.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
 
 
 def echo(text: str, *, err: bool = False) -> None:
@@ -71,16 +72,18 @@ def echo(text: str, *, err: bool = False) -> None:
     click.echo(text, err=err)
 
 
-def progress_display(*, quiet: bool = False) -> AbstractContextManager[DrawBars | None]:
-    """Return a context that yields a function to draw progress bars.
+def progress_display(
+    *, quiet: bool = False, err: bool = False
+) -> AbstractContextManager[DrawBars | None]:
+    """Return a context that yields a function to draw progress bars, on standard error if `err`.
 
     It yields None if `quiet` is true or the output is not a terminal.
     """
-    if quiet or not is_terminal():
+    if quiet or not is_terminal(err=err):
         return nullcontext()
     from cluster.cli.terminal.console import progress_bars  # noqa: PLC0415  (imports rich)
 
-    return progress_bars()
+    return progress_bars(err=err)
 
 
 def show(table: Table, style: str, *, quiet: bool = False) -> None:

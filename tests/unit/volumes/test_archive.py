@@ -15,8 +15,10 @@ from random import Random
 import pytest
 
 from cluster.linux.confinement import helper_command
-from cluster.volumes.archive import Record
+from cluster.volumes.record import Record
+from cluster.volumes.tar_format import encode_member
 from tests.prerequisites import OTHER_USERS, USER_NAMESPACES, requires
+from tests.unit.volumes.test_tar_format import MANIFEST, archive_of
 
 pytestmark = pytest.mark.usefixtures("canary")
 ROOTLESS = ("unshare", "--user", "--map-root-user")
@@ -72,6 +74,7 @@ def source(tmp_path: Path, canary: Path) -> Path:
     return root
 
 
+@pytest.mark.parametrize("verbs", [("pack", "unpack"), ("export", "restore")])
 @pytest.mark.parametrize(
     "prefix",
     [
@@ -79,7 +82,9 @@ def source(tmp_path: Path, canary: Path) -> Path:
         pytest.param(ROOTLESS, marks=requires(USER_NAMESPACES), id="rootless"),
     ],
 )
-def test_copy_preserves_data_and_metadata(source: Path, prefix: tuple[str, ...]) -> None:
+def test_copy_preserves_data_and_metadata(
+    source: Path, prefix: tuple[str, ...], verbs: tuple[str, str]
+) -> None:
     if not prefix:
         for name in (".", "hard", "symlink"):
             os.lchown(source / name, 70, 71)
@@ -87,10 +92,59 @@ def test_copy_preserves_data_and_metadata(source: Path, prefix: tuple[str, ...])
     (source / "hard").chmod(0o6750)
     target = source.with_name("target")
     usage = json.loads(helper("measure", source, b"", prefix).stdout)
-    stream = helper("pack", source, b"", prefix).stdout
-    assert helper("unpack", target, stream, prefix, usage).stderr == b""
-    assert describe(target) == describe(source)
+    stream = helper(verbs[0], source, MANIFEST, prefix).stdout
+    assert helper(verbs[1], target, stream, prefix, usage).stderr == b""
+    expected = describe(source)
+    if "export" in verbs:
+        del expected[Path("socket")]
+    assert describe(target) == expected
     assert (target / "sparse").stat().st_blocks < 1000
+
+
+def test_export_is_extracted_by_gnu_tar(source: Path, tmp_path: Path) -> None:
+    (source / "socket").unlink()
+    (source / ("long name = é" * 15)).write_bytes(b"x" * 300_001)
+    os.setxattr(source / "directory", "user.a=b%c", b"1 a=b\n")
+    os.utime(source / "fifo", ns=(1, 5))
+    archive = helper("export", source, MANIFEST).stdout
+    assert len(archive) < 400_000
+    command = ("tar", "-xp", "--xattrs", "--xattrs-include=*", "-C", tmp_path)
+    subprocess.run(command, input=archive, check=True, capture_output=True)
+    assert describe(tmp_path / "data") == describe(source)
+    assert helper("restore", tmp_path / "new", archive).stderr == b""
+    assert describe(tmp_path / "new") == describe(source)
+
+
+def test_export_is_restorable_if_files_change_meanwhile(tmp_path: Path) -> None:
+    (source := tmp_path / "source").mkdir()
+    for name in "abc":
+        (source / name).write_bytes(b"x" * 2**21)
+    command = helper_command("cluster.volumes.archive", "export", str(source))
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdin
+        assert process.stdout
+        with process.stdin:
+            process.stdin.write(MANIFEST)
+        archive = process.stdout.read(2**16)  # the helper is now blocked within c
+        os.truncate(source / "c", 1)
+        (source / "b").unlink()
+        archive += process.stdout.read()
+    assert helper("restore", tmp_path / "new", archive).stderr == b""
+    assert {it.name for it in (tmp_path / "new").iterdir()} == {"a", "c"}
+
+
+@pytest.mark.parametrize(
+    ("record", "message"),
+    [
+        (Record("a", stat.S_IFREG, 0, 0, 0, 0, {}, hard_link="/../../canary/file"), b"No such"),
+        (Record("a", stat.S_IFIFO, 0, 0, 0, 0, {"trusted.overlay.opaque": "79"}), b"trusted."),
+        (Record("a", stat.S_IFIFO, 70, 70, 0, 0, {}), b"if rootless, see /etc/subuid"),
+    ],
+)
+@requires(USER_NAMESPACES)
+def test_restore_rejects_unsafe_metadata(tmp_path: Path, record: Record, message: bytes) -> None:
+    archive = archive_of(*encode_member("/a", record))
+    assert message in helper("restore", tmp_path / "new", archive, ROOTLESS).stderr
 
 
 def test_digest_covers_data_but_not_the_layout_of_holes(source: Path) -> None:

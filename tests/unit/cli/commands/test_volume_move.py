@@ -5,86 +5,37 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import socket
 import stat
 import struct
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncIterator
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from random import Random
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.aio.reconcile import reconcile
 from cluster.api.http.node_client import NodeApi
-from cluster.api.server import serve
 from cluster.cli.commands.volume import show_move
 from cluster.cli.terminal.console import progress_bars
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
-from cluster.control.volume_moves import stop_users
 from cluster.linux.confinement import helper_command
 from cluster.model.errors import UnavailableError
-from cluster.model.ids import NodeId
-from cluster.model.node import Role
-from cluster.model.volume import VolumeBinding
 from cluster.state.changes import (
     AdvanceMove,
     BeginMove,
     Change,
     MoveStep,
-    PutNode,
-    PutVolumeBinding,
 )
-from cluster.volumes.archive import Record
 from cluster.volumes.catalog import Volume, data_directory
+from cluster.volumes.record import Record
 from cluster.volumes.store import VolumeStore
-from tests.fakes.backend import MemoryBackend, make_node
+from tests.fakes.backend import MemoryBackend
 from tests.prerequisites import NAMESPACES, requires
 from tests.unit.api.caller import serving
+from tests.unit.cli.commands.conftest import WORKER
 from tests.unit.cli.conftest import Shell
-
-WORKER = make_node(NodeId("w" * 25), "w1", Role.WORKER, 2)
-
-
-@pytest.fixture
-async def target(
-    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncGenerator[VolumeStore]:
-    """Bind the volume `data` of a stopped service to the manager; yield a worker's store."""
-    manager, worker = shell.backend, MemoryBackend("w1")
-    manager.volumes = VolumeStore(tmp_path / "n1", manager.now)
-    worker.volumes = VolumeStore(tmp_path / "w1", worker.now)
-
-    async def connect(node: NodeId) -> socket.socket:
-        connection = socket.socket(socket.AF_UNIX)
-        connection.connect(str(tmp_path / "w.sock" if node == WORKER.id else shell.socket))
-        return connection
-
-    monkeypatch.setattr(manager, "connect_node", connect)
-    (own,) = manager.snapshot().nodes
-    await manager.commit(
-        [PutNode(WORKER), PutVolumeBinding(VolumeBinding("data", "db", 1, own, "n1"))]
-    )
-    await manager.volumes.create("data", {}, {})
-    await shell.run("service", "create", "-d", "--name=db", "--replicas=0", "nginx")
-    with manager.watch() as changed:
-        async with serve(worker, tmp_path / "w.sock"), asyncio.TaskGroup() as group:
-            loop = group.create_task(
-                reconcile(
-                    "moves",
-                    changed,
-                    manager.snapshot,
-                    lambda it: stop_users(it, 0, Random(0)),
-                    manager.commit,
-                )
-            )
-            yield worker.volumes
-            loop.cancel()
-    manager.volumes.close()
-    worker.volumes.close()
 
 
 async def test_move_needs_one_source_and_never_overwrites(

@@ -1,0 +1,212 @@
+"""`volume export` and `volume restore` between two API servers with real volume stores."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pty
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from click.testing import CliRunner, Result
+
+from cluster.api.http.access import READ_ONLY
+from cluster.cli.main import main
+from cluster.linux.confinement import helper_command
+from cluster.model.errors import ConflictError
+from cluster.model.volume import VolumeBinding
+from cluster.state.changes import BeginMove, Change, PutVolumeBinding
+from cluster.state.volumes import bindings_of
+from cluster.volumes.catalog import Catalog, VolumeRequest, data_directory
+from cluster.volumes.store import VolumeStore
+from tests.prerequisites import NAMESPACES, requires
+from tests.unit.cli.commands.conftest import WORKER
+from tests.unit.cli.conftest import Shell
+from tests.unit.polling import wait_until
+from tests.unit.volumes.test_tar_format import MANIFEST, SMALL, archive_of, member
+
+pytestmark = [requires(NAMESPACES), pytest.mark.usefixtures("target")]
+
+
+async def volume(shell: Shell, command: str, stdin: bytes = b"", code: int = 0) -> Result:
+    arguments = ["-H", f"unix://{shell.socket}", "volume", *command.split()]
+    result = await asyncio.to_thread(CliRunner().invoke, main, arguments, stdin)
+    assert result.exit_code == code, result.stderr
+    return result
+
+
+def files(root: Path) -> dict[str, str]:
+    """Return the content of each file in a node's volumes and staging area."""
+    paths = (Path(parent, it) for parent, _, names in os.walk(root / "docker") for it in names)
+    return {str(it.relative_to(root / "docker")): it.read_text() for it in paths}
+
+
+async def assert_unchanged(shell: Shell, tmp_path: Path) -> None:
+    await wait_until(lambda: not any(tmp_path.glob("*/docker/.staging/*")))
+    await wait_until(lambda: not shell.backend.snapshot().moves)
+    snapshot = shell.backend.snapshot()
+    assert not files(tmp_path / "w1")
+    assert [it.node_name for it in bindings_of(snapshot, "data")] == ["n1"]
+    assert not snapshot.stale_copies
+
+
+async def test_restore_rebinds_and_keeps_the_existing_data(
+    shell: Shell, target: VolumeStore, tmp_path: Path
+) -> None:
+    (data_directory(tmp_path / "n1", "data") / "a").write_text("exported")
+    exported = await volume(shell, "export data")
+    assert "not in use" in exported.stderr
+    await target.create("data", {}, {})
+    (data_directory(tmp_path / "w1", "data") / "a").write_text("existing")
+    restored = await volume(shell, "restore data --node w1 --force", exported.stdout_bytes)
+    kept = restored.stdout.split()[-1].rstrip(".")
+    assert files(tmp_path / "w1") == {
+        "volumes/data/_data/a": "exported",
+        f"volumes/{kept}/_data/a": "existing",
+    }
+    listing = await shell.run("volume", "ls", "--format={{.Name}} {{.Node}} {{.Status}}")
+    assert listing.splitlines() == ["data n1 stale copy", "data w1 bound", f"{kept} w1 not bound"]
+
+
+async def test_restore_keeps_the_labels_but_no_driver_options(
+    shell: Shell, target: VolumeStore
+) -> None:
+    manifest = MANIFEST.replace(b'"name"', b'"options": {"o": "bind", "device": "/"}, "name"')
+    await volume(shell, "restore new --node w1 -f", archive_of(manifest=manifest))
+    restored = await target.find("new")
+    assert (restored.labels, restored.options) == ({"a": "b"}, {})
+
+
+async def test_volume_with_driver_options_is_not_replaced(
+    shell: Shell, target: VolumeStore
+) -> None:
+    await target.create("data", {}, {"type": "tmpfs", "device": "tmpfs"})
+    error = (await volume(shell, "restore data --node w1 -f", SMALL, code=1)).stderr
+    assert "driver options" in error
+    assert "Nothing was changed" in error
+
+
+async def test_export_warns_if_the_volume_is_in_use(shell: Shell) -> None:
+    await shell.backend.volumes.attach("task", [VolumeRequest("/data", "data")])
+    assert "it was in use" in (await volume(shell, "export data")).stderr
+
+
+@pytest.mark.parametrize("length", [2560, 4100, 4608], ids=["directory", "data", "file"])
+async def test_export_fails_visibly_if_the_node_stops_between_members(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, length: int
+) -> None:
+    (tmp_path / "stream").write_bytes(SMALL[:length])
+
+    def command(module: str, verb: str, *arguments: str) -> tuple[str, ...]:
+        forged = ("cat", str(tmp_path / "stream"))
+        return forged if verb == "export" else helper_command(module, verb, *arguments)
+
+    monkeypatch.setattr("cluster.api.admin.volume_transfers.helper_command", command)
+    result = await volume(shell, "export data", code=1)
+    assert "truncated" in result.stderr
+    tar = await asyncio.to_thread(
+        subprocess.run, ["tar", "-t"], input=result.stdout_bytes, capture_output=True
+    )
+    assert tar.returncode
+
+
+BAD = {
+    "empty": (b"", "expected the complete"),
+    "no checksum": (SMALL[:4608], "truncated"),
+    "last byte": (SMALL[:-1], "truncated"),
+    "hostile and large": (archive_of(member("data/../a", content=bytes(2**23))), "unexpected path"),
+    "labels": (archive_of(manifest=MANIFEST.replace(b'"b"', b"[]")), "invalid response"),
+    "full disk": (archive_of(manifest=MANIFEST.replace(b"1}", b"1e18}")), "no space left"),
+}
+
+
+@pytest.mark.parametrize("name", BAD)
+async def test_bad_archive_changes_nothing(shell: Shell, tmp_path: Path, name: str) -> None:
+    archive, message = BAD[name]
+    assert message in (await volume(shell, "restore data --node w1 -f", archive, code=1)).stderr
+    await assert_unchanged(shell, tmp_path)
+
+
+async def test_stalled_client_unlocks_the_volume(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.api.admin.volume_restores.UPLOAD_IDLE_S", 0.1)
+    reader, writer = await asyncio.open_unix_connection(shell.socket)
+    writer.write(
+        b"POST /hivewire/volume-restores?volume=data&to=w1 HTTP/1.1\r\n"
+        b"Host: a\r\nContent-Length: 99999\r\n\r\n" + SMALL[:4608]
+    )
+    await reader.readuntil(b"sent no data")
+    writer.close()
+    await assert_unchanged(shell, tmp_path)
+
+
+async def test_restore_fails_if_the_volume_is_bound_elsewhere_meanwhile(
+    shell: Shell, target: VolumeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    propose, (own,) = shell.backend.propose, shell.backend.snapshot().nodes.keys() - {WORKER.id}
+
+    async def bind_first(changes: list[Change]) -> int:
+        if isinstance(changes[0], BeginMove):
+            await propose([PutVolumeBinding(VolumeBinding("new", "db", 1, own, "n1"))])
+        return await propose(changes)
+
+    monkeypatch.setattr(shell.backend, "propose", bind_first)
+    assert "meanwhile" in (await volume(shell, "restore new --node w1 -f", SMALL, code=1)).stderr
+    assert not await target.volumes()
+
+
+async def test_restore_that_fails_between_its_renames_blocks_the_volume_until_repeated(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (data_directory(tmp_path / "n1", "data") / "a").write_text("existing")
+    with monkeypatch.context() as patch:
+        patch.setattr(Catalog, "install", Mock(side_effect=OSError("I/O error")))
+        failed = await volume(shell, "restore data --node n1 -f", SMALL, code=1)
+    (kept,) = await shell.backend.volumes.volumes()
+    assert kept.name in failed.stderr
+    assert shell.backend.snapshot().stale_copies
+    await volume(shell, "restore data --node n1 -f", SMALL)
+    assert not shell.backend.snapshot().stale_copies
+    assert (data_directory(tmp_path / "n1", kept.name) / "a").read_text() == "existing"
+
+
+async def test_volume_is_not_set_aside_under_a_task_or_onto_another(target: VolumeStore) -> None:
+    await target.attach("task", [VolumeRequest("/a", "data"), VolumeRequest("/b", "taken")])
+    for new_name, ended in (("free", ()), ("taken", ("task",))):
+        with pytest.raises(ConflictError, match="in use"):
+            await target.set_aside("data", new_name, ended)
+
+
+@pytest.mark.parametrize(
+    ("command", "terminal", "message"),
+    [
+        ("export data", "stdout", b">FILE"),
+        ("restore data --node w1 -f", "stdin", b"<FILE"),
+        ("restore data --node w1", "", b"--force"),
+    ],
+)
+async def test_command_needs_redirection_and_confirmation(
+    shell: Shell, command: str, terminal: str, message: bytes
+) -> None:
+    descriptors = pty.openpty()
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "cluster.cli.main", "-H", f"unix://{shell.socket}", "volume"),
+        *command.split(),
+        stdin=descriptors[1] if terminal == "stdin" else subprocess.DEVNULL,
+        stdout=descriptors[1] if terminal == "stdout" else subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        start_new_session=True,
+    )
+    _, errors = await process.communicate()
+    for descriptor in descriptors:
+        os.close(descriptor)
+    assert process.returncode == 1
+    assert message in errors
+
+
+def test_read_only_users_can_neither_export_nor_restore() -> None:
+    assert not [it for it in READ_ONLY if "volume-exports" in it or "volume-restores" in it]

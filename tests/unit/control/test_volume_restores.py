@@ -1,0 +1,116 @@
+"""Tests of volume restores in the control loops."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from cluster.api.swarm.volume_bindings import release_changes
+from cluster.control.volume_restores import plan_restore
+from cluster.model.errors import ConflictError
+from cluster.model.ids import NodeId
+from cluster.model.volume import VolumeMove
+from cluster.state.changes import AdvanceMove, BeginMove, MoveStep
+from tests.unit.control.test_stateful import DB, run
+from tests.unit.control.world import World
+
+RESTORE = VolumeMove("restore", ("data",), NodeId(""), NodeId(""), "", is_restore=True)
+STEPS = (MoveStep.INSTALL, MoveStep.COMPLETE)
+
+
+@pytest.fixture
+def world() -> World:
+    made = World()
+    made.handle("cluster\nnode a\nnode b\nnode c")
+    return made
+
+
+def restore(
+    world: World, node: str, *steps: MoveStep, origin: str = "", volume: str = "data"
+) -> dict[str, str | None]:
+    move = replace(RESTORE, volumes=(volume,), target=NodeId(node), target_name=node)
+    world.apply([BeginMove(plan_restore(world.snapshot, move, origin, 0))])
+    for step in steps:
+        run(world, "run")
+        world.apply([AdvanceMove(move.id, step)])
+    return run(world, "run")
+
+
+@pytest.mark.parametrize("node", ["a", "c"])
+def test_restore_is_refused_until_the_writer_has_stopped(world: World, node: str) -> None:
+    run(world, DB)
+    with pytest.raises(ConflictError, match="`hivewire service scale db=0`"):
+        restore(world, node)
+    world.handle(f"{DB} replicas=0\ndecide")
+    with pytest.raises(ConflictError, match="node a has not confirmed"):
+        restore(world, node)
+    run(world, "run")
+    restore(world, node, *STEPS)
+    assert run(world, DB) == {"db.1": node}
+    assert world.snapshot.stale_copies == ({} if node == "a" else {"data": {"a": "c"}})
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_restore_is_refused_until_a_lost_node_is_removed(world: World, is_released: bool) -> None:
+    run(world, DB)
+    world.handle("node a state=down\ndecide")
+    if is_released:
+        world.apply(release_changes(world.snapshot, "data", NodeId("a")))
+    with pytest.raises(ConflictError, match="`hivewire node rm --force a`"):
+        restore(world, "c")
+
+
+def test_pending_task_starts_on_the_target_only_after_the_last_step(world: World) -> None:
+    pending = run(world, DB, "remove a")
+    assert "volume restore data --node" in str(pending)
+    assert "volume release data" in str(pending)
+    assert restore(world, "c", MoveStep.ABORT) == pending
+    assert restore(world, "c", MoveStep.INSTALL, MoveStep.ABORT) == pending
+    assert restore(world, "c", *STEPS) == {"db.1": "c"}
+
+
+def test_interrupted_restore_in_place_blocks_the_task_until_it_is_repeated(world: World) -> None:
+    run(world, DB, f"{DB} replicas=0")
+    restore(world, "a", MoveStep.INSTALL, MoveStep.ABORT)
+    assert "repeat the restore" in str(run(world, DB))
+    assert restore(world, "a", *STEPS) == {"db.1": "a"}
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_service_that_is_deployed_later_starts_on_the_restored_volume(
+    world: World, replicas: int
+) -> None:
+    restore(world, "c")
+    assert "being moved" in str(run(world, f"{DB} replicas={replicas}")["db.1"])
+    world.apply([AdvanceMove(RESTORE.id, step) for step in STEPS])
+    nodes = run(world, "run")
+    assert nodes.pop("db.1") == "c"
+    assert "c" not in nodes.values()
+
+
+def test_each_slot_finds_its_restored_volume_with_a_templated_name(world: World) -> None:
+    restore(world, "c", *STEPS, volume="data-1")
+    restore(world, "a", *STEPS, volume="data-2")
+    nodes = run(world, "service db replicas=2 volumes=data-{{.Task.Slot}}")
+    assert nodes == {"db.1": "c", "db.2": "a"}
+
+
+def test_restore_replaces_the_copy_of_one_chosen_replica(world: World) -> None:
+    run(world, f"{DB} replicas=2", "remove a")
+    for origin in ("", "c"):
+        with pytest.raises(ConflictError, match="--from"):
+            restore(world, "c", origin=origin)
+    assert restore(world, "c", *STEPS, origin="a") == {"db.1": "c", "db.2": "b"}
+
+
+def test_restore_is_refused_if_the_task_cannot_run_on_the_target(world: World) -> None:
+    run(world, f"{DB} constraints=node.id==a", "remove a")
+    with pytest.raises(ConflictError, match="cannot run on node c"):
+        restore(world, "c")
+
+
+def test_task_waits_for_all_of_its_volumes(world: World) -> None:
+    run(world, "service db volumes=data,log", "remove a")
+    assert "volume restore log" in str(restore(world, "c", *STEPS))
+    assert restore(world, "c", *STEPS, volume="log") == {"db.1": "c"}

@@ -1,0 +1,133 @@
+"""The decoder of volume exports, which reads the output of untrusted nodes and files."""
+
+from __future__ import annotations
+
+import io
+import stat
+import tarfile
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.volumes import tar_format
+from cluster.volumes.record import Record
+from cluster.volumes.tar_format import ArchiveReader, encode_archive, encode_member
+
+MANIFEST = b'{"format": 1, "exported_at": 9, "name": "data", "labels": {"a": "b"}, "size_bytes": 1}'
+TOP = Record("data", stat.S_IFDIR | 0o755, 0, 0, 0, 0, {})
+TIMES = {"atime": "0.000000000", "mtime": "0.000000000"}
+
+
+def archive_of(*members: bytes, manifest: bytes = MANIFEST) -> bytes:
+    return b"".join(encode_archive(manifest, [*encode_member("/", TOP), *members]))
+
+
+def member(name: str, kind: bytes = tarfile.REGTYPE, content: bytes = b"", **headers: str) -> bytes:
+    info = tarfile.TarInfo(name)
+    info.type, info.size, info.pax_headers = kind, len(content), TIMES | headers
+    return info.tobuf() + content + bytes(-len(content) % 512)
+
+
+def decode(archive: bytes) -> list[tuple[Record, list[tuple[int, bytes]]]]:
+    members = ArchiveReader(io.BytesIO(archive)).members_untrusted()
+    return [(record, list(extents)) for record, extents in members]
+
+
+SMALL = archive_of(member("data/a", content=b"rows"))
+
+
+def test_archive_that_is_truncated_at_any_byte_is_rejected() -> None:
+    assert decode(SMALL)[1][1] == [(0, b"rows")]
+    for length in range(len(SMALL)):
+        with pytest.raises(ValueError, match="invalid volume archive"):
+            decode(SMALL[:length])
+
+
+def test_archive_with_any_changed_byte_is_rejected() -> None:
+    for at in range(0, len(SMALL), 3):
+        with pytest.raises(ValueError, match="invalid volume archive"):
+            decode(SMALL[:at] + bytes([SMALL[at] ^ 0x41]) + SMALL[at + 1 :])
+
+
+@pytest.mark.parametrize(
+    "archive",
+    [
+        SMALL * 2,
+        archive_of(manifest=MANIFEST.replace(b"1", b"2")),
+        archive_of(manifest=b'{"exported_at": 9}'),
+    ],
+    ids=["appended", "newer", "manifest"],
+)
+def test_other_file_is_rejected(archive: bytes) -> None:
+    with pytest.raises(ValueError, match="invalid volume archive"):
+        decode(archive)
+
+
+HOSTILE = {
+    "absolute": member("/etc/passwd"),
+    "outside": member("other"),
+    "parent": member("data/..", tarfile.DIRTYPE) + member("data/../a"),
+    "through a link": member("data/a", tarfile.SYMTYPE, linkpath="/etc") + member("data/a/passwd"),
+    "second top": member("data", tarfile.DIRTYPE),
+    "block device": member("data/a", tarfile.BLKTYPE),
+    "time": member("data/a", mtime="1e999999999"),
+    "nested headers": member("data/a")[:1024] * 2000,
+}
+
+
+@pytest.mark.parametrize("name", HOSTILE)
+def test_hostile_member_is_rejected(name: str) -> None:
+    with pytest.raises(ValueError, match="invalid volume archive"):
+        decode(archive_of(HOSTILE[name]))
+
+
+def test_oversized_header_is_not_read() -> None:
+    archive = archive_of(member("data/a", comment="x" * tar_format.HEADER_BYTES_MAX))
+    reader = ArchiveReader(stream := io.BytesIO(archive))
+    with pytest.raises(ValueError, match="header"):
+        list(reader.members_untrusted())
+    assert stream.tell() < 10_000
+
+
+KEYS = ["size", "path", "uid", "hdrcharset", "SCHILY.xattr.%ff"]
+KEYS += [f"GNU.sparse.{it}" for it in ("map", "size", "major", "minor", "realsize", "name")]
+
+
+@given(
+    st.dictionaries(st.sampled_from(KEYS), st.sampled_from(["0", "1", "-1", "9,9"]) | st.text()),
+    st.sampled_from([bytes([it]) for it in b"0123567SxgLK"]),
+    st.binary() | st.just(b"2\n-5\n9\n99999999999999999999\n1\n"),
+)
+def test_any_member_is_decoded_or_rejected(
+    headers: dict[str, str], kind: bytes, content: bytes
+) -> None:
+    with suppress(ValueError):
+        decode(archive_of(member("data/a", kind, content, **headers)))
+
+
+@given(
+    st.binary(min_size=1).filter(lambda it: it.strip(b".") and not {*it} & {*b"/\0"}),
+    st.binary(),
+    st.integers(-(2**63), 2**63),
+    st.integers(0, 2**32 - 2),
+)
+def test_metadata_survives(name: bytes, value: bytes, time_ns: int, owner: int) -> None:
+    text = name.decode(errors="surrogateescape")
+    attributes = {f"user.{text}": value.hex()}
+    record = Record(text, stat.S_IFLNK | 0o777, owner, 1, time_ns, -time_ns, attributes, 0, text)
+    assert decode(archive_of(*encode_member(f"/{text}", record)))[1] == (record, [])
+
+
+def test_holes_beyond_the_limit_are_stored_as_zeros(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tar_format, "SPANS_MAX", 1)
+    (tmp_path / "a").write_bytes((b"x" * 512 + bytes(512)) * 3)
+    record = Record("a", stat.S_IFREG, 0, 0, 0, 0, {}, 3072)
+    with (tmp_path / "a").open("rb") as file:
+        spans = [(it, it + 512) for it in (0, 1024, 2048)]
+        archive = archive_of(*encode_member("/a", record, spans, file.fileno()))
+    assert decode(archive)[1] == (record, [(0, b"x" * 512), (1024, (b"x" * 512 + bytes(512)) * 2)])
