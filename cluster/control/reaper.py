@@ -3,7 +3,7 @@
 All unfinished tasks are kept. So is the newest task of each replica, because its state determines
 whether the replica is restarted. Older tasks are kept up to the cluster's task history limit, or
 longer if they are needed to count restart attempts. As in Docker Swarm, a negative limit keeps all
-tasks.
+tasks. The first failure of a crash loop is kept in addition, because its log often shows the cause.
 
 A task whose node has been down for a day is marked ORPHANED, which frees its addresses. The
 exception is a task that must never run twice at once, such as a database with a local volume. It
@@ -26,7 +26,7 @@ from cluster.model.ids import ServiceId, TaskId
 from cluster.model.node import Node, NodeState
 from cluster.model.service import Service
 from cluster.model.standalone import RestartMode
-from cluster.model.task import Task, TaskState, TaskStatus, is_ended, is_standalone
+from cluster.model.task import STABLE_RUN_S, Task, TaskState, TaskStatus, is_ended, is_standalone
 from cluster.state.apply import apply
 from cluster.state.changes import Change, DeleteTask, ReportStatus
 from cluster.state.guests import is_attached
@@ -148,4 +148,22 @@ def _surplus_history(
         return orphans
     is_newest_ended = is_ended(slot.newest.status.state)
     needed = max(limit, history_needed(service.spec.task.restart)) - is_newest_ended
-    return orphans + ended[: max(0, len(ended) - max(0, needed))]
+    count = max(0, len(ended) - max(0, needed))
+    has_kept_failure = any(map(_has_crashed, (*ended[count:], slot.newest)))
+    first = _first_crash(slot) if limit and count and has_kept_failure else None
+    return orphans + [task for task in ended[:count] if task is not first]
+
+
+def _first_crash(slot: Slot) -> Task:
+    """Return the task that began the latest crash loop of a slot in which a task has crashed."""
+    first, *earlier = filter(_has_crashed, reversed(slot.tasks))
+    for task in earlier:
+        was_stable = 0 < first.serving_since <= first.status.timestamp - STABLE_RUN_S
+        if was_stable or task.spec != first.spec:
+            break
+        first = task
+    return first
+
+
+def _has_crashed(task: Task) -> bool:
+    return task.status.state is TaskState.FAILED

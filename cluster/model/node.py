@@ -17,7 +17,7 @@ from ipaddress import ip_address
 
 from cluster.model.generic_resources import GenericResource
 from cluster.model.health import Fault, bounded_faults
-from cluster.model.ids import Meta, NodeId
+from cluster.model.ids import Meta, NodeId, ServiceId
 from cluster.model.service import PortSpec
 from cluster.model.text import printable
 
@@ -401,6 +401,11 @@ class RemovedNode:
     id: NodeId
     until: float
     """Unix time in seconds by which all of the node's certificates have expired."""
+    name: str = ""
+    removed_at: float = 0.0
+    """Unix time in seconds."""
+    services: tuple[ServiceId, ...] = ()
+    """The services that had tasks on the node, and have therefore lost logs."""
 
     @property
     def error_message(self) -> str:

@@ -71,6 +71,10 @@ class HealthReport:
     """The most recent check results, oldest first."""
 
 
+STABLE_RUN_S = 600.0
+"""A task that fails after running for this long begins a new crash loop."""
+
+
 class TaskState(IntEnum):
     """The lifecycle states of a task, numbered as in SwarmKit. A task's state never decreases."""
 

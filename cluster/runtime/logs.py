@@ -20,6 +20,7 @@ from cluster.model.task import LogStream
 from cluster.runtime.base import LogLine
 from cluster.runtime.shim.log_format import (
     CURRENT,
+    FIRST_FAILURE,
     HEADER,
     LINE_BYTES_MAX,
     PREVIOUS,
@@ -80,7 +81,7 @@ async def _read_available(reader: LogReader, since_ns: int) -> AsyncGenerator[Lo
 
 
 class LogReader:
-    """Reads the two log files of a task in order, across rotations."""
+    """Reads the log files of a task in order, across rotations."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -111,7 +112,7 @@ class LogReader:
         Return whether to read again.
         """
         if self._file is None:
-            following = self._open(PREVIOUS) or self._open(CURRENT)
+            following = self._open_first_failure() or self._open(PREVIOUS) or self._open(CURRENT)
         elif self._is_current(self._file):
             return False
         elif not self._is_complete:
@@ -131,6 +132,14 @@ class LogReader:
         except FileNotFoundError:  # between the two steps of a rotation, or removed
             return True
         return os.path.samestat(current, os.fstat(file.fileno()))
+
+    def _open_first_failure(self) -> BinaryIO | None:
+        """Open the file of the first failure if it has been rotated, which makes it the oldest."""
+        file = self._open(FIRST_FAILURE)
+        if file is not None and self._is_current(file):
+            file.close()
+            return None
+        return file
 
     def _open(self, name: str) -> BinaryIO | None:
         """Open a log file, or return None if it is missing or is already the open file."""

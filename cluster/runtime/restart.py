@@ -11,6 +11,7 @@ from pathlib import Path
 
 from cluster.linux.atomic_file import sync_directory
 from cluster.linux.file_tree import remove_tree
+from cluster.model.task import STABLE_RUN_S
 from cluster.runtime import eviction
 from cluster.runtime.oci import ETC_FILES
 from cluster.runtime.prepare import LAYER
@@ -67,5 +68,18 @@ def clear(directory: Path, *, keeps_layer: bool = False) -> None:
         # After a power loss, the log may end in a partial record that would hide all later ones.
         with contextlib.suppress(FileNotFoundError):
             (directory / log_format.CURRENT).rename(directory / log_format.PREVIOUS)
+    with contextlib.suppress(OSError):  # no exit code, or a full disk
+        _keep_first_failure(directory)
     for name in (console.SOCKET, main.ALIVE, main.EXIT):
         (directory / name).unlink(missing_ok=True)
+
+
+def _keep_first_failure(directory: Path) -> None:
+    """Exempt the current log file from rotation if the last run began a crash loop."""
+    kept, exit_file = directory / log_format.FIRST_FAILURE, directory / main.EXIT
+    if exit_file.read_bytes().strip() == b"0":
+        return
+    if exit_file.stat().st_mtime - (directory / main.ALIVE).stat().st_mtime >= STABLE_RUN_S:
+        kept.unlink(missing_ok=True)
+    if not kept.exists():
+        kept.hardlink_to(directory / log_format.CURRENT)

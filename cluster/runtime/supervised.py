@@ -10,7 +10,7 @@ other methods also work on adopted tasks.
 A task's directory is named after its ID, has mode 0700, and contains:
 
     resolv.conf, hosts, hostname   bound into the task's /etc
-    output, output.1               the log
+    output, output.*               the log
     alive                          locked while the shim runs
     exit                           the exit code
     durable                        marks a writable layer that must be kept (see `restart`)

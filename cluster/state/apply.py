@@ -29,7 +29,7 @@ from cluster.model.errors import (
     OutOfSequenceError,
 )
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId, is_same_name
-from cluster.model.node import REMOVED_NODES_MAX, Node, NodeDescription, RemovedNode, with_status
+from cluster.model.node import REMOVED_NODES_MAX, Node, NodeDescription, RemovedNode, node_name, with_status
 from cluster.model.protocol_level import check_node_level
 from cluster.model.service import PublishMode, Service, host_ports
 from cluster.model.task import Task, TaskState, TaskStatus
@@ -277,7 +277,7 @@ class SnapshotDraft:
         _check_version(change.expect, node, f"node {change.id}")
         self._nodes = _without(self._nodes, change.id)
         if change.timestamp:
-            self._record_removal(change.id, change.timestamp)
+            self._record_removal(node, change.timestamp)
         by_node = self._tasks.tasks().by_node
         groups = (by_node.get(group, NO_TASKS) for group in (change.id, None))
         for task in [t for group in groups for t in group.values() if t.node == change.id]:
@@ -287,14 +287,17 @@ class SnapshotDraft:
                 )
                 self._tasks.put(replace(task, status=status, meta=self._stamp(task.meta)))
 
-    def _record_removal(self, node_id: NodeId, now: float) -> None:
+    def _record_removal(self, node: Node, now: float) -> None:
         """Record a node as removed, and drop older records whose certificates have expired."""
         longest_s = NODE_CERTIFICATE_VALIDITY_S
         if self._cluster is not None:
             longest_s = max(longest_s, _validity_s(self._cluster))
         until = now + longest_s + CERTIFICATE_MARGIN_S
         kept = [r for r in self._removed.values() if r.until > now][1 - REMOVED_NODES_MAX :]
-        fresh = RemovedNode(node_id, until)
+        tasks = (it for it in self._tasks.tasks().values() if it.node == node.id)
+        services = {it.service for it in tasks if it.status.state >= TaskState.STARTING}
+        known = tuple(sorted(services & self._services.keys()))
+        fresh = RemovedNode(node.id, until, node_name(node), now, known)
         self._removed = {removed.id: removed for removed in [*kept, fresh]}
 
     def _put_network(self, change: c.PutNetwork) -> None:

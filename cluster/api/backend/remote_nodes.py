@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 from cluster.api.backend.node_context import NodeContext
-from cluster.model.ids import NodeId, TaskId
+from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.runtime.base import LogLine
 
 if TYPE_CHECKING:
@@ -22,6 +22,8 @@ class TaskLogLine:
     task: TaskId
     node: NodeId
     line: LogLine
+    service: ServiceId = ServiceId("")
+    """The task's service. Empty in a container's log."""
 
 
 class RemoteNodes(NodeContext, Protocol):

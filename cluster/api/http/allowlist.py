@@ -197,6 +197,7 @@ _ROUTES = {
     "/hivewire/gossip/members /hivewire/gossip/tables /hivewire/gossip/tables/{scope}": _GOSSIP,
     "/hivewire/doctor": _tree("Node Check Severity Text"),
     "/services/{id}/logs /tasks/{id}/logs /containers/{id}/logs /hivewire/services/{id}/access-log "
+    "/hivewire/stacks/{name}/logs "
     "/containers/{id}/stats /metrics /_ping /version /plugins /plugins/{id:.+}/json /hivewire/ui/ "
     "/hivewire/ui/app.js /hivewire/ui/app.css /hivewire/ui/icon.svg /hivewire/stats": ANY_KEYS,
 }  # fmt: skip

@@ -61,6 +61,7 @@ CLUSTER = Rule(
         "/hivewire/volume-bindings /hivewire/volume-moves /hivewire/stale-volumes "
         "/hivewire/volume-restores "
         "/hivewire/tls-keys/* /hivewire/diagnose /hivewire/ui/actions /networks/create",
+        "GET": "/hivewire/stacks/*/logs",
         "DELETE": "/networks/{id}",
     },
     _MANAGERS,

@@ -1,4 +1,4 @@
-"""Handles `/services/{id}/logs` and `/tasks/{id}/logs`.
+"""Handles the requests for the logs of a service, a stack or a task.
 
 Each line is sent as one frame: the stream number (1 for stdout, 2 for stderr), three zero bytes,
 the length (4 bytes, big endian), and `[timestamp ][details ]line`. The Docker CLI uses the details
@@ -29,13 +29,18 @@ from cluster.api.swarm.log_collector import (
     LogCollector,
     LogFollower,
     LogSlots,
+    ServiceSelector,
     has_output,
+    readable_tasks,
+    removal_notices,
     unavailable_nodes,
 )
-from cluster.model.errors import InvalidArgumentError
+from cluster.model.errors import InvalidArgumentError, NotFoundError
 from cluster.model.ids import NodeId, ServiceId
+from cluster.model.labels import STACK_LABEL
 from cluster.model.node import node_name
 from cluster.model.task import LogOptions, LogStream, Task, slot_name
+from cluster.state.snapshot import Snapshot
 
 _MULTIPLEXED = "application/vnd.docker.multiplexed-stream"
 _RAW = "application/vnd.docker.raw-stream"
@@ -54,19 +59,26 @@ routes = RouteTable()
 @routes.get("/services/{id}/logs")
 async def service_logs(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
     """Stream the logs of a service's tasks. With `follow`, include tasks that start later."""
-    snapshot = await fresh_snapshot(backend)
-    service = find_service(snapshot, request.match_info["id"])
-    options = read_options_untrusted(request.query)
-    has_tty = service.spec.task.options.has_tty
-    if not options.follow:
-        tasks = [t for t in snapshot.tasks.values() if t.service == service.id]
-        return await _read(backend, request, service.id, tasks, options, has_tty=has_tty)
-    collector = LogCollector(backend, _SLOTS.of(request), retries=True)
-    async with TaskGroup() as group:
-        reading = group.create_task(LogFollower(backend, collector, service.id, options).run())
-        response = await stream_logs(request, collector.lines(), service.id, has_tty=has_tty)
-        reading.cancel()
-    return response
+    service = find_service(await fresh_snapshot(backend), request.match_info["id"])
+
+    def select(snapshot: Snapshot) -> set[ServiceId]:
+        return snapshot.services.keys() & {service.id}
+
+    return await _of_services(backend, request, select, has_tty=service.spec.task.options.has_tty)
+
+
+@routes.get("/hivewire/stacks/{name}/logs")
+async def stack_logs(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
+    """Stream the logs of all services of a stack, with the parameters of a service's logs."""
+    name = request.match_info["name"]
+
+    def select(snapshot: Snapshot) -> set[ServiceId]:
+        services = snapshot.services.values()
+        return {it.id for it in services if it.spec.labels.get(STACK_LABEL) == name}
+
+    if not select(await fresh_snapshot(backend)):
+        raise NotFoundError(f"nothing found in stack: {name}")
+    return await _of_services(backend, request, select, has_tty=False)
 
 
 @routes.get("/tasks/{id}/logs")
@@ -76,15 +88,33 @@ async def task_logs(backend: StoreLocalAndRemote, request: web.Request) -> web.S
     task = find_task(snapshot, request.match_info["id"])
     options = read_options_untrusted(request.query)
     has_tty = task.spec.options.has_tty
-    return await _read(backend, request, task.service, [task], options, has_tty=has_tty)
+    return await _read(backend, request, [task], options, has_tty=has_tty)
+
+
+async def _of_services(
+    backend: StoreLocalAndRemote, request: web.Request, select: ServiceSelector, *, has_tty: bool
+) -> web.StreamResponse:
+    options = read_options_untrusted(request.query)
+    snapshot = backend.snapshot()
+    services = select(snapshot)
+    notices = removal_notices(snapshot, services, options, backend.now())
+    if not options.follow:
+        tasks = readable_tasks(snapshot, services)
+        return await _read(backend, request, tasks, options, notices, has_tty=has_tty)
+    collector = LogCollector(backend, _SLOTS.of(request), retries=True)
+    async with TaskGroup() as group:
+        reading = group.create_task(LogFollower(backend, collector, select, options).run())
+        response = await stream_logs(request, collector.lines(notices), has_tty=has_tty)
+        reading.cancel()
+    return response
 
 
 async def _read(
     backend: StoreLocalAndRemote,
     request: web.Request,
-    service: ServiceId,
     tasks: Sequence[Task],
     options: LogOptions,
+    notices: Sequence[TaskLogLine] = (),
     *,
     has_tty: bool,
 ) -> web.StreamResponse:
@@ -101,17 +131,17 @@ async def _read(
 
     async with TaskGroup() as group:
         reading = group.create_task(collect())
-        response = await stream_logs(request, collector.lines(), service, error, has_tty=has_tty)
+        response = await stream_logs(request, collector.lines(notices), error, has_tty=has_tty)
         reading.cancel()
     return response
 
 
 def _omissions(tasks: Sequence[Task], unavailable: Mapping[NodeId, str]) -> str:
-    """Return an error that names the tasks on unavailable nodes, or an empty string."""
+    """Return an error that names the tasks on unavailable or removed nodes, or an empty string."""
     omitted = sorted(
-        f"{slot_name(task)}.{task.id} (node {unavailable[task.node]})"
+        f"{slot_name(task)}.{task.id} (node {unavailable.get(task.node, 'was removed')})"
         for task in tasks
-        if task.node is not None and task.node in unavailable
+        if task.node is not None
     )
     if len(omitted) > OMITTED_SHOWN_MAX:
         omitted[OMITTED_SHOWN_MAX:] = [f"and {len(omitted) - OMITTED_SHOWN_MAX} more"]
@@ -121,7 +151,6 @@ def _omissions(tasks: Sequence[Task], unavailable: Mapping[NodeId, str]) -> str:
 async def stream_logs(
     request: web.Request,
     lines: AsyncIterator[TaskLogLine],
-    service: ServiceId,
     final_error: Callable[[], str] | None = None,
     *,
     has_tty: bool,
@@ -131,39 +160,35 @@ async def stream_logs(
     Args:
         request: The client's request.
         lines: The log.
-        service: ID of the service, or empty for a container's log, which has no details.
         final_error: Returns the error that ends the stream, or an empty string.
         has_tty: Whether the spec that the client can inspect has a TTY.
     """
-    details = bool(service) and query_flag(request, "details")
+    details = query_flag(request, "details")
     timestamps = query_flag(request, "timestamps")
     is_raw = has_tty and not query_flag(request, "frames")
     start = _HEADER_BYTES if is_raw else 0
 
     async def frames() -> AsyncIterator[bytes]:
         async for line in lines:
-            yield frame(line, service, details=details, timestamps=timestamps)[start:]
+            yield frame(line, details=details, timestamps=timestamps)[start:]
         if final_error and (error := final_error()):
             yield _framed(_ERROR_STREAM, f"{error}\n".encode())[start:]
 
     return await stream(request, content_type(request, is_raw=is_raw), frames())
 
 
-def frame(
-    line: TaskLogLine, service: ServiceId, *, details: bool = False, timestamps: bool = False
-) -> bytes:
+def frame(line: TaskLogLine, *, details: bool = False, timestamps: bool = False) -> bytes:
     """Encode one log line as a frame of Docker's multiplexed stream format.
 
     Args:
         line: The log line and the task that wrote it.
-        service: ID of the task's service.
-        details: Prefix the line with the node, service and task IDs.
+        details: Prefix the line with the node, service and task IDs, if it has a service.
         timestamps: Prefix the line with its RFC 3339 timestamp.
     """
     text = line.line.data
-    if details:
+    if details and line.service:
         prefix = (
-            f"com.docker.swarm.node.id={line.node},com.docker.swarm.service.id={service},"
+            f"com.docker.swarm.node.id={line.node},com.docker.swarm.service.id={line.service},"
             f"com.docker.swarm.task.id={line.task} "
         )
         text = prefix.encode() + text

@@ -14,7 +14,7 @@ from cluster.cli.service_options.spec import changed_spec, new_spec
 from cluster.cli.terminal.access_log import print_access_log
 from cluster.cli.terminal.go_flags import GoFlagsCommand
 from cluster.cli.terminal.hostnames import format_hostnames
-from cluster.cli.terminal.logs import LogStyle, print_logs
+from cluster.cli.terminal.logs import LogStyle, log_options, print_logs
 from cluster.cli.terminal.options import (
     client,
     detach_options,
@@ -303,55 +303,15 @@ def remove(*, names: tuple[str, ...]) -> None:
 @click.argument(
     "name", metavar="SERVICE|TASK", help="A service name or ID, a task ID, or a slot such as web.2."
 )
-@click.option("-f", "--follow", is_flag=True, help="Follow log output.")
-@click.option(
-    "-n",
-    "--tail",
-    default="all",
-    show_default=True,
-    metavar="N",
-    help="Number of lines to show from the end of the logs.",
-)
-@time_option("--since", "Show logs since")
-@click.option("-t", "--timestamps", is_flag=True, help="Show timestamps.")
-@click.option("--details", is_flag=True, help="Show the node, service and task IDs of each line.")
-@click.option("--raw", is_flag=True, help="Do not prefix lines with the task and node name.")
-@click.option("--no-task-ids", is_flag=True, help="Do not include task IDs in the output.")
-@click.option("--no-trunc", is_flag=True, help="Do not truncate task IDs.")
-@click.option("--no-resolve", is_flag=True, help="Do not map IDs to names in the output.")
+@log_options
 @click.option(
     "--access", is_flag=True, help="Show the service's HTTP requests instead of its output."
 )
-def logs(
-    *,
-    name: str,
-    access: bool,
-    follow: bool,
-    tail: str,
-    since: str,
-    timestamps: bool,
-    details: bool,
-    raw: bool,
-    no_task_ids: bool,
-    no_trunc: bool,
-    no_resolve: bool,
-) -> None:
+def logs(*, name: str, access: bool, query: dict[str, str], style: LogStyle) -> None:
     """Fetch the logs of a service or task."""
     daemon = client()
-    query = {"stdout": "1", "stderr": "1", "tail": tail}
-    query |= {
-        key: value
-        for key, value in (
-            ("follow", "1" if follow else ""), ("timestamps", "1" if timestamps else ""),
-            ("since", since),
-        )
-        if value
-    }  # fmt: skip
-    style = LogStyle(
-        raw=raw, task_ids=not no_task_ids, full=no_trunc, resolve=not no_resolve, details=details
-    )
     if access:
-        if details or no_task_ids or no_trunc:
+        if style.details or style.full or not style.task_ids:
             raise click.UsageError(
                 "--access cannot be combined with --details, --no-task-ids or --no-trunc"
             )

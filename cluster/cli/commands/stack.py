@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from cluster.cli.commands.service import show_services
+from cluster.cli.commands.stack_logs import logs
 from cluster.cli.commands.task import show_tasks
 from cluster.cli.terminal.options import client, detach_options, format_option, list_options
 from cluster.cli.terminal.output import Table, echo, show
@@ -268,6 +269,9 @@ def tasks(*, name: str, filters: tuple[str, ...], style: str, quiet: bool, no_tr
     _known(name, _members(daemon, "/services", name))
     query = {**parse_filters(filters), "label": [f"{STACK_LABEL}={name}"]}
     show_tasks(daemon, query, style, quiet=quiet, full=no_trunc)
+
+
+stack.add_command(logs)
 
 
 @stack.command("rm")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from typing import Protocol
+from functools import wraps
+from typing import Any, Protocol
 
 import click
 
+from cluster.cli.terminal.options import time_option
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 
@@ -85,12 +87,51 @@ class LogStyle:
     details: bool = False
 
 
+def log_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options of `service logs`, which the command receives as `query` and `style`."""
+
+    @click.option("-f", "--follow", is_flag=True, help="Follow log output.")
+    @click.option(
+        "-n",
+        "--tail",
+        default="all",
+        show_default=True,
+        metavar="N",
+        help="Number of lines to show from the end of the logs.",
+    )
+    @time_option("--since", "Show logs since")
+    @click.option("-t", "--timestamps", is_flag=True, help="Show timestamps.")
+    @click.option(
+        "--details", is_flag=True, help="Show the node, service and task IDs of each line."
+    )
+    @click.option("--raw", is_flag=True, help="Do not prefix lines with the task and node name.")
+    @click.option("--no-task-ids", is_flag=True, help="Do not include task IDs in the output.")
+    @click.option("--no-trunc", is_flag=True, help="Do not truncate task IDs.")
+    @click.option("--no-resolve", is_flag=True, help="Do not map IDs to names in the output.")
+    @wraps(command)
+    def with_options(**options: Any) -> None:  # noqa: ANN401
+        query = {"stdout": "1", "stderr": "1", "tail": options.pop("tail")}
+        query |= {flag: "1" for flag in ("follow", "timestamps") if options.pop(flag)}
+        if since := options.pop("since"):
+            query["since"] = since
+        style = LogStyle(
+            raw=options.pop("raw"),
+            task_ids=not options.pop("no_task_ids"),
+            full=options.pop("no_trunc"),
+            resolve=not options.pop("no_resolve"),
+            details=options.pop("details"),
+        )
+        command(query=query, style=style, **options)
+
+    return with_options
+
+
 def print_logs(daemon: Client, path: str, query: dict[str, str], style: LogStyle) -> None:
     """Stream logs from the daemon and print each line with its task and node name.
 
     Args:
         daemon: Client for a manager.
-        path: API path of a service's or task's logs.
+        path: API path of a stack's, service's or task's logs.
         query: Query parameters of the logs request.
         style: Format of the line prefix.
     """

@@ -5,8 +5,8 @@ by one line, or by part of a line that is longer than `LINE_BYTES_MAX`. If a cra
 record, nothing after it in that file can be read.
 
 Invariants:
-- `CURRENT` exceeds its size limit by at most one write, and there are at most two files. By
-  default, a log therefore takes about twice `FILE_BYTES_MAX`.
+- `CURRENT` exceeds its size limit by at most one write. By default, a log therefore takes about
+  twice `FILE_BYTES_MAX`, or three times that size with `FIRST_FAILURE`.
 - The lines of each stream stay in order.
 """
 
@@ -17,6 +17,8 @@ import struct
 
 CURRENT = "output"
 PREVIOUS = "output.1"
+FIRST_FAILURE = "output.failed"
+"""A hard link that keeps the file in which a crash loop began, after it has been rotated away."""
 HEADER = struct.Struct("<IQB")
 """Record header: data length in bytes, Unix time in nanoseconds, and `STDOUT` or `STDERR`."""
 LINE_BYTES_MAX = 16 * 1024

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import tempfile
 from pathlib import Path
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.model.task import LogStream
+from cluster.model.task import STABLE_RUN_S, LogStream
+from cluster.runtime import restart
 from cluster.runtime.base import LogLine
 from cluster.runtime.logs import LogReader, read_logs, split_records
 from cluster.runtime.shim.log_format import (
@@ -24,6 +26,7 @@ from cluster.runtime.shim.log_format import (
     LogWriter,
     file_bytes_max,
 )
+from cluster.runtime.shim.main import ALIVE, EXIT
 
 
 def read_directory(directory: Path) -> list[LogLine]:
@@ -144,3 +147,28 @@ def test_log_size_limit_is_applied(tmp_path: Path) -> None:
     writer.write(STDOUT, b"discarded\n", 1)
     writer.close(2)
     assert (tmp_path / CURRENT).read_bytes() == b""
+
+
+def run_in_place(directory: Path, number: int, *, code: int = 1, duration_s: float = 0) -> None:
+    """Simulate a run that fills a log file, and prepare the task for its restart."""
+    writer = LogWriter(str(directory), file_bytes_max=1)
+    writer.write(STDOUT, b"%d\n" % number, number)
+    writer.close(number)
+    (directory / ALIVE).touch()
+    (directory / EXIT).write_bytes(b"%d\n" % code)
+    os.utime(directory / ALIVE, (0, (directory / EXIT).stat().st_mtime - duration_s))
+    restart.clear(directory)
+
+
+def test_first_failure_survives_restarts_in_place_and_rotation(tmp_path: Path) -> None:
+    def kept() -> list[int]:
+        return [int(line.data) for line in read_directory(tmp_path)]
+
+    run_in_place(tmp_path, 0, code=0)
+    for number, expected in enumerate(([0, 1], [1, 2], [1, 2, 3], [1, 3, 4], [1, 4, 5]), 1):
+        run_in_place(tmp_path, number)
+        assert kept() == expected
+    run_in_place(tmp_path, 6, duration_s=STABLE_RUN_S + 1)
+    for number in range(7, 12):
+        run_in_place(tmp_path, number)
+    assert kept() == [6, 10, 11]

@@ -282,7 +282,7 @@ def test_removed_node_cannot_be_added_again() -> None:
     snapshot = after(PutNode(W1), DeleteNode(NODE, timestamp=5.0))
 
     until = 5.0 + NODE_CERTIFICATE_VALIDITY_S + CERTIFICATE_MARGIN_S
-    assert snapshot.removed == {NODE: RemovedNode(NODE, until)}
+    assert snapshot.removed == {NODE: RemovedNode(NODE, until, W1.description.hostname, 5.0)}
     for expect in (ABSENT, None):
         with pytest.raises(ForbiddenError, match=r"node node-1 was removed .* then join again"):
             apply(snapshot, [PutNode(W1, expect)], 3)

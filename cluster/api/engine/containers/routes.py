@@ -98,7 +98,7 @@ async def logs(backend: LocalNode, request: web.Request) -> web.StreamResponse:
             if options.has(line.stream):
                 yield TaskLogLine(task.id, NodeId(""), line)
 
-    return await stream_logs(request, selected(), ServiceId(""), has_tty=task.spec.options.has_tty)
+    return await stream_logs(request, selected(), has_tty=task.spec.options.has_tty)
 
 
 @routes.post("/containers/{id}/wait")

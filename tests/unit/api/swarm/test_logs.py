@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,26 +14,27 @@ from hypothesis import strategies as st
 from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.docker_json.formats import read_time_ns_untrusted
 from cluster.api.server import serve
+from cluster.api.swarm.log_collector import REMOVAL_NOTICE_S
 from cluster.api.swarm.logs import frame, read_options_untrusted
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.node import NodeState
-from cluster.model.task import LogStream
+from cluster.model.node import NodeState, Role
+from cluster.model.task import LogStream, TaskState
 from cluster.runtime.base import LogLine
-from cluster.state.changes import SetNodeState
+from cluster.state.changes import DeleteNode, PutNode, PutTask, SetNodeState
 from cluster.state.snapshot import Snapshot
-from tests.fakes.backend import MemoryBackend
+from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import Caller, service_spec
 
-LINE = TaskLogLine(TaskId("t"), NodeId("n"), LogLine(LogStream.STDERR, 1_500_000_000, b"oh\n"))
+LINE = TaskLogLine(TaskId("t"), NodeId("n"), LogLine(LogStream.STDERR, 1_500_000_000, b"oh\n"), ServiceId("s"))
 
 
 def test_frame_matches_docker_stream_format() -> None:
-    assert frame(LINE, ServiceId("s")) == b"\x02\0\0\0\0\0\0\x03oh\n"
-    assert frame(LINE, ServiceId("s"), details=True)[8:] == (
+    assert frame(LINE) == b"\x02\0\0\0\0\0\0\x03oh\n"
+    assert frame(LINE, details=True)[8:] == (
         b"com.docker.swarm.node.id=n,com.docker.swarm.service.id=s,com.docker.swarm.task.id=t oh\n"
     )
-    assert frame(LINE, ServiceId("s"), timestamps=True)[8:] == (
+    assert frame(LINE, timestamps=True)[8:] == (
         b"1970-01-01T00:00:01.500000000Z oh\n"
     )
 
@@ -99,6 +101,43 @@ async def test_following_reports_a_task_whose_node_goes_down(
         assert b"logs may be incomplete" in await response.content.readuntil(b"is down\n")
         await api.delete("/services/web")
         assert b"incomplete" not in await response.read()
+
+
+async def test_stack_logs_follow_services_that_are_added_later(api: Caller) -> None:
+    labels = {"com.docker.stack.namespace": "shop"}
+    await api.post("/services/create", service_spec(Labels=labels), 201)
+    query = {"stdout": "1", "follow": "1", "tail": "0", "details": "1"}
+    async with api.client.get("/hivewire/stacks/shop/logs", params=query) as response:
+        await api.post("/services/create", service_spec(Name="other"), 201)
+        added = await api.post("/services/create", service_spec(Name="db", Labels=labels), 201)
+        assert f"service.id={added['ID']},".encode() in await response.content.readuntil(b"hello\n")
+        await api.delete("/services/web")
+        await api.delete("/services/db")
+        assert await response.read() == b""
+
+
+@pytest.mark.parametrize("age_s", [0, REMOVAL_NOTICE_S + 60])
+async def test_logs_mention_a_recently_removed_node(
+    api: Caller, backend: MemoryBackend, age_s: float
+) -> None:
+    await api.post("/services/create", service_spec(), 201)
+    (old,) = await api.get("/tasks")
+    await backend.commit([PutNode(make_node(NodeId("w1"), "w1", Role.WORKER, 2))])
+    lost = replace(backend.snapshot().tasks[old["ID"]], id=TaskId("lost"), node=NodeId("w1"))
+    await backend.commit([PutTask(replace(lost, desired_state=TaskState.SHUTDOWN))])
+    await api.post("/services/create", service_spec(Name="other"), 201)
+    await backend.commit([DeleteNode(NodeId("w1"), timestamp=backend.now() - age_s)])
+
+    notice = b"hivewire: logs are missing from the removed node w1\n"
+    _, data = await read(api, "/services/web/logs", stderr="1")
+    assert (notice in data) is (not age_s)
+    assert b"incomplete" not in data
+    assert notice not in (await read(api, "/services/other/logs", stderr="1"))[1]
+    later = str(backend.now() + 60)
+    assert notice not in (await read(api, "/services/web/logs", stderr="1", since=later))[1]
+    async with api.client.get("/services/web/logs?stderr=1&follow=1") as response:
+        assert (notice in await response.content.readuntil(b"oh\n")) is (not age_s)
+        await api.delete("/services/web")
 
 
 async def test_logs_reject_unknown_objects_and_invalid_queries(api: Caller) -> None:

@@ -23,12 +23,12 @@ from cluster.runtime.base import LogLine
 
 
 def line(stream: LogStream, text: bytes) -> TaskLogLine:
-    return TaskLogLine(TaskId("t"), NodeId("n"), LogLine(stream, 10**9, text))
+    return TaskLogLine(TaskId("t"), NodeId("n"), LogLine(stream, 10**9, text), ServiceId("s"))
 
 
 @given(st.lists(st.tuples(st.sampled_from(LogStream), st.binary(max_size=50)), max_size=5))
 def test_api_frames_round_trip(lines: list[tuple[LogStream, bytes]]) -> None:
-    sent = b"".join(frame(line(s, t), ServiceId("s"), details=True) for s, t in lines)
+    sent = b"".join(frame(line(s, t), details=True) for s, t in lines)
     read = list(read_lines(io.BytesIO(sent)))
     assert [(r.is_stderr, r.text) for r in read] == [
         (stream is LogStream.STDERR, text) for stream, text in lines
@@ -38,7 +38,7 @@ def test_api_frames_round_trip(lines: list[tuple[LogStream, bytes]]) -> None:
 
 
 def test_timestamp_is_split_from_log_text() -> None:
-    sent = frame(line(LogStream.STDOUT, b"hi\n"), ServiceId("s"), details=True, timestamps=True)
+    sent = frame(line(LogStream.STDOUT, b"hi\n"), details=True, timestamps=True)
     (read,) = read_lines(io.BytesIO(sent), timestamps=True)
     assert (read.timestamp, read.text) == ("1970-01-01T00:00:01.000000000Z", b"hi\n")
 

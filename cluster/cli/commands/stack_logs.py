@@ -1,0 +1,20 @@
+"""`hivewire stack logs`: prints the logs of all services of a stack."""
+
+from __future__ import annotations
+
+import click
+
+from cluster.cli.terminal.logs import LogStyle, log_options, print_logs
+from cluster.cli.terminal.options import client
+from cluster.client.api import segment
+
+
+@click.command()
+@click.argument("name", metavar="STACK", help="Stack name.")
+@log_options
+def logs(*, name: str, query: dict[str, str], style: LogStyle) -> None:
+    """Fetch the logs of all services and jobs in a stack.
+
+    With --follow, services that are added to the stack later are included.
+    """
+    print_logs(client(), f"/hivewire/stacks/{segment(name)}/logs", query, style)
