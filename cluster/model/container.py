@@ -204,9 +204,11 @@ class LogDriver(Struct, frozen=True, omit_defaults=True):
     """The settings for storing a task's stdout and stderr."""
 
     name: str = ""
-    """The log driver: `json-file`, `local` or `none`. Empty selects the node's default."""
+    """The log driver, such as `json-file`, `syslog` or `none`. Empty selects the default."""
     bytes_max: int = 0
     """Maximum size of the retained output. 0 selects the node's default."""
+    options: tuple[tuple[str, str], ...] = ()
+    """The validated options of the driver, sorted by name."""
 
 
 class ContainerOptions(Struct, frozen=True, omit_defaults=True):

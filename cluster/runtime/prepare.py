@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import socket
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -16,15 +17,25 @@ import msgspec
 from cluster.linux.damage import DamagedFileError
 from cluster.linux.state_version import encode_json, read_json
 from cluster.model.container import HOST_IMAGE, find_signal
+from cluster.model.ids import TaskId
+from cluster.model.log_forwarding import (
+    FORWARDING_OPTIONS,
+    log_tag,
+    syslog_facility,
+    syslog_receiver,
+)
+from cluster.model.task import container_id
 from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.id_map import has_group, has_user, is_host_root
 from cluster.runtime.shim import rootfs, terminal
-from cluster.runtime.shim.config import Mounts, TaskFiles
+from cluster.runtime.shim.config import LogForwarding, Mounts, TaskFiles
+from cluster.runtime.shim.log_forwarder import JOURNAL, journal_field
 from cluster.runtime.shim.users import User, find_user
 from cluster.volumes.plan import MountPoint
 
 LAYER = "layer"
 """Subdirectory of the task's directory that holds its writable layer."""
+JOURNAL_SOCKET = "/run/systemd/journal/socket"
 _NOBODY = 65534
 """Default UID and GID of `host` tasks."""
 _TASK_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
@@ -189,6 +200,30 @@ def log_bytes_max(run_spec: RunSpec) -> str:
     """
     driver = run_spec.log_driver
     return "0" if driver.name == "none" else str(driver.bytes_max or "")
+
+
+def log_forwarding(run_spec: RunSpec) -> LogForwarding | None:
+    """Return where and how the shim forwards a task's log, or None if its driver does not."""
+    driver, options = run_spec.log_driver.name, dict(run_spec.log_driver.options)
+    if driver not in FORWARDING_OPTIONS:
+        return None
+    full_id, name, image = container_id(TaskId(run_spec.task_id)), run_spec.name, run_spec.image
+    known = {"ID": full_id[:12], "FullID": full_id, "Name": name, "ImageName": image}
+    tag = log_tag(options, known | {"DaemonName": "hivewire"})
+    if driver == "journald":
+        fields = {
+            "CONTAINER_ID": known["ID"],
+            "CONTAINER_ID_FULL": full_id,
+            "CONTAINER_NAME": name,
+            "CONTAINER_TAG": tag,
+            "IMAGE_NAME": image,
+            "SYSLOG_IDENTIFIER": tag,
+        }
+        encoded = b"".join(journal_field(key, value.encode()) for key, value in fields.items())
+        return ("unixgram", JOURNAL_SOCKET, 0), JOURNAL, 0, encoded
+    style, host = options.get("syslog-format", ""), socket.gethostname()
+    origin = {"": f"{tag}:", "rfc3164": f"{host} {tag}:"}.get(style, f"{host} {tag} - - -")
+    return syslog_receiver(options), style, syslog_facility(options), origin.encode()
 
 
 def hostname(run_spec: RunSpec) -> str:

@@ -550,6 +550,7 @@ class SupervisedRuntime:
             launch = await self._in_thread(describe)
             launch.cgroups = self._cgroups.members_files(run_spec.task_id)
             launch.has_user_namespace = needs_user_namespace(run_spec.options)
+            launch.log_forwarding = prepare.log_forwarding(run_spec)
             launch.is_volatile = not run_spec.is_durable
             await self._launcher.launch(launch)
             (directory / console.AWAITED).unlink(missing_ok=True)  # not for the next start

@@ -29,7 +29,14 @@ from cluster.model.errors import (
     OutOfSequenceError,
 )
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId, is_same_name
-from cluster.model.node import REMOVED_NODES_MAX, Node, NodeDescription, RemovedNode, node_name, with_status
+from cluster.model.node import (
+    REMOVED_NODES_MAX,
+    Node,
+    NodeDescription,
+    RemovedNode,
+    node_name,
+    with_status,
+)
 from cluster.model.protocol_level import check_node_level
 from cluster.model.service import PublishMode, Service, host_ports
 from cluster.model.task import Task, TaskState, TaskStatus

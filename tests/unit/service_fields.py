@@ -219,7 +219,12 @@ ROWS = [
         "start_interval: 5s}",
     ),
     Row(
-        under("task.log_driver", name="local", bytes_max=2_000_000),
+        under(
+            "task.log_driver",
+            name="local",
+            bytes_max=2_000_000,
+            options=(("max-file", "2"), ("max-size", "1m")),
+        ),
         task(LogDriver={"Name": "local", "Options": {"max-size": "1m", "max-file": "2"}}),
         "--log-driver local --log-opt max-size=1m --log-opt max-file=2",
         "logging: {driver: local, options: {max-size: 1m, max-file: '2'}}",

@@ -20,7 +20,6 @@ from cluster.cli.terminal.options import (
     detach_options,
     format_option,
     list_options,
-    time_option,
 )
 from cluster.cli.terminal.output import (
     Table,

@@ -82,7 +82,8 @@ def _shared_options() -> list[click.Parameter]:
         click.Option(
             ["--log-driver"],
             metavar="DRIVER",
-            help="Logging driver: json-file, local or none. Setting it clears all log options.",
+            help="Logging driver: json-file, local, journald, syslog or none. Setting it clears "
+            "all log options.",
         ),
         click.Option(
             ["--log-opt"],

@@ -21,6 +21,13 @@ Mounts = tuple[tuple[str, ...], ...]
 
 `binds.stage` describes the options.
 """
+LogReceiver = tuple[str, str, int]
+"""A transport such as `udp`, and either a host and a port, or a socket's path and 0."""
+LogForwarding = tuple[LogReceiver, str, int, bytes]
+"""A log's receiver, format, syslog facility and origin.
+
+The origin is the encoded journal fields, or the part of a syslog header after the timestamp.
+"""
 
 HEADER = struct.Struct("<I")
 """Prefix of a message: the length of its body in bytes."""
@@ -52,6 +59,7 @@ class ShimConfig:
         "layer",
         "layers",
         "log_bytes_max",
+        "log_forwarding",
         "masked_paths",
         "may_gain_privileges",
         "mounts",
@@ -82,6 +90,7 @@ class ShimConfig:
         may_gain_privileges: bool = False,
         console: str = "",
         log_bytes_max: str = "",
+        log_forwarding: LogForwarding | None = None,
         arguments: tuple[str, ...] = (),
         cgroups: tuple[str, ...] = (),
         hidden: tuple[str, ...] = (),
@@ -120,6 +129,7 @@ class ShimConfig:
             console: `terminal.TERMINAL`, `terminal.INPUT`, or empty for standard input from
                 /dev/null.
             log_bytes_max: Total size limit of the log, in decimal. Empty selects the default.
+            log_forwarding: The program that gets a copy of the log, if any.
             arguments: The command and its arguments. Must not be empty.
             cgroups: Files to which the command writes `0` in order to join its cgroups.
             hidden: Host files and directories that the task must not see.
@@ -153,6 +163,7 @@ class ShimConfig:
         self.may_gain_privileges = may_gain_privileges
         self.console = console
         self.log_bytes_max = log_bytes_max
+        self.log_forwarding = log_forwarding
         self.arguments = arguments
         self.cgroups = cgroups
         self.hidden = hidden

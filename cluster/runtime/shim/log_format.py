@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import os
 import struct
+from collections.abc import Callable
 
 CURRENT = "output"
 PREVIOUS = "output.1"
@@ -44,6 +45,8 @@ class LogWriter:
         self._partial = {STDOUT: b"", STDERR: b""}
         self._open()
         self.dropped_bytes = 0
+        self.on_records: Callable[[list[bytes]], None] | None = None
+        """Gets a copy of all encoded records, even if they cannot be written."""
 
     def write(self, stream: int, data: bytes, now_ns: int) -> None:
         """Append output to the log, buffering an incomplete last line.
@@ -59,13 +62,17 @@ class LogWriter:
             records += _records(stream, rest[:LINE_BYTES_MAX], now_ns)
             rest = rest[LINE_BYTES_MAX:]
         self._partial[stream] = rest
-        self._append(b"".join(records))
+        self._append(records)
+
+    def note(self, text: bytes, now_ns: int) -> None:
+        """Append a line of hivewire's own to stderr, with the Unix time `now_ns`."""
+        self._append(_records(STDERR, b"hivewire: %s\n" % text, now_ns))
 
     def close(self, now_ns: int) -> None:
         """Write any incomplete lines with the Unix time `now_ns`, and close the log."""
         for stream, rest in self._partial.items():
             if rest:
-                self._append(b"".join(_records(stream, rest, now_ns)))
+                self._append(_records(stream, rest, now_ns))
         os.close(self._file)
 
     def _open(self) -> None:
@@ -73,7 +80,10 @@ class LogWriter:
         self._file = os.open(self._current, flags, 0o600)
         self._size = os.fstat(self._file).st_size
 
-    def _append(self, data: bytes) -> None:
+    def _append(self, records: list[bytes]) -> None:
+        if self.on_records is not None:
+            self.on_records(records)
+        data = b"".join(records)
         if not data or not self._file_bytes_max:
             return
         try:

@@ -34,6 +34,7 @@ from cluster.runtime.shim import bundle, isolation, log_format, terminal
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.console import AWAITED, Console
 from cluster.runtime.shim.log_format import LogWriter
+from cluster.runtime.shim.log_forwarder import LogQueue
 
 ALIVE = "alive"
 """Name of the file that a task's supervisor process (shim) keeps locked while it runs.
@@ -56,12 +57,15 @@ _OWN_FAULTS = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL}
 _UNCATCHABLE = {signal.SIGKILL, signal.SIGSTOP}
 
 
-def supervise(config: ShimConfig, daemon: socket.socket) -> int:
+def supervise(
+    config: ShimConfig, daemon: socket.socket, forwarder: socket.socket | None = None
+) -> int:
     """Start a task and supervise it until it exits.
 
     Args:
         config: The task's launch parameters.
         daemon: Connection that receives one response, `STARTED` or an error message.
+        forwarder: Connection to the task's `log_forwarder`, if it has one.
 
     Returns:
         The shim's own exit code: 0 if the task was started, otherwise 1.
@@ -92,7 +96,7 @@ def supervise(config: ShimConfig, daemon: socket.socket) -> int:
         os.unlink(f"{directory}/{ALIVE}")
         daemon.sendall(failure)
         return 1
-    supervision = _Supervision(command, streams, wake, config)
+    supervision = _Supervision(command, streams, wake, config, forwarder)
     os.write(alive, b"%d" % command)
     with contextlib.suppress(OSError):  # if the daemon died, its successor adopts the task
         daemon.sendall(STARTED)
@@ -201,7 +205,14 @@ def _start_process(config: ShimConfig, source: int, output: int, errors: int) ->
 class _Supervision:
     """A running command, its pipes and its log."""
 
-    def __init__(self, command: int, streams: _Streams, wake: int, config: ShimConfig) -> None:
+    def __init__(
+        self,
+        command: int,
+        streams: _Streams,
+        wake: int,
+        config: ShimConfig,
+        forwarder: socket.socket | None,
+    ) -> None:
         directory = config.directory
         self._command = command
         self._outputs = streams.outputs
@@ -212,6 +223,7 @@ class _Supervision:
         self._poll = select.poll()
         for descriptor in (wake, *self._outputs):
             self._poll.register(descriptor, select.POLLIN)
+        self._queue = LogQueue(forwarder, self._log, self._poll) if forwarder else None
         self._console: Console | None = None
         is_awaited = os.path.exists(f"{directory}/{AWAITED}")  # noqa: PTH110
         if streams.stdin_fd >= 0 or is_awaited:
@@ -239,6 +251,8 @@ class _Supervision:
             while True:
                 os.wait()
         self._drain_outputs()
+        if self._queue is not None:
+            self._queue.serve(select.POLLOUT)  # logs the last notices
         self._log.close(time.time_ns())
         if self._console is not None:
             self._console.close()
@@ -247,6 +261,8 @@ class _Supervision:
     def _serve(self, descriptor: int, events: int) -> None:
         if descriptor == self._wake:
             self._handle_signals(os.read(self._wake, _READ_BYTES_MAX))
+        elif self._queue is not None and descriptor == self._queue.descriptor:
+            self._queue.serve(events)
         elif descriptor not in self._outputs:
             if self._console is not None:
                 self._console.serve(descriptor, events)
@@ -257,7 +273,8 @@ class _Supervision:
     def _drain_outputs(self) -> None:
         """Wait for an announced client, if any, then read the command's remaining output."""
         if self._console is not None:
-            for descriptor in (self._wake, *self._open_outputs):
+            queues = [self._queue.descriptor] if self._queue else []
+            for descriptor in (self._wake, *self._open_outputs, *queues):
                 with contextlib.suppress(KeyError):
                     self._poll.unregister(descriptor)
             self._console.await_first()

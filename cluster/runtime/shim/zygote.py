@@ -18,7 +18,7 @@ import socket
 
 from cluster.linux import syscalls
 from cluster.linux.confinement import disable_code_loading
-from cluster.runtime.shim import exec_process
+from cluster.runtime.shim import exec_process, log_forwarder
 from cluster.runtime.shim import main as shim
 from cluster.runtime.shim.config import ShimConfig, receive
 
@@ -115,6 +115,8 @@ def _become_exec_server(descriptor: int, zygote: int) -> None:
 
 
 def _run_in_pid_namespace(config: ShimConfig, daemon: socket.socket) -> int:
+    forwarding = config.log_forwarding
+    forwarder = log_forwarder.start(forwarding, daemon) if forwarding else None
     try:
         syscalls.unshare(syscalls.CLONE_NEWPID)
     except OSError as error:
@@ -123,7 +125,7 @@ def _run_in_pid_namespace(config: ShimConfig, daemon: socket.socket) -> int:
         return 1
     if os.fork():
         return 0  # only the child is in the new namespace, as its PID 1
-    return shim.supervise(config, daemon)
+    return shim.supervise(config, daemon, forwarder)
 
 
 def _discard_standard_streams() -> None:

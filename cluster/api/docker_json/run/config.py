@@ -88,7 +88,10 @@ def host_config_view(task: Task, network_mode: str) -> Json:
         "Memory": spec.limits.memory_bytes,
         "NanoCpus": spec.limits.nano_cpus,
         "PidsLimit": spec.limits.pids or None,
-        "LogConfig": {"Type": spec.log_driver.name or "json-file", "Config": {}},
+        "LogConfig": {
+            "Type": spec.log_driver.name or "json-file",
+            "Config": dict(spec.log_driver.options),
+        },
         **sent,
     }
 

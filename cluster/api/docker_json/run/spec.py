@@ -19,7 +19,7 @@ from cluster.allocation.records import ALIASES_MAX
 from cluster.api.docker_json.container_spec import read_container_spec
 from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
 from cluster.api.docker_json.formats import check_dns_name
-from cluster.api.docker_json.log_driver import read_log_driver
+from cluster.api.docker_json.log_driver import ignored_log_options, read_log_driver
 from cluster.api.docker_json.node_network import split_networks
 from cluster.api.docker_json.request_keys import (
     CONTAINER_CREATE,
@@ -79,8 +79,6 @@ def read_run(body: Json) -> TaskSpec:
     host = config.fields("HostConfig")
     _reject_unsupported(config, {*_CONFIG, *_CONFIG_READ})
     _reject_unsupported(host, {*_HOST_CONFIG, *_HOST_CONFIG_READ})
-    # This rejects a driver that would send the logs elsewhere. The others get a warning.
-    read_log_driver(Fields({"LogDriver": {"Name": host.fields("LogConfig").text("Type")}}))
     return _task_spec(Fields(_container(config, host)), config, host)
 
 
@@ -88,9 +86,9 @@ def run_warnings(body: Json) -> list[str]:
     """Return warnings about the settings that `read_run` accepts but that have no effect."""
     config = canonical(body, CONTAINER_CREATE)
     warnings = unknown_key_warnings(body, CONTAINER_CREATE, is_unset=_is_unset)
-    if not _is_unset(Fields(config).fields("HostConfig").raw().get("LogConfig")):
-        warnings.append("HostConfig.LogConfig has no effect: only services support log options")
-    return warnings
+    logging = _logging(Fields(config).fields("HostConfig"))
+    ignored = ignored_log_options(logging, "HostConfig.LogConfig.Config")
+    return warnings + [f"{path} has no effect" for path in ignored]
 
 
 def read_update(body: Json) -> tuple[ContainerRestart | None, list[str]]:
@@ -143,8 +141,10 @@ def validate_container(request: CreateContainer | ConnectContainer | UpdateConta
         addresses = {"IPv4Address": it.address, "IPv6Address": it.address6}
         endpoints[it.target] = {"Aliases": list(it.aliases), "IPAMConfig": addresses}
     config = Fields({"NetworkingConfig": {"EndpointsConfig": endpoints}})
+    logging = {"Type": spec.log_driver.name, "Config": dict(spec.log_driver.options)}
     host = Fields(
         {"NanoCPUs": limits.nano_cpus, "Memory": limits.memory_bytes, "PidsLimit": limits.pids}
+        | {"LogConfig": logging}
     )
     container = view.fields("ContainerSpec").raw()
     parsed = _task_spec(Fields(container | {"Secrets": None, "Configs": None}), config, host)
@@ -166,6 +166,7 @@ def _task_spec(container: Fields, config: Fields, host: Fields) -> TaskSpec:
     return replace(
         spec,
         networks=networks,
+        log_driver=read_log_driver(_logging(host)),
         options=msgspec.structs.replace(spec.options, network=own),
         limits=Resources(
             nano_cpus=host.integer("NanoCPUs"),
@@ -173,6 +174,12 @@ def _task_spec(container: Fields, config: Fields, host: Fields) -> TaskSpec:
             pids=max(0, host.integer("PidsLimit", minimum=-1)),
         ),
     )
+
+
+def _logging(host: Fields) -> Fields:
+    """Convert a container's `LogConfig` to a TaskTemplate with only a `LogDriver`."""
+    log = host.fields("LogConfig")
+    return Fields({"LogDriver": {"Name": log.text("Type"), "Options": log.text_map("Config")}})
 
 
 def _reject_unsupported(fields: Fields, known: set[str]) -> None:

@@ -40,7 +40,7 @@ from cluster.model.errors import (
     NotFoundError,
     UnimplementedError,
 )
-from cluster.model.ids import NodeId, ServiceId, TaskId
+from cluster.model.ids import NodeId, TaskId
 from cluster.model.task import Task, container_id, is_ended, is_standalone, slot_name, task_name
 from cluster.runtime.base import TaskRuntimeError
 

@@ -71,17 +71,17 @@ async def test_misplaced_key_in_update_produces_warning(api: Caller, path: str) 
 
 def test_container_settings_without_effect_produce_warnings() -> None:
     mount = {"Type": "volume", "Target": "/a", "NoCopy": True}
-    host = {"Mounts": [mount], "CpuShares": 0, "LogConfig": {"Type": "none"}}
+    host = {"Mounts": [mount], "CpuShares": 0, "LogConfig": {"Config": {"tag": "a"}}}
     body: dict[str, object] = {"Image": "nginx", "Domainname": "", "HostConfig": host}
     read_run(body)
     misplaced, log_config = run_warnings(body)
     assert misplaced == warning("HostConfig.Mounts.NoCopy")
-    assert log_config.startswith("HostConfig.LogConfig has no effect")
+    assert log_config == "HostConfig.LogConfig.Config.tag has no effect"
 
 
 def test_container_with_an_unsupported_log_driver_is_rejected() -> None:
-    with pytest.raises(UnimplementedError, match='logging driver "syslog" is not supported'):
-        read_run({"Image": "nginx", "HostConfig": {"LogConfig": {"Type": "syslog"}}})
+    with pytest.raises(UnimplementedError, match='logging driver "gelf" is not supported'):
+        read_run({"Image": "nginx", "HostConfig": {"LogConfig": {"Type": "gelf"}}})
 
 
 def test_specs_recorded_from_docker_produce_no_warnings() -> None:

@@ -38,6 +38,7 @@ EFFECTIVE: dict[str, object] = {
     "HostConfig.PortBindings": {"80/udp": [{"HostIp": "127.0.0.1", "HostPort": "8000-8010"}]},
     "HostConfig.RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": 3},
     "HostConfig.Sysctls": {"net.core.somaxconn": "99"}, "HostConfig.Tmpfs": {"/run": ""},
+    "HostConfig.LogConfig": {"Type": "syslog", "Config": {"tag": "web"}},
     "HostConfig.Ulimits": [{"Name": "nofile", "Soft": 100, "Hard": 200}],
     f"{ENDPOINT}.Aliases": ["db"], f"{ENDPOINT}.IPAMConfig.IPv4Address": "10.60.0.5",
     f"{ENDPOINT}.IPAMConfig.IPv6Address": "fd00:9::5",
@@ -48,7 +49,7 @@ DESCRIPTIVE: dict[str, object] = {
     "HostConfig.ConsoleSize": [24, 80],
 }  # fmt: skip
 """Fields that describe the image or the client, which reads them back to decide how to attach."""
-WARNED: dict[str, object] = {"HostConfig.LogConfig": {"Config": {"max-size": "1m"}}}
+WARNED: dict[str, object] = {"HostConfig.LogConfig": {"Config": {"compress": "true"}}}
 OUTPUT = {f"{ENDPOINT}.{key}" for key in ("DNSNames", "IPAddress", "IPv6Gateway")}
 """Fields of inspect that Compose also sends. Docker overwrites them too."""
 ACCEPTED = {path.lower() for path in (*EFFECTIVE, *DESCRIPTIVE, *WARNED, *OUTPUT)}

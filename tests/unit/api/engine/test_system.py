@@ -54,7 +54,10 @@ async def test_info_reports_resource_limit_support(outside: Caller, backend: Mem
 async def test_info_lists_only_drivers_that_services_can_use(api: Caller) -> None:
     info = await api.get("/info")
     plugins = info["Plugins"]
-    assert (plugins["Volume"], plugins["Log"]) == (["local"], ["json-file", "local"])
+    assert (plugins["Volume"], plugins["Log"]) == (
+        ["local"],
+        ["json-file", "local", "journald", "syslog"],
+    )
     assert info["LoggingDriver"] in plugins["Log"]
     assert not info["CPUShares"]
     assert not info["CPUSet"]

@@ -26,7 +26,9 @@ from cluster.state.snapshot import Snapshot
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import Caller, service_spec
 
-LINE = TaskLogLine(TaskId("t"), NodeId("n"), LogLine(LogStream.STDERR, 1_500_000_000, b"oh\n"), ServiceId("s"))
+LINE = TaskLogLine(
+    TaskId("t"), NodeId("n"), LogLine(LogStream.STDERR, 1_500_000_000, b"oh\n"), ServiceId("s")
+)
 
 
 def test_frame_matches_docker_stream_format() -> None:
@@ -34,9 +36,7 @@ def test_frame_matches_docker_stream_format() -> None:
     assert frame(LINE, details=True)[8:] == (
         b"com.docker.swarm.node.id=n,com.docker.swarm.service.id=s,com.docker.swarm.task.id=t oh\n"
     )
-    assert frame(LINE, timestamps=True)[8:] == (
-        b"1970-01-01T00:00:01.500000000Z oh\n"
-    )
+    assert frame(LINE, timestamps=True)[8:] == (b"1970-01-01T00:00:01.500000000Z oh\n")
 
 
 async def read(api: Caller, path: str, **query: str) -> tuple[str, bytes]:
@@ -122,10 +122,10 @@ async def test_logs_mention_a_recently_removed_node(
 ) -> None:
     await api.post("/services/create", service_spec(), 201)
     (old,) = await api.get("/tasks")
+    await api.post("/services/create", service_spec(Name="other"), 201)
     await backend.commit([PutNode(make_node(NodeId("w1"), "w1", Role.WORKER, 2))])
     lost = replace(backend.snapshot().tasks[old["ID"]], id=TaskId("lost"), node=NodeId("w1"))
     await backend.commit([PutTask(replace(lost, desired_state=TaskState.SHUTDOWN))])
-    await api.post("/services/create", service_spec(Name="other"), 201)
     await backend.commit([DeleteNode(NodeId("w1"), timestamp=backend.now() - age_s)])
 
     notice = b"hivewire: logs are missing from the removed node w1\n"

@@ -231,6 +231,7 @@ REFUSED = [
     (_task(Networks=[{"Target": "shop", "DriverOpts": {"x": "y"}}]), 501, "DriverOpts"),
     (_task(Runtime="plugin"), 501, "plugin"),
     (_task(LogDriver={"Name": "gelf"}), 501, 'logging driver "gelf" is not supported'),
+    (_task(LogDriver={"Name": "journald", "Options": {"env": "A"}}), 400, "'env' is not supported"),
     (_task(LogDriver={"Options": {"max-size": "10x"}}), 400, "invalid max-size"),
     (_task(LogDriver={"Options": {"max-file": "0"}}), 400, "max-file must be"),
     (_task(LogDriver={"Options": {"max-file": LONG}}), 400, "max-file must be"),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from tests.unit.cli.conftest import Shell
 
 
@@ -16,10 +18,9 @@ async def test_lines_of_the_stacks_services_and_jobs_are_prefixed(shell: Shell) 
         await shell.run("service", "create", "-d", *options, "host", "true")
 
     output = await shell.run("stack", "logs", "--no-task-ids", "--tail=1", "shop")
-    assert sorted(map(str.split, output.splitlines())) == [
-        ["shop_migrate.1@n1", "|", "oh"],
-        ["shop_web.1@n1", "|", "oh"],
-    ]
+    job, web = sorted(output.splitlines())
+    assert re.fullmatch(r"shop_migrate\.\w+@n1 +\| oh", job)
+    assert re.fullmatch(r"shop_web\.1@n1 +\| oh", web)
     assert sorted((await shell.run("stack", "logs", "--raw", "blog")).split()) == ["hello", "oh"]
 
 
