@@ -66,6 +66,11 @@ def key_authorization(token: str, account_key: bytes) -> str:
     return f"{token}.{ECKey.import_key(account_key).thumbprint()}"
 
 
+def txt_value(authorization: str) -> str:
+    """Return the value of the TXT record for the key authorization of a DNS-01 challenge."""
+    return base64url(hashlib.sha256(authorization.encode()).digest())
+
+
 def challenge_credential(name: str, authorization: str) -> bytes:
     """Return the private key and certificate, in PEM format, for a TLS-ALPN-01 challenge.
 

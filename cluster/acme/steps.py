@@ -20,6 +20,7 @@ from cluster.acme.crypto import (
     key_authorization,
     new_key,
     signing_request,
+    txt_value,
     validity,
 )
 from cluster.acme.resources import Authorization, NewOrder, OrderStatus, parse_untrusted
@@ -104,7 +105,7 @@ async def place_order(
         account: The cluster's ACME account.
         certificate: The certificate to obtain or renew.
         now: Unix time in seconds.
-        types: Challenge types that the nodes can serve, preferred first. The type that failed most
+        types: Usable challenge types, preferred first. The type that failed most
             recently is tried last.
 
     Raises:
@@ -122,7 +123,8 @@ async def place_order(
         if authorization.status != "valid"
     )
     order = Order(created.location, created.finalize, new_key(), challenges, now)
-    return replace(certificate, order=order)
+    values = (it.credential.decode() for it in challenges if it.type is ChallengeType.DNS)
+    return replace(certificate, order=order, txt_value=next(values, ""))
 
 
 async def request_validation(
@@ -215,8 +217,10 @@ def _challenge(
     if not _TOKEN.fullmatch(token):
         raise ValueError(f"invalid ACME token for {name}: expected base64url")
     proof = key_authorization(token, account_key)
-    is_http = chosen is ChallengeType.HTTP
-    credential = proof.encode() if is_http else challenge_credential(name, proof)
+    if chosen is ChallengeType.TLS_ALPN:
+        credential = challenge_credential(name, proof)
+    else:
+        credential = (proof if chosen is ChallengeType.HTTP else txt_value(proof)).encode()
     return Challenge(name, offered[chosen].url, credential_id(credential), credential, chosen)
 
 
@@ -229,10 +233,11 @@ async def _authorizations(
             f"invalid ACME order: the server returned {len(urls)} authorizations, but only "
             f"{len(names)} hostnames were requested"
         )
+    domains = {name.removeprefix("*.") for name in names}  # RFC 8555, 7.1.4
     found: list[Authorization] = []
     for url in urls:
         authorization = parse_untrusted((await account.post(url, None)).document, Authorization)
-        if (name := authorization.identifier.value) not in names:
+        if (name := authorization.identifier.value) not in domains:
             raise ValueError(
                 f"invalid ACME authorization: the server asks to validate hostname {name!r}, "
                 "which was not ordered"

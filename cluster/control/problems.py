@@ -18,6 +18,7 @@ import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
+from cluster.control.certificates.acme_certificates import managers_without_dns_hook
 from cluster.control.liveness import NO_SESSION
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, creation_time, is_live, should_run, slot_key
@@ -317,6 +318,10 @@ def _setting_problems(service: Service, snapshot: Snapshot, now: float) -> Itera
     for it in acme_certificates(service.spec.https, snapshot, now):
         if (kind := f"certificate-{it.state(now)}") in KINDS:
             yield _of_service(kind, service, hostname=it.name, error=it.error)
+    https = service.spec.https
+    if https and https.dns_validated_names and (lacking := managers_without_dns_hook(snapshot)):
+        managers = ", ".join(map(safe_identifier, lacking))
+        yield _of_service("acme-dns-hook-missing", service, managers=managers)
 
 
 def _slots(tasks: Group) -> _Slots:

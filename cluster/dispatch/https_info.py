@@ -60,10 +60,12 @@ def key_authorizations(snapshot: Snapshot) -> tuple[str, ...]:
 
 
 def challenges(snapshot: Snapshot) -> Iterator[Challenge]:
-    """Yield the challenges of all ACME orders that are in progress."""
+    """Yield the challenges that the nodes must answer, for all ACME orders in progress."""
     for _, certificate in sorted(snapshot.certificates.items()):
         if certificate.order is not None:
-            yield from certificate.order.challenges
+            yield from (
+                it for it in certificate.order.challenges if it.type is not ChallengeType.DNS
+            )
 
 
 def _routing(site: Site, primary: SiteMember) -> RoutingInfo | None:

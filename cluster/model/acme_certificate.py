@@ -22,6 +22,8 @@ class ChallengeType(StrEnum):
     """Validation on port 443, which the HTTPS proxy always owns (RFC 8737)."""
     HTTP = "http-01"
     """Validation on port 80, which a service may have published instead (RFC 8555, 8.3)."""
+    DNS = "dns-01"
+    """Validation with a TXT record, which the leader's `--acme-dns-hook` adds (RFC 8555, 8.4)."""
 
 
 class CertificateState(StrEnum):
@@ -49,7 +51,7 @@ class Challenge:
     """The data with which every node responds to the ACME server's validation request.
 
     For tls-alpn-01, this is a PEM private key and certificate. For http-01, it is the ASCII key
-    authorization.
+    authorization. For dns-01, it is the TXT record's value, and the nodes do not get it.
     """
     type: ChallengeType = ChallengeType.TLS_ALPN
 
@@ -102,7 +104,16 @@ class AcmeCertificate:
     """The challenge type that last failed validation. The next order tries the other type."""
     error: str = ""
     """Error message of the last failed attempt. It is kept until a certificate is issued."""
+    txt_value: str = ""
+    """Value of a TXT record that may exist for this certificate, and that must be cleaned up."""
+    cleanup_error: str = ""
+    """Error message of the last attempt to remove a TXT record, if it failed."""
     meta: Meta = Meta()
+
+    @property
+    def txt_name(self) -> str:
+        """The name of the TXT record for dns-01. A wildcard shares it with its parent domain."""
+        return f"_acme-challenge.{self.name.removeprefix('*.')}"
 
     @property
     def next_attempt_at(self) -> float:

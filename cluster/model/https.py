@@ -234,6 +234,14 @@ class Https:
     """CIDRs of the clients that may connect. If empty, all may."""
     routing: HttpRouting | None = None
     """The paths and routing options, or None if the service has none."""
+    uses_dns_challenge: bool = False
+    """Whether ACME validates all hostnames with TXT records, and not only the wildcards."""
+
+    @property
+    def dns_validated_names(self) -> tuple[str, ...]:
+        """The hostnames whose certificates need the managers' `--acme-dns-hook`."""
+        names = self.names if self.is_automatic else ()
+        return tuple(it for it in names if self.uses_dns_challenge or it.startswith("*"))
 
     @property
     def is_passthrough(self) -> bool:
@@ -300,11 +308,12 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
     routing = _routing(locations, options, protocol)
     redirected = (it.source for it in (routing.redirects if routing else ()))
     names = tuple(dict.fromkeys((*(it.hostname for it in locations), *redirected)))
-    wildcard = next((name for name in names if name.startswith("*")), "")
-    if not tls and wildcard:
+    if options.get("challenge", "dns") != "dns":
+        raise _invalid("challenge", options, "dns")
+    if tls and "challenge" in options:
         raise InvalidArgumentError(
-            f"wildcard hostname {wildcard} requires ACME DNS validation, which is not "
-            f"supported: set {LABEL}.tls=SECRET to a secret with a PEM key and certificate"
+            f"label {LABEL}.challenge has no effect with {LABEL}.tls, because the cluster then "
+            "orders no certificate: remove one of the two labels"
         )
     is_passthrough = tls == PASSTHROUGH
     if is_passthrough and options.get("client-ca"):
@@ -333,6 +342,7 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
         balancers=_balancers(options.get("balancers", "")),
         sources=_sources(options.get("from")),
         routing=routing,
+        uses_dns_challenge="challenge" in options,
     )
 
 

@@ -357,9 +357,9 @@ _COMPOUND_LABELS = (
         HTTPS_LABEL,
         Syntax(f"Up to {HOSTNAMES_MAX} hostnames, each with an optional path, separated by commas"),
         "Serves the service under these hostnames on port 443 of every node. A wildcard such as "
-        f"`*.example.com` matches one DNS label, and requires `{HTTPS_LABEL}.tls`. With a path, "
-        "as in `example.com/api`, the service gets only the requests for that path and those below "
-        "it. Paths require HAProxy.",
+        f"`*.example.com` matches one DNS label, and requires `{HTTPS_LABEL}.tls` or the "
+        "managers' `acme-dns-hook`. With a path, as in `example.com/api`, the service gets only "
+        "the requests for that path and those below it. Paths require HAProxy.",
         default="None",
     ),
     Label(
@@ -374,6 +374,13 @@ _COMPOUND_LABELS = (
         "Names the secret that holds the private key and certificate in PEM format. With "
         "`passthrough`, the tasks terminate TLS instead of the proxy.",
         default="The cluster obtains a certificate through ACME",
+    ),
+    Label(
+        f"{HTTPS_LABEL}.challenge",
+        Syntax("`dns`"),
+        "Validates the hostnames with TXT records, so that the ACME server need not reach the "
+        "cluster. Requires the managers' `acme-dns-hook`.",
+        default="Only wildcards are validated with TXT records",
     ),
     Label(
         f"{HTTPS_LABEL}.client-ca",

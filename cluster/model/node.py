@@ -284,6 +284,8 @@ class NodeDescription:
     """The level of the node's release (see `cluster.model.protocol_level`)."""
     faults: tuple[Fault, ...] = ()
     """The faults that the node observes. Heartbeats update them between registrations."""
+    has_acme_dns_hook: bool = False
+    """Whether the daemon runs with `--acme-dns-hook`."""
 
 
 def port_conflicts(description: NodeDescription, port: PortSpec) -> list[str]:

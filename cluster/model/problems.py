@@ -16,8 +16,9 @@ WARNING, ERROR = Severity.WARNING, Severity.ERROR
 _LOGS = "Read `hivewire service logs {service}` and `hivewire service ps --no-trunc {service}`"
 _BETWEEN = "in both directions between {node} and {subject}, and run `hivewire doctor` on both"
 _ACME = (
-    "Point {hostname} at the cluster in DNS and open port 443, or remove it from the service. "
-    "`hivewire service update {service}` retries at once"
+    "Point {hostname} at the cluster in DNS and open port 443, or remove it from the service. For "
+    "DNS validation, read the hook's output in the leader's log. `hivewire service update "
+    "{service}` retries at once"
 )
 
 KINDS: Mapping[str, tuple[Severity, str, str]] = {
@@ -352,6 +353,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         WARNING,
         "cannot renew the certificate of {hostname}: {error}",
         _ACME,
+    ),
+    "acme-dns-hook-missing": (
+        WARNING,
+        "needs DNS validation, which fails while the leader is one of {managers}",
+        "Set acme-dns-hook in the configuration file of {managers}, and restart the daemon",
     ),
     "certificate-expired": (ERROR, "has an expired certificate for {hostname}: {error}", _ACME),
 }

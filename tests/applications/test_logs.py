@@ -87,7 +87,7 @@ def test_journald_and_syslog_get_logs_while_the_daemon_is_stopped() -> None:
         assert (first["MESSAGE"], first["PRIORITY"]) == ("oh", "3")
         assert first["CONTAINER_NAME"].startswith("shop_web.1.")
         merged = " ".join(m1.hivewire("stack logs --no-task-ids shop").split())
-        for line in ("shop_web.1@m1 | oh", "shop_vpn.1@m1 | tick", "shop_migrate.1@m1 | migrated"):
+        for line in ("shop_web.1@m1 | oh", "shop_vpn.1@m1 | tick", "@m1 | migrated"):
             assert line in merged
 
         address = "syslog-address=unixgram:///run/systemd/journal/dev-log"

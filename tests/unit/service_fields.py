@@ -562,6 +562,10 @@ ROWS = [
         "ports: ['10.0.0.5:8080:80'], deploy: {labels: {hivewire.port.8080.from: 192.0.2.0/24}}",
     ),
     labeled(
+        _HTTPS | {"hivewire.https.challenge": "dns"},
+        under("https", names=("a.test",), port=80, is_automatic=True, uses_dns_challenge=True),
+    ),
+    labeled(
         _HTTPS | {"hivewire.https.from": "192.0.2.0/24"},
         under("https", names=("a.test",), port=80, is_automatic=True, sources=("192.0.2.0/24",)),
     ),

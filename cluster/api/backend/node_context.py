@@ -133,6 +133,7 @@ class EngineInfo:
     """The host and port of the API's TCP listener, or None if it is disabled."""
     allows_ui_actions: bool = False
     has_address_hook: bool = False
+    has_acme_dns_hook: bool = False
     generic_resources: tuple[GenericResource, ...] = ()
 
 

@@ -109,6 +109,7 @@ def _description(node: Node, tls_info: Mapping[str, str]) -> Json:
             "IPv6": not description.lacks_ipv6,
             "SCTP": description.has_sctp,
             "AddressHook": description.has_address_hook,
+            "ACMEDNSHook": description.has_acme_dns_hook,
             "HAProxy": description.has_haproxy,
         },
         "TLSInfo": dict(tls_info),

@@ -140,6 +140,8 @@ def _certificate(certificate: AcmeCertificate, now: float) -> Json:
         view["ExpiresAt"] = timestamp(certificate.expires_at)
     if certificate.error:
         view["Error"] = certificate.error
+    if certificate.cleanup_error:
+        view["CleanupError"] = certificate.cleanup_error
     if certificate.error and certificate.next_attempt_at > now:
         view["RetryAt"] = timestamp(certificate.next_attempt_at)
     return view

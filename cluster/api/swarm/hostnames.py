@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from cluster.api.swarm.http_routing import check_haproxy
 from cluster.api.swarm.key_pairs import check_key_pair
+from cluster.control.certificates.acme_certificates import managers_without_dns_hook
 from cluster.model.cluster import LETS_ENCRYPT, ClusterSpec
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.https import LABEL, PORT, Https, balancers_of
@@ -38,7 +39,7 @@ def check_hostnames(
         InvalidArgumentError: If a TLS secret is missing or unusable.
         FailedPreconditionError: If a hostname, port 443 or the load balancer list conflicts with
             another service, or an automatic certificate is needed and ACME is not configured, or
-            a node lacks HAProxy.
+            a node lacks HAProxy, or a manager lacks the DNS hook.
     """
     others = [s for s in snapshot.services.values() if s.id != service_id]
     https = spec.https
@@ -82,6 +83,7 @@ def check_hostnames(
         _check_name_conflict(spec, snapshot)
         _check_secrets(https, snapshot, now, is_dry_run=is_dry_run)
         check_haproxy(spec, known.spec if known else None, snapshot)
+        _check_dns_hook(https, known.spec.https if known else None, snapshot)
 
 
 def certificate_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
@@ -122,6 +124,17 @@ def check_new_secret(new: SecretOrConfig, snapshot: Snapshot, now: float) -> Non
 def _check_name_conflict(spec: ServiceSpec, snapshot: Snapshot) -> None:
     if conflict := name_conflict(spec, snapshot):
         raise FailedPreconditionError(conflict)
+
+
+def _check_dns_hook(https: Https, old: Https | None, snapshot: Snapshot) -> None:
+    """Reject a hostname that newly needs DNS validation, unless every manager can perform it."""
+    added = {*https.dns_validated_names} - {*(old.dns_validated_names if old else ())}
+    if added and (managers := managers_without_dns_hook(snapshot)):
+        raise FailedPreconditionError(
+            f"hostname {min(added)} requires ACME DNS validation, but acme-dns-hook is not set on "
+            f"{', '.join(managers)}: set it in the configuration file of every manager and restart "
+            f"its daemon, or provide your own certificate with the label {LABEL}.tls=SECRET"
+        )
 
 
 def _check_secrets(

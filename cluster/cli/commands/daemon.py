@@ -125,6 +125,15 @@ def _generic_resources(
     ),
 )
 @click.option(
+    "--acme-dns-hook",
+    type=click.Path(path_type=Path, exists=True, dir_okay=False, executable=True),
+    metavar="PROGRAM",
+    help=(
+        "Run `PROGRAM present|cleanup NAME VALUE` to add or remove the TXT record that validates a "
+        "wildcard or private hostname. Set it on every manager."
+    ),
+)
+@click.option(
     "--api-listen",
     type=host_and_port,
     metavar="HOST:PORT",
@@ -295,6 +304,7 @@ def daemon(
     health_listen: tuple[str, int] | None,
     health_stop_delay: int,
     address_hook: Path | None,
+    acme_dns_hook: Path | None,
     api_listen: tuple[str, int] | None,
     api_names: tuple[str, ...],
     published_port_min: int,
@@ -346,6 +356,7 @@ def daemon(
         health_listen=health_listen,
         health_stop_delay_s=health_stop_delay / 1e9,
         address_hook=address_hook and address_hook.absolute(),
+        acme_dns_hook=acme_dns_hook and acme_dns_hook.absolute(),
         api_listen=api_listen,
         api_names=api_names,
         published_port_min=published_port_min,

@@ -3,7 +3,9 @@
 Each hostname has its own certificate, so that it succeeds or fails alone. A service that is removed
 and created again reuses its certificates, and does not consume the ACME server's rate limits.
 
-Invariant: no certificate is due before the time that the ACME server has set with `Retry-After`.
+Invariants:
+- No certificate is due before the time that the ACME server has set with `Retry-After`.
+- A certificate is neither ordered again nor deleted until its TXT record has been cleaned up.
 
 Source: Let's Encrypt's integration guide (renew when a third of the lifetime remains) and its rate
 limits (five failed validations per hostname per hour).
@@ -14,6 +16,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cluster.model.acme_certificate import AcmeCertificate
+from cluster.model.node import Role, node_name
 from cluster.state.changes import DeleteCertificate
 from cluster.state.https import https_services
 from cluster.state.snapshot import Snapshot
@@ -52,6 +55,8 @@ def due(snapshot: Snapshot, now: float) -> list[AcmeCertificate]:
     found: list[AcmeCertificate] = []
     for name, updated_at in sorted(_required(snapshot).items()):
         current = snapshot.certificates.get(name) or AcmeCertificate(name)
+        if current.txt_value and current.order is None:
+            continue  # see `leftover`
         if current.directory != settings.directory:
             current = _reset_for_directory(current, settings.directory)
         # A service update may have fixed the problem, so it ends the backoff. If an order is
@@ -65,6 +70,30 @@ def due(snapshot: Snapshot, now: float) -> list[AcmeCertificate]:
     return found
 
 
+def leftover(snapshot: Snapshot) -> list[AcmeCertificate]:
+    """Return the certificates whose TXT record no order needs any more, each without its order."""
+    published = [it for it in snapshot.certificates.values() if it.txt_value]
+    required = _required(snapshot) if published else {}
+    return [replace(it, order=None) for it in published if not (it.order and it.name in required)]
+
+
+def needs_dns(snapshot: Snapshot, name: str) -> bool:
+    """Return whether a hostname must be validated with a TXT record."""
+    return any(name in https.dns_validated_names for _, https in https_services(snapshot))
+
+
+def is_record_in_use(snapshot: Snapshot, certificate: AcmeCertificate) -> bool:
+    """Return whether a TXT record may exist under the name that `certificate` would use."""
+    certificates = snapshot.certificates.values()
+    return any(it.txt_value and it.txt_name == certificate.txt_name for it in certificates)
+
+
+def managers_without_dns_hook(snapshot: Snapshot) -> list[str]:
+    """Return the sorted names of the managers that could not publish TXT records as the leader."""
+    managers = (it for it in snapshot.nodes.values() if it.spec.role is Role.MANAGER)
+    return sorted(node_name(it) for it in managers if not it.description.has_acme_dns_hook)
+
+
 def obsolete(snapshot: Snapshot, now: float) -> list[DeleteCertificate]:
     """Return the changes that delete certificates which no service uses, at Unix time `now`.
 
@@ -75,12 +104,16 @@ def obsolete(snapshot: Snapshot, now: float) -> list[DeleteCertificate]:
     return [
         DeleteCertificate(key)
         for key, it in sorted(snapshot.certificates.items())
-        if key not in required and max(it.expires_at, it.next_attempt_at) <= now
+        if key not in required
+        and max(it.expires_at, it.next_attempt_at) <= now
+        and not it.txt_value
     ]
 
 
 def next_wakeup(snapshot: Snapshot, now: float) -> float | None:
     """Return the seconds from Unix time `now` until a renewal or retry is due, or None."""
+    if leftover(snapshot):
+        return POLL_S
     if snapshot.cluster is None or not snapshot.cluster.spec.acme.is_usable:
         return None
     times = [

@@ -4,6 +4,10 @@ Each step of an order is committed before the next, so a new leader can resume i
 requests validation, the leader probes the challenge on every node that is up, because a failed
 validation ends the order and counts against the CA's rate limits. For the same reason, it
 watches for the DNS record of a hostname whose order has failed, instead of ordering again soon.
+
+With DNS validation, the TXT record's value is committed before the hook adds it, so that any later
+leader removes it. Orders that share a TXT name take turns, because many providers' tools replace or
+delete all values of a name.
 """
 
 from __future__ import annotations
@@ -12,11 +16,13 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 import aiohttp
 
 from cluster.acme.client import REQUEST_S_MAX, AcmeClient, retry_after_s
 from cluster.acme.crypto import new_key
+from cluster.acme.dns_hook import MISSING, DnsHook
 from cluster.acme.probe import answers_challenge, has_dns_record
 from cluster.acme.steps import (
     INVALID,
@@ -29,7 +35,7 @@ from cluster.acme.steps import (
 from cluster.aio.reconcile import reconcile
 from cluster.aio.task_group import TaskGroup
 from cluster.control.certificates import acme_certificates as control
-from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType
+from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
 from cluster.model.cluster import Cluster
 from cluster.model.errors import UnavailableError
 from cluster.model.https import REDIRECT_PORT, balancers_of
@@ -72,6 +78,8 @@ class AcmeCertificates:
         clock: Callable[[], float],
         probe: Probe | None = None,
         has_record: Callable[[str], Awaitable[bool | None]] = has_dns_record,
+        *,
+        dns_hook: Path | None = None,
     ) -> None:
         """Initialize the loop without starting it.
 
@@ -82,17 +90,20 @@ class AcmeCertificates:
             probe: Returns whether the node at an address serves a challenge. Defaults to a network
                 probe.
             has_record: Returns whether a hostname resolves, or None if that is unknown.
+            dns_hook: The daemon's `--acme-dns-hook`.
         """
         self._replica, self._proposer, self._clock = replica, proposer, clock
         self._probe, self._has_record = probe or self._answers, has_record
+        self._group = TaskGroup()
+        self._hook = DnsHook(dns_hook, self._group)
         self._client: AcmeClient | None = None
         self._tolerated: dict[str, int] = {}
         """The remainder of `TOLERATED_LOOKUP_FAILURES`, by hostname."""
 
     async def run(self) -> None:
         """Order, renew and delete certificates until canceled."""
-        async with TaskGroup() as group:
-            group.create_task(self._order())
+        async with self._group:
+            self._group.create_task(self._order())
             await reconcile(
                 "certificate-dns",
                 asyncio.Event(),  # only the timer repeats the lookups
@@ -120,7 +131,11 @@ class AcmeCertificates:
 
     def _decide(self, snapshot: Snapshot) -> Sequence[AcmeCertificate | DeleteCertificate]:
         now = self._clock()
-        return [*control.obsolete(snapshot, now), *control.due(snapshot, now)]
+        return [
+            *control.obsolete(snapshot, now),
+            *control.leftover(snapshot),
+            *control.due(snapshot, now),
+        ]
 
     async def _perform(
         self, http: aiohttp.ClientSession, actions: Sequence[AcmeCertificate | DeleteCertificate]
@@ -128,13 +143,24 @@ class AcmeCertificates:
         # A lookup before the order reveals a record that appears while the order is failing.
         # After a failure, the other loop does the lookups.
         due = (it for it in actions if isinstance(it, AcmeCertificate))
-        first = [it for it in due if not (it.order or it.error or it.is_unresolved)]
+        first = [it for it in due if not (it.order or it.error or it.is_unresolved or it.txt_value)]
         unresolved = await self._look_up(first)
         for action in actions:
             if isinstance(action, DeleteCertificate):
                 await self._proposer.propose([action])
+            elif action.txt_value and action.order is None:
+                await self._store(self._clean_up(action))
             elif action.name not in unresolved:
                 await self._store(await self._step(http, await self._cluster_with_key(), action))
+
+    def _clean_up(self, certificate: AcmeCertificate) -> AcmeCertificate:
+        """Return the certificate without its TXT record once the hook has run or failed."""
+        error = self._hook.poll("cleanup", certificate)
+        if error is None:
+            return certificate
+        if error:
+            logger.error("failed to remove TXT record: name=%s error=%s", certificate.name, error)
+        return replace(certificate, txt_value="", cleanup_error=error)
 
     async def _look_up(self, certificates: Sequence[AcmeCertificate]) -> set[str]:
         """Look up the hostnames concurrently, and store and return those whose state changes."""
@@ -212,8 +238,7 @@ class AcmeCertificates:
         """
         order = certificate.order
         if order is None:
-            types = usable_challenges(self._replica.snapshot())
-            return await place_order(account, certificate, now, types)
+            return await self._place_order(account, certificate, now)
         if now > order.begun_at + ORDER_S_MAX:
             raise AcmeError(
                 "timeout",
@@ -221,6 +246,8 @@ class AcmeCertificates:
             )
         if order.is_answered:
             return await poll_order(account, certificate, order, now)
+        if certificate.txt_value:
+            return await self._present(account, certificate, order, now)
         missing = await self._missing(order.challenges)
         if missing and now < order.begun_at + PROPAGATION_S_MAX:
             return certificate
@@ -229,6 +256,29 @@ class AcmeCertificates:
             logger.warning(
                 "some nodes do not serve the ACME challenge, validating anyway: nodes=%s", names
             )
+        return await request_validation(account, certificate, order)
+
+    async def _place_order(
+        self, account: AcmeAccount, certificate: AcmeCertificate, now: float
+    ) -> AcmeCertificate:
+        snapshot = self._replica.snapshot()
+        if not control.needs_dns(snapshot, certificate.name):
+            return await place_order(account, certificate, now, usable_challenges(snapshot))
+        if self._hook.program is None:
+            return control.failed(certificate, MISSING, now, is_refused=False)
+        if control.is_record_in_use(snapshot, certificate):
+            return certificate
+        return await place_order(account, certificate, now, [ChallengeType.DNS])
+
+    async def _present(
+        self, account: AcmeAccount, certificate: AcmeCertificate, order: Order, now: float
+    ) -> AcmeCertificate:
+        """Request validation once the hook has added the TXT record. A failure ends the order."""
+        error = self._hook.poll("present", certificate)
+        if error is None:
+            return certificate
+        if error:
+            return control.failed(replace(certificate, order=None), error, now, is_refused=False)
         return await request_validation(account, certificate, order)
 
     async def _answers(self, address: str, challenge: Challenge) -> bool:
@@ -272,6 +322,8 @@ def _log(before: AcmeCertificate, after: AcmeCertificate, now: float) -> None:
         )
     elif after.file != before.file:
         logger.info("certificate issued: name=%s", name)
+    elif before.txt_value and not after.txt_value:
+        logger.info("TXT record cleanup has ended: name=%s", name)
     elif after.order is None:
         logger.info("hostname looked up: name=%s resolves=%s", name, not after.is_unresolved)
     elif after.order.is_answered:

@@ -109,6 +109,7 @@ class Manager:
         clock: Callable[[], float],
         rng: Random,
         backend: Backend,
+        acme_dns_hook: Path | None = None,
     ) -> None:
         """Restore the replicated state from disk.
 
@@ -124,6 +125,7 @@ class Manager:
             clock: Returns the Unix time in seconds.
             rng: Cryptographically secure random number generator.
             backend: Serves the read-only API requests that workers forward.
+            acme_dns_hook: Program that adds and removes the TXT records of ACME challenges.
 
         Raises:
             StorageError: If the Raft log is corrupt.
@@ -195,6 +197,7 @@ class Manager:
         )
         self._events = EventHistory(backend)
         self._backend = backend
+        self._acme_dns_hook = acme_dns_hook
         self._blobs = BlobRelay(backend)
         tunnel_broker = TunnelBroker(self.sessions.request_tunnel)
         self.nodes = NodeConnector(tunnel_broker, self._reachable_managers, peers.connect_through)
@@ -419,9 +422,12 @@ class Manager:
             clock=self._clock,
             rng=self._rng,
         )
+        acme = AcmeCertificates(
+            self.replica, self.proposer, self._clock, dns_hook=self._acme_dns_hook
+        )
         async with TaskGroup() as group:
             group.create_task(leader.run())
-            group.create_task(AcmeCertificates(self.replica, self.proposer, self._clock).run())
+            group.create_task(acme.run())
             group.create_task(ImageCopyMonitor(self._backend, self._blobs).run())
             group.create_task(remove_stale_voters(self.replica, self.raft))
 

@@ -7,14 +7,11 @@ argument is a parsed IP address.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-import os
-import signal
-import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
+from cluster.aio.hook import run_hook
 from cluster.aio.task_group import TaskGroup
 from dataplane.floating.packets import IpAddress
 
@@ -64,7 +61,7 @@ class AddressHook:
 
     async def _take(self, address: IpAddress, term: int) -> None:
         delay_s = RETRY_S
-        while error := await self._run(address):
+        while error := await run_hook(self._program, "take", str(address), timeout_s=TIMEOUT_S):
             self.failures += 1
             self._errors[address] = f"the address hook failed: {error}"
             logger.warning("address hook failed, retrying: address=%s error=%s", address, error)
@@ -72,23 +69,3 @@ class AddressHook:
             delay_s = min(2 * delay_s, RETRY_S_MAX)
         logger.info("address hook succeeded: address=%s", address)
         self._succeeded[address] = term
-
-    async def _run(self, address: IpAddress) -> str:
-        """Run the hook once, and return its error or "". Its output goes to the daemon's."""
-        try:
-            process = await asyncio.create_subprocess_exec(
-                self._program, "take", str(address), stdin=subprocess.DEVNULL, process_group=0
-            )
-        except OSError as error:
-            return str(error)
-        try:
-            async with asyncio.timeout(TIMEOUT_S):
-                status = await process.wait()
-        except TimeoutError:
-            return f"timed out after {TIMEOUT_S:g} s"
-        finally:
-            if process.returncode is None:
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(process.pid, signal.SIGKILL)
-                await process.wait()
-        return f"exit status {status}" if status else ""

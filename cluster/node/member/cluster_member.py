@@ -398,6 +398,7 @@ class ClusterMember:
             clock=self._clock,
             rng=self._rng,
             backend=self._backend,
+            acme_dns_hook=self._config.acme_dns_hook,
         )
 
     async def _renew(

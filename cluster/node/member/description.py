@@ -52,6 +52,7 @@ def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineInfo:
         allows_ui_actions=config.allows_ui_actions,
         has_sctp=config.node_namespace is None and has_sctp(),
         has_address_hook=config.address_hook is not None,
+        has_acme_dns_hook=config.acme_dns_hook is not None,
         generic_resources=config.generic_resources,
     )
 
@@ -81,6 +82,7 @@ def describe_node(engine: EngineInfo, *, is_behind_nat: bool) -> NodeDescription
         protocol_level=LEVEL,
         engine_labels=engine.labels,
         has_address_hook=engine.has_address_hook,
+        has_acme_dns_hook=engine.has_acme_dns_hook,
         generic_resources=engine.generic_resources,
         features=features,
         is_rootless=Feature.CLEAR_NETWORKS not in engine.features,

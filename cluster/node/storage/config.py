@@ -61,6 +61,8 @@ class NodeConfig:
     """Resources other than CPU and memory that this node offers to tasks."""
     address_hook: Path | None = None
     """Program that makes a cloud provider route a floating address to this node."""
+    acme_dns_hook: Path | None = None
+    """Program that adds and removes the TXT records of ACME challenges, on the leader."""
     api_listen: tuple[str, int] | None = None
     """TCP address on which a manager serves the API with mutual TLS, or None to disable it."""
     api_names: tuple[str, ...] = ()

@@ -174,10 +174,11 @@ class _Sender:
             old.close()
         transport, host, port = self._receiver
         kind = socket.SOCK_STREAM if transport in ("tcp", "unix") else socket.SOCK_DGRAM
-        # A `str` would need the codec idna, which can no longer be imported.
-        found = socket.getaddrinfo(host.encode(), port, type=kind) if port else []
-        addresses = [(it[0], it[4]) for it in found] or [(socket.AF_UNIX, host)]
-        family, address = addresses[self._failures % len(addresses)]
+        address: str | tuple[object, ...]
+        family, address = socket.AF_UNIX, host
+        if port:  # a `str` would need the codec idna, which can no longer be imported
+            found = socket.getaddrinfo(host.encode(), port, type=kind)
+            family, _, _, _, address = found[self._failures % len(found)]
         self._connection = socket.socket(family, kind)
         self._connection.settimeout(TIMEOUT_S)
         self._connection.connect(address)

@@ -50,10 +50,11 @@ class Directory:
                 return AcmeResponse(
                     {
                         "status": "valid" if name in self.validated else "pending",
-                        "identifier": {"value": name},
+                        "identifier": {"value": name.removeprefix("*.")},
                         "challenges": [
                             {"type": "http-01", "url": f"http {name}", "token": "t"},
                             challenge,
+                            {"type": "dns-01", "url": f"dns {name}", "token": "t"},
                         ],
                     }
                 )

@@ -84,5 +84,16 @@ def test_port_label_is_required_without_a_single_target_port() -> None:
 
 def test_certificate_is_automatic_without_a_tls_label() -> None:
     assert read(80) == Https(("app.example.com",), 80, is_automatic=True)
-    with pytest.raises(InvalidArgumentError, match=r"\*\.b\.org requires ACME DNS validation"):
-        read(80, names="b.org,*.b.org")
+
+
+def test_dns_validation_applies_to_wildcards_or_on_request() -> None:
+    def validated(**options: str) -> tuple[str, ...] | None:
+        https = read(80, names="b.org,*.b.org", **options)
+        return https.dns_validated_names if https else None
+
+    assert validated() == ("*.b.org",)
+    assert validated(challenge="dns") == ("b.org", "*.b.org")
+    assert validated(tls="pair") == ()
+    for options in ({"challenge": "http"}, {"challenge": "dns", "tls": "pair"}):
+        with pytest.raises(InvalidArgumentError, match=r"label hivewire\.https\.challenge"):
+            validated(**options)

@@ -76,7 +76,6 @@ def test_only_options_with_an_effect_need_haproxy() -> None:
         ({"redirect": "app.example.com"}, "only once, and not in hivewire.https"),
         ({"redirect": "b.org=c.org"}, "a target from hivewire.https"),
         ({"names": "*.a.org", "tls": "pair", "redirect": "a.org"}, "no wildcard"),
-        ({"redirect": "*.b.org"}, "requires ACME DNS validation"),
         ({"names": "a.org/x", "tls": "passthrough"}, "the path in a.org/x cannot be combined"),
         (
             {"log": "true", "backend_protocol": "bytes"},

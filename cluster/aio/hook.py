@@ -1,0 +1,35 @@
+"""Runs a program that the operator has named in the daemon's configuration."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+
+async def run_hook(program: Path, *arguments: str, timeout_s: float) -> str:
+    """Run a program once, and return its error or "".
+
+    Its output goes to the daemon's. After `timeout_s` or a cancellation, it is killed together with
+    its children.
+    """
+    try:
+        process = await asyncio.create_subprocess_exec(
+            program, *arguments, stdin=subprocess.DEVNULL, process_group=0
+        )
+    except OSError as error:
+        return str(error)
+    try:
+        async with asyncio.timeout(timeout_s):
+            status = await process.wait()
+    except TimeoutError:
+        return f"timed out after {timeout_s:g} s"
+    finally:
+        if process.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            await process.wait()
+    return f"exit status {status}" if status else ""
