@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from cluster.compose.dependencies import PRE_START_KEYS
 from cluster.compose.fields import texts
 from cluster.compose.mounts import IGNORED_OPTIONS, is_external, read_tmpfs
 from cluster.compose.project import SECTIONS, Project
@@ -20,7 +21,7 @@ TRANSLATED: Mapping[str, str] = {
         "build cap_add cap_drop command configs cpus depends_on deploy dns dns_opt dns_search "
         "entrypoint env_file environment extends extra_hosts group_add healthcheck hostname image "
         "init labels logging mem_limit mem_reservation networks oom_score_adj pids_limit ports "
-        "profiles read_only restart scale secrets security_opt shm_size stdin_open "
+        "pre_start profiles read_only restart scale secrets security_opt shm_size stdin_open "
         "stop_grace_period stop_signal sysctls tmpfs tty ulimits user volumes working_dir "
         "container_name links"
     ),
@@ -32,7 +33,7 @@ TRANSLATED: Mapping[str, str] = {
     "services.*.build.secrets": _FILE_REFERENCE,
     "services.*.build.ulimits.*": "hard soft",
     "services.*.configs": _FILE_REFERENCE,
-    "services.*.depends_on.*": "required",
+    "services.*.depends_on.*": "condition required",
     "services.*.deploy": (
         "endpoint_mode labels mode placement replicas resources restart_policy rollback_config "
         "update_config"
@@ -55,6 +56,8 @@ TRANSLATED: Mapping[str, str] = {
     "services.*.logging": "driver options",
     "services.*.networks.*": "aliases driver_opts",
     "services.*.ports": "host_ip mode name protocol published target",
+    "services.*.pre_start": PRE_START_KEYS,
+    "services.*.pre_start.env_file": "format path required",
     "services.*.secrets": _FILE_REFERENCE,
     "services.*.ulimits.*": "hard soft",
     "services.*.volumes": "bind read_only source target tmpfs type volume",
@@ -90,7 +93,7 @@ ADVICE: Mapping[str, str] = {
     "services.*.pull_policy": "a node pulls an image when it does not have it",
     "services.*.platform": "use a constraint on node.platform.arch, or `build.platforms`",
     "services.*.volumes_from": "mount the same volume in both services",
-    "services.*.depends_on.*.condition": "a service does not wait for its dependencies",
+    "services.*.depends_on.*.restart": "a service is updated only if its own spec changes",
     "services.*.isolation": "it applies only to Windows",
     "services.*.label_file": "use `labels`",
     "services.*.networks.*.ipv4_address": "addresses are dynamic; connect to the service name",
@@ -165,17 +168,6 @@ def _object_keys(node: YamlNode, section: str, prefix: str) -> Iterator[_Note]:
 
 def _values(service: YamlNode) -> Iterator[_Note]:
     """Yield the values of a service's translated keys that have no effect, or only a part of it."""
-    if service.has("depends_on"):
-        yield (
-            "depends_on",
-            "only sets the creation order: services must retry until dependencies are up",
-        )
-    has_policy = service.at("deploy").has("restart_policy")
-    if service.at("restart").value in ("no", False) and not has_policy:
-        yield (
-            'restart: "no"',
-            "is ignored, as in Docker Swarm: set `deploy.restart_policy.condition: none`",
-        )
     for item in service.at("security_opt").items():
         if item.text().replace("=", ":") not in _NO_NEW_PRIVILEGES:
             yield f"security_opt: {item.text()}", _UNSUPPORTED

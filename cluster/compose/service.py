@@ -1,8 +1,8 @@
 """Translates a Compose service into a service spec in Docker's JSON (pure).
 
 The result equals the request of `docker stack deploy`, with two exceptions. Empty values are
-omitted, and some keys that Docker silently drops are applied, such as `tmpfs`, `security_opt` and
-`mem_limit`.
+omitted, and some keys that Docker silently drops are applied, such as `tmpfs`, `security_opt`,
+`mem_limit` and `restart: "no"`.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def read_service(
         with problems.collect():
             part.update(read())
     container |= {
-        "Image": _with_tag(image),
+        "Image": with_tag(image),
         "Labels": {**labels(node.at("labels")), STACK_LABEL: stack},
     }
     return {"Labels": own, **spec, "TaskTemplate": {"ContainerSpec": container, **task}}
@@ -103,7 +103,7 @@ def _endpoint(node: YamlNode, own: Mapping[str, str]) -> Json:
     }
 
 
-def _with_tag(image: str) -> str:
+def with_tag(image: str) -> str:
     """Append `:latest` to a registry reference that has neither a tag nor a digest."""
     is_tagged = ":" in image.rpartition("/")[2] or "@" in image
     return image if is_tagged or image == "host" or image.startswith("/") else f"{image}:latest"
@@ -264,7 +264,7 @@ def _restart(node: YamlNode, policy: YamlNode) -> Json:
     if word not in _RESTARTS:
         raise restart.error(f"must be no, always, unless-stopped or on-failure, not {word!r}")
     count = restart.with_value(attempts).number() if attempts else 0
-    return {} if word == "no" else {"Condition": _RESTARTS[word], **non_empty(MaxAttempts=count)}
+    return {"Condition": _RESTARTS[word], **non_empty(MaxAttempts=count)}
 
 
 def _placement(node: YamlNode) -> Json:

@@ -5,10 +5,19 @@ from __future__ import annotations
 import base64
 import posixpath
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import cast
 
 from cluster.compose.build import Build, build_only_secrets, read_build
+from cluster.compose.dependencies import (
+    Dependencies,
+    Dependency,
+    as_job,
+    awaited_jobs,
+    pre_start_name,
+    read_dependencies,
+    read_pre_start,
+)
 from cluster.compose.environment import read_env, read_raw_env, service_environment
 from cluster.compose.fields import STACK_LABEL, Json, labels, non_empty, scoped, texts
 from cluster.compose.ignored import ignored_key_notes
@@ -50,6 +59,9 @@ class Stack:
     """
     builds: list[Build] = field(default_factory=list[Build])
     """The images to build. No two have the same name."""
+    dependencies: Dependencies = field(default_factory=dict[str, Mapping[str, Dependency]])
+    pre_start: Mapping[str, list[Json]] = field(default_factory=dict[str, list[Json]])
+    """For each service name, the `ContainerSpec` fields that each of its steps replaces."""
 
 
 def translate(project: Project, name: str, read: ReadFile) -> Stack:
@@ -79,6 +91,7 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
             with problems.collect():
                 _add_build(stack.builds, read_build(node, _image(spec), project))
     _add_networks(stack, project, problems, definitions)
+    pre_start = _pre_start_steps(project, name, read, problems, definitions)
     private = build_only_secrets(project)
     secrets = {key: node for key, node in project.secrets.items() if key not in private}
     for kind, known, made in (
@@ -92,11 +105,37 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
                 made.append(read_file_object(key, node, name, project.variables, read))
                 definitions[str(made[-1]["Name"])] = node
     problems.check()
-    notes = ignored_key_notes(project)
-    return Stack(
-        name, stack.networks, stack.secrets, stack.configs, stack.services, stack.externals, notes,
-        definitions, stack.builds,
-    )  # fmt: skip
+    dependencies = read_dependencies(project.services, name)
+    jobs = awaited_jobs(dependencies)
+    return replace(
+        stack,
+        services=[as_job(spec) if spec["Name"] in jobs else spec for spec in stack.services],
+        notes=ignored_key_notes(project),
+        definitions=definitions,
+        dependencies=dependencies,
+        pre_start=pre_start,
+    )
+
+
+def _pre_start_steps(
+    project: Project,
+    stack: str,
+    read: ReadFile,
+    problems: Problems,
+    definitions: dict[str, YamlNode],
+) -> dict[str, list[Json]]:
+    """Return the value of `Stack.pre_start`, and add the steps' jobs to `definitions`."""
+    steps: dict[str, list[Json]] = {}
+    for key, service in project.services.items():
+        for number, step in enumerate(service.at("pre_start").items(), 1):
+            with problems.collect():
+                if (job := pre_start_name(key, number)) in project.services:
+                    raise step.error(f"its job needs the name {job}: rename that service")
+                files = _env_files(step, project.variables, read)
+                fields = read_pre_start(step, service_environment(step, files, project.variables))
+                steps.setdefault(scoped(stack, key), []).append(fields)
+                definitions[scoped(stack, job)] = step
+    return steps
 
 
 def _image(spec: Json) -> str:

@@ -23,6 +23,7 @@ from random import Random
 
 from cluster.control import jobs
 from cluster.control.clock import DeadlineClock
+from cluster.control.derived_jobs import interrupt_parent
 from cluster.control.moves import must_leave
 from cluster.control.replacement import Replacements
 from cluster.control.restart import SELF_TERMINATED
@@ -219,6 +220,8 @@ def _decide_job(
         *layout.changes,
         *updates.update(layout.active, Rollout(service, (), context.clock)),
     ]
+    if layout.vacant[:free]:
+        changes += interrupt_parent(context.snapshot, service.spec, now)
     return changes + [updates.new_task(key) for key in layout.vacant[:free]]
 
 

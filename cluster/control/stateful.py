@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
 
+from cluster.control.derived_jobs import rival_tasks
 from cluster.control.slots import is_live, slots_of
 from cluster.model.container import Mount
 from cluster.model.ids import NodeId, ServiceId
@@ -309,7 +310,9 @@ class StatefulPlacement:
                 self._added[binding.volume][binding.owner] = binding
         volume = volume_name(task, mount)
         stored, added = self._snapshot.volumes.get(volume, {}), self._added[volume]
-        own = added.get(slot_name(task)) or stored.get(slot_name(task))
+        parent = task.service_settings.job_of
+        owner = f"{parent}.{task.slot}" if parent else slot_name(task)
+        own = added.get(owner) or stored.get(owner)
         if own is not None and not own.is_released:
             return [own]
         bindings = list((stored | added).values())
@@ -377,6 +380,12 @@ class StatefulPlacement:
         sibling = None if task.standby_for else siblings.get(slot)
         if found := self._assigned.get(slot) or sibling or self._leftovers.get(slot):
             return found
+        service = self._snapshot.services.get(task.service)
+        for rival in rival_tasks(self._snapshot, service.spec) if service else ():
+            if found := self._assigned.get(slot_name(rival)):
+                return found
+            if rival.node and may_be_running(rival):
+                return rival, rival.node
         # The service may have been redeployed under another name or in another mode.
         volumes = set(written_volumes(task, service_settings(self._snapshot, task)))
         for other, node in self._leftovers.values():
@@ -476,8 +485,10 @@ def _unrecorded_bindings(snapshot: Snapshot, service: ServiceId) -> Iterator[Vol
 
 
 def _bindings_for(snapshot: Snapshot, task: Task, node: Node) -> list[VolumeBinding]:
+    # A derived job is short-lived, so it binds its volumes on behalf of its parent.
+    service = task.service_settings.job_of or task.service_name
     return [
-        VolumeBinding(volume, task.service_name, task.slot, node.id, node_name(node))
+        VolumeBinding(volume, service, task.slot, node.id, node_name(node))
         for volume in written_volumes(task, service_settings(snapshot, task))
     ]
 

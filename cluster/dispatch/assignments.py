@@ -17,7 +17,7 @@ Invariant: `patch(old, difference(old, new))` equals `new`, apart from those two
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from hashlib import sha256
 from itertools import filterfalse, islice
@@ -124,8 +124,13 @@ def _service_infos(
 ) -> Mapping[ServiceId, ServiceInfo]:
     """Return `before` with the entries of the changed services updated or removed."""
     services, changed = snapshot.services, list(changed)
-    if any((i in before) != (i in services) for i in changed):
-        # The meaning of a name in a policy depends on which services exist.
+    if any(
+        i not in before
+        or i not in services
+        or before[i].settings.job_of != services[i].spec.settings.job_of
+        for i in changed
+    ):
+        # The meaning of a name in a policy depends on which services and derived jobs exist.
         changed += (i for i, info in before.items() if info.policy is not None)
     has_policy = any(services[i].spec.is_restricted for i in changed if i in services)
     names = service_names(services.values() if has_policy else ())
@@ -420,7 +425,7 @@ def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:
     )
 
 
-def _service_info(service: Service, names: Container[str]) -> ServiceInfo:
+def _service_info(service: Service, names: Mapping[str, str]) -> ServiceInfo:
     return ServiceInfo(
         id=service.id,
         name=service.spec.name,

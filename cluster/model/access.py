@@ -7,6 +7,8 @@ its restriction are never apart.
 in the same stack, such as `shop_api` for `api`, or else for the service with exactly that name. A
 guest is listed with the ID of its node, because any worker could create a guest with a free name.
 
+A derived job (`hivewire.job-of`) is admitted wherever its parent is.
+
 Standalone containers never match, because their names are not unique in the cluster. Neither do
 aliases and hostnames.
 
@@ -15,7 +17,7 @@ Source: decision 0038.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from cluster.model.errors import InvalidArgumentError
@@ -68,29 +70,30 @@ def guest_caller(name: str, node: NodeId | None) -> str:
     return f"{name.lower()}@{node}"
 
 
-def service_names(services: Iterable[Service]) -> frozenset[str]:
-    """Return the lowercase names of `services`, as `access_policy` expects them."""
-    return frozenset(service.spec.name.lower() for service in services)
+def service_names(services: Iterable[Service]) -> dict[str, str]:
+    """Return each service's `ServiceSpec.identity` by its name, both in lowercase."""
+    return {service.spec.name.lower(): service.spec.identity.lower() for service in services}
 
 
-def access_policy(spec: ServiceSpec, existing: Container[str]) -> AccessPolicy | None:
+def access_policy(spec: ServiceSpec, existing: Mapping[str, str]) -> AccessPolicy | None:
     """Return the callers that a service admits, or None if it admits all.
 
     Args:
         spec: The service's validated spec.
-        existing: The lowercase names of all services in the cluster.
+        existing: The result of `service_names` for all services in the cluster.
     """
     names = spec.settings.allowed_names
     if names is None:
         return None
     stack = spec.labels.get(STACK_LABEL, "").lower()
-    services, guests = {spec.name.lower()}, tuple(name for name in names if "@" in name)
+    services, guests = {spec.identity.lower()}, tuple(name for name in names if "@" in name)
     for name in set(names).difference(guests):
         sibling = f"{stack}_{name}" if stack else name
         # Names of missing services are included, because their last tasks may still be stopping.
         services.add(sibling)
         if sibling not in existing:
             services.add(name)
+    services.update([name for name, identity in existing.items() if identity in services])
     return AccessPolicy(tuple(sorted(services)), guests)
 
 

@@ -47,6 +47,7 @@ class Requirement(Enum):
         "hostname, or remove the label"
     )
     SCHEDULE = "needs a cron expression in the label hivewire.schedule"
+    REPLICATED_JOB = "applies only to replicated jobs: remove the label"
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,6 +44,7 @@ STOP_DELAY_LABEL = "hivewire.stop-delay"
 SCHEDULE_LABEL = "hivewire.schedule"
 TIMEZONE_LABEL = f"{SCHEDULE_LABEL}.timezone"
 MISSED_RUNS_LABEL = f"{SCHEDULE_LABEL}.missed"
+JOB_OF_LABEL = "hivewire.job-of"
 REPLACEMENT_DELAY_S_MAX = DURATION_S_MAX
 """Longest configurable delay before the tasks of a DOWN node are replaced.
 
@@ -297,6 +298,18 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             requires=Requirement.SCHEDULE,
         ),
     ] = False
+    job_of: Annotated[
+        str,
+        Label(
+            JOB_OF_LABEL,
+            Syntax("Full name of a service"),
+            "Marks a job of `pre_start` or `service run`. Access policies treat it as that "
+            "service. If both write to an at-most-one volume, the service is stopped while the "
+            "job runs.",
+            default="None",
+            requires=Requirement.REPLICATED_JOB,
+        ),
+    ] = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,8 @@ RESTORED = "(restored)"
 
 No service can have this name, so it counts as a removed one, whose successors follow its volume.
 """
+STOPS_PARENT = "is stopped while this job runs"
+"""Part of the API's warning about a derived job, by which clients recognize it."""
 _NODE_PLACEHOLDERS = {"Node.ID": "{{.Node.ID}}"}
 _NOT_DATA = re.compile(
     r"/(dev|proc|sys|run|var/run|lib/modules|tmp/\.X11-unix)(/.*)?"
@@ -129,6 +131,13 @@ def is_at_most_one(spec: TaskSpec, settings: ServiceSettings) -> bool:
     if settings.at_most_one is not None:
         return settings.at_most_one
     return is_node_bound(spec, settings) and not settings.shares_volumes
+
+
+def exclusive_sources(spec: TaskSpec, settings: ServiceSettings) -> set[str]:
+    """Return the volumes and host paths that an at-most-one task writes to, or none for others."""
+    mounts = spec.mounts if is_at_most_one(spec, settings) else ()
+    written = (it for it in mounts if not it.is_read_only and not is_engine_socket(it))
+    return {it.source for it in written if not _is_per_task(it.source)}
 
 
 def volume_name(task: Task, mount: Mount) -> str:

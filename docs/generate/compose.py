@@ -45,6 +45,7 @@ _SECTIONS: Mapping[str, str] = {
     "services.*.healthcheck.": "Service health checks",
     "services.*.networks.*.": "Service networks",
     "services.*.ports.": "Service ports",
+    "services.*.pre_start.": "Steps before a service starts",
     "services.*.volumes.": "Service volumes",
     "networks.*.": "Networks",
     "volumes.*.": "Volumes",
@@ -78,7 +79,9 @@ _NOTES: Mapping[str, str] = {
     "services.*.build.tags": "Applied in the builder and in the cluster.",
     "services.*.container_name": "A DNS alias of the service.",
     "services.*.cpus": "`deploy.resources` takes precedence.",
-    "services.*.depends_on": "Sets only the order in which services are created.",
+    "services.*.depends_on": "See [Run migrations](../guides/migrations.md).",
+    "services.*.pre_start": "Each step runs as a job, before the service is created or updated.",
+    "services.*.pre_start.per_replica": "`false`.",
     "services.*.group_add": _IMAGES_ONLY,
     "services.*.image": "Required without `build`. `host` runs a program of the host.",
     "services.*.links": "The alias in `SERVICE:ALIAS` resolves for all services of the network.",
@@ -91,7 +94,7 @@ _NOTES: Mapping[str, str] = {
     "services.*.ports.host_ip": "An address or a CIDR. Requires `published`.",
     "services.*.ports.protocol": "`tcp` or `udp`.",
     "services.*.read_only": _IMAGES_ONLY,
-    "services.*.restart": "`deploy.restart_policy` takes precedence. `no` is ignored.",
+    "services.*.restart": "`deploy.restart_policy` takes precedence.",
     "services.*.scale": "`deploy.replicas` takes precedence.",
     "services.*.security_opt": "`no-new-privileges`. Other values are ignored.",
     "services.*.sysctls": f"Only namespaced parameters. {_IMAGES_ONLY}",
@@ -176,7 +179,8 @@ def schema_variants(schema: Schema) -> Iterator[Schema]:
 
 def _support(path: str) -> KeySupport:
     parent, _, key = path.rpartition(".")
-    if path in _REJECTED:
+    is_hook_key = parent == "services.*.pre_start"
+    if path in _REJECTED or (is_hook_key and key not in TRANSLATED[parent].split()):
         return KeySupport.REJECTED
     if path in _TOP_LEVEL or parent == "include" or key in TRANSLATED.get(parent, "").split():
         return KeySupport.SUPPORTED

@@ -585,6 +585,13 @@ ROWS = [
         f"volumes: ['data:/d'], deploy: {{labels: {_SHARED_LABELS}}}",
         volumes="{data: {name: data}}",
     ),
+    Row(
+        {"labels": {"hivewire.job-of": "st_db"}, "settings.job_of": "st_db"}
+        | {"mode": "replicated-job", "task.restart.condition": "on-failure"},
+        {"Labels": {"hivewire.job-of": "st_db"}, "Mode.ReplicatedJob": {}},
+        "--mode replicated-job --label hivewire.job-of=st_db",
+        "deploy: {mode: replicated-job, labels: {hivewire.job-of: st_db}}",
+    ),
     labeled({"hivewire.allow-socketcall": "true"}, under("settings", allows_socketcall=True)),
     labeled(
         _HTTPS | {"hivewire.balance": "local"},

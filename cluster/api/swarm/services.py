@@ -134,7 +134,7 @@ async def create(backend: StoreAndLocal, request: web.Request) -> web.Response:
     snapshot = await fresh_snapshot(backend)
     spec = _resolve(read_service_spec(body), snapshot)
     spec = with_local_image(spec, snapshot, backend.images)
-    spec = _with_auth(spec, registry_auth(request))
+    spec = _with_auth(spec, registry_auth(request) or _parent_auth(spec, snapshot))
     is_dry_run = query_flag(request, DRY_RUN)
     _check(spec, service_id, snapshot, backend.now(), is_dry_run=is_dry_run)
     warnings = _warnings(spec, snapshot, backend.engine_info())
@@ -288,6 +288,12 @@ def _requested_rollback(now: float) -> UpdateStatus:
 def _with_auth(spec: ServiceSpec, auth: str) -> ServiceSpec:
     """Return the spec with the registry credentials that nodes use to pull its image."""
     return replace(spec, task=replace(spec.task, registry_auth=auth))
+
+
+def _parent_auth(spec: ServiceSpec, snapshot: Snapshot) -> str:
+    """Return the credentials of a derived job's parent, which the API never shows to clients."""
+    parents = (it for it in snapshot.services.values() if it.spec.name == spec.settings.job_of)
+    return next((_kept_auth(it, "spec", spec.task.image) for it in parents), "")
 
 
 def _kept_auth(service: Service, source: str, image: str) -> str:

@@ -22,7 +22,9 @@ from cluster.model.node import Node, node_name
 from cluster.model.service import ServiceSpec, UpdateOrder
 from cluster.model.task import TaskState, slot_name
 from cluster.model.volume import (
+    STOPS_PARENT,
     VolumeBinding,
+    exclusive_sources,
     is_at_most_one,
     local_mounts,
     unbound_paths,
@@ -163,6 +165,12 @@ def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     """Return a warning for each volume that both this service and another server write to."""
     if not is_at_most_one(spec.task, spec.settings):
         return []
+    if spec.settings.job_of:
+        return [
+            f"service {spec.settings.job_of} {STOPS_PARENT}, because both write to {source}. If "
+            f"they can share it, set the service label {SHARED_VOLUMES_LABEL}=true"
+            for source in sorted(exclusive_sources(spec.task, spec.settings))
+        ]
     specs = (service.spec for service in snapshot.services.values())
     others = {it.name for it in specs if not (it.mode.is_job or it.settings.shares_volumes)}
     others.discard(spec.name)

@@ -9,8 +9,9 @@ import sys
 import termios
 import threading
 import tty
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, TypeVar
 
 import click
 
@@ -21,6 +22,40 @@ from cluster.client.api import Client
 from cluster.client.errors import CliError, DaemonUnreachableError
 
 _READ_BYTES_MAX = 64 * 1024
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+
+
+def process_options(function: _Function) -> _Function:
+    """Add the options that `exec` and `service run` share."""
+    options = (
+        click.option(
+            "-i", "--interactive", is_flag=True, help="Attach standard input to the command."
+        ),
+        click.option("-t", "--tty", "has_tty", is_flag=True, help="Allocate a pseudo-TTY."),
+        click.option(
+            "-e",
+            "--env",
+            multiple=True,
+            metavar="KEY[=VALUE]",
+            help="Set an environment variable. KEY alone uses the value from your environment.",
+        ),
+        click.option(
+            "-u",
+            "--user",
+            default="",
+            help="User to run as: NAME, UID or UID:GID. Defaults to the task's user.",
+        ),
+        click.option(
+            "-w",
+            "--workdir",
+            default="",
+            metavar="DIR",
+            help="Working directory. Defaults to the task's working directory.",
+        ),
+    )
+    for option in reversed(options):
+        function = option(function)
+    return function
 
 
 @click.command("exec", context_settings={"allow_interspersed_args": False})
@@ -35,28 +70,7 @@ _READ_BYTES_MAX = 64 * 1024
     metavar="[--] [COMMAND]...",
     help="Command and arguments to run. Defaults to an interactive sh.",
 )
-@click.option("-i", "--interactive", is_flag=True, help="Attach standard input to the command.")
-@click.option("-t", "--tty", "has_tty", is_flag=True, help="Allocate a pseudo-TTY.")
-@click.option(
-    "-e",
-    "--env",
-    multiple=True,
-    metavar="KEY[=VALUE]",
-    help="Set an environment variable. KEY alone uses the value from your environment.",
-)
-@click.option(
-    "-u",
-    "--user",
-    default="",
-    help="User to run as: NAME, UID or UID:GID. Defaults to the task's user.",
-)
-@click.option(
-    "-w",
-    "--workdir",
-    default="",
-    metavar="DIR",
-    help="Working directory. Defaults to the task's working directory.",
-)
+@process_options
 def execute(
     *,
     name: str,
@@ -74,33 +88,49 @@ def execute(
     command = command[1:] if command[:1] == ("--",) else command
     if not command:
         command, interactive, has_tty = ("sh",), True, has_tty or os.isatty(0)
-    if command[0].startswith("-"):
-        raise click.UsageError(f"invalid command {command[0]!r}: options must come before the task")
-    if interactive and has_tty and not os.isatty(0):
-        raise CliError("the input device is not a TTY: omit -t")
-    variables = [f"{it}={os.environ[it]}" if it in os.environ else it for it in env]
+    check_command(command, needs_terminal=interactive and has_tty)
     daemon = client()
     created = daemon.post(f"{container_path(daemon, name)}/exec", body={
         "Cmd": command, "User": user, "WorkingDir": workdir, "Tty": has_tty,
-        "Env": ["TERM=xterm", *variables] if has_tty else variables,
+        "Env": environment(env, has_tty=has_tty),
         "AttachStdin": interactive, "AttachStdout": True, "AttachStderr": True,
     })  # fmt: skip
     path = f"/exec/{created.text('Id')}"
+    with daemon.upgrade(f"{path}/start", body={"Tty": has_tty, "ConsoleSize": _size()}) as streams:
+        relay(daemon, path, streams, interactive=interactive, has_tty=has_tty)
+    ended = daemon.get(f"{path}/json")
+    if ended.get("ExitCode") is None:
+        raise DaemonUnreachableError(f"lost the connection to {name}")
+    sys.exit(ended.number("ExitCode"))
+
+
+def check_command(command: tuple[str, ...], *, needs_terminal: bool) -> None:
+    """Reject a command that is a misplaced option, or whose input should be a terminal."""
+    if command[0].startswith("-"):
+        raise click.UsageError(f"invalid command {command[0]!r}: options must come before the task")
+    if needs_terminal and not os.isatty(0):
+        raise CliError("the input device is not a TTY: omit -t")
+
+
+def environment(env: tuple[str, ...], *, has_tty: bool) -> list[str]:
+    """Return the variables for the values of `--env`."""
+    variables = [f"{it}={os.environ[it]}" if it in os.environ else it for it in env]
+    return ["TERM=xterm", *variables] if has_tty else variables
+
+
+def relay(
+    daemon: Client, path: str, connection: socket.socket, *, interactive: bool, has_tty: bool
+) -> None:
+    """Connect the standard streams to the exec process or container at `path` until it exits."""
     with ExitStack() as stack:
-        start = {"Tty": has_tty, "ConsoleSize": _size()}
-        connection = stack.enter_context(daemon.upgrade(f"{path}/start", body=start))
         if has_tty:
-            signal.signal(signal.SIGWINCH, lambda _number, _frame: _resize(daemon, path))
+            signal.signal(signal.SIGWINCH, lambda _number, _frame: resize(daemon, path))
         if has_tty and interactive:
             stack.enter_context(_raw_terminal())
         if interactive:
             threading.Thread(target=_pass_input, args=(connection,), daemon=True).start()
         with suppress(ConnectionResetError):  # the command exited with unread input
             _print_output(connection, is_raw=has_tty)
-    ended = daemon.get(f"{path}/json")
-    if ended.get("ExitCode") is None:
-        raise DaemonUnreachableError(f"lost the connection to {name}")
-    sys.exit(ended.number("ExitCode"))
 
 
 def _print_output(connection: socket.socket, *, is_raw: bool) -> None:
@@ -126,7 +156,8 @@ def _size() -> tuple[int, int]:
     return termios.tcgetwinsize(1) if os.isatty(1) else (0, 0)
 
 
-def _resize(daemon: Client, path: str) -> None:
+def resize(daemon: Client, path: str) -> None:
+    """Give the terminal of the exec process or container at `path` the size of the local one."""
     rows, columns = _size()
     with suppress(CliError):  # the command has just exited
         daemon.post(f"{path}/resize", {"h": str(rows), "w": str(columns)})

@@ -6,6 +6,7 @@ import time
 
 import click
 
+from cluster.cli.commands.service_run import run
 from cluster.cli.commands.task import show_tasks
 from cluster.cli.service_options.declarations import create_options, update_options
 from cluster.cli.service_options.document import Options, Spec, texts
@@ -51,6 +52,7 @@ def service() -> None:
 
 
 service.command_class = GoFlagsCommand
+service.add_command(run)
 
 
 @service.command("ls")

@@ -133,6 +133,9 @@ def deploy(
     Validates the whole stack first. If anything is rejected, all errors are reported and nothing is
     changed. Then builds and uploads the images of services with `build:`, applies the changes, and
     waits for the services to converge.
+
+    Changes are applied in stages, along `depends_on` and `pre_start`. --detach skips only the wait
+    after the last stage.
     """
     from cluster.cli.stack.build import StackBuild, images_to_keep, wait_for_copies  # noqa: PLC0415
     from cluster.cli.stack.deploy import Deployment  # noqa: PLC0415
@@ -172,9 +175,7 @@ def deploy(
     if not quiet:
         echo("\n".join(deployment.lines()))
     past = past_failures(client(), desired.name)
-    deployment.perform()
-    for warning in deployment.warnings:
-        echo(warning, err=True)
+    deployment.perform(past, quiet=quiet)
     if not detach:
         wait_until_up(client(), desired.name, past, quiet=quiet)
         wait_for_copies(client(), desired.name, quiet=quiet)

@@ -4,16 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
+from cluster.cli.stack.derived_jobs import parent_of, stops_parent
 from cluster.cli.stack.images import ImageResolver
+from cluster.cli.stack.progress import StackMonitor
+from cluster.cli.stack.service_writes import (
+    has_active_task,
+    has_failed,
+    must_recreate,
+    with_run_count,
+    write_service,
+)
 from cluster.cli.stack.shared_volumes import with_shared_volumes
+from cluster.cli.stack.stages import Stages, Step, with_pre_start_jobs
+from cluster.cli.terminal.output import echo, progress_display
+from cluster.cli.terminal.progress import is_job
 from cluster.client.api import Client, segment
-from cluster.client.errors import ApiError, CliError
+from cluster.client.errors import EXIT_INTERRUPTED, ApiError, CliError
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import STACK_LABEL, Json
+from cluster.compose.dependencies import awaited_jobs
+from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL, Json
 from cluster.compose.plan import StackAction, StackChange, differences, render
 from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import ExternalObject, Stack
@@ -27,12 +40,7 @@ _DRY_RUN = {"dryRun": "true"}
 _FILE_KINDS = ("secret", "config")
 
 _ANY_PORT = (1,)
-
-
-@dataclass(frozen=True, slots=True)
-class _Step:
-    change: StackChange
-    perform: Callable[[], object]
+_NO_SPEC = JsonObject(None)
 
 
 class Deployment:
@@ -53,13 +61,18 @@ class Deployment:
             is_pruned: Remove services that are no longer in the stack.
         """
         self._daemon = daemon
-        self._stack = stack
+        self._stack = with_pre_start_jobs(
+            replace(stack, services=with_shared_volumes(stack.services))
+        )
+        self._specs = {str(it["Name"]): JsonObject(it) for it in self._stack.services}
+        self._awaited = awaited_jobs(self._stack.dependencies)
+        self._existing: dict[str, JsonObject] = {}
         self._images = images
         self._is_pruned = is_pruned
-        self._steps: list[_Step] = []
+        self._steps: list[Step] = []
         self._problems: list[str] = []
-        self.warnings: list[str] = []
-        """Warnings that the daemon returned for created or updated services."""
+        self.applied: list[StackChange] = []
+        """The changes that `perform` has sent so far, without those of `pre_start` jobs."""
         self._ids: dict[tuple[str, str], str] = {}
         """IDs of existing secrets and configs, keyed by (kind, name)."""
         self._planned: set[str] = set()
@@ -84,9 +97,9 @@ class Deployment:
                 self._plan_secret_or_config(kind, request)
         query = {"filters": {"label": [f"{STACK_LABEL}={self._stack.name}"]}}
         existing = {s.text("Spec.Name"): s for s in self._daemon.get("/services", query).items()}
-        desired = {str(service["Name"]) for service in self._stack.services}
-        removed = [s for name, s in existing.items() if self._is_pruned and name not in desired]
-        for service in with_shared_volumes(self._stack.services):
+        self._existing = existing
+        removed = [it for it in existing.values() if self._is_pruned and self._is_obsolete(it)]
+        for service in self._stack.services:
             self._plan_service(service, existing.get(str(service["Name"])), removed)
         for name, problem in hostname_conflicts(self._stack.services):
             self._reject("service", name, problem)
@@ -100,17 +113,47 @@ class Deployment:
         """Return a human-readable description of the planned changes, as lines."""
         return render([step.change for step in self._steps])
 
-    def perform(self) -> None:
-        """Apply the planned changes in order.
+    def perform(self, past: frozenset[str], *, quiet: bool) -> None:
+        """Apply the planned changes in stages, without waiting for the last stage to converge.
+
+        Args:
+            past: Result of `past_failures` from before the deployment.
+            quiet: Print no progress.
 
         Raises:
-            CliError: If a change is rejected despite the dry run. Earlier changes remain applied.
+            ServiceFailedError: If a service fails that another one waits for.
+            CliError: If a change is rejected despite the dry run. After either error, earlier
+                changes remain applied, and the message lists them.
+            SystemExit: On Ctrl-C.
         """
-        for step in self._steps:
-            try:
-                step.perform()
-            except ApiError as error:
-                raise CliError(f"{step.change.kind} {step.change.name}: {error.reason}") from None
+        try:
+            with progress_display(quiet=quiet) as draw:
+                monitor = StackMonitor(self._daemon, self._stack.name, past, draw, quiet=quiet)
+                for change in Stages(self._stack, self._steps, monitor).perform():
+                    self.applied += filter(self._is_listed, [change])
+        except CliError as error:
+            error.message += f"\n{self._outcome()}"
+            raise
+        except KeyboardInterrupt:
+            advice = "Running jobs continue. Deploy again to apply the remaining changes."
+            echo(f"\n{self._outcome()}\n{advice}", err=True)
+            raise SystemExit(EXIT_INTERRUPTED) from None
+
+    def _is_listed(self, change: StackChange) -> bool:
+        is_derived = parent_of(self._specs.get(change.name, _NO_SPEC))
+        return change.action is not StackAction.UNCHANGED and not is_derived
+
+    def _outcome(self) -> str:
+        """Name the services that an incomplete deployment has and has not changed."""
+        changes = [it.change for it in self._steps if it.change.kind == "service"]
+        done = [it.name for it in changes if it in self.applied]
+        left = [it.name for it in changes if it not in self.applied and self._is_listed(it)]
+        return f"Changed: {', '.join(done) or 'no service'}\nNot changed: {', '.join(left) or '-'}"
+
+    def _is_obsolete(self, service: JsonObject) -> bool:
+        """Return whether to prune a service. A derived job may finish, as with `service run`."""
+        is_busy = parent_of(service.at("Spec")) and has_active_task(self._daemon, service)
+        return service.text("Spec.Name") not in self._specs and not is_busy
 
     def _reject(self, kind: str, name: str, reason: str) -> None:
         """Record a problem, prefixed with its location in the Compose file."""
@@ -132,7 +175,7 @@ class Deployment:
 
     def _add(self, action: StackAction, kind: str, name: str, perform: Callable[[], object],
              changed: tuple[str, ...] = ()) -> None:  # fmt: skip
-        self._steps.append(_Step(StackChange(action, kind, name, changed), perform))
+        self._steps.append(Step(StackChange(action, kind, name, changed), perform))
 
     def _check_external(self, external: ExternalObject) -> None:
         kind, name = external.kind, external.name
@@ -230,28 +273,53 @@ class Deployment:
     ) -> None:
         name = str(spec["Name"])
         stored = existing.at("Spec") if existing is not None else None
-        spec, headers = self._images.pinned(spec, stored)
-        if existing is None:
+        spec, headers = self._images.pinned(spec, self._image_source(name) or stored)
+        is_awaited = name in self._awaited
+        is_recreated = existing is not None and must_recreate(existing, spec)
+        is_repeated = False
+        if existing is None or is_recreated:
             path, query = "/services/create", {}
         else:
             path = f"/services/{segment(existing.text('ID'))}/update"
             query = {"version": str(existing.number("Version.Index"))}
-        validated = self._dry_run(
-            "service", name, path, {**query, **_DRY_RUN}, self._without_planned(spec, removed)
-        )
+            is_repeated = is_awaited and is_job(existing) and has_failed(self._daemon, existing)
+            spec = with_run_count(spec, existing.at("Spec"), is_repeated=is_repeated)
+        body = self._without_planned(spec, removed)
+        if existing is not None and is_recreated:  # its name and ports are still taken
+            body = self._without_planned(spec, [*removed, existing]) | {"Name": existing.text("ID")}
+        validated = self._dry_run("service", name, path, {**query, **_DRY_RUN}, body)
+        if validated is not None and stops_parent(validated):
+            self._check_interruptible(name)
 
         def perform() -> None:
-            response = self._daemon.post(path, query, self._with_ids(spec), headers)
-            self.warnings += (f"{name}: {warning}" for warning in response.texts("Warnings"))
+            sent = self._with_ids(spec)
+            for text in write_service(self._daemon, sent, headers, existing, is_awaited=is_awaited):
+                echo(f"{name}: {text}", err=True)
 
         if stored is None:
             self._add(StackAction.CREATE, "service", name, perform)
+        elif is_recreated:
+            self._add(StackAction.UPDATE, "service", name, perform, (_RECREATED,))
         elif validated is not None:
-            changed = self._changes(stored, validated, spec)
+            changed = self._changes(stored, validated, spec) + (_REPEATED,) * is_repeated
             if changed:
                 self._add(StackAction.UPDATE, "service", name, perform, changed)
             else:
                 self._add(StackAction.UNCHANGED, "service", name, lambda: None)
+
+    def _image_source(self, name: str) -> JsonObject | None:
+        """Return the deployed spec of a derived job's parent, if both must get the same digest."""
+        spec = self._specs[name]
+        parent = self._existing.get(parent_of(spec), _NO_SPEC).at("Spec")
+        images = (it.fields("Labels").get(IMAGE_LABEL) for it in (spec, parent))
+        return parent if parent_of(spec) and len(set(images)) == 1 else None
+
+    def _check_interruptible(self, job: str) -> None:
+        """Reject a job that needs its parent's volume, unless the parent can pause for it."""
+        parent = self._specs.get(parent_of(self._specs[job]), _NO_SPEC)
+        is_single = "Replicated" in parent.fields("Mode") and parent.number(_REPLICAS) <= 1
+        if not is_single or parent.text("TaskTemplate.RestartPolicy.Condition") == "none":
+            self._reject("service", job, _NOT_INTERRUPTIBLE)
 
     def _dry_run(
         self, kind: str, name: str, path: str, query: Mapping[str, str], body: Json
@@ -335,12 +403,19 @@ class Deployment:
         after = {**new, "TaskTemplate": task, "EndpointSpec": endpoint}
         return (*differences(stored.raw(), after), *replaced)
 
-    def _removal(self, service: JsonObject) -> _Step:
+    def _removal(self, service: JsonObject) -> Step:
         path = f"/services/{segment(service.text('ID'))}"
         change = StackChange(StackAction.REMOVE, "service", service.text("Spec.Name"))
-        return _Step(change, lambda: self._daemon.delete(path))
+        return Step(change, lambda: self._daemon.delete(path), service.fields("Spec"))
 
 
+_REPLICAS = "Mode.Replicated.Replicas"
+_RECREATED = "Mode: changes to or from a job, so the service is removed and created again"
+_REPEATED = "runs again, because its last run failed"
+_NOT_INTERRUPTIBLE = (
+    "pre_start must stop the service to write to its volume, which requires one replica that "
+    "restarts. If tasks can share the volume, set the service label hivewire.shared-volumes=true"
+)
 _VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
 """Network option that the cluster sets itself, and that comparisons therefore ignore."""
 _ENCRYPTED_OPTION = "encrypted"

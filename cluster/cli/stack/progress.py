@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
+from cluster.cli.stack.derived_jobs import parent_of
 from cluster.cli.terminal.output import DrawBars, echo, progress_display
 from cluster.cli.terminal.progress import (
     DEPENDENCY_WAIT_S,
@@ -25,12 +26,14 @@ from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
+from cluster.compose.dependencies import Condition
 from cluster.compose.fields import STACK_LABEL
 from cluster.model.text import printable
 
 STUCK_S = 15.0
 """Time that a task may remain unschedulable before its service counts as failed."""
 _TERMINAL_STATES = (*FAILED, "complete")
+_STARTED_STATES = ("starting", "running", "complete", "failed")
 _EXITS_CLEANLY = "its command exits with code 0 and is restarted repeatedly"
 _STOPPED_UPDATES = ("paused", "rollback_started", "rollback_paused", "rollback_completed")
 _REMEDIES = {
@@ -57,6 +60,21 @@ _REMEDIES = {
 """Suggested remedies, keyed by a regular expression that is matched against a task's error."""
 
 
+class ServiceFailedError(CliError):
+    """Services of a stack failed to start or to complete.
+
+    Attributes:
+        failed: Their names.
+        rolled_back: The names of those whose update the managers rolled back.
+    """
+
+    def __init__(self, message: str, services: Collection[JsonObject]) -> None:
+        super().__init__(message)
+        states = {it.text("Spec.Name"): it.text("UpdateStatus.State") for it in services}
+        self.failed = frozenset(states)
+        self.rolled_back = frozenset(name for name in states if states[name].startswith("rollback"))
+
+
 @dataclass(slots=True)
 class _Watch:
     """Observations of one service since the wait began."""
@@ -75,6 +93,8 @@ class _Watch:
     """Whether a task that will not be restarted is still running, so its result is unknown."""
     is_stopped: bool = False
     """Whether an update was paused or rolled back after the wait began."""
+    has_started: bool = False
+    """Whether a task with the current spec has started, even if it is not healthy."""
 
 
 def past_failures(daemon: Client, stack: str) -> frozenset[str]:
@@ -99,7 +119,14 @@ def _update_of(service: JsonObject) -> str:
     return f"{service.text('ID')} {service.text('UpdateStatus.StartedAt')}"
 
 
-def wait_until_up(daemon: Client, stack: str, past: frozenset[str], *, quiet: bool) -> None:
+def wait_until_up(
+    daemon: Client,
+    stack: str,
+    past: frozenset[str],
+    *,
+    quiet: bool,
+    names: Collection[str] | None = None,
+) -> None:
     """Display progress until all services of a stack have converged and are stable.
 
     Ctrl-C stops waiting, but the deployment continues.
@@ -109,15 +136,16 @@ def wait_until_up(daemon: Client, stack: str, past: frozenset[str], *, quiet: bo
         stack: Stack name.
         past: Result of `past_failures` from before the deployment.
         quiet: Print no progress.
+        names: The services to wait for. Defaults to all except derived jobs.
 
     Raises:
-        CliError: If a service fails to start. The message gives the cause, the failed task's last
-            log lines, and a remedy.
+        ServiceFailedError: If a service fails to start. The message gives the cause, the failed
+            task's last log lines, and a remedy.
         SystemExit: On Ctrl-C.
     """
     try:
         with progress_display(quiet=quiet) as draw:
-            watches = _wait(daemon, stack, past, draw, is_quiet=quiet)
+            watches = StackMonitor(daemon, stack, past, draw, quiet=quiet).wait(names)
     except KeyboardInterrupt:
         text = (
             f"\nOperation continuing in background.\nUse `hivewire stack ps {stack}` to check "
@@ -130,50 +158,116 @@ def wait_until_up(daemon: Client, stack: str, past: frozenset[str], *, quiet: bo
             echo(_still_runs(name))
 
 
-def _wait(
-    daemon: Client, stack: str, past: frozenset[str], draw: DrawBars | None, *, is_quiet: bool
-) -> dict[str, _Watch]:
-    watches: dict[str, _Watch] = {}
-    shown: list[str] = []
-    up_since: float | None = None
-    while True:
+class StackMonitor:
+    """Observes services of a stack, and displays their progress."""
+
+    def __init__(
+        self,
+        daemon: Client,
+        stack: str,
+        past: frozenset[str],
+        draw: DrawBars | None,
+        *,
+        quiet: bool,
+    ) -> None:
+        """Create a monitor. Without `draw`, it prints lines. See `wait_until_up` for the rest."""
+        self._daemon, self._stack, self._past = daemon, stack, past
+        self._draw, self._is_quiet = draw, quiet
+        self._watches: dict[str, _Watch] = {}
+        self._runs: dict[str, object] = {}
+        """The run of each awaited job that was observed first."""
+        self._shown: dict[str, list[str]] = {}
+        """The lines that were printed about each service."""
+
+    def poll(self, names: Collection[str] | None) -> None:
+        """Fetch and display the state of the named services, or of all except derived jobs."""
         now = time.monotonic()
-        _observe(daemon, stack, watches, past, now)
-        if draw:
-            draw([(name, it.status.running, it.status.desired, _summary(it))
-                  for name, it in sorted(watches.items())])  # fmt: skip
-        elif not is_quiet:
-            lines = [f"{name:24} {_summary(it)}" for name, it in sorted(watches.items())]
-            if changed := [line for line in lines if line not in shown]:
-                echo("\n".join(changed))
-            shown = lines
-        _excuse_crashes(watches.values(), now)
-        broken = [watch for watch in watches.values() if _is_broken(watch, now)]
-        if broken:
-            raise CliError("\n".join(_report(daemon, watch, past) for watch in broken))
-        if not all(watch.status.is_converged for watch in watches.values()):
-            up_since = None
-        elif up_since is None:
-            up_since = now
-        elif now - up_since >= MONITOR_S:
-            return watches
-        time.sleep(POLL_PERIOD_S)
+        labels = [f"{STACK_LABEL}={self._stack}"]
+        services = [
+            it
+            for it in self._daemon.get("/services", {"filters": {"label": labels}}).items()
+            if (not parent_of(it.at("Spec")) if names is None else it.text("Spec.Name") in names)
+        ]
+        if missing := set(names or ()) - {it.text("Spec.Name") for it in services}:
+            raise CliError(f"service {min(missing)} was removed by another client")
+        _observe(self._daemon, services, self._watches, self._past, labels=labels, now=now)
+        _excuse_crashes(self._watches.values(), now)
+        self._show(is_final=False)
+
+    def has_reached(self, name: str, condition: Condition) -> bool:
+        """Return whether a service met a condition at the last `poll`.
+
+        A task with a health check, its image's included, counts as running only once it is healthy.
+
+        Raises:
+            ServiceFailedError: If the service has failed instead.
+            CliError: If another client has started a job again, so that the result is not ours.
+        """
+        if (watch := self._watches.get(name)) is None:
+            raise CliError(f"failed to wait for {name}: it is a scheduled job")
+        run = watch.service.get("JobStatus.JobIteration")
+        if self._runs.setdefault(name, run) != run:
+            raise CliError(f"job {name} was started again by another client: deploy again")
+        is_met = watch.status.is_converged or (condition is Condition.STARTED and watch.has_started)
+        if watch.is_stopped or not is_met:
+            self._check([watch])
+        return is_met
+
+    def wait(self, names: Collection[str] | None) -> dict[str, _Watch]:
+        """Poll until the services have converged and are stable. See `wait_until_up`."""
+        up_since: float | None = None
+        while True:
+            self.poll(names)
+            self._check(self._watches.values())
+            if not all(watch.status.is_converged for watch in self._watches.values()):
+                up_since = None
+            elif up_since is None:
+                up_since = time.monotonic()
+            elif time.monotonic() - up_since >= MONITOR_S:
+                self._show(is_final=True)
+                return self._watches
+            time.sleep(POLL_PERIOD_S)
+
+    def _check(self, watches: Collection[_Watch]) -> None:
+        if broken := [watch for watch in watches if _is_broken(watch, time.monotonic())]:
+            reports = (_report(self._daemon, watch, self._past) for watch in broken)
+            raise ServiceFailedError("\n".join(reports), [watch.service for watch in broken])
+
+    def _show(self, *, is_final: bool) -> None:
+        """Draw the bars, or print each state once, so that a crash loop does not fill a log."""
+        watches = sorted(self._watches.items())
+        if self._draw:
+            self._draw(
+                [(n, it.status.running, it.status.desired, _summary(it)) for n, it in watches]
+            )
+            return
+        for name, watch in () if self._is_quiet else watches:
+            line, shown = f"{name:24} {_summary(watch)}", self._shown.setdefault(name, [])
+            if line not in (shown[-1:] if is_final else shown):
+                shown.append(line)
+                echo(line)
 
 
 def _observe(
-    daemon: Client, stack: str, watches: dict[str, _Watch], past: frozenset[str], now: float
+    daemon: Client,
+    services: list[JsonObject],
+    watches: dict[str, _Watch],
+    past: frozenset[str],
+    *,
+    labels: list[str],
+    now: float,
 ) -> None:
-    labels = [f"{STACK_LABEL}={stack}"]
-    services = daemon.get("/services", {"filters": {"label": labels}}).items()
     outdated = outdated_tasks(daemon, services, {"label": labels})
     query = {"label": labels, "_up-to-date": ["true"]}
     tasks = daemon.get("/tasks", {"filters": query}).items()
     nodes = {n.text("ID"): n.text("Status.State") for n in daemon.get("/nodes").items()}
+    is_any_stopping = any(_is_stopping(task, nodes) for task in tasks)
     for service in (it for it in services if not is_scheduled(it)):
         own, former = _own(service, tasks), _own(service, outdated)
         status = status_of(service, own, nodes, former)
         watch = watches.setdefault(service.text("Spec.Name"), _Watch(service, status))
         watch.service, watch.status = service, status
+        watch.has_started = any(task.text("Status.State") in _STARTED_STATES for task in own)
         runs_once = service.text("Spec.TaskTemplate.RestartPolicy.Condition") == "none"
         watch.is_one_shot_running = (
             runs_once and not status.is_job and "running" in status.slots.values()
@@ -185,7 +279,8 @@ def _observe(
         if watch.crashing_since is None and len(services) > 1 and any(map(has_crashed, new)):
             watch.crashing_since = now
         waiting = [t.text("Status.Err") for t in own if t.text("Status.State") == "pending"]
-        if status.is_converged or not any(waiting):
+        awaits_parent = is_any_stopping and parent_of(service.at("Spec"))
+        if status.is_converged or awaits_parent or not any(waiting):
             watch.stuck_since = None
         else:
             watch.error = next(filter(None, waiting))
@@ -196,6 +291,11 @@ def _observe(
             watch.is_stopped = _update_of(service) not in past
             if watch.is_stopped and service.text("UpdateStatus.State") == "rollback_completed":
                 watch.error = _rollback_reason(daemon, service, past)
+
+
+def _is_stopping(task: JsonObject, nodes: Mapping[str, str]) -> bool:
+    states = task.text("DesiredState"), task.text("Status.State"), nodes.get(task.text("NodeID"))
+    return states == ("shutdown", "running", "ready")
 
 
 def _rollback_reason(daemon: Client, service: JsonObject, past: frozenset[str]) -> str:
@@ -249,6 +349,7 @@ def _report(daemon: Client, watch: _Watch, past: frozenset[str]) -> str:
     task = failure_lines(daemon, watch.service, _failure_states(watch.service), past)
     remedies = [it for pattern, it in _REMEDIES.items() if re.search(pattern, error, re.IGNORECASE)]
     summary = f"{name} failed to start ({status.running} of {status.desired} running): {error}"
+    summary = f"job {name} failed: {error}" if status.is_job else summary
     return "\n".join([summary, *task, *(f"  {it.format(service=name)}" for it in remedies[:1])])
 
 

@@ -241,7 +241,7 @@ def _wait(
     daemon: Client, service_id: str, stopped: tuple[str, ...], draw: DrawBars | None, *, quiet: bool
 ) -> None:
     converged_at: float | None = None
-    shown = ""
+    shown: set[str] = set()
     past: set[str] | None = None
     failures: dict[str, str] = {}
     crashing_since: float | None = None
@@ -276,8 +276,9 @@ def _wait(
             draw(_bars(status, left_s, monitor_s))
         if left_s is not None and left_s <= 0:
             return
-        if not draw and not quiet and (text := _text(status, left_s)) != shown:
-            echo(shown := text)
+        if not draw and not quiet and (text := _text(status, left_s)) not in shown:
+            shown.add(text)  # a crash loop repeats its states
+            echo(text)
         time.sleep(POLL_PERIOD_S)
 
 

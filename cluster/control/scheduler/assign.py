@@ -62,10 +62,13 @@ def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> lis
 
 
 def _pending(waiting: Group) -> list[tuple[Task, _Profile]]:
-    """Return the tasks that are ready to be scheduled, each with its profile."""
+    """Return the tasks that are ready to be scheduled, each with its profile.
+
+    Derived jobs come first, so that they precede the replacements of the tasks that they stopped.
+    """
     return [
         (task, _profile(task))
-        for task in waiting.values()
+        for task in sorted(waiting.values(), key=lambda it: not it.service_settings.job_of)
         if task.status.state is TaskState.PENDING and task.desired_state <= TaskState.RUNNING
     ]
 

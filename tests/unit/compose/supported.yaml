@@ -32,8 +32,17 @@ services:
     configs: [&file {source: first, target: /f, uid: "1", gid: "2", mode: "0400"}]
     secrets: [*file]
     depends_on:
-      db: {condition: null}
-      absent: {condition: null, required: false}
+      db: {condition: service_healthy}
+      absent: {condition: service_started, required: false}
+    pre_start:
+      - command: migrate
+        entrypoint: /step
+        env_file: [{path: a.env, format: raw}, {path: absent.env, required: false}]
+        environment: {C: c}
+        image: tools
+        per_replica: false
+        user: root
+        working_dir: /tmp
     dns: [192.0.2.1]
     dns_opt: [rotate]
     dns_search: [example.com]

@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from cluster.client.json_object import JsonObject
+from cluster.compose.dependencies import Condition, Dependency
 from cluster.compose.plan import differences
 from cluster.compose.project import load
 from cluster.compose.reader import write_yaml
@@ -116,7 +118,31 @@ services:
   db: {image: x}
 """)  # fmt: skip
     assert [s["Name"] for s in stack.services] == ["st_db", "st_app", "st_web"]
-    assert stack.notes[0].startswith("depends_on (web, app) only sets the creation order")
+    assert stack.dependencies["st_web"] == {"st_app": Dependency(Condition.HEALTHY)}
+    assert stack.dependencies["st_app"] == {"st_db": Dependency(Condition.STARTED)}
+
+
+@pytest.mark.parametrize(
+    ("keys", "policy"),
+    [
+        ("healthcheck: {test: x}, deploy: {update_config: {delay: 1s}}", {"Condition": "none"}),
+        ("restart: always", {"Condition": "any", "MaxAttempts": 2, "Window": 0}),
+        (
+            "deploy: {restart_policy: {max_attempts: 5, window: 1s}}",
+            {"MaxAttempts": 5, "Window": 0},
+        ),
+    ],
+)
+def test_awaited_service_is_a_job_with_limited_restarts(keys: str, policy: object) -> None:
+    stack = deploy(f"""
+services:
+  job: {{image: x, {keys}}}
+  web: {{image: x, depends_on: {{job: {{condition: service_completed_successfully}}}}}}
+""")
+    job = JsonObject(stack.services[0])
+    assert (list(job.fields("Mode")), job.get("UpdateConfig")) == (["ReplicatedJob"], None)
+    assert job.get("TaskTemplate.RestartPolicy") == policy
+    assert job.texts("TaskTemplate.ContainerSpec.Healthcheck.Test") == ["NONE"]
 
 
 def test_env_files_are_merged_with_environment() -> None:
@@ -208,9 +234,8 @@ def test_shm_size_becomes_a_tmpfs_unless_the_service_mounts_its_own() -> None:
 
 def test_every_ignored_key_produces_a_note() -> None:
     stack = deploy("services: {a: {image: x, cpu_shares: 2, restart: no, x-mine: 1}}")
-    cpu_shares, restart = stack.notes
-    assert cpu_shares == "cpu_shares (a) is not supported and is ignored"
-    assert restart.startswith('restart: "no" (a) is ignored, as in Docker Swarm')
+    assert stack.notes == ["cpu_shares (a) is not supported and is ignored"]
+    assert JsonObject(stack.services[0]).text("TaskTemplate.RestartPolicy.Condition") == "none"
 
 
 def test_container_name_and_links_are_aliases_on_a_bridge_that_means_overlay() -> None:

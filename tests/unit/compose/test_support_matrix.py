@@ -33,7 +33,7 @@ FILES = {
     "/s/other.yaml": "services: {other: {image: x, hostname: '${A:-b}', volumes: ['./a:/a']}}",
 }
 SCHEMAS = {path: schema for path, _, schema in schema_keys()}
-ONLY_DEFAULT = {"networks.*.driver", "networks.*.ipam.driver"}
+ONLY_DEFAULT = {"networks.*.driver", "networks.*.ipam.driver", "services.*.pre_start.per_replica"}
 """Supported keys that accept only their default value."""
 REJECTED_VALUES: dict[str, object] = {
     "services.*.networks.*.driver_opts": {"a": "b"},
@@ -70,6 +70,8 @@ def deploy(document: object) -> tuple[list[object], list[str]]:
         *(read_file_spec(FileKind.CONFIG, it) for it in stack.configs),
         *(it.name for it in stack.externals),
         *stack.builds,
+        stack.dependencies,
+        stack.pre_start,
     ]
     return objects, stack.notes
 
@@ -119,8 +121,8 @@ def paths(support: KeySupport) -> list[str]:
     return sorted({path for path, found, _ in schema_keys() if found is support})
 
 
-def test_supported_keys_produce_no_note_except_for_depends_on() -> None:
-    assert [note.split()[0] for note in baseline()[1]] == ["depends_on"]
+def test_supported_keys_produce_no_note() -> None:
+    assert baseline()[1] == []
 
 
 @pytest.mark.parametrize("path", sorted({*paths(KeySupport.SUPPORTED)} - {"version"}))
@@ -128,7 +130,7 @@ def test_supported_key_has_an_effect(path: str) -> None:
     expected, _ = baseline()
     if path in ONLY_DEFAULT:
         with pytest.raises((ComposeError, ClusterError), match="not supported"):
-            deploy(with_key(path, "192.0.2.1"))
+            deploy(with_key(path, True if path.endswith("per_replica") else "192.0.2.1"))
         return
     document: object = json.loads(supported_json())
     *steps, key = path.split(".")
@@ -154,6 +156,10 @@ def test_rejected_key_fails_the_deployment(path: str) -> None:
     if path.startswith("services.*.build."):
         with pytest.raises(ComposeError, match=f"{path.rpartition('.')[2]}: not supported"):
             deploy(with_key(path, ["a"] if path.endswith("entitlements") else "1"))
+        return
+    if path.startswith("services.*.pre_start."):
+        with pytest.raises(ComposeError, match=f"{path.rpartition('.')[2]}: not supported"):
+            deploy(with_key(path, example(SCHEMAS[path])))
         return
     with pytest.raises(UnimplementedError):
         deploy(with_key(path, REJECTED_VALUES[path]))

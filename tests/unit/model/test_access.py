@@ -11,13 +11,14 @@ from hypothesis import strategies as st
 
 from cluster.api.swarm.service_warnings import access_warnings
 from cluster.dispatch.assignments import view_of
-from cluster.model.access import access_policy, may_call
+from cluster.model.access import access_policy, may_call, service_names
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.https import Https
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import (
     ALLOW_LABEL,
     ANTI_SPOOFING_LABEL,
+    JOB_OF_LABEL,
     STACK_LABEL,
     read_settings,
 )
@@ -94,7 +95,7 @@ def test_label_needs_an_overlay_network(label: str) -> None:
 def test_name_means_the_stacks_service_then_any_service_and_never_a_guest(
     existing: set[str], admitted: set[str]
 ) -> None:
-    policy = access_policy(DB.spec, existing)
+    policy = access_policy(DB.spec, {name: name for name in existing})
     assert policy is not None
     kinds = {"": (False, False), "guest ": (True, True), "container ": (True, False)}
     assert {*admitted, "guest other_api"} == {
@@ -103,6 +104,15 @@ def test_name_means_the_stacks_service_then_any_service_and_never_a_guest(
         for kind, (is_standalone, is_guest) in kinds.items()
         if policy.admits(name, NODE, is_standalone=is_standalone, is_guest=is_guest)
     }
+
+
+def test_derived_job_is_admitted_while_it_names_a_caller() -> None:
+    view = None
+    for parent, is_admitted in (("shop_web", False), ("shop_api", True), ("", False)):
+        view = view_of(snapshot_of(DB, service("job", {JOB_OF_LABEL: parent})), view)
+        policy = view.services[DB.id].policy
+        assert policy is not None
+        assert policy.admits("job", NODE, is_standalone=False, is_guest=False) is is_admitted
 
 
 def test_empty_list_admits_only_the_services_own_replicas() -> None:
@@ -118,7 +128,7 @@ def test_nodes_receive_a_new_policy_when_a_named_service_appears_or_disappears()
     view = None
     for services in ((DB,), (DB, service("shop_api")), (DB,)):
         view = view_of(snapshot_of(*services), view)
-        assert view.services[DB.id].policy == access_policy(DB.spec, {it.id for it in services})
+        assert view.services[DB.id].policy == access_policy(DB.spec, service_names(services))
         assert view.directory[NetworkId("net")][DB.id].is_restricted
 
 

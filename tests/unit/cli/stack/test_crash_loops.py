@@ -93,3 +93,19 @@ def test_crashes_are_tolerated_for_a_limited_time(
     with pytest.raises(CliError, match="fail"):
         wait(cluster)
     assert cluster.now == gives_up_at
+
+
+def test_crash_loop_prints_each_state_once(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    class Flapping(Cluster):
+        def sleep(self, _duration_s: float) -> None:
+            self.now += 1
+            self._web_at = 0 if self.now % 2 or self.now > 20 else 999
+
+    cluster = Flapping(999, 0, "failed")
+    monkeypatch.setattr(time, "monotonic", lambda: cluster.now)
+    monkeypatch.setattr(time, "sleep", cluster.sleep)
+    wait_until_up(cluster, "shop", frozenset(), quiet=False)
+    lines = [it.split()[1:] for it in capsys.readouterr().out.splitlines() if "web" in it]
+    assert lines == [["0/1", "new"], ["1/1", "running"]]

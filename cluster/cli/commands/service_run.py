@@ -1,0 +1,133 @@
+"""`hivewire service run`: runs a one-off command as a job that is derived from a service."""
+
+from __future__ import annotations
+
+import secrets
+import signal
+import sys
+import time
+
+import click
+
+from cluster.cli.commands.execute import (
+    check_command,
+    environment,
+    process_options,
+    relay,
+    resize,
+)
+from cluster.cli.terminal.options import client
+from cluster.cli.terminal.output import echo
+from cluster.cli.terminal.progress import DEPENDENCY_WAIT_S, POLL_PERIOD_S
+from cluster.client.api import Client, segment
+from cluster.client.errors import CliError
+from cluster.client.json_object import JsonObject
+
+_PREFIX_LENGTH_MAX = 50
+"""Limit on the part of a job's name that is taken from its service. A name has up to 63 bytes."""
+_ENDED = ("complete", "failed", "rejected", "shutdown", "orphaned")
+
+
+@click.command(context_settings={"allow_interspersed_args": False})
+@click.argument("name", metavar="SERVICE", help="Service name or ID.")
+@click.argument(
+    "command",
+    nargs=-1,
+    metavar="[--] COMMAND...",
+    help="Command and arguments, which replace the service's command.",
+)
+@process_options
+@click.option("--entrypoint", default="", help="Replace the service's entrypoint.")
+@click.option(
+    "--volumes",
+    type=click.Choice(["read-only", "exclusive"]),
+    help="Required if the service writes to an at-most-one volume: mount the volumes read-only, or "
+    "stop the service while the command runs.",
+)
+def run(
+    *,
+    name: str,
+    command: tuple[str, ...],
+    interactive: bool,
+    has_tty: bool,
+    env: tuple[str, ...],
+    user: str,
+    workdir: str,
+    entrypoint: str,
+    volumes: str | None,
+) -> None:
+    """Run a one-off command in a new task of a service.
+
+    The task has the service's image, environment, secrets, configs, networks and volumes, but
+    receives none of its traffic. It is removed afterward. Options must come before SERVICE. Exits
+    with the command's exit code.
+    """
+    from cluster.cli.stack.derived_jobs import derived_job, stops_parent  # noqa: PLC0415
+
+    command = command[1:] if command[:1] == ("--",) else command
+    if not command:
+        raise click.UsageError("missing command")
+    check_command((entrypoint,) if entrypoint else command, needs_terminal=interactive and has_tty)
+    daemon = client()
+    parent = daemon.get(f"/services/{segment(name)}").at("Spec")
+    optional = {"User": user, "Dir": workdir, "Command": [entrypoint] if entrypoint else None}
+    changes: dict[str, object] = {key: value for key, value in optional.items() if value}
+    changes |= {"Args": command, "Env": environment(env, has_tty=has_tty)}
+    changes |= {"TTY": has_tty, "OpenStdin": interactive}
+    job = f"{parent.text('Name')[:_PREFIX_LENGTH_MAX]}-run-{secrets.token_hex(4)}"
+    spec = derived_job(parent, job, changes, is_read_only=volumes == "read-only")
+    # The output is read from the task's log, which the service's driver may discard.
+    spec["TaskTemplate"] = {**JsonObject(spec).fields("TaskTemplate"), "LogDriver": None}
+    if stops_parent(daemon.post("/services/create", {"dryRun": "true"}, spec)) and not volumes:
+        raise CliError(
+            f"failed to run the command: {name} has a volume that allows only one writer. Use "
+            "`--volumes read-only`, `--volumes exclusive` to stop the service meanwhile, or "
+            "`hivewire exec`"
+        )
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    try:
+        daemon.post("/services/create", body=spec)
+        exit_code = _follow(daemon, job, interactive=interactive, has_tty=has_tty)
+    finally:
+        _remove(daemon, job)
+    sys.exit(exit_code)
+
+
+def _follow(daemon: Client, job: str, *, interactive: bool, has_tty: bool) -> int:
+    """Relay the streams of a job's task, and return its exit code."""
+    task = _wait_for(daemon, job, ("running", *_ENDED))
+    if task.text("Status.State") in ("running", "complete", "failed"):
+        path = f"/containers/{segment(task.text('Status.ContainerStatus.ContainerID'))}"
+        query = {"stream": "1", "logs": "1", "stdin": str(int(interactive))}
+        with daemon.upgrade(f"{path}/attach", query) as connection:
+            if has_tty:
+                resize(daemon, path)
+            relay(daemon, path, connection, interactive=interactive, has_tty=has_tty)
+    task = _wait_for(daemon, job, _ENDED)
+    exit_code, error = task.number("Status.ContainerStatus.ExitCode"), task.text("Status.Err")
+    if task.text("Status.State") != "complete" and not (exit_code and "non-zero exit" in error):
+        raise CliError(f"failed to run the command: {error or 'its task was stopped'}")
+    return exit_code
+
+
+def _wait_for(daemon: Client, job: str, states: tuple[str, ...]) -> JsonObject:
+    """Return a job's task once it is in one of `states`, or the managers have given it up."""
+    deadline = time.monotonic() + DEPENDENCY_WAIT_S
+    while True:
+        service = daemon.get(f"/services/{segment(job)}").text("ID")
+        for task in daemon.get("/tasks", {"filters": {"service": [service]}}).items():
+            state = task.text("Status.State")
+            if state in states or task.text("DesiredState") == "shutdown":
+                return task
+            if state in ("new", "pending") and time.monotonic() >= deadline:
+                raise CliError(f"failed to run the command: {task.text('Status.Err') or state}")
+        time.sleep(POLL_PERIOD_S)
+
+
+def _remove(daemon: Client, job: str) -> None:
+    try:
+        if daemon.find(f"/services/{segment(job)}"):
+            daemon.delete(f"/services/{segment(job)}")
+    except CliError as error:
+        echo(f"warning: failed to remove the service {job}: {error.message}", err=True)

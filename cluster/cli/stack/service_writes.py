@@ -1,0 +1,100 @@
+"""Creates or updates a service of a stack, possibly long after the change was planned.
+
+Other clients may have acted in between. Every write is conditional on the version that was just
+read, or on the name being free, so only one of several clients with the same spec sends it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from cluster.cli.terminal.progress import is_job, status_of
+from cluster.client.api import Client, segment
+from cluster.client.errors import ApiError, CliError
+from cluster.client.json_object import JsonObject
+from cluster.compose.fields import Json
+from cluster.compose.plan import differences
+
+_ACTIVE = ("assigned", "accepted", "preparing", "ready", "starting", "running")
+_RUNS = "TaskTemplate.ForceUpdate"
+
+
+class NotYetError(Exception):
+    """A step must be tried again later. The message, if any, tells the user the reason."""
+
+
+def has_active_task(daemon: Client, service: JsonObject) -> bool:
+    """Return whether a node may be running a task of a service, even if the node is down."""
+    tasks = daemon.get("/tasks", {"filters": {"service": [service.text("ID")]}}).items()
+    return any(task.text("Status.State") in _ACTIVE for task in tasks)
+
+
+def has_failed(daemon: Client, job: JsonObject) -> bool:
+    """Return whether the latest run of a job has ended without success."""
+    query = {"filters": {"service": [job.text("ID")], "_up-to-date": ["true"]}}
+    return bool(status_of(job, daemon.get("/tasks", query).items(), {}).failure)
+
+
+def must_recreate(service: JsonObject, spec: Json) -> bool:
+    """Return whether `spec` turns a service into a job or back, which no update can do."""
+    return is_job(service) != is_job(JsonObject({"Spec": spec}))
+
+
+def with_run_count(spec: Json, stored: JsonObject, *, is_repeated: bool) -> Json:
+    """Return `spec` with the stored spec's `ForceUpdate`, plus one to run a job again."""
+    task = JsonObject(spec).fields("TaskTemplate")
+    return {**spec, "TaskTemplate": {**task, "ForceUpdate": stored.number(_RUNS) + is_repeated}}
+
+
+def write_service(
+    daemon: Client,
+    spec: Json,
+    headers: Mapping[str, str],
+    planned: JsonObject | None,
+    *,
+    is_awaited: bool,
+) -> list[str]:
+    """Give a service the desired spec, unless it has it already, and return the daemon's warnings.
+
+    Args:
+        daemon: Client for a manager.
+        spec: The desired spec. The objects that it refers to must exist.
+        headers: Registry credentials.
+        planned: The service at the time of planning, or None if it did not exist.
+        is_awaited: Whether it is a job that others wait for, whose tasks must not be stopped.
+
+    Raises:
+        NotYetError: If a task must end first, or another client was faster.
+        CliError: If another client has given the service a different spec.
+    """
+    name = str(spec["Name"])
+    current = daemon.find(f"/services/{segment(name)}")
+    try:
+        if current is None:
+            _check_idle(daemon, planned)
+            return daemon.post("/services/create", None, spec, headers).texts("Warnings")
+        path = f"/services/{segment(current.text('ID'))}"
+        query = {"version": str(current.number("Version.Index"))}
+        is_recreated = must_recreate(current, spec)
+        if not is_recreated:
+            desired = daemon.post(f"{path}/update", {**query, "dryRun": "true"}, spec).at("Spec")
+            is_due = desired.number(_RUNS) > current.number(f"Spec.{_RUNS}")
+            if not is_due and not differences(current.get("Spec"), desired.raw()):
+                return []
+        if planned is None or differences(current.get("Spec"), planned.get("Spec")):
+            raise CliError(f"service {name} was changed by another client: deploy again")
+        if is_job(current) and (is_awaited or is_recreated):
+            _check_idle(daemon, current)
+        if not is_recreated:
+            return daemon.post(f"{path}/update", query, spec, headers).texts("Warnings")
+        daemon.delete(path)
+    except ApiError:
+        latest = daemon.find(f"/services/{segment(name)}")
+        if (latest and latest.get("Version")) == (current and current.get("Version")):
+            raise
+    raise NotYetError
+
+
+def _check_idle(daemon: Client, service: JsonObject | None) -> None:
+    if service is not None and has_active_task(daemon, service):
+        raise NotYetError(f"Waiting for the previous task of {service.text('Spec.Name')} to end")

@@ -1,0 +1,210 @@
+"""`stack deploy` in stages, against the real API. Each test decides when a job's task ends."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from pathlib import Path
+
+import pytest
+
+from cluster.cli.stack import progress, stages
+from cluster.cli.stack.service_writes import NotYetError, write_service
+from cluster.client.api import Client
+from cluster.client.errors import CliError
+from cluster.compose.fields import Json
+from cluster.model.service import RestartCondition, ServiceMode, ServiceSpec
+from cluster.model.task import Task, TaskState, TaskStatus
+from cluster.state.changes import ReportStatus
+from tests.unit.cli.conftest import Shell
+from tests.unit.polling import wait_until
+
+Script = Coroutine[None, None, None] | None
+MIGRATED = """
+services:
+  web:
+    image: host
+    command: [serve, VERSION]
+    depends_on: {migrate: {condition: service_completed_successfully}}
+  worker: {image: host, command: [work, VERSION]}
+  migrate:
+    image: host
+    command: [migrate, VERSION]
+    restart: "no"
+    depends_on: {db: {condition: service_healthy}}
+  db: {image: host, command: db}
+"""
+HOOKED = """
+services:
+  web:
+    image: host
+    command: [serve, VERSION]
+    environment: {A: a, B: b, V: VERSION}
+    ports: ["80:80"]
+    healthcheck: {test: "true"}
+    pre_start: [{command: migrate, environment: {B: c}}, {command: seed}]
+    deploy:
+      replicas: 3
+      labels: {hivewire.https: a.test, hivewire.https.tls: passthrough, traefik.enable: "true"}
+  db: {image: host, command: db, deploy: {labels: {hivewire.allow: web}}}
+"""
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(progress, "MONITOR_S", 0.0)
+    for module in (progress, stages):
+        monkeypatch.setattr(module, "POLL_PERIOD_S", 0.01)
+
+
+async def deploy(
+    shell: Shell, text: str, version: str, *flags: str, code: int = 0, meanwhile: Script = None
+) -> str:
+    """Deploy a version of a Compose file while a script runs, and return the output."""
+    await asyncio.to_thread(Path("compose.yaml").write_text, text.replace("VERSION", version))
+    async with asyncio.TaskGroup() as group:
+        if meanwhile:
+            group.create_task(meanwhile)
+        return await shell.run("stack", "deploy", *flags, "x", code=code)
+
+
+def specs(shell: Shell) -> dict[str, ServiceSpec]:
+    return {it.spec.name: it.spec for it in shell.backend.snapshot().services.values()}
+
+
+def running(shell: Shell, name: str) -> list[Task]:
+    tasks = shell.backend.snapshot().tasks.values()
+    return [t for t in tasks if t.service_name == name and t.status.state is TaskState.RUNNING]
+
+
+async def end(shell: Shell, name: str, state: TaskState = TaskState.COMPLETE) -> None:
+    """Wait for a service's task to run, and end it."""
+    await wait_until(lambda: bool(running(shell, name)))
+    (task,) = running(shell, name)
+    error = "task: non-zero exit (1)" if state is TaskState.FAILED else ""
+    status = TaskStatus(state, shell.backend.now(), "", error)
+    await shell.backend.commit([ReportStatus(task.id, task.node, status)])
+
+
+def fail(shell: Shell) -> Script:
+    return end(shell, "x_migrate", TaskState.FAILED)
+
+
+@pytest.mark.parametrize("flags", [(), ("--detach",)])
+async def test_failed_migration_changes_no_other_service(
+    shell: Shell, flags: tuple[str, ...]
+) -> None:
+    text = MIGRATED + "  old: {image: host, command: old}"
+    await deploy(shell, text, "v1", meanwhile=end(shell, "x_migrate"))
+    before = specs(shell)
+    text = MIGRATED + "  new: {image: host, command: new}"
+    output = await deploy(shell, text, "v2", "--prune", *flags, code=1, meanwhile=fail(shell))
+
+    assert "job x_migrate failed: task: non-zero exit (1)" in output
+    assert "    | hello" in output
+    assert output.endswith("Changed: x_migrate\nNot changed: x_old, x_web, x_worker, x_new\n")
+    assert specs(shell) | {"x_migrate": before["x_migrate"]} == before
+
+
+async def test_job_runs_again_only_after_a_failure(shell: Shell) -> None:
+    await deploy(shell, MIGRATED, "v1", code=1, meanwhile=fail(shell))
+    assert set(specs(shell)) == {"x_db", "x_migrate"}
+
+    output = await deploy(shell, MIGRATED, "v1", meanwhile=end(shell, "x_migrate"))
+    assert "runs again, because its last run failed" in output
+    tasks = shell.backend.snapshot().tasks
+    await deploy(shell, MIGRATED, "v1")
+    assert shell.backend.snapshot().tasks == tasks
+
+
+async def test_service_that_becomes_a_job_is_created_again(shell: Shell) -> None:
+    async def complete() -> None:
+        await wait_until(lambda: any(it.mode.is_job for it in specs(shell).values()))
+        await end(shell, "x_migrate")
+
+    await deploy(shell, "services: {migrate: {image: host, command: loop}}", "v0")
+    assert "removed and created again" in await deploy(shell, MIGRATED, "v1", meanwhile=complete())
+    assert specs(shell)["x_migrate"].task.restart.condition is RestartCondition.NONE
+
+
+async def test_failed_optional_dependency_only_warns(shell: Shell) -> None:
+    text = MIGRATED.replace("successfully}", "successfully, required: false}")
+    output = await deploy(shell, text, "v1", "--detach", meanwhile=fail(shell))
+    assert "warning: the optional dependency x_migrate failed" in output
+    assert "x_web" in specs(shell)
+
+
+async def test_pruned_service_that_holds_a_dependencys_port_goes_first(shell: Shell) -> None:
+    await deploy(shell, "services: {old: {image: host, command: db, ports: ['5:5']}}", "v0")
+    text = MIGRATED.replace("db}", "db, ports: ['5:5']}")
+    await deploy(shell, text, "v1", "--prune", meanwhile=end(shell, "x_migrate"))
+    assert "x_old" not in specs(shell)
+
+
+async def test_pre_start_steps_run_in_order_as_derived_jobs(shell: Shell) -> None:
+    async def complete() -> None:
+        await wait_until(lambda: "x_web-pre-start-1" in specs(shell))
+        assert "x_web-pre-start-2" not in specs(shell)
+        await end(shell, "x_web-pre-start-1")
+        await wait_until(lambda: "x_web-pre-start-2" in specs(shell))
+        assert "x_web" not in specs(shell)
+        await end(shell, "x_web-pre-start-2")
+
+    await deploy(shell, HOOKED, "v1", meanwhile=complete())
+
+    job = specs(shell)["x_web-pre-start-1"]
+    assert (job.mode, job.replicas, job.ports, job.https) == (
+        ServiceMode.REPLICATED_JOB,
+        1,
+        (),
+        None,
+    )
+    assert dict(job.task.environment) == {"A": "a", "B": "c", "V": "v1"}
+    assert not job.task.networks[0].aliases
+    assert "traefik.enable" not in job.labels
+    policy = await shell.run("service", "inspect", "--format={{json .AccessPolicy}}", "x_db")
+    assert "x_web-pre-start-1" in policy
+    tasks = shell.backend.snapshot().tasks
+    await deploy(shell, HOOKED, "v1", "--prune")
+    assert shell.backend.snapshot().tasks == tasks
+
+
+async def test_pre_start_is_rejected_if_replicas_have_exclusive_volumes(shell: Shell) -> None:
+    text = HOOKED.replace("    ports:", "    volumes: [data:/data]\n    ports:")
+    output = await deploy(shell, text + "volumes: {data: {}}", "v1", code=1)
+    assert "pre_start must stop the service to write to its volume" in output
+    assert not specs(shell)
+
+
+async def test_run_refuses_to_be_a_second_writer(shell: Shell) -> None:
+    await shell.run("service", "create", "-d", "--name=db", "--mount=src=data,dst=/d", "host", "db")
+    assert "--volumes read-only" in await shell.run("service", "run", "db", "--", "ls", code=1)
+    assert set(specs(shell)) == {"db"}
+
+
+def job_spec(command: str) -> Json:
+    task = {"ContainerSpec": {"Image": "host", "Args": [command]}}
+    return {"Name": "job", "Mode": {"ReplicatedJob": {}}, "TaskTemplate": task}
+
+
+async def test_concurrent_clients_neither_repeat_nor_stop_a_job(shell: Shell) -> None:
+    daemon = Client(f"unix://{shell.socket}")
+
+    async def write(command: str, *, is_planned_now: bool = False) -> None:
+        planned = await asyncio.to_thread(daemon.get, "/services/job") if is_planned_now else None
+        spec = job_spec(command)
+        await asyncio.to_thread(write_service, daemon, spec, {}, planned, is_awaited=True)
+
+    await write("v1")
+    first = running(shell, "job")
+    await write("v1")
+    with pytest.raises(CliError, match="changed by another client"):
+        await write("v2")
+    with pytest.raises(NotYetError, match="Waiting for the previous task of job"):
+        await write("v2", is_planned_now=True)
+    assert running(shell, "job") == first
+
+    await end(shell, "job")
+    await write("v2", is_planned_now=True)
+    assert running(shell, "job") not in ([], first)

@@ -1,0 +1,58 @@
+"""A derived job and its parent never write to an at-most-one volume at the same time."""
+
+from __future__ import annotations
+
+import pytest
+
+from cluster.state.volumes import all_bindings, may_be_running
+from tests.unit.control.world import World
+
+APP = "service app volumes=data"
+JOB = "service job mode=replicated-job restart=none label.hivewire.job-of=app"
+
+
+def writers(world: World, command: str) -> list[str]:
+    """Converge after a command, and return the running services. No step may have two writers."""
+    assert world.handle(command) == ""
+    while world.step():
+        tasks = [it for it in world.tasks() if may_be_running(it)]
+        assert sum(not it.spec.mounts[0].is_read_only for it in tasks) <= 1
+    return [f"{it.service_name}@{it.node}" for it in world.tasks() if may_be_running(it)]
+
+
+@pytest.fixture
+def world() -> World:
+    made = World()
+    made.handle(f"cluster\nnode a\nnode b\n{APP}\nrun")
+    return made
+
+
+@pytest.mark.parametrize(
+    "end", ["report job.1#1 complete", "report job.1#1 failed", "delete service job"]
+)
+def test_parent_pauses_while_its_job_writes_to_its_volume(world: World, end: str) -> None:
+    assert writers(world, f"{JOB} volumes=data") == ["job@a"]
+    assert writers(world, f"{APP} image=v2") == ["job@a"]
+    assert writers(world, end) == ["app@a"]
+    assert [it.owner for it in all_bindings(world.snapshot)] == ["app.1"]
+
+
+def test_parent_resumes_if_no_node_fits_its_job(world: World) -> None:
+    assert writers(world, f"{JOB} volumes=data cpus=99") == ["app@a"]
+
+
+def test_reading_job_runs_beside_its_parent(world: World) -> None:
+    assert writers(world, f"{JOB} volumes=data:ro") == ["app@a", "job@a"]
+
+
+def test_second_job_waits_for_the_first(world: World) -> None:
+    writers(world, f"{JOB} volumes=data")
+    assert writers(world, f"{JOB.replace('job', 'other', 1)} volumes=data") == ["job@a"]
+    assert writers(world, "report job.1#1 complete") == ["other@a"]
+
+
+def test_job_never_rebinds_a_replica_to_another_replicas_node(world: World) -> None:
+    world.handle(f"{APP} replicas=2\nrun")
+    before = list(all_bindings(world.snapshot))
+    world.handle(f"{JOB} volumes=data constraints=node.id==b\nrun")
+    assert list(all_bindings(world.snapshot)) == before
