@@ -14,8 +14,8 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.api.server import serve
-from cluster.cli.commands.machine import has_path_mtu
 from cluster.cli.main import main
+from cluster.cli.provision.members import has_path_mtu
 from cluster.cli.provision.ssh import CommandResult, RemoteShell
 from cluster.cli.provision.ssh import connect as connect_ssh
 from cluster.client.json_object import JsonObject
