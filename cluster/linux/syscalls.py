@@ -171,8 +171,9 @@ def make_noexec(target: str) -> None:
     _set_mount_attribute(target, _MOUNT_ATTR_NOEXEC)
 
 
-def open_without_links(path: str, flags: int = os.O_PATH) -> int:
+def open_without_links(path: str, flags: int | None = None) -> int:
     """Open `path`, by default with O_PATH. A symlink in any component fails with ELOOP."""
+    flags = os.O_PATH if flags is None else flags  # a client on macOS imports this module
     return _openat2(_AT_FDCWD, path, flags, _RESOLVE_NO_SYMLINKS)
 
 

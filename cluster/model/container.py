@@ -27,13 +27,16 @@ A task that bind-mounts one of them gets its node's hivewire API socket instead 
 """
 HOST_IMAGE = "host"
 """The special image name that runs a task with the programs installed on the host."""
+_LINUX_SIGNALS = {"SIGSTKFLT": 16, "SIGPWR": 30, "SIGRTMIN": 34, "SIGRTMAX": 64}
+"""Signals that a task can receive, but that a client on macOS lacks."""
 SIGNAL_NAMES = {
-    **{signal.SIGRTMIN + offset: f"SIGRTMIN+{offset}" for offset in range(1, 16)},
-    **{signal.SIGRTMAX - offset: f"SIGRTMAX-{offset}" for offset in range(1, 15)},
+    **{_LINUX_SIGNALS["SIGRTMIN"] + offset: f"SIGRTMIN+{offset}" for offset in range(1, 16)},
+    **{_LINUX_SIGNALS["SIGRTMAX"] - offset: f"SIGRTMAX-{offset}" for offset in range(1, 15)},
     **{it.value: it.name for it in signal.Signals},
 }
 """The name of each signal by its number, as in Docker."""
 _SIGNAL_NUMBERS = {
+    **_LINUX_SIGNALS,
     **{name: it.value for name, it in signal.Signals.__members__.items()},  # includes aliases
     **{text: number for number, name in SIGNAL_NAMES.items() for text in (name, str(number))},
 }
