@@ -210,8 +210,7 @@ $(PAGE)/node_modules: $(PAGE)/package-lock.json
 
 # One package for each Python: Debian 12 has 3.11, Ubuntu 24.04 has 3.12, Debian 13 has 3.13.
 package: setup
-	@$(BIN)/python -c 'import click_man' 2>/dev/null || \
-		$(BIN)/pip install -q --disable-pip-version-check --require-hashes -r deploy/requirements-package.txt
+	@$(BIN)/pip install -q --disable-pip-version-check --require-hashes -r deploy/requirements-package.txt
 	@deploy/package/build $(PYTHONS)
 
 # The lock names no index: it resolves from whatever index pip is configured with.
@@ -223,7 +222,8 @@ lock:
 		-o deploy/requirements-dev.txt
 	echo atheris==3.0.0 | uv pip compile -q --universal --python-version 3.11 --generate-hashes \
 		--no-emit-index-url --no-emit-find-links --no-header --no-annotate - -o deploy/requirements-fuzz.txt
-	printf 'click-man\nnfpm\n' | uv pip compile -q --universal --python-version 3.11 --generate-hashes \
+	printf 'click-man\nnfpm\npackaging\nsetuptools\n' | uv pip compile -q --universal \
+		--python-version 3.11 --generate-hashes --constraint deploy/requirements-dev.txt \
 		--no-emit-index-url --no-emit-find-links --no-header --no-annotate - -o deploy/requirements-package.txt
 
 clean:

@@ -27,6 +27,7 @@ settings.load_profile("hivewire")
 # deploy/setup unpacks some programs into the virtual environment, and Debian omits the sbin
 # directories from an unprivileged user's PATH.
 os.environ["PATH"] += f":{sys.prefix}/bin:/usr/sbin:/sbin"
+os.environ["HIVEWIRE_CONTEXT"] = "default"  # no test may reach the developer's own cluster
 
 gc.set_threshold(10_000)  # as in the daemon; the default of 700 slows down imports and simulations
 

@@ -5,16 +5,18 @@ from __future__ import annotations
 import atexit
 import gc
 import importlib
+import sys
 from collections.abc import Mapping
 
 import click
 
-from cluster.client.errors import EXIT_INTERRUPTED
+from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.model.version import VERSION
 
 _COMMANDS: Mapping[str, tuple[str, str]] = {
     "address": ("cluster.cli.commands.address", "address"),
     "config": ("cluster.cli.commands.secret_config", "config"),
+    "context": ("cluster.cli.commands.context", "context"),
     "cp": ("cluster.cli.commands.copy", "copy"),
     "daemon": ("cluster.cli.commands.daemon", "daemon"),
     "dial-stdio": ("cluster.cli.commands.dial", "dial_stdio"),
@@ -49,6 +51,7 @@ _COMMANDS: Mapping[str, tuple[str, str]] = {
 _HELP: Mapping[str, str] = {
     "address": "Manage floating addresses.",
     "config": "Manage configs.",
+    "context": "Manage saved connections to clusters.",
     "cp": "Copy files between a task and the local file system.",
     "daemon": "Run a node in the foreground.",
     "dial-stdio": "Connect standard input and output to the daemon.",
@@ -62,7 +65,7 @@ _HELP: Mapping[str, str] = {
     "job": "Manage jobs that run on a schedule or on request.",
     "local": "Run a multi-node cluster on this host.",
     "logs": "Fetch the logs of a service or task.",
-    "machine": "Add and remove hosts over SSH.",
+    "machine": "Set up, upgrade and remove hosts over SSH.",
     "network": "Manage overlay networks.",
     "node": "Manage nodes.",
     "port-forward": "Forward local ports to a task on any node.",
@@ -81,6 +84,18 @@ _HELP: Mapping[str, str] = {
 """First line of each command's help, repeated here so that `hivewire --help` imports no command."""
 
 
+def _check_platform(platform: str, command: str) -> None:
+    if platform == "win32":
+        raise CliError(
+            "hivewire does not run directly on Windows: run `wsl --install`, and install hivewire "
+            "in WSL (Windows Subsystem for Linux)"
+        )
+    if platform != "linux" and command in ("daemon", "local"):
+        raise CliError(
+            f"`hivewire {command}` requires Linux: use `hivewire machine init` to set up a server"
+        )
+
+
 class _Commands(click.Group):
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
         return sorted(_COMMANDS)
@@ -95,6 +110,7 @@ class _Commands(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
+        _check_platform(sys.platform, args[0])  # before the command's imports can fail
         try:
             return super().resolve_command(ctx, args)
         except click.NoSuchCommand:  # click suggests only commands that are already imported
@@ -125,14 +141,16 @@ class _Commands(click.Group):
     default="",
     metavar="URL",
     help="Daemon to connect to: unix://PATH, ssh://[USER@]HOST[:PORT][/SOCKET] or "
-    "tcp://HOST:PORT. Defaults to HIVEWIRE_HOST, then DOCKER_HOST, then the local socket.",
+    "tcp://HOST:PORT. Defaults to HIVEWIRE_HOST, DOCKER_HOST, the default context or the local "
+    "socket.",
 )
 @click.option(
     "-c",
     "--context",
     default="",
     metavar="NAME",
-    help="Name of the Docker context to connect with. Defaults to DOCKER_CONTEXT.",
+    help="Saved context or Docker context to connect with. Defaults to HIVEWIRE_CONTEXT, "
+    "DOCKER_CONTEXT or the choice of `hivewire context use`.",
 )
 @click.version_option(
     VERSION,

@@ -21,6 +21,7 @@ from urllib.parse import quote, urlencode
 from cluster.client.endpoint import Endpoint
 from cluster.client.errors import ApiError, DaemonUnreachableError
 from cluster.client.json_object import JsonObject, decode
+from cluster.client.ssh_address import LOGIN_TIMEOUT_S
 
 API_PREFIX = "/v1.51"
 _OK_MAX = 299
@@ -50,6 +51,8 @@ class Client:
         *,
         timeout_s: float | None = None,
         prefix: str = API_PREFIX,
+        ssh_options: tuple[str, ...] = (),
+        login_timeout_s: int = LOGIN_TIMEOUT_S,
     ) -> None:
         """Configure the client without connecting.
 
@@ -58,6 +61,8 @@ class Client:
             certificates: Directory with the TLS client files. See `Endpoint`.
             timeout_s: Timeout of each socket operation, or None to wait indefinitely.
             prefix: API version prefix of every path.
+            ssh_options: See `Endpoint`.
+            login_timeout_s: See `Endpoint`.
 
         Raises:
             CliError: If the URL is invalid or the TLS files cannot be loaded.
@@ -65,7 +70,7 @@ class Client:
         self.host = host
         """URL of the daemon."""
         self._prefix = prefix
-        self._endpoint = Endpoint(host, certificates)
+        self._endpoint = Endpoint(host, certificates, ssh_options, login_timeout_s)
         self._timeout_s = timeout_s
 
     def with_timeout(self, timeout_s: float) -> Client:

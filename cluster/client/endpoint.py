@@ -2,7 +2,7 @@
 
 The order of precedence is `--host`, `--context`, HIVEWIRE_HOST, DOCKER_HOST, DOCKER_CONTEXT, and
 the local default socket. The context selected by `docker context use` is ignored, because it
-usually refers to a Docker Engine.
+usually refers to a Docker Engine. `cluster.client.contexts` selects hivewire's own contexts first.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.client.json_object import decode
-from cluster.client.ssh_address import parse_ssh_address
+from cluster.client.ssh_address import LOGIN_TIMEOUT_S, parse_ssh_address
 from cluster.linux.default_paths import default_api_socket
 
 CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.pem", "cert.pem", "key.pem"
@@ -56,12 +56,20 @@ def resolve_host(host: str, context: str) -> tuple[str, Path | None]:
 class Endpoint:
     """Address and TLS settings of one daemon."""
 
-    def __init__(self, url: str, certificates: Path | None) -> None:
+    def __init__(
+        self,
+        url: str,
+        certificates: Path | None,
+        ssh_options: tuple[str, ...] = (),
+        login_timeout_s: int = LOGIN_TIMEOUT_S,
+    ) -> None:
         """Parse the URL and, for TCP, load the TLS client files.
 
         Args:
             url: `unix:///PATH`, `ssh://[USER@]HOST[:PORT][/SOCKET]` or `tcp://HOST:PORT`.
             certificates: Directory with the TLS files. None means DOCKER_CERT_PATH, or `~/.docker`.
+            ssh_options: See `SshAddress.options`.
+            login_timeout_s: See `SshAddress.timeout_s`.
 
         Raises:
             CliError: If the URL is invalid or the files cannot be loaded.
@@ -74,6 +82,8 @@ class Endpoint:
         if scheme not in ("unix", "ssh", "tcp") or not self._path:
             raise invalid
         self._ssh = parse_ssh_address(url) if scheme == "ssh" else None
+        if self._ssh is not None:
+            self._ssh = self._ssh._replace(options=ssh_options, timeout_s=login_timeout_s)
         self._tls: ssl.SSLContext | None = None
         if scheme == "tcp":
             try:
@@ -120,8 +130,8 @@ class Endpoint:
             return f"({error.strerror}). {_permission_remedy(Path(self._path))}"
         if self._tls is None:
             return (
-                f"({error.strerror}). Is the daemon running? Set DOCKER_HOST to select a "
-                "daemon; "
+                f"({error.strerror}). Is the daemon running? Set DOCKER_HOST to select a daemon, "
+                "or create a cluster with `hivewire machine init`. "
                 "`hivewire local status` lists the sockets of a local cluster."
             )
         if not isinstance(error, ssl.SSLCertVerificationError):

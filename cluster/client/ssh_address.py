@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from cluster.client.errors import CliError
 
+LOGIN_TIMEOUT_S = 30
 _PORT_MAX = 65535
 _ADDRESS = re.compile(
     r"ssh://(?:(?P<user>\w[\w.@-]*)@)?"
@@ -30,12 +31,24 @@ class SshAddress(NamedTuple):
     port: str
     socket: str
     """Absolute path of the API socket on the host."""
+    options: tuple[str, ...] = ()
+    """Additional arguments of ssh. They come from the user, never from a URL."""
+    timeout_s: int = LOGIN_TIMEOUT_S
+    """Time for the SSH server's handshake, and again for the daemon's first response."""
 
     def arguments(self) -> list[str]:
         """Return the arguments of ssh that follow its options and precede the remote command."""
         user = ["-l", self.user] if self.user else []
         port = ["-p", self.port] if self.port else []
-        return [*user, *port, "--", self.host]
+        return [*self.options, *user, *port, "--", self.host]
+
+
+def url_of(destination: str) -> str:
+    """Return the `ssh://` URL for a destination of ssh, such as `admin@2001:db8::1`."""
+    if destination.startswith("ssh://"):
+        return destination
+    user, at, host = destination.rpartition("@")
+    return f"ssh://{user}{at}[{host}]" if ":" in host else f"ssh://{destination}"
 
 
 def parse_ssh_address(url: str) -> SshAddress:

@@ -29,8 +29,6 @@ from cluster.client.ssh_address import SshAddress
 from cluster.client.termination import call_before_termination
 from cluster.linux.default_paths import SYSTEM_API_SOCKET
 
-PROBE_TIMEOUT_S = 30.0
-"""Time for the daemon's first response after authentication."""
 _EXIT_TIMEOUT_S = 5.0
 _POLL_PERIOD_S = 0.01
 _ERROR_LINES_MAX = 5
@@ -38,8 +36,7 @@ _COMMAND_NOT_FOUND = 127
 _PING = b"HEAD /_ping HTTP/1.0\r\n\r\n"
 _OPTIONS = (
     "-T", "-a", "-x", "-k",  # the node gets no terminal, SSH agent, X11 display or Kerberos ticket
-    "-oRemoteCommand=none", "-oExitOnForwardFailure=no",
-    "-oConnectTimeout=30", "-oServerAliveInterval=15",
+    "-oRemoteCommand=none", "-oExitOnForwardFailure=no", "-oServerAliveInterval=15",
 )  # fmt: skip
 
 
@@ -99,7 +96,8 @@ class SshTunnel:
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def _command(self, *options: str) -> list[str]:
-        return ["ssh", *_OPTIONS, *self._sharing, *options, *self._address.arguments()]
+        timeout = f"-oConnectTimeout={self._address.timeout_s}"
+        return ["ssh", *_OPTIONS, timeout, *self._sharing, *options, *self._address.arguments()]
 
     def _log_in(self) -> None:
         """Start ssh, and wait until it has authenticated. It prompts on the terminal if needed."""
@@ -136,11 +134,14 @@ class SshTunnel:
         Raises:
             DaemonUnreachableError: If it does not answer at all.
         """
-        if _ping(self._connect_forwarded()).startswith(b"HTTP/"):
+        response = _ping(self._connect_forwarded(), self._address.timeout_s)
+        if response is None:  # for example, a shared connection to a host that is now down
+            raise self._failure("the daemon does not respond")
+        if response.startswith(b"HTTP/"):
             return True
         with tempfile.TemporaryFile() as errors:
             connection, process = self._dial(errors)
-            response = _ping(connection)
+            response = _ping(connection, self._address.timeout_s) or b""
             if response.startswith(b"HTTP/"):
                 return False
             with suppress(subprocess.TimeoutExpired):
@@ -179,14 +180,15 @@ class SshTunnel:
         )
 
 
-def _ping(connection: socket.socket) -> bytes:
-    """Send a request, close the connection, and return the beginning of the response, if any."""
-    with connection, suppress(OSError):
-        connection.settimeout(PROBE_TIMEOUT_S)
-        connection.sendall(_PING)
-        with connection.makefile("rb") as response:
+def _ping(connection: socket.socket, timeout_s: float) -> bytes | None:
+    """Send a request and close the connection. Return the response's start, or None on timeout."""
+    try:
+        with connection, connection.makefile("rb") as response:
+            connection.settimeout(timeout_s)
+            connection.sendall(_PING)
             return response.read(len(b"HTTP/"))
-    return b""
+    except OSError as error:
+        return None if isinstance(error, TimeoutError) else b""
 
 
 def _last_lines(output: bytes) -> str:

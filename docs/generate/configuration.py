@@ -121,10 +121,13 @@ Errors in the configuration file and the log files of the sidecars are always pl
 | Variable | Description |
 | --- | --- |
 | `HIVEWIRE_HOST` | Daemon to connect to, unless `--host` or `--context` is given. |
-| `DOCKER_HOST` | Used if `HIVEWIRE_HOST` is not set. |
+| `HIVEWIRE_CONTEXT` | Saved context to use if `HIVEWIRE_HOST` is not set. |
+| `DOCKER_HOST` | Used if neither is set. It overrides the default context. |
 | `DOCKER_CONTEXT` | Docker context to use if no host is set. |
 | `DOCKER_CERT_PATH` | Directory with `ca.pem`, `cert.pem` and `key.pem` for a `tcp://` host. |
 | `DOCKER_CONFIG` | Directory with contexts and registry logins. Defaults to `~/.docker`. |
+| `XDG_CONFIG_HOME` | Base of `hivewire/contexts.json`. Defaults to `~/.config`. |
+| `XDG_CACHE_HOME` | Base of the packages that managers have built. Defaults to `~/.cache`. |
 | `HIVEWIRE_BUILDER` | Default of `hivewire stack deploy --builder`. |
 | `HIVEWIRE_JOIN_TOKEN` | Token for `hivewire swarm join`. |
 | `COMPOSE_PROFILES` | Compose profiles to enable, separated by commas. |

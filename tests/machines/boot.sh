@@ -21,15 +21,19 @@ mkdir dev/net dev/pts dev/shm
 for each in null zero full random urandom tty net/tun; do cp -a /dev/$each dev/$each; done
 mount -t devpts -o newinstance,ptmxmode=666 none dev/pts
 ln -s pts/ptmx dev/ptmx
+mkdir -p srv/site
+mount --bind "$1/../shared" srv/site
+mount --bind "$1/../shared/hosts" etc/hosts
 pivot_root . mnt
 umount --lazy /mnt
 
 rm -rf /lib/systemd/system/*.wants /lib/systemd/system-generators /etc/apt/sources.list /etc/apt/apt.conf.d/*
 echo "$2" >/etc/hostname
-echo "127.0.0.1 localhost $2" >/etc/hosts
 : >/etc/machine-id
 grep -q ^sshd: /etc/passwd || useradd --system sshd
-useradd --create-home --shell /bin/bash --password '*' --no-user-group deployer
+for user in deployer admin; do
+    useradd --create-home --shell /bin/bash --password '*' --no-user-group $user
+done
 mkdir /run/sshd /etc/systemd/system/multi-user.target.wants
 printf '[Service]\nType=notify\nExecStart=/usr/sbin/sshd -D\nExecStartPost=touch /run/booted\n' \
     >/etc/systemd/system/lab.service

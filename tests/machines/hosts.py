@@ -2,13 +2,16 @@
 
 Containers start much faster than emulated VMs. The required Debian packages are downloaded and
 unpacked into the overlay, so nothing is installed on the real host. Every test host accepts SSH
-logins as `root` and as the sudo user `deployer`, and holds the private key for them.
+logins as `root` and as the sudo users `admin` and `deployer`, holds the private key for them, and
+resolves the names of the others.
 """
 
 from __future__ import annotations
 
+import platform
 import shutil
 import subprocess
+import sys
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -19,6 +22,8 @@ from tests.e2e.lab import wait_until
 CHECKOUT = Path(__file__).parents[2]
 PACKAGES, DEPLOY = "/srv/dist", "/srv/deploy"
 """Paths of the current build's package and of `deploy/` on each test host."""
+_SHARED = "/srv/site"
+"""Path on each test host of a directory that all of them share, and that can change later."""
 COMMAND_S = 240.0
 _TOOLS = (
     "systemd", "openssh-server", "sudo", "ansible-core", "ansible-lint", "cloud-init", "curl",
@@ -28,10 +33,12 @@ _FILES = {
     "etc/ssh/sshd_config": "HostKey /etc/ssh/lab\nAuthorizedKeysFile /etc/ssh/lab.pub\n"
     "Subsystem sftp internal-sftp\nKexAlgorithms curve25519-sha256\n",
     "etc/ssh/ssh_config": "IdentityFile /etc/ssh/lab\n",
-    "etc/sudoers": "deployer ALL=(ALL) NOPASSWD: ALL\nDefaults secure_path=/usr/sbin:/usr/bin\n"
+    "etc/sudoers": "admin,deployer ALL=(ALL) NOPASSWD: ALL\n"
+    "Defaults secure_path=/usr/sbin:/usr/bin\n"
     "Defaults logfile=/var/log/sudo, loglinelen=0\n",
 }
 _ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin", "HOME": "/root", "LC_ALL": "C.UTF-8"}
+_PIP = (sys.executable, "-m", "pip", "-qq", "--disable-pip-version-check")
 _WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
 
 
@@ -66,6 +73,7 @@ class Site:
         self._directory = directory
         self._enter = ("nsenter", f"--target={pid}", "--net", "--mount")
         self._count = 0
+        self._shared = directory.with_name("shared")
 
     def run(self, script: str) -> None:
         """Run a script in the bridge's namespace, where each port is named after its host."""
@@ -76,6 +84,8 @@ class Site:
         """Run a new host during the block. A name cannot be reused."""
         self._count += 1
         address = f"198.19.0.{self._count}"
+        with (self._shared / "hosts").open("a") as hosts:
+            hosts.write(f"{address} {name}\n")
         boot = (
             "unshare --mount --net --uts --ipc --cgroup --pid --kill-child"
             f" sh {Path(__file__).with_name('boot.sh')} {self._directory} {name}"
@@ -94,12 +104,46 @@ class Site:
             made.run(f"ip addr add {address}/24 dev eth0; ip link set eth0 up")
             yield made
 
+    @contextmanager
+    def server(self, name: str) -> Generator[Host]:
+        """Run a host on which `hivewire machine` can build the package, because pip has wheels."""
+        wheels = self._shared / "wheels"
+        if not wheels.exists():
+            tags = ("manylinux_2_28", "manylinux_2_17", "manylinux2014")  # as in the recipe
+            platforms = [f"--platform={tag}_{platform.machine()}" for tag in tags]
+            for lock in ("requirements.txt", "requirements-package.txt"):
+                _output(
+                    *_PIP, "download", "--no-deps", "--no-build-isolation", "--dest", wheels,
+                    *platforms, "-r", CHECKOUT / "deploy" / lock,
+                    "--python-version", _system_python(),
+                )  # fmt: skip
+        with self.host(name) as host:
+            settings = f"[global]\nno-index = true\nfind-links = {_SHARED}/wheels\n"
+            host.run("rm -rf /etc/xdg/pip; cat >/etc/pip.conf", stdin=settings)
+            yield host
+
+    @contextmanager
+    def laptop(self, name: str) -> Generator[Host]:
+        """Run a host whose `hivewire` is installed as pipx does it: by pip, in its own venv."""
+        client = self._shared / "client"
+        if not client.exists():
+            _output(*_PIP, "wheel", "--no-deps", "--no-build-isolation", "-w", client, CHECKOUT)
+        with self.server(name) as host:
+            host.run(
+                "python3 -m venv /opt/client; cd /opt/client; bin/pip install -q -U setuptools;"
+                f" bin/pip install -q --use-pep517 --no-build-isolation {_SHARED}/client/*.whl;"
+                " ln -s /opt/client/bin/hivewire /usr/bin/"
+            )
+            yield host
+
 
 @contextmanager
 def running_site(directory: Path) -> Generator[Site]:
     """Build the package, download the tools, and keep the bridge up during the block."""
     memory = directory / "memory"
     memory.mkdir()
+    (directory / "shared").mkdir()
+    (directory / "shared/hosts").write_text("127.0.0.1 localhost\n")
     with _process("unshare", "--net", "--mount", "sleep", "infinity") as pid:
         wait_until(
             "the namespaces exist", lambda: Path(f"/proc/{pid}/comm").read_text() == "sleep\n"
@@ -111,8 +155,12 @@ def running_site(directory: Path) -> Generator[Site]:
         yield site
 
 
+def _system_python() -> str:
+    return _output("/usr/bin/python3", "-V").split()[1].rpartition(".")[0]
+
+
 def _make_layer(layer: Path, debs: Path) -> None:
-    python = _output("/usr/bin/python3", "-V").split()[1].rpartition(".")[0]
+    python = _system_python()
     build = ["make", "-s", "package", f"PYTHONS={python}", "FORMATS=deb", f"DIST={layer}{PACKAGES}"]
     for directory in (debs / "partial", layer / "etc/ssh"):
         directory.mkdir(parents=True)

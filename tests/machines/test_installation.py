@@ -196,7 +196,8 @@ def test_machine_add_reports_each_problem_with_working_remedy(site: Site, manage
         assert "use --sudo-password-stdin" in add()
         command += " --sudo-password-stdin"
         assert "incorrect password" in add(password="wrong")  # noqa: S106
-        assert "specify --package" in add()
+        new.run("printf '[global]\\nno-index = true' >/etc/pip.conf; rm -rf /etc/xdg/pip")
+        assert "give the host access to PyPI, or use --package" in add()
         command += (
             f" --package '{serve_packages(manager)}/hivewire_{VERSION}+py{{python}}_{{arch}}.deb'"
         )

@@ -6,9 +6,11 @@ process checks whether the host meets the requirements for a node.
 
 from __future__ import annotations
 
+import sys
+
 import click
 
-from cluster.cli.terminal.options import client, format_option
+from cluster.cli.terminal.options import client, context_name, format_option
 from cluster.cli.terminal.output import Table, echo, show
 from cluster.client.errors import EXIT_ERROR, DaemonUnreachableError
 from cluster.linux.default_paths import default_data_root
@@ -31,6 +33,8 @@ def doctor(style: str) -> None:
     try:
         response = client().get("/hivewire/doctor").items()
     except DaemonUnreachableError as error:
+        if context_name() or sys.platform != "linux":  # this host is not meant to be a node
+            raise
         echo(f"{error.format_message()}\nChecking this host's requirements instead.\n", err=True)
         rows = _check_here()
     else:

@@ -1,7 +1,7 @@
-"""`hivewire machine`: adds a host to the cluster over SSH, or removes it.
+"""`hivewire machine`: creates a cluster over SSH, and adds, upgrades and removes its hosts.
 
-`machine add` and `machine rm` check the state of the host and the cluster before each step, so they
-are safe to run again after a failure.
+Each command checks the state of the host and the cluster before each step, so it is safe to run
+again after a failure.
 
 Invariants:
 
@@ -10,30 +10,41 @@ Invariants:
   and is activated or promoted afterward. The manager join token is never sent to the host.
 - A host could claim another node's ID. Before a node is promoted or removed, a random value (nonce)
   is therefore sent to that node through the cluster, and the host must repeat it over SSH.
+- Only a manager's build of the package is installed on other hosts, and only within its context.
 """
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
+from cluster.cli.commands.context import make_default
 from cluster.cli.commands.node import remove_node
+from cluster.cli.commands.swarm import address_options
 from cluster.cli.commands.volume import BINDINGS_PATH
 from cluster.cli.provision import drain, host, members, packages
 from cluster.cli.provision.host import print_step
 from cluster.cli.provision.ssh import RemoteShell, connect
-from cluster.cli.terminal.options import client
+from cluster.cli.terminal.options import client, context_name
 from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.values import duration_ns
+from cluster.client import contexts, fallback
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
-from cluster.model.labels import UNCHECKED_LABEL
+from cluster.client.ssh_address import parse_ssh_address, url_of
 
+_IN_A_CLUSTER = (
+    "the host is already in a cluster, and was not changed. Connect to that cluster with "
+    "`hivewire context create`, or run `hivewire swarm leave --force` on the host, which stops its "
+    "tasks"
+)
 _NOT_REMOVED = "the host reports no membership, so no node was removed: check `hivewire node ls`"
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -69,41 +80,91 @@ def _ssh_options(function: _Function) -> _Function:
     return function
 
 
+def _install_options(function: _Function) -> _Function:
+    function = click.option(
+        "-f", "--force", is_flag=True, help="Continue even if a host or connectivity check fails."
+    )(function)
+    return click.option(
+        "--package",
+        default="",
+        metavar="FILE|DIR|URL",
+        help="Package to install: a deb file, a directory of deb files, or an HTTPS URL in "
+        "which {python} and {arch} are substituted. By default, the host gets this client's "
+        "version, which it builds with dependencies from PyPI.",
+    )(function)
+
+
 @click.group()
 def machine() -> None:
-    """Add and remove hosts over SSH."""
+    """Set up, upgrade and remove hosts over SSH."""
+
+
+@machine.command()
+@click.option("--context", "name", default="", help="Name of the new context. Defaults to HOST.")
+@click.option(
+    "--encrypt/--no-encrypt",
+    default=True,
+    help="Encrypt all overlay networks. Enabled by default, and cannot be changed later.",
+)
+@address_options
+@_install_options
+@_ssh_options
+def init(
+    *,
+    destination: str,
+    name: str,
+    encrypt: bool,
+    package: str,
+    force: bool,
+    identity: str | None,
+    ssh_option: tuple[str, ...],
+    sudo_password_stdin: bool,
+    **addresses: str,
+) -> None:
+    """Install hivewire on a host, and create a swarm with it as the first manager.
+
+    Gives the SSH user access to the daemon, and saves a context that becomes hivewire's default.
+    It is safe to repeat, and does not change a host that is in another cluster.
+    """
+    if any(click.get_current_context().find_root().params.values()):
+        raise click.UsageError("`machine init` accepts no --host, and --context only after `init`")
+    packages.check_source(package)
+    entry = contexts.Manager("", url_of(destination), _ssh_arguments(identity, ssh_option))
+    address = parse_ssh_address(entry.url)
+    name = name or address.host.replace(":", "-")
+    with _connect(destination, entry.ssh_options, from_stdin=sudo_password_stdin) as remote:
+        if not _created_node(remote, name, entry.url, encrypt=encrypt):
+            contexts.create(name, [entry])  # lets a later run recognize the cluster as its own
+        host.install(remote, package, contexts.cache_of(name), is_trusted=True)
+        host.membership(remote)  # starts the daemon
+        host.grant_access(remote, entry.ssh_options)
+        if not _created_node(remote, name, entry.url, encrypt=encrypt):
+            members.report(remote, host.run_doctor(remote), "no cluster was created", force=force)
+            flags = [*_flags(addresses), *(["--encrypt"] if encrypt else [])]
+            remote.run(f"hivewire swarm init {shlex.join(flags)} >/dev/null")  # prints a token
+            print_step(remote, f"created an {'' if encrypt else 'un'}encrypted cluster")
+        node = host.membership(remote).text("NodeID")
+        contexts.remember(name, entry._replace(node=node))
+        daemon = fallback.connect(name)
+        members.wait(remote, lambda: members.unready(daemon, remote, node), members.WAIT_S)
+        members.summarize(remote, members.inspect(daemon, node))
+    make_default(name)
 
 
 @machine.command()
 @click.option(
-    "--package",
-    default="",
-    metavar="FILE|DIR|URL",
-    help="Package to install: a deb file, a directory of deb files, or an HTTPS URL in "
-    "which {python} and {arch} are substituted. If omitted, hivewire must "
-    "already be installed on the host.",
+    "--manager",
+    is_flag=True,
+    help="Promote the node to manager, give the SSH user access, and add it to the context.",
 )
-@click.option("--manager", is_flag=True, help="Promote the new node to manager.")
 @click.option(
     "--join-addr",
     default="",
     metavar="HOST[:PORT]",
     help="Address of the manager to join. Defaults to the connected manager's address.",
 )
-@click.option(
-    "--advertise-addr",
-    default="",
-    help="Address advertised to other nodes (IP address or interface name).",
-)
-@click.option(
-    "--listen-addr", default="0.0.0.0:2377", help="Listen address for cluster management traffic."
-)
-@click.option(
-    "--data-path-addr", default="", help="Address or interface to use for overlay network traffic."
-)
-@click.option(
-    "-f", "--force", is_flag=True, help="Continue even if a host or connectivity check fails."
-)
+@address_options
+@_install_options
 @_ssh_options
 def add(
     *,
@@ -111,57 +172,71 @@ def add(
     package: str,
     manager: bool,
     join_addr: str,
-    advertise_addr: str,
-    listen_addr: str,
-    data_path_addr: str,
     force: bool,
     identity: str | None,
     ssh_option: tuple[str, ...],
     sudo_password_stdin: bool,
+    **addresses: str,
 ) -> None:
     """Install hivewire on a host, check it, and join it to the swarm.
 
     Run this command against a manager. It is safe to repeat: completed steps are skipped, and a
     newer package upgrades the node.
     """
-    if package:
-        packages.check_source(package)
-    daemon = client()
+    packages.check_source(package)
+    daemon, arguments = client(), _ssh_arguments(identity, ssh_option)
+    if manager and context_name():
+        parse_ssh_address(url_of(destination))  # the context must be able to store it
     token = daemon.get("/swarm").text("JoinTokens.Worker")
-    with _connect(destination, identity, ssh_option, from_stdin=sudo_password_stdin) as remote:
-        is_installed = host.has_hivewire(remote)
-        if not is_installed and not package:
-            raise remote.failure(
-                "hivewire is not installed: specify --package (`make package` builds the packages)"
-            )
-        node = members.node_of(daemon, remote) if is_installed else ""
-        if package:
-            host.install(remote, package)
-        node = node or members.node_of(
-            daemon, remote
-        )  # an earlier installation may have left its state
+    with _connect(destination, arguments, from_stdin=sudo_password_stdin) as remote:
+        node = members.node_of(daemon, remote) if host.has_hivewire(remote) else ""
+        host.install(remote, package, _cache(), is_trusted=manager)
+        node = node or members.node_of(daemon, remote)  # a removed package may have left its state
+        if manager:
+            host.grant_access(remote, arguments)
         checked: list[JsonObject] = []
         if not node:
             checked = host.run_doctor(remote)
             members.report(remote, checked, "the host has not joined", force=force)
-            address = join_addr or members.inspect(daemon, members.own_id(daemon)).text(
-                "ManagerStatus.Addr"
-            )
-            known = members.node_ids(daemon)
-            host.join(remote, token, [
-                "--availability=pause", f"--advertise-addr={advertise_addr}",
-                f"--listen-addr={listen_addr}", f"--data-path-addr={data_path_addr}", "--", address,
-            ])  # fmt: skip
-            node = members.node_of(daemon, remote)
-            if not node or node in known:
-                raise remote.failure(f"invalid node ID {node!r}: expected the ID of a new node")
-            members.update(daemon, node, Labels={UNCHECKED_LABEL: ""})
-            print_step(remote, f"joined at {address}")
+            node = members.join(daemon, remote, token, join_addr, _flags(addresses))
         if manager:
             members.verify_identity(daemon, remote, node)
         members.admit(daemon, remote, node, checked, force=force)
         if manager:
             members.set_role(daemon, remote, node, "manager")
+            if name := context_name():
+                contexts.remember(name, contexts.Manager(node, url_of(destination), arguments))
+        members.summarize(remote, members.inspect(daemon, node))
+
+
+@machine.command()
+@_install_options
+@_ssh_options
+def upgrade(
+    *,
+    destination: str,
+    package: str,
+    force: bool,
+    identity: str | None,
+    ssh_option: tuple[str, ...],
+    sudo_password_stdin: bool,
+) -> None:
+    """Install this client's version on a node, and wait until it works again.
+
+    Its tasks keep running. Upgrade one node at a time, managers first.
+    """
+    packages.check_source(package)
+    daemon, arguments = client(), _ssh_arguments(identity, ssh_option)
+    with _connect(destination, arguments, from_stdin=sudo_password_stdin) as remote:
+        if not host.has_hivewire(remote) or not (node := members.node_of(daemon, remote)):
+            raise remote.failure("the host is not in the cluster: use `hivewire machine add`")
+        if not package and host.is_unpackaged(remote):
+            raise remote.failure("hivewire was not installed from a deb package: upgrade it there")
+        is_manager = members.inspect(daemon, node).text("Spec.Role") == "manager"
+        if is_manager:
+            members.verify_identity(daemon, remote, node)
+        host.install(remote, package, _cache(), is_trusted=is_manager)
+        members.admit(daemon, remote, node, [], force=force)
         members.summarize(remote, members.inspect(daemon, node))
 
 
@@ -178,8 +253,8 @@ def add(
     "--force",
     is_flag=True,
     help=(
-        "Remove the node even if service replicas keep their volumes on it, and do not wait for "
-        "it to drain."
+        "Remove the node even if service replicas keep their volumes on it, or if it is the last "
+        "one and has services or secrets. Do not wait for it to drain."
     ),
 )
 @_ssh_options
@@ -195,24 +270,26 @@ def remove(
 ) -> None:
     """Drain a node, remove it from the swarm, and uninstall hivewire.
 
-    If the host is no longer reachable, use `hivewire node rm --force` instead.
+    Removing the last node deletes the cluster. If the host is no longer reachable, use
+    `hivewire node rm --force` instead.
     """
-    daemon = client()
+    daemon, arguments = client(), _ssh_arguments(identity, ssh_option)
     daemon.get("/swarm")  # fails unless the daemon is a manager
-    with _connect(destination, identity, ssh_option, from_stdin=sudo_password_stdin) as remote:
+    with _connect(destination, arguments, from_stdin=sudo_password_stdin) as remote:
         if not host.has_hivewire(remote):
             print_step(remote, "hivewire is not installed: nothing to do")
             print_step(remote, _NOT_REMOVED)
             return
-        if node := members.node_of(daemon, remote):
-            if node == members.own_id(daemon):
-                raise remote.failure(
-                    "cannot remove the manager that this command is connected to: use another "
-                    "manager"
-                )
+        if not (node := members.node_of(daemon, remote)):
+            print_step(remote, _NOT_REMOVED)
+        elif members.node_ids(daemon) == {node}:
             members.verify_identity(daemon, remote, node)
-            if not force:
-                _check_no_bound_volumes(daemon, remote, node)
+            _delete_cluster(daemon, remote, force=force)
+        else:
+            if node == members.own_id(daemon):
+                daemon = _other_manager(remote, node)
+            members.verify_identity(daemon, remote, node)
+            unused = [] if force else _check_bound_volumes(daemon, remote, node, deletes=volumes)
             members.set_role(daemon, remote, node, "worker")
             members.update(daemon, node, Availability="drain")
             if not force:
@@ -220,10 +297,10 @@ def remove(
                 timeout_s = drain.timeout_s(daemon, node) if timeout is None else timeout / 1e9
                 members.wait(remote, lambda: drain.obstacle(daemon, node), timeout_s)
             remote.run("hivewire swarm leave --force")
+            for volume in unused:
+                daemon.delete(BINDINGS_PATH, {"volume": volume, "node": node})
             remove_node(daemon, node, force=True)
             print_step(remote, f"node {node} has left the cluster")
-        else:
-            print_step(remote, _NOT_REMOVED)
         host.uninstall(remote, with_volumes=volumes)
 
 
@@ -239,7 +316,7 @@ def challenges() -> None:
 
 
 def _connect(
-    destination: str, identity: str | None, options: Sequence[str], *, from_stdin: bool
+    destination: str, arguments: Sequence[str], *, from_stdin: bool
 ) -> AbstractContextManager[RemoteShell]:
     def ask_password() -> str:
         if from_stdin:
@@ -248,20 +325,99 @@ def _connect(
             raise CliError(f"{destination}: sudo requires a password: use --sudo-password-stdin")
         return str(click.prompt(f"[sudo] password on {destination}", hide_input=True, err=True))
 
-    arguments = [word for option in options for word in ("-o", option)]
-    return connect(destination, arguments + (["-i", identity] if identity else []), ask_password)
+    return connect(destination, arguments, ask_password)
 
 
-def _check_no_bound_volumes(daemon: Client, remote: RemoteShell, node: str) -> None:
-    volumes = sorted(
-        f"{binding.text('Name')} ({binding.text('Owner')})"
-        for binding in daemon.get(BINDINGS_PATH).items()
-        if binding.text("NodeID") == node and binding.number("Slot")
+def _ssh_arguments(identity: str | None, options: Sequence[str]) -> tuple[str, ...]:
+    """Return the arguments of ssh for `-i` and `-o`, in a form that works in any directory."""
+    key = ["-i", str(Path(identity).absolute())] if identity else []
+    return (*(word for option in options for word in ("-o", option)), *key)
+
+
+def _flags(addresses: dict[str, str]) -> list[str]:
+    """Turn the values of `address_options` back into flags, for the host's `hivewire swarm`."""
+    return [f"--{name.replace('_', '-')}={value}" for name, value in addresses.items()]
+
+
+def _cache() -> Path | None:
+    return contexts.cache_of(name) if (name := context_name()) else None
+
+
+def _created_node(remote: RemoteShell, name: str, url: str, *, encrypt: bool) -> str:
+    """Return the host's node ID if `machine init` created its cluster, or "" if it has no cluster.
+
+    Raises:
+        CliError: If the host is in another cluster, or its cluster differs from `encrypt`.
+    """
+    context = contexts.load().get(name, contexts.Context([]))
+    expected = {it.node for it in context.managers if it.url == url}
+    is_installed = host.has_hivewire(remote)
+    # Installing the package or starting the daemon would return the host to its cluster.
+    if host.has_cluster_state(remote) and not (expected and is_installed):
+        raise remote.failure(_IN_A_CLUSTER)
+    if not is_installed or (swarm := host.membership(remote)).text("LocalNodeState") == "inactive":
+        return ""
+    node, is_alone = swarm.text("NodeID"), swarm.number("Nodes") == 1
+    if not node or not (node in expected or ("" in expected and is_alone)):
+        raise remote.failure(_IN_A_CLUSTER)
+    if swarm.flag("ControlAvailable") and swarm.flag("Cluster.EncryptNetworks") != encrypt:
+        option = "--no-encrypt" if encrypt else "--encrypt"
+        raise remote.failure(f"the cluster was created with {option}, which cannot be changed")
+    return node
+
+
+def _other_manager(remote: RemoteShell, node: str) -> Client:
+    if (name := context_name()) and len(contexts.find(name).managers) > 1:
+        return fallback.connect(name, avoid=node)
+    raise remote.failure(
+        "cannot remove the manager that this command is connected to: use another manager, or "
+        "remove the other nodes first"
     )
-    if volumes:
+
+
+def _delete_cluster(daemon: Client, remote: RemoteShell, *, force: bool) -> None:
+    if not force and (daemon.get("/services").items() or daemon.get("/secrets").items()):
         raise remote.failure(
-            f"the host holds the volumes {', '.join(volumes)}. Move them to another node with "
-            "`hivewire volume move`. --force removes the host and leaves their tasks "
-            "pending; the "
+            "this is the last node, so the cluster's services and secrets would be lost: remove "
+            "them first, or add --force"
+        )
+    remote.run("hivewire swarm leave --force")
+    print_step(remote, "was the last node, so the cluster no longer exists")
+    if name := context_name():
+        contexts.remove(name)
+
+
+def _check_bound_volumes(
+    daemon: Client, remote: RemoteShell, node: str, *, deletes: bool
+) -> list[str]:
+    """Return the volumes that replicas of removed services have left on a node.
+
+    Raises:
+        CliError: If a service needs a volume on the node, or any remains and `deletes` is false.
+    """
+    services = daemon.get("/services").items()
+    names = {it.text("Spec.Name") for it in services}
+    mounts = [m for it in services for m in it.items("Spec.TaskTemplate.ContainerSpec.Mounts")]
+    bound = [
+        (it.text("Name"), it.text("Owner"))
+        for it in daemon.get(BINDINGS_PATH).items()
+        if it.text("NodeID") == node and it.number("Slot")
+    ]
+    needed = sorted(
+        f"{volume} ({owner})"
+        for volume, owner in bound
+        if owner.rpartition(".")[0] in names or any(m.text("Source") == volume for m in mounts)
+    )
+    if needed:
+        raise remote.failure(
+            f"the host holds the volumes {', '.join(needed)}. Move them to another node with "
+            "`hivewire volume move`. --force removes the host and leaves their tasks pending; the "
             "data is deleted only with --volumes"
         )
+    unused = sorted({volume for volume, _ in bound})
+    if unused and not deletes:
+        raise remote.failure(
+            f"the host holds the volumes {', '.join(unused)} of removed services. Move them with "
+            "`hivewire volume move`, delete them with --volumes, or leave them there with --force"
+        )
+    return unused

@@ -12,6 +12,7 @@ from cluster.cli.terminal.options import client, format_option, list_options
 from cluster.cli.terminal.output import Table, echo, show, show_objects, with_problems
 from cluster.cli.terminal.values import duration_ns, key_values
 from cluster.cli.terminal.values import filters as parse_filters
+from cluster.client import contexts
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError, for_each
 from cluster.client.json_object import JsonObject
@@ -176,14 +177,18 @@ def remove(*, names: tuple[str, ...], force: bool) -> None:
 def remove_node(daemon: Client, name: str, *, force: bool) -> None:
     """Remove a node from the swarm, and print the warnings in the manager's response.
 
-    The warnings concern the keys and volumes that remain on the removed node.
+    The warnings concern the keys and volumes that remain on the removed node. It may be
+    compromised, so it is also removed from the saved contexts.
 
     Args:
         daemon: Client for a manager.
         name: Node name or ID.
         force: Also remove a worker that is up, or a manager that is down.
     """
-    _print_warnings(daemon.delete(f"/nodes/{segment(name)}", {"force": "1"} if force else None))
+    path = f"/nodes/{segment(name)}"
+    node_id = daemon.get(path).text("ID")
+    _print_warnings(daemon.delete(path, {"force": "1"} if force else None))
+    contexts.forget(node_id)
 
 
 def _print_warnings(result: JsonObject) -> None:

@@ -24,7 +24,7 @@ _ROLES = click.Choice(["worker", "manager"])
 _AVAILABILITY = click.Choice(["active", "pause", "drain"])
 
 
-def _address_options(command: Callable[..., None]) -> Callable[..., None]:
+def address_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options that choose this node's addresses when it creates or joins a swarm."""
     for option in (
         click.option(
@@ -126,7 +126,7 @@ def swarm() -> None:
 
 
 @swarm.command()
-@_address_options
+@address_options
 @click.option(
     "--data-path-port",
     type=int,
@@ -255,7 +255,7 @@ def init(
     show_envvar=True,
     help="Join token from `hivewire swarm join-token`, or - to read it from standard input.",
 )
-@_address_options
+@address_options
 @click.option(
     "--availability",
     type=_AVAILABILITY,

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
+from pathlib import Path
 
 import click
 
-from cluster.cli.provision import packages
-from cluster.cli.provision.ssh import RemoteShell
+from cluster.cli.provision import packages, wheel
+from cluster.cli.provision.ssh import RemoteShell, stop_sharing
 from cluster.client.json_object import JsonObject, decode
+from cluster.linux.default_paths import SYSTEM_API_SOCKET
 from cluster.model.text import printable
 
 # needrestart is suspended because it would restart the host's other services.
@@ -21,7 +23,28 @@ _APT = (
     "DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 apt-get -q -y -o DPkg::Lock::Timeout=300"
 )
 _PYTHON = "/usr/bin/python3 -c 'import sys; print(*sys.version_info[:2], sep=\".\")'"
-_RECEIVE = 'd=$(mktemp -d); trap "rm -r $d" EXIT; chmod 755 "$d"; cat >"$d/hivewire.deb"'
+_SCRATCH = 'd=$(mktemp -d /var/cache/hivewire-XXXXXX); trap "rm -r $d" EXIT; chmod 755 "$d"'
+"""Creates the directory `$d`. It is not in /tmp, which may be small or mounted with `noexec`."""
+_BUILD = f"""
+cat >"$d/{wheel.FILE_NAME}"
+/usr/bin/python3 -m zipfile -e "$d/{wheel.FILE_NAME}" "$d"
+sh "$d/{wheel.RECIPE}/deploy/package/build-from-wheel" "$d/{wheel.FILE_NAME}" >&2 || {{
+    echo "failed to build the package: give the host access to PyPI, or use --package" >&2
+    exit 1
+}}"""
+_GRANT = f"""
+config=/etc/hivewire/config.toml
+if [ "$(stat -c %g {SYSTEM_API_SOCKET})" = 0 ]; then
+    groupadd -f -r hivewire
+    mkdir -p /etc/hivewire
+    grep -qs '^ *socket-group' $config || printf '\\nsocket-group = "hivewire"\\n' >>$config
+    systemctl restart hivewire
+fi
+group=$(stat -c %G {SYSTEM_API_SOCKET})
+[ "$group" != root ] || {{ echo "failed to grant access: fix socket-group in $config"; exit 1; }}
+gpasswd -a "$SUDO_USER" "$group" >/dev/null
+echo "$SUDO_USER is in the group $group, which is equivalent to root"
+"""
 
 
 def print_step(remote: RemoteShell, text: str) -> None:
@@ -34,40 +57,106 @@ def has_hivewire(remote: RemoteShell) -> bool:
     return remote.attempt("command -v hivewire").status == 0
 
 
-def install(remote: RemoteShell, source: str) -> None:
-    """Install or upgrade hivewire with the package from `source` that matches the remote host.
+def is_unpackaged(remote: RemoteShell) -> bool:
+    """Return whether the remote host has hivewire from another source than a deb package."""
+    return remote.attempt("command -v hivewire && ! dpkg-query -S /usr/bin/hivewire").status == 0
+
+
+def has_cluster_state(remote: RemoteShell) -> bool:
+    """Return whether the default data root belongs to a cluster member. This needs no daemon."""
+    return remote.attempt("test -e /var/lib/hivewire/node.json").status == 0
+
+
+def install(remote: RemoteShell, source: str, cache: Path | None, *, is_trusted: bool) -> None:
+    """Install or upgrade hivewire on the remote host.
+
+    Args:
+        remote: Root shell on the host.
+        source: Value of `--package`. If empty, the host gets this client's code, unless hivewire
+            was installed there without a deb.
+        cache: Directory with the packages that this cluster's managers have built, if any.
+        is_trusted: Whether other hosts may install a package that this host builds.
 
     Raises:
         CliError: If the host lacks apt or systemd, no package matches, or the installation fails.
     """
+    if not source and is_unpackaged(remote):
+        print_step(remote, "hivewire was not installed from a deb package, and is not upgraded")
+        return
     if remote.attempt("command -v apt-get && test -d /run/systemd/system").status:
         raise remote.failure(
-            "--package requires apt and a running systemd. Install hivewire manually, start "
-            "its "
-            "daemon, and run this command again without --package"
+            "the installation requires apt and a running systemd. Install hivewire manually, start "
+            "its daemon, and run this command again without --package"
         )
     if remote.attempt("test -x /usr/bin/python3").status:
         remote.run(_apt_install("python3"))
         print_step(remote, "installed python3")
-    python, arch = remote.run(f"{_PYTHON}; dpkg --print-architecture").split()
-    package = packages.choose(source, python, arch)
+    python, _, arch = remote.run(f"{_PYTHON}; dpkg --print-architecture").partition("\n")
     before = _installed_version(remote)
-    if not before or before != package.version:
-        data = packages.read(package)
-        print_step(remote, f"installing the package for Python {python} on {arch}")
-        had_haproxy = remote.attempt("test -e /usr/sbin/haproxy").status == 0
-        remote.run(f"{_RECEIVE}; " + _apt_install('"$d/hivewire.deb"'), data)
-        if not had_haproxy:  # the daemon runs its own, so Debian's unit would only use memory
-            remote.attempt("systemctl disable --now haproxy")
+    if not source:
+        is_changed = _install_own(remote, python, arch, cache, is_trusted=is_trusted)
+    else:
+        package = packages.choose(source, python, arch)
+        if is_changed := not before or before != package.version:
+            _upload(remote, package)
     after = _installed_version(remote)
     if not after:
-        raise remote.failure(f"invalid package {package.location}: it did not install hivewire")
-    if after == before:
+        raise remote.failure(f"invalid package {source}: it did not install hivewire")
+    if not is_changed:
         print_step(remote, f"hivewire {after} is already installed")
     else:
         print_step(
             remote, f"upgraded hivewire {before} to {after}" if before else f"installed {after}"
         )
+
+
+def _install_own(
+    remote: RemoteShell, python: str, arch: str, cache: Path | None, *, is_trusted: bool
+) -> bool:
+    """Install this client's code as `install` describes. Return false if the host has it."""
+    files, before = wheel.contents(), _installed_version(remote)
+    build = wheel.fingerprint(files[wheel.RECORD].decode())
+    package = packages.own((cache or Path()) / build, python, arch)
+    record = remote.attempt(f"cat /usr/lib/hivewire/lib/*/site-packages/{wheel.RECORD}").output
+    if before == package.version and wheel.fingerprint(record) == build:
+        return False
+    if packages.is_newer(before):
+        raise remote.failure(f"the host has the newer hivewire {before}: upgrade this client first")
+    if cache and Path(package.location).exists():
+        _upload(remote, package)
+        return True
+    if remote.attempt("/usr/bin/python3 -c 'import ensurepip'").status:
+        remote.run(_apt_install("python3-venv"))
+        print_step(remote, "installed python3-venv")
+    print_step(remote, f"building the package for Python {python} on {arch}; this takes a minute")
+    download = 'base64 "$d"/*.deb' if cache and is_trusted else ""
+    output = remote.run(f"{_SCRATCH}; {_BUILD}; {_install_deb()}; {download}", wheel.pack(files))
+    if download:
+        packages.keep(package, output)
+    return True
+
+
+def _upload(remote: RemoteShell, package: packages.Package) -> None:
+    data = packages.read(package)
+    print_step(remote, f"installing the package {package.version}")
+    remote.run(f'{_SCRATCH}; cat >"$d/hivewire.deb"; {_install_deb()}', data)
+
+
+def _install_deb() -> str:
+    """Return a script that installs the deb in `$d`, and prints only to standard error."""
+    install = _apt_install('--reinstall --install-recommends "$d"/*.deb')
+    # The daemon runs its own HAProxy, so Debian's unit would only use memory.
+    return (
+        f"had_haproxy=$(ls /usr/sbin/haproxy 2>/dev/null || true); {{ {install}; }} >&2; "
+        '[ -n "$had_haproxy" ] || systemctl disable --now haproxy >/dev/null 2>&1 || true'
+    )
+
+
+def grant_access(remote: RemoteShell, ssh_options: Sequence[str]) -> None:
+    """Let the SSH user open the daemon's socket. The daemon restarts if the socket has no group."""
+    if remote.sudo:
+        print_step(remote, remote.run(_GRANT))
+        stop_sharing(remote.name, ssh_options)
 
 
 def uninstall(remote: RemoteShell, *, with_volumes: bool) -> None:
@@ -135,9 +224,12 @@ def _apt_install(what: str) -> str:
 
     The lists are empty or stale on most new hosts, and apt would then silently skip recommended
     packages. The update may fail, because a host without a mirror may already have all
-    dependencies.
+    dependencies. apt also refuses to run until an interrupted installation has been completed.
     """
-    return f"{_APT} update >/dev/null || true; {_APT} install --no-remove {what}"
+    return (
+        "DEBIAN_FRONTEND=noninteractive dpkg --configure -a || true; "
+        f"{_APT} update >/dev/null || true; {_APT} install --no-remove {what}"
+    )
 
 
 def _installed_version(remote: RemoteShell) -> str:

@@ -52,6 +52,29 @@ def node_ids(daemon: Client) -> set[str]:
     return {node.text("ID") for node in daemon.get("/nodes").items()}
 
 
+def join(
+    daemon: Client, remote: RemoteShell, token: str, address: str, flags: Sequence[str]
+) -> str:
+    """Join a host as a paused worker, and return its node ID.
+
+    Args:
+        daemon: Client for a manager.
+        remote: Root shell on the host.
+        token: The worker join token.
+        address: Address of the manager to join, or an empty string for that of `daemon`.
+        flags: Additional flags of `hivewire swarm join`.
+    """
+    address = address or inspect(daemon, own_id(daemon)).text("ManagerStatus.Addr")
+    known = node_ids(daemon)
+    host.join(remote, token, ["--availability=pause", *flags, "--", address])
+    node = node_of(daemon, remote)
+    if not node or node in known:
+        raise remote.failure(f"invalid node ID {node!r}: expected the ID of a new node")
+    update(daemon, node, Labels={UNCHECKED_LABEL: ""})
+    print_step(remote, f"joined at {address}")
+    return node
+
+
 def verify_identity(daemon: Client, remote: RemoteShell, node: str) -> None:
     """Verify that the host holds the session of `node`, by sending a nonce to that node.
 
@@ -88,7 +111,7 @@ def admit(
 
     Findings in `checked` have already been printed and are not repeated.
     """
-    wait(remote, lambda: _unready(daemon, remote, node), WAIT_S)
+    wait(remote, lambda: unready(daemon, remote, node), WAIT_S)
     found = _check_links(daemon, remote)
     for _ in range(LINK_CHECKS_MAX - 1):
         if _has_failed_check(found) or not has_path_mtu(found):
@@ -105,7 +128,7 @@ def admit(
         update(daemon, node, Availability="active", Labels=labels)
 
 
-def _unready(daemon: Client, remote: RemoteShell, node: str) -> str:
+def unready(daemon: Client, remote: RemoteShell, node: str) -> str:
     """Return why a node is not ready, or an empty string if it is ready."""
     # After an upgrade, the managers' status may still describe the previous daemon.
     state = host.membership(remote).text("LocalNodeState")

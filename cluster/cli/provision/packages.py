@@ -1,15 +1,21 @@
-"""Finds the deb package that matches a host, in a file, in a directory or at a URL."""
+"""Finds the deb package that matches a host, in a file, in a directory, at a URL or in a cache."""
 
 from __future__ import annotations
 
+import base64
 import http.client
+import os
 import re
+import shutil
+import tempfile
 import urllib.request
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from cluster.client.errors import CliError
+from cluster.model.version import VERSION
 
 PACKAGE_BYTES_MAX = 256 * 1024 * 1024
 DOWNLOAD_TIMEOUT_S = 60.0
@@ -32,12 +38,12 @@ class Package:
 
 
 def check_source(source: str) -> None:
-    """Validate the value of `--package`.
+    """Validate the value of `--package`, which may be empty.
 
     Raises:
         CliError: If `source` is neither an existing path nor an HTTPS URL.
     """
-    if source.startswith(_HTTPS):
+    if not source or source.startswith(_HTTPS):
         return
     if "://" in source:
         raise CliError(
@@ -60,11 +66,7 @@ def choose(source: str, python: str, arch: str) -> Package:
     Raises:
         CliError: If the Python version is too old or no package matches.
     """
-    if _numbers(python) < _PYTHON_MIN:
-        raise CliError(
-            f"the host has Python {python}, but the packages require 3.11 or newer: "
-            "use Debian 12, Ubuntu 24.04, or a later release"
-        )
+    _check_python(python)
     if source.startswith(_HTTPS):
         url = source.replace("{python}", python).replace("{arch}", arch)
         names = {url: unquote(urlsplit(url).path).rpartition("/")[2]}
@@ -86,6 +88,43 @@ def choose(source: str, python: str, arch: str) -> Package:
     return max(fitting, key=lambda package: _numbers(package.version))
 
 
+def own(directory: Path, python: str, arch: str) -> Package:
+    """Return this client's package for a host, as a path in `directory` that may not exist yet.
+
+    Raises:
+        CliError: If the host's Python is too old, or it reported an invalid value.
+    """
+    _check_python(python)
+    name = f"hivewire_{VERSION}+py{python}_{arch}.deb"
+    if not (match := _NAME.fullmatch(name)) or match["python"] != python:
+        raise CliError(
+            f"invalid platform {python!r}, {arch!r}: expected values such as 3.11, amd64"
+        )
+    return Package(str(directory / name), match["version"])
+
+
+def keep(package: Package, encoded: str) -> None:
+    """Cache a base64-encoded result of `own`, and delete the directories of other builds.
+
+    A failure is ignored, because the next host can build the package again.
+    """
+    path = Path(package.location)
+    with suppress(OSError, ValueError):
+        if not path.parent.exists():
+            shutil.rmtree(path.parent.parent, ignore_errors=True)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.NamedTemporaryFile(dir=path.parent) as file:
+            file.write(base64.b64decode(encoded))
+            file.flush()
+            os.fsync(file.fileno())
+            path.hardlink_to(file.name)
+
+
+def is_newer(version: str) -> bool:
+    """Return whether a version in dpkg's format belongs to a later release than this client."""
+    return _numbers(version.partition("+")[0]) > _numbers(VERSION)
+
+
 def read(package: Package) -> bytes:
     """Read or download a package and return its content.
 
@@ -103,6 +142,14 @@ def read(package: Package) -> bytes:
             f"{PACKAGE_BYTES_MAX >> 20} MiB"
         )
     return data
+
+
+def _check_python(python: str) -> None:
+    if _numbers(python) < _PYTHON_MIN:
+        raise CliError(
+            f"the host has Python {python}, but the packages require 3.11 or newer: "
+            "use Debian 12, Ubuntu 24.04, or a later release"
+        )
 
 
 def _download(url: str) -> bytes:

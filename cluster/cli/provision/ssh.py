@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
 from cluster.client.errors import CliError
+from cluster.linux.default_paths import SYSTEM_API_SOCKET
 
 _OPTIONS = (
     "ControlMaster=auto",
@@ -30,7 +31,8 @@ _SSH_FAILED = 255
 """Exit status that indicates a failure of ssh itself (ssh(1))."""
 _MARKER = "hivewire-output:"
 """Separates a command's output from any output of the login shell's startup files."""
-_PRELUDE = f"export LC_ALL=C.UTF-8; unset DOCKER_HOST HIVEWIRE_HOST; printf {_MARKER}"
+_PRELUDE = f"export LC_ALL=C.UTF-8 HIVEWIRE_HOST=unix://{SYSTEM_API_SOCKET}; printf {_MARKER}"
+"""Selects the host's own daemon, whatever root's environment and default context are."""
 _ERROR_LINES_MAX = 20
 
 
@@ -114,6 +116,14 @@ def connect(
             yield _become_root(RemoteShell(name, ssh), ask_password)
         finally:
             subprocess.run([*ssh, "-O", "exit", "--", name], capture_output=True, check=False)
+
+
+def stop_sharing(name: str, arguments: Sequence[str]) -> None:
+    """Retire the connection to a host that the user's SSH configuration shares, if there is one.
+
+    It has the groups that the user had when it was opened. Its current sessions continue.
+    """
+    subprocess.run(["ssh", *arguments, "-O", "stop", "--", name], capture_output=True, check=False)
 
 
 def _become_root(user: RemoteShell, ask_password: Callable[[], str]) -> RemoteShell:

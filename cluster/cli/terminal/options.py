@@ -4,21 +4,51 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import click
 
+from cluster.client import contexts, fallback
 from cluster.client.api import Client
 from cluster.client.endpoint import resolve_host
+from cluster.client.errors import CliError
 from cluster.model.units import parse_duration_ns
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
+_READ_ONLY = "doctor events exec history info inspect logs ls ps services stats top ui version"
+"""Commands that do not announce their context. `exec` leaves the output to its program."""
+_ONE_NODE = ("swarm init", "swarm join", "swarm leave", "node accept-host", "node shutdown")
+"""Commands that must not reach whichever manager happens to respond."""
+
+
+def context_name() -> str:
+    """Return the name of the saved context that this command uses, or an empty string."""
+    root = click.get_current_context().find_root()
+    if "context" not in root.meta:  # another command may change the default meanwhile
+        chosen = root.params.get("host", ""), root.params.get("context", "")
+        root.meta["context"] = contexts.selected(*chosen)
+    return str(root.meta["context"])
 
 
 def client() -> Client:
-    """Return a client for the daemon selected by `--host`, `--context` or the environment."""
-    root = click.get_current_context().find_root()
-    return Client(*resolve_host(root.params.get("host", ""), root.params.get("context", "")))
+    """Return a client for the daemon selected by the options, the environment or a saved context.
+
+    With a saved context, a command that may change the cluster names it on standard error.
+    """
+    command = click.get_current_context()
+    root = command.find_root()
+    if not (name := context_name()):
+        return Client(*resolve_host(root.params.get("host", ""), root.params.get("context", "")))
+    if command.command_path.endswith(_ONE_NODE):
+        raise CliError(
+            f"this command changes one node, but context {name} selects any manager: name the "
+            "node with `--host ssh://USER@HOST`, or use `--context default` for this computer"
+        )
+    if "client" not in root.meta:
+        root.meta["client"] = daemon = fallback.connect(name)
+        if command.info_name not in _READ_ONLY.split():
+            click.echo(f"Using context {name} ({daemon.host})", err=True)
+    return cast("Client", root.meta["client"])
 
 
 def list_options(function: _Function) -> _Function:

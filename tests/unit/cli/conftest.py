@@ -39,6 +39,16 @@ def terminal_settings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def laptop_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return an empty directory for saved contexts, and let no variable select a daemon."""
+    for name in ("HIVEWIRE_HOST", "HIVEWIRE_CONTEXT", "DOCKER_HOST", "DOCKER_CONTEXT"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    return tmp_path / "config"
+
+
+@pytest.fixture
 async def outside(tmp_path: Path) -> AsyncGenerator[Shell]:
     """Return a shell for a node that is not in a swarm."""
     backend = MemoryBackend()

@@ -44,4 +44,5 @@ def test_accepted_address_has_only_inert_parts(rest: str) -> None:
         return
     assert address.host
     assert ":" not in address.socket
-    assert all(re.fullmatch(r"(?!-)[a-z0-9_.@:/-]*", part) for part in address)
+    assert all(re.fullmatch(r"(?!-)[a-z0-9_.@:/-]*", part) for part in address[:4])
+    assert not address.options

@@ -30,3 +30,17 @@ def test_login_does_not_prompt_after_ctrl_c(
         raise KeyboardInterrupt  # noqa: TRY301
     except KeyboardInterrupt:
         assert not may_prompt()
+
+
+def test_login_uses_saved_options_and_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "ssh").write_text(f'#!/bin/sh\necho "$@" >{tmp_path}/arguments\n')
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    address = parse_ssh_address("ssh://node")._replace(options=("-i", "/key"), timeout_s=5)
+    with closing(SshTunnel(address)) as tunnel, pytest.raises(DaemonUnreachableError):
+        tunnel.connect()
+    arguments = (tmp_path / "arguments").read_text()
+    assert "-oConnectTimeout=5 " in arguments
+    assert "-i /key -- node" in arguments

@@ -15,15 +15,18 @@ from click.testing import CliRunner
 
 from cluster.api.server import serve
 from cluster.cli.main import main
+from cluster.cli.provision import members
 from cluster.cli.provision.members import has_path_mtu
 from cluster.cli.provision.ssh import CommandResult, RemoteShell
 from cluster.cli.provision.ssh import connect as connect_ssh
+from cluster.client import contexts
 from cluster.client.json_object import JsonObject
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
 from cluster.model.volume import VolumeBinding
 from cluster.node.doctor.connectivity_checks import diagnose_path
 from cluster.state.changes import PutNode, PutVolumeBinding
+from cluster.state.volumes import all_bindings
 from dataplane.driver import PathMtus
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.cli.conftest import Shell
@@ -75,6 +78,7 @@ async def claims(
         ("rm --force", [VICTIM], "failed to prove"),
         ("rm", [VICTIM[:5]], "another cluster"),
         ("add --manager --force", [VICTIM], "failed to prove"),
+        ("upgrade", [""], "not in the cluster"),
         ("add", ["", "", VICTIM], "expected the ID of a new node"),
     ],
 )
@@ -94,15 +98,69 @@ async def test_machine_rm_removes_the_proven_node(shell: Shell, claims: list[str
     assert shell.backend.snapshot().nodes.keys() & {OWN, VICTIM} == {VICTIM}
 
 
+@pytest.mark.parametrize("service", ["--name db", "--name renamed --mount src=data,dst=/srv"])
 @pytest.mark.parametrize("options", [(), ("--volumes",)])
 async def test_machine_rm_changes_nothing_when_volumes_are_bound(
-    shell: Shell, claims: list[str], options: tuple[str, ...]
+    shell: Shell, claims: list[str], options: tuple[str, ...], service: str
 ) -> None:
     claims.append(OWN)
+    await shell.run("service", "create", "-d", *service.split(), "host", "true")
     await shell.backend.commit([PutVolumeBinding(VolumeBinding("data", "db", 1, OWN, "w2"))])
     before = shell.backend.snapshot()
     assert "data (db.1)" in await shell.run("machine", "rm", *options, "host", code=1)
     assert shell.backend.snapshot() is before
+
+
+async def test_machine_rm_deletes_volumes_of_removed_services_only_on_request(
+    shell: Shell, claims: list[str]
+) -> None:
+    claims.append(OWN)
+    await shell.backend.commit([PutVolumeBinding(VolumeBinding("data", "db", 1, OWN, "w2"))])
+    before = shell.backend.snapshot()
+    assert "data of removed services" in await shell.run("machine", "rm", "host", code=1)
+    assert shell.backend.snapshot() is before
+    assert "pending" not in (await shell.run("machine", "rm", "--volumes", "host")).lower()
+    assert OWN not in shell.backend.snapshot().nodes
+    assert not list(all_bindings(shell.backend.snapshot()))
+
+
+@pytest.mark.usefixtures("laptop_home")
+@pytest.mark.parametrize(
+    ("saved", "has_state", "nodes"),
+    [(None, True, 1), (None, False, 1), ("", True, 2), (OWN, True, 1)],
+)
+def test_init_changes_no_host_in_another_cluster(
+    monkeypatch: pytest.MonkeyPatch, saved: str | None, nodes: int, *, has_state: bool
+) -> None:
+    scripts: list[str] = []
+
+    def attempt(_remote: RemoteShell, script: str, _stdin: bytes = b"") -> CommandResult:
+        scripts.append(script)
+        swarm = {"NodeID": VICTIM, "LocalNodeState": "active", "Nodes": nodes}
+        status = int("node.json" in script and not has_state)
+        return CommandResult(status, json.dumps({"Swarm": swarm}), "")
+
+    monkeypatch.setattr(RemoteShell, "attempt", attempt)
+    monkeypatch.setattr(
+        "cluster.cli.commands.machine.connect",
+        Mock(return_value=nullcontext(RemoteShell("s1", ()))),
+    )
+    if saved is not None:
+        contexts.create("s1", [contexts.Manager(saved, "ssh://s1")])
+    before = contexts.load()
+    assert "already in a cluster" in CliRunner().invoke(main, ["machine", "init", "s1"]).output
+    assert all(it.startswith(("command -v", "test -e", "hivewire info")) for it in scripts)
+    assert contexts.load() == before
+
+
+async def test_machine_rm_keeps_a_last_node_that_has_services(
+    shell: Shell, claims: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    claims.append(OWN)
+    monkeypatch.setattr(members, "node_ids", Mock(return_value={OWN}))
+    await shell.run("service", "create", "-d", "host", "true")
+    assert "this is the last node" in await shell.run("machine", "rm", "host", code=1)
+    assert "no longer exists" in await shell.run("machine", "rm", "--force", "host")
 
 
 def test_path_mtu_is_recognized_in_the_doctors_wording() -> None:
