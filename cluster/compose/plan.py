@@ -82,8 +82,8 @@ def _differences(old: object, new: object, path: str) -> Iterator[str]:
             yield from _differences(before.get(key), after.get(key), inner)
         return
     name = path.removeprefix("TaskTemplate.").removeprefix("ContainerSpec.")
-    if name == "Image":  # truncation would hide the digests, which may be the only difference
-        yield f"{name}: {short_image(str(old))} -> {short_image(str(new))}"
+    if name == "Image" and isinstance(old, str) and isinstance(new, str):
+        yield f"{name}: {short_image(old)} -> {short_image(new)}"  # never cut off the digests
     elif isinstance(old, list | None) and isinstance(new, list | None):
         gone = [item for item in cast("list[object]", old or []) if item not in (new or [])]
         added = [item for item in cast("list[object]", new or []) if item not in (old or [])]

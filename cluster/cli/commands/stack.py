@@ -18,7 +18,7 @@ from cluster.cli.commands.service import show_services
 from cluster.cli.commands.stack_logs import logs
 from cluster.cli.commands.task import show_tasks
 from cluster.cli.terminal.options import client, detach_options, format_option, list_options
-from cluster.cli.terminal.output import Table, echo, show
+from cluster.cli.terminal.output import Table, echo, image_name, show, time_fields
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
@@ -36,6 +36,10 @@ _OVERRIDES = ("compose.override.yml", "compose.override.yaml", "docker-compose.o
 """As in `docker compose`, the first one that exists is merged into a default Compose file."""
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_-]{0,39}")
 _HEADERS = {"Name": "NAME", "Services": "SERVICES"}
+_RELEASE_COLUMNS = ("Release", "Created", "User", "Commit", "Result", "Images")
+_registry_auth_option = click.option(
+    "--with-registry-auth", is_flag=True, help="Send your registry credentials to the nodes."
+)
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _Result = TypeVar("_Result")
 
@@ -103,9 +107,7 @@ def _file_options(function: _Function) -> _Function:
     show_default=True,
     help="When to query the registry to resolve image digests and supported platforms.",
 )
-@click.option(
-    "--with-registry-auth", is_flag=True, help="Send your registry credentials to the nodes."
-)
+@_registry_auth_option
 @detach_options
 @click.argument(
     "name",
@@ -142,6 +144,7 @@ def deploy(
     from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415
     from cluster.cli.stack.local_sources import with_local_sources  # noqa: PLC0415
     from cluster.cli.stack.progress import past_failures, wait_until_up  # noqa: PLC0415
+    from cluster.cli.stack.recording import Recorder  # noqa: PLC0415
     from cluster.compose.stack import translate  # noqa: PLC0415
 
     project = _load(files, profiles)
@@ -155,9 +158,11 @@ def deploy(
             "inactive profiles. To activate a profile, use --profile"
         )
     images = ImageResolver(client(), resolve_image, has_login=with_registry_auth)
+    recorder = Recorder(client(), desired, images, Path(files[0]).parent if files else Path())
     builds = None
     if build is False:
         images.built = dict.fromkeys(images_to_keep(client(), desired), "")
+        recorder.reject_rolled_back_images()
     elif desired.builds:
         builds = StackBuild(
             client(), desired, project.variables, builder, may_replace_pulled=bool(build)
@@ -175,10 +180,68 @@ def deploy(
     if not quiet:
         echo("\n".join(deployment.lines()))
     past = past_failures(client(), desired.name)
-    deployment.perform(past, quiet=quiet)
+    with recorder.recording(deployment, detach=detach, quiet=quiet):
+        deployment.perform(past, quiet=quiet)
+        if not detach:
+            wait_until_up(client(), desired.name, past, quiet=quiet)
     if not detach:
-        wait_until_up(client(), desired.name, past, quiet=quiet)
         wait_for_copies(client(), desired.name, quiet=quiet)
+
+
+@stack.command()
+@click.argument("name", help="Stack name.")
+@format_option
+def history(*, name: str, style: str) -> None:
+    """List the last five releases of a stack."""
+    from cluster.cli.stack.history import History  # noqa: PLC0415
+
+    found = History(client(), name)
+    if not found.releases:
+        raise CliError(f"stack {name} has no releases: `hivewire stack deploy` records them")
+    rows = [
+        {
+            "Release": f"{it.number} (current)" if it is found.current else str(it.number),
+            **time_fields("Created", it.config.text("CreatedAt")),
+            "User": it.user,
+            "Commit": it.commit,
+            "Result": f"{it.result}, rolled back" if it.is_rolled_back else it.result,
+            "Images": ", ".join(map(image_name, it.images)),
+        }
+        for it in found.releases
+    ]
+    show(Table({column: column.upper() for column in _RELEASE_COLUMNS}, rows), style)
+
+
+@stack.command()
+@click.argument("name", help="Stack name.")
+@click.argument(
+    "release",
+    type=int,
+    required=False,
+    help="Number from `stack history`. Defaults to the last good release before the current one.",
+)
+@click.option("-y", "--yes", is_flag=True, help="Answer all questions with yes.")
+@_registry_auth_option
+@detach_options
+def rollback(
+    *,
+    name: str,
+    release: int | None,
+    yes: bool,
+    with_registry_auth: bool,
+    detach: bool,
+    quiet: bool,
+) -> None:
+    """Return the services of a stack to an earlier release.
+
+    Asks before it changes a service that has a writable volume, or that would admit more clients.
+    Mounts, secret values, placement and replica counts stay as they are, and no migration runs.
+    """
+    from cluster.cli.stack.history import History  # noqa: PLC0415
+    from cluster.cli.stack.rollback import roll_back  # noqa: PLC0415
+
+    found = History(client(), name)
+    roll_back(found, release, yes=yes, has_login=with_registry_auth, detach=detach, quiet=quiet)
 
 
 @stack.command()

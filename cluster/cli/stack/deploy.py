@@ -113,6 +113,10 @@ class Deployment:
         """Return a human-readable description of the planned changes, as lines."""
         return render([step.change for step in self._steps])
 
+    def has_changes(self) -> bool:
+        """Return whether the plan creates, updates or removes anything."""
+        return any(step.change.action is not StackAction.UNCHANGED for step in self._steps)
+
     def perform(self, past: frozenset[str], *, quiet: bool) -> None:
         """Apply the planned changes in stages, without waiting for the last stage to converge.
 

@@ -35,7 +35,7 @@ STUCK_S = 15.0
 _TERMINAL_STATES = (*FAILED, "complete")
 _STARTED_STATES = ("starting", "running", "complete", "failed")
 _EXITS_CLEANLY = "its command exits with code 0 and is restarted repeatedly"
-_STOPPED_UPDATES = ("paused", "rollback_started", "rollback_paused", "rollback_completed")
+STOPPED_UPDATES = ("paused", "rollback_started", "rollback_paused", "rollback_completed")
 _REMEDIES = {
     r"bind source path": (
         "add a constraint for the node that has the data, and the label hivewire.node-bound=true "
@@ -285,7 +285,7 @@ def _observe(
         else:
             watch.error = next(filter(None, waiting))
             watch.stuck_since = watch.stuck_since or now
-        if service.text("UpdateStatus.State") in _STOPPED_UPDATES:
+        if service.text("UpdateStatus.State") in STOPPED_UPDATES:
             watch.error = service.text("UpdateStatus.Message") or watch.error
             watch.stuck_since = now - STUCK_S
             watch.is_stopped = _update_of(service) not in past

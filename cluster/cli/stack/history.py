@@ -1,0 +1,164 @@
+"""Stores the releases of a stack in configs, one for each release.
+
+The data of such a config is gzip-compressed JSON. It has environment values, but only admins can
+read it, and no worker receives it. The labels, which read-only users see, have no such values.
+Names of configs are unique, so concurrent clients cannot give two releases the same number.
+"""
+
+from __future__ import annotations
+
+import gzip
+import json
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from http import HTTPStatus
+
+from cluster.cli.stack.derived_jobs import parent_of
+from cluster.cli.stack.progress import STOPPED_UPDATES
+from cluster.cli.stack.releases import (
+    Release,
+    Result,
+    StackState,
+    config_ids,
+    expired,
+    image_of,
+)
+from cluster.cli.terminal.progress import is_completion_expected, is_job
+from cluster.client.api import Client
+from cluster.client.errors import ApiError, CliError
+from cluster.client.json_object import JsonObject, decode
+from cluster.compose.fields import SOURCE_LABEL, STACK_LABEL
+from cluster.model.local_image import digest_of
+from cluster.model.release import RELEASE_KEEPS_LABEL, RELEASE_LABEL
+
+NUMBERS_TRIED_MAX = 10
+"""Limit on the numbers that a client tries for a release while other clients take them first."""
+_RESULT_LABEL = f"{RELEASE_LABEL}.result"
+_ROLLED_BACK_LABEL = f"{RELEASE_LABEL}.rolled-back"
+
+
+class History:
+    """A stack's releases and services at the time when this object was created.
+
+    Attributes:
+        services: The services by name, without the jobs that are derived from them.
+        state: Their specs.
+        releases: The kept releases, oldest first.
+        current: The release that the services run, if any.
+    """
+
+    def __init__(self, daemon: Client, stack: str) -> None:
+        """Read the releases and services of a stack.
+
+        Raises:
+            CliError: If the user may not read them.
+        """
+        self.daemon, self.stack = daemon, stack
+        services = [it for it in self._members("/services") if not parent_of(it.at("Spec"))]
+        self.services = {it.text("Spec.Name"): it for it in services}
+        tasks = self._members("/tasks")
+        done = {it.text("ServiceID") for it in tasks if it.text("Status.State") == "complete"}
+        finished = frozenset(
+            name
+            for name, it in self.services.items()
+            if it.text("ID") in done and not is_job(it) and is_completion_expected(it)
+        )
+        self.state = StackState(
+            {name: it.at("Spec") for name, it in self.services.items()}, finished
+        )
+        self.releases = self._read()
+        if self._has_failed_unobserved():
+            self.releases[-1] = replace(self.releases[-1], result=Result.FAILED)
+        self.current = self.state.current(self.releases)
+
+    def _members(self, path: str, *labels: str) -> list[JsonObject]:
+        filters = {"label": [f"{STACK_LABEL}={self.stack}", *labels]}
+        return self.daemon.get(path, {"filters": filters}).items()
+
+    def _read(self) -> list[Release]:
+        found = filter(None, map(_release, self._members("/configs", RELEASE_LABEL)))
+        return sorted(found, key=lambda it: it.number)
+
+    def _has_failed_unobserved(self) -> bool:
+        """Return whether the last deployment was detached, and an update of it has stopped."""
+        since = max((it.config.text("CreatedAt") for it in self.releases[:-1]), default="")
+        return any(it.result is Result.DETACHED for it in self.releases[-1:]) and any(
+            it.text("UpdateStatus.State") in STOPPED_UPDATES and it.text("UpdatedAt") > since
+            for it in self.services.values()
+        )
+
+    def add(
+        self, result: Result, images: Sequence[str], user: str, commit: str, *, is_rolled_back: bool
+    ) -> None:
+        """Store the stack's services as a new release."""
+        specs = self.state.specs
+        content = {"Images": images, "User": user, "Commit": commit}
+        data = json.dumps({**content, "Specs": {name: it.raw() for name, it in specs.items()}})
+        keeps = config_ids(*specs.values()) | {digest_of(image_of(it)) for it in specs.values()}
+        labels = {STACK_LABEL: self.stack, RELEASE_KEEPS_LABEL: " ".join(sorted(keeps)).strip()}
+        labels |= _outcome_labels(result, is_rolled_back=is_rolled_back)
+        first = self.releases[-1].number + 1 if self.releases else 1
+        for number in range(first, first + NUMBERS_TRIED_MAX):
+            body = {
+                "Name": f"{self.stack}.release.{number}",
+                "Labels": {**labels, RELEASE_LABEL: str(number)},
+                "Data": b64encode(gzip.compress(data.encode())).decode(),
+            }
+            try:
+                self.daemon.post("/configs/create", body=body)
+            except ApiError as error:
+                if error.status != HTTPStatus.CONFLICT:
+                    raise
+            else:
+                return
+        raise CliError(f"other configs have the names from {self.stack}.release.{first} on")
+
+    def save(self, release: Release) -> None:
+        """Store the result of a release and whether it was rolled back, if they have changed."""
+        config, old = release.config, release.config.fields("Spec.Labels")
+        labels = old | _outcome_labels(release.result, is_rolled_back=release.is_rolled_back)
+        if labels != old:
+            query = {"version": str(config.number("Version.Index"))}
+            body = {"Name": config.text("Spec.Name"), "Labels": labels}
+            self.daemon.post(f"/configs/{config.text('ID')}/update", query, body)
+
+    def prune(self) -> None:
+        """Delete the expired releases, and the configs of relative mounts that nothing needs."""
+        releases = self._read()
+        gone = expired(releases)
+        specs = [spec for it in releases if it not in gone for spec in it.specs.values()]
+        specs += (
+            it.at(key) for it in self._members("/services") for key in ("Spec", "PreviousSpec")
+        )
+        needed = config_ids(*specs)
+        for config in (*(it.config for it in gone), *self._members("/configs", SOURCE_LABEL)):
+            if config.text("ID") not in needed:
+                with suppress(ApiError):  # another client deleted it, or another stack uses it
+                    self.daemon.delete(f"/configs/{config.text('ID')}")
+
+
+def _outcome_labels(result: Result, *, is_rolled_back: bool) -> dict[str, str]:
+    return {_RESULT_LABEL: result, _ROLLED_BACK_LABEL: json.dumps(is_rolled_back)}
+
+
+def _release(config: JsonObject) -> Release | None:
+    """Parse a config, or return None if it is not a valid release."""
+    if not config.text("Spec.Data"):
+        raise CliError("failed to read the stack's releases: they require the admin role")
+    labels = config.fields("Spec.Labels")
+    with suppress(ValueError, OSError, EOFError, zlib.error):
+        content = decode(gzip.decompress(b64decode(config.text("Spec.Data"))))
+        return Release(
+            int(str(labels[RELEASE_LABEL])),
+            Result(str(labels.get(_RESULT_LABEL))),
+            labels.get(_ROLLED_BACK_LABEL) == "true",
+            content.texts("Images"),
+            {name: JsonObject(spec) for name, spec in content.fields("Specs").items()},
+            content.text("User"),
+            content.text("Commit"),
+            config,
+        )
+    return None

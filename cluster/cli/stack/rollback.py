@@ -1,0 +1,168 @@
+"""Returns the services of a stack to earlier specs.
+
+Invariant: no service is changed unless every check has passed and every question is answered.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+import click
+
+from cluster.cli.stack.history import History
+from cluster.cli.stack.images import NODE_TIMEOUT_S, login_header
+from cluster.cli.stack.progress import past_failures, wait_until_up
+from cluster.cli.stack.releases import CONTAINER, Release, Specs, default_target, image_of, risks
+from cluster.cli.terminal.output import echo
+from cluster.client.api import Client, segment
+from cluster.client.errors import ApiError, CliError
+from cluster.client.json_object import JsonObject
+from cluster.compose.plan import StackAction, StackChange, differences, render
+from cluster.model.access import LOOSENED_WARNING
+from cluster.model.container import is_container_image
+
+
+@dataclass(frozen=True, slots=True)
+class Revert:
+    """The validated update that rolls back one service."""
+
+    name: str
+    service: JsonObject
+    spec: JsonObject
+    headers: Mapping[str, str]
+    risk: str = ""
+    """The reason why it needs the operator's consent, if it does."""
+
+    def send(self, daemon: Client, query: Mapping[str, str]) -> JsonObject:
+        """Send the update, which fails if the service has changed since it was read."""
+        query = {"version": str(self.service.number("Version.Index")), **query}
+        path = f"/services/{self.service.text('ID')}/update"
+        try:
+            return daemon.post(path, query, self.spec.raw(), self.headers)
+        except ApiError as error:
+            raise CliError(f"service {self.name}: {error.reason}") from None
+
+
+def plan_reverts(history: History, old: Specs, *, has_login: bool) -> list[Revert]:
+    """Return the updates that restore the specs `old`, after checking each of them.
+
+    Raises:
+        CliError: If an image, config, secret or network is missing, or an update is rejected.
+    """
+    daemon = history.daemon
+    secret_ids = {it.text("Spec.Name"): it.text("ID") for it in daemon.get("/secrets").items()}
+    reverts: list[Revert] = []
+    for name, restored in sorted(history.state.restored(old, secret_ids).items()):
+        spec, live = JsonObject(restored), history.state.specs[name]
+        headers = login_header(image_of(spec)) if has_login else {}
+        revert = Revert(name, history.services[name], spec, headers)
+        if missing := ", ".join(_missing(daemon, revert, live)):
+            raise CliError(
+                f"failed to roll back {name}: missing {missing}. Nothing was rolled back."
+            )
+        warnings = revert.send(daemon, {"dryRun": "true"}).texts("Warnings")
+        reasons = [*risks(live, spec), *(it for it in warnings if it.endswith(LOOSENED_WARNING))]
+        reverts.append(replace(revert, risk="; ".join(reasons)))
+    return reverts
+
+
+def _missing(daemon: Client, revert: Revert, live: JsonObject) -> Iterator[str]:
+    """Name the objects that a spec needs and that no longer exist. The dry run checks networks."""
+    image = image_of(revert.spec)
+    if image != image_of(live) and not _image_exists(daemon, image, revert.headers):
+        yield f"image {image} (a private registry requires --with-registry-auth)"
+    for kind in ("Secret", "Config"):
+        for reference in revert.spec.items(f"{CONTAINER}.{kind}s"):
+            identifier = reference.text(f"{kind}ID")
+            if not identifier or daemon.find(f"/{kind.lower()}s/{identifier}") is None:
+                yield f"{kind.lower()} {reference.text(f'{kind}Name')}"
+
+
+def _image_exists(daemon: Client, image: str, headers: Mapping[str, str]) -> bool:
+    """Return whether the manager, the image's registry or a ready node has an image."""
+    if not is_container_image(image):
+        return True
+    with suppress(ApiError):
+        # The size is absent for a local image that the manager knows of, but does not store.
+        if daemon.get(f"/distribution/{image}/json", headers=headers).number("Descriptor.size"):
+            return True
+    for node in daemon.get("/nodes").items():
+        path = f"/hivewire/nodes/{segment(node.text('ID'))}/images/{image}/json"
+        with suppress(CliError):
+            if node.text("Status.State") == "ready":
+                return bool(daemon.with_timeout(NODE_TIMEOUT_S).get(path).text("Id"))
+    return False
+
+
+def perform_reverts(
+    history: History, reverts: Sequence[Revert], *, detach: bool, quiet: bool
+) -> None:
+    """Print and send the updates, and wait for their services unless `detach` is true."""
+    past = past_failures(history.daemon, history.stack)
+    for revert in reverts:
+        changed = differences(revert.service.get("Spec"), revert.spec.raw())
+        if not quiet:
+            echo(
+                "\n".join(
+                    render([StackChange(StackAction.UPDATE, "service", revert.name, changed)])
+                )
+            )
+        for warning in revert.send(history.daemon, {}).texts("Warnings"):
+            echo(f"{revert.name}: {warning}", err=True)
+    if reverts and not detach:
+        names = {it.name for it in reverts}
+        wait_until_up(history.daemon, history.stack, past, quiet=quiet, names=names)
+
+
+def roll_back(
+    history: History, number: int | None, *, yes: bool, has_login: bool, detach: bool, quiet: bool
+) -> None:
+    """Return a stack to a release, and mark all later releases as rolled back.
+
+    Args:
+        history: The stack.
+        number: The release, or None for the last good one before the current one.
+        yes: Consent to all risks without a question.
+        has_login: Send the user's registry credentials.
+        detach: Do not wait for the services.
+        quiet: Print no progress.
+
+    Raises:
+        CliError: If a check fails, consent is missing, or a service fails to start.
+    """
+    target = _target(history, number)
+    reverts = plan_reverts(history, target.specs, has_login=has_login)
+    count = f"{len(reverts)} of {len(history.services)} services"
+    echo(f"Rolling back {history.stack} to release {target.number} ({count})")
+    for note in history.state.notes(target.specs):
+        echo(f"note: {note}", err=True)
+    accepted = [it for it in reverts if not it.risk or _consents(it, yes=yes)]
+    if reverts and not accepted:
+        raise CliError("Nothing was rolled back.")
+    for release in history.releases:  # first, because the user may interrupt the wait
+        if release.number >= target.number:
+            history.save(replace(release, is_rolled_back=release is not target))
+    perform_reverts(history, accepted, detach=detach, quiet=quiet)
+
+
+def _target(history: History, number: int | None) -> Release:
+    if number is None:
+        target = default_target(history.releases, history.current)
+    else:
+        target = next((it for it in history.releases if it.number == number), None)
+    if target is None or not target.is_complete:
+        wanted = "earlier good release" if number is None else f"successful release {number}"
+        raise CliError(
+            f"stack {history.stack} has no {wanted}: see `hivewire stack history {history.stack}`"
+        )
+    return target
+
+
+def _consents(revert: Revert, *, yes: bool) -> bool:
+    echo(f"warning: {revert.name}: {revert.risk}", err=True)
+    if not (yes or sys.stdin.isatty()):
+        raise CliError(f"pass --yes to roll back {revert.name} too. Nothing was rolled back.")
+    return yes or click.confirm(f"Roll back {revert.name} too?", err=True)
