@@ -23,7 +23,7 @@ TRANSLATED: Mapping[str, str] = {
         "init labels logging mem_limit mem_reservation networks oom_score_adj pids_limit ports "
         "pre_start profiles read_only restart scale secrets security_opt shm_size stdin_open "
         "stop_grace_period stop_signal sysctls tmpfs tty ulimits user volumes working_dir "
-        "container_name links"
+        "container_name links volumes_from"
     ),
     "services.*.build": (
         "additional_contexts args cache_from cache_to context dockerfile dockerfile_inline "
@@ -92,7 +92,6 @@ ADVICE: Mapping[str, str] = {
     "services.*.mac_address": "the cluster assigns MAC addresses",
     "services.*.pull_policy": "a node pulls an image when it does not have it",
     "services.*.platform": "use a constraint on node.platform.arch, or `build.platforms`",
-    "services.*.volumes_from": "mount the same volume in both services",
     "services.*.depends_on.*.restart": "a service is updated only if its own spec changes",
     "services.*.isolation": "it applies only to Windows",
     "services.*.label_file": "use `labels`",

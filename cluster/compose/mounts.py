@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import cast
 
 from cluster.compose.fields import STACK_LABEL, Json, labels, non_empty, scoped, texts
+from cluster.compose.merge import merge
 from cluster.compose.tree import YamlNode
 from cluster.model.container import parse_tmpfs
 from cluster.model.units import parse_size_bytes
@@ -55,6 +56,35 @@ def client_paths(service: YamlNode, directory: str) -> dict[str, tuple[str, Yaml
             is_plain = name != "." and not name.startswith(("~", ".."))
             found[str(mount["Target"])] = (f"./{name}" if is_plain else name, item)
     return found
+
+
+def with_volumes_from(service: YamlNode, services: Mapping[str, YamlNode]) -> YamlNode:
+    """Return a service whose `volumes` include those of the services in its `volumes_from`.
+
+    Raises:
+        ComposeError: If an entry names anything else, or a service that has `volumes_from` too.
+    """
+    for item in service.at("volumes_from").items():
+        name, _, mode = item.text().partition(":")
+        if (
+            name not in services
+            or services[name].has("volumes_from")
+            or mode not in ("", "ro", "rw")
+        ):
+            raise item.error("expected SERVICE or SERVICE:ro, for a service without volumes_from")
+        theirs = [
+            _read_only(it) if mode == "ro" else it for it in services[name].at("volumes").items()
+        ]
+        service = merge(
+            item.with_value({"volumes": item.with_value(theirs)}), service, "services.*"
+        )
+    return service
+
+
+def _read_only(item: YamlNode) -> YamlNode:
+    if isinstance(item.value, dict):
+        return item.with_value({**item.value, "read_only": item.with_value(True)})
+    return item.with_value(item.text() + {1: ":ro", 2: ",ro"}.get(item.text().count(":"), ""))
 
 
 def _mount(node: YamlNode, volumes: Mapping[str, YamlNode], stack: str, home: str) -> Json:

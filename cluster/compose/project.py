@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from cluster.compose.environment import read_env
 from cluster.compose.interpolation import interpolate
 from cluster.compose.merge import merge
+from cluster.compose.mounts import with_volumes_from
 from cluster.compose.reader import read_yaml
 from cluster.compose.schema import schema_problems
 from cluster.compose.tree import ComposeError, Location, Problem, Problems, YamlNode
@@ -72,8 +73,10 @@ def load(
     root = loader.project(paths, directory, variables)
     problems.check()
     found = {section: root.at(section).entries() for section in SECTIONS}
+    services = found["services"]
     for section in _WORKLOADS:
-        found[section] = {k: it for k, it in found[section].items() if _is_enabled(it, profiles)}
+        enabled = {k: it for k, it in found[section].items() if _is_enabled(it, profiles)}
+        found[section] = {k: with_volumes_from(it, services) for k, it in enabled.items()}
     ignored = tuple(
         key
         for key in root.entries()

@@ -21,7 +21,7 @@ from tests.e2e.lab import wait_until
 FILES = Path(__file__).parents[1] / "data/compose"
 CHECKS: dict[str, dict[str, str]] = tomllib.loads((FILES / "checks.toml").read_text())
 FUNCTIONS = """
-reaches() { wget -q -T 10 -O /dev/null "http://$1"; }
+reaches() { timeout 10 wget -q -O /dev/null "http://$1"; }
 read_only() { (echo > "$1") 2>&1 | grep Read-only; }
 """
 POSTGRES = """
@@ -100,8 +100,9 @@ services:
     (server / "old/rows").write_bytes(b"\0old")
     assert "rows is not a text file" in laptop.run(server, "stack", "deploy", status=1)
 
-    on_node = f"stack deploy -c {server}/compose.yaml"
-    assert "where the service stays" in laptop.lab["m1"].hivewire(on_node)
+    deploy, node = f"stack deploy -c {server}/compose.yaml", laptop.lab["m1"]
+    assert "rows is not a text file" in node.hivewire(deploy, status=1)  # as if forwarded
+    assert "where the service stays" in node.run(f"{HIVEWIRE} {deploy}")
     laptop.check("kept_db", "grep server /app.conf; echo new > /new/rows")
     has_data = "grep old /old/rows; grep new /new/rows"
 

@@ -113,7 +113,7 @@ services:
     restart: on-failure
     scale: 3
     healthcheck: {disable: true}
-  agent: {image: agent, deploy: {mode: global, endpoint_mode: dnsrr}}
+  agent: {image: agent, volumes_from: [web], deploy: {mode: global, endpoint_mode: dnsrr}}
   debug: {image: debug, profiles: [debug]}
   inline:
     build: {dockerfile_inline: FROM scratch}

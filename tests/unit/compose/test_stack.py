@@ -248,3 +248,15 @@ networks: {default: {driver: bridge}}
     task: Any = stack.services[0]["TaskTemplate"]
     assert task["Networks"][0]["Aliases"] == ["db", "app_postgres", "database"]
     assert [it["Driver"] for it in stack.networks] == ["overlay"]
+
+
+def test_volumes_from_adds_mounts_unless_the_service_has_the_target() -> None:
+    stack = deploy("""
+services:
+  web: {image: x, volumes_from: ["app:ro"], volumes: ["/own:/c"]}
+  app: {image: x, volumes: ["/a:/a:rw", {type: bind, source: /b, target: /b}, "/c:/c", "/d:/d"]}
+""")
+    mounts = [(it["Source"], it.get("ReadOnly")) for it in container(stack)["Mounts"]]
+    assert mounts == [("/a", True), ("/b", True), ("/own", None), ("/d", True)]
+    (problem,) = problems("services: {a: {image: x, volumes_from: ['container:b']}}")
+    assert "expected SERVICE" in problem

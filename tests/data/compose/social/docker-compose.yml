@@ -22,7 +22,7 @@ services:
   assets:
     image: nginx
     networks: [outside]
-    volumes: ["./public/system:/srv/www/system:ro"]
+    volumes_from: ["web:ro"]
 networks:
   outside:
   inside: {internal: true}
