@@ -21,6 +21,11 @@ def scoped(stack: str, name: str) -> str:
     return f"{stack}_{name}"
 
 
+def service_name(stack: str, key: str) -> str:
+    """Return the name of a Compose service in the cluster, where it cannot contain a dot."""
+    return scoped(stack, key.replace(".", "-"))
+
+
 def non_empty(**fields: object) -> Json:
     """Return the keyword arguments as a JSON object, without null, false, 0 or empty values."""
     return {key: value for key, value in fields.items() if value}

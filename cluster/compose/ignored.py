@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 
 from cluster.compose.dependencies import PRE_START_KEYS
 from cluster.compose.fields import texts
-from cluster.compose.mounts import IGNORED_OPTIONS, is_external, read_tmpfs
+from cluster.compose.mounts import IGNORED_OPTIONS, is_anonymous, is_external, read_tmpfs
 from cluster.compose.project import SECTIONS, Project
 from cluster.compose.tree import YamlNode
 
@@ -176,5 +176,5 @@ def _values(service: YamlNode) -> Iterator[_Note]:
         options = ",".join(item.value.split(":")[2:]) if isinstance(item.value, str) else ""
         ignored = (it for it in options.split(",") if it in IGNORED_OPTIONS)
         yield from ((f"volumes option {option}", _UNSUPPORTED) for option in ignored)
-        if isinstance(item.value, str) and ":" not in item.value:
-            yield f"volume {item.value}", "is deleted with each task: name it to keep its data"
+        if is_anonymous(item):
+            yield "an anonymous volume", "is deleted with each task: name it to keep its data"

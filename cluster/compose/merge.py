@@ -49,7 +49,7 @@ def merge(earlier: YamlNode, later: YamlNode, path: str = "") -> YamlNode:
     if isinstance(earlier.value, dict) and isinstance(later.value, dict):
         below = dict(earlier.value)
         for name, node in later.value.items():
-            inner = f"{path}.{name}" if path else name
+            inner = f"{path}.{name.replace('.', '-')}" if path else name
             below[name] = merge(below[name], node, inner) if name in below else node
         return later.with_value(below)
     if isinstance(earlier.value, list) and isinstance(later.value, list):

@@ -47,7 +47,7 @@ def client_paths(service: YamlNode, directory: str) -> dict[str, tuple[str, Yaml
     """
     found: dict[str, tuple[str, YamlNode]] = {}
     for item in service.at("volumes").items():
-        mount = _long(item) if isinstance(item.value, dict) else _short(item)
+        mount = _parsed(item)
         source = str(mount.get("Source", ""))
         if mount["Type"] == "bind" and not source.startswith("/"):
             if not source.startswith("~"):
@@ -62,33 +62,38 @@ def with_volumes_from(service: YamlNode, services: Mapping[str, YamlNode]) -> Ya
     """Return a service whose `volumes` include those of the services in its `volumes_from`.
 
     Raises:
-        ComposeError: If an entry names anything else, or a service that has `volumes_from` too.
+        ComposeError: If an entry names anything else, or a service whose mounts cannot be shared.
     """
     for item in service.at("volumes_from").items():
         name, _, mode = item.text().partition(":")
-        if (
-            name not in services
-            or services[name].has("volumes_from")
-            or mode not in ("", "ro", "rw")
-        ):
-            raise item.error("expected SERVICE or SERVICE:ro, for a service without volumes_from")
-        theirs = [
-            _read_only(it) if mode == "ro" else it for it in services[name].at("volumes").items()
-        ]
-        service = merge(
-            item.with_value({"volumes": item.with_value(theirs)}), service, "services.*"
-        )
+        if name not in services or mode not in ("", "ro", "rw"):
+            raise item.error(f"invalid value {item.text()!r}: expected SERVICE or SERVICE:ro")
+        theirs = services[name].at("volumes").items()
+        if not theirs or any(map(is_anonymous, theirs)) or services[name].has("volumes_from"):
+            raise item.error(f"list the mounts of {name} in its `volumes`, each with a source")
+        volumes = item.with_value(list(map(_read_only, theirs)) if mode == "ro" else theirs)
+        service = merge(item.with_value({"volumes": volumes}), service, "services.*")
     return service
+
+
+def is_anonymous(item: YamlNode) -> bool:
+    """Return whether an item of a service's `volumes` is a volume without a name."""
+    mount = _parsed(item)
+    return mount["Type"] == "volume" and "Source" not in mount
+
+
+def _parsed(item: YamlNode) -> Json:
+    return _long(item) if isinstance(item.value, dict) else _short(item)
 
 
 def _read_only(item: YamlNode) -> YamlNode:
     if isinstance(item.value, dict):
         return item.with_value({**item.value, "read_only": item.with_value(True)})
-    return item.with_value(item.text() + {1: ":ro", 2: ",ro"}.get(item.text().count(":"), ""))
+    return item.with_value(item.text() + (":ro" if item.text().count(":") == 1 else ",ro"))
 
 
 def _mount(node: YamlNode, volumes: Mapping[str, YamlNode], stack: str, home: str) -> Json:
-    mount = _long(node) if isinstance(node.value, dict) else _short(node)
+    mount = _parsed(node)
     match mount["Type"]:
         case "bind":
             mount["Source"] = _path(node, str(mount.get("Source", "")), home)

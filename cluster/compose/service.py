@@ -17,6 +17,7 @@ from cluster.compose.fields import (
     labels,
     non_empty,
     scoped,
+    service_name,
     texts,
     ulimits,
     words,
@@ -60,7 +61,7 @@ def read_service(
         problems: Receives validation errors. Invalid sections are omitted from the result.
     """
     deploy = node.at("deploy")
-    spec: Json = {"Name": scoped(stack, name)}
+    spec: Json = {"Name": service_name(stack, name)}
     container: Json = {}
     task: Json = {}
     image = node.at("image").text() or (scoped(stack, name).lower() if node.has("build") else "")

@@ -112,8 +112,9 @@ services:
     pids_limit: 9
     restart: on-failure
     scale: 3
+    volumes_from: [agent]
     healthcheck: {disable: true}
-  agent: {image: agent, volumes_from: [web], deploy: {mode: global, endpoint_mode: dnsrr}}
+  agent: {image: agent, volumes: ["/e:/e"], deploy: {mode: global, endpoint_mode: dnsrr}}
   debug: {image: debug, profiles: [debug]}
   inline:
     build: {dockerfile_inline: FROM scratch}

@@ -260,3 +260,9 @@ services:
     assert mounts == [("/a", True), ("/b", True), ("/own", None), ("/d", True)]
     (problem,) = problems("services: {a: {image: x, volumes_from: ['container:b']}}")
     assert "expected SERVICE" in problem
+
+
+def test_service_with_a_dot_gets_a_valid_name_and_is_merged_like_others() -> None:
+    files = {"base.yaml": "services: {app.test: {image: x, command: [one]}}"}
+    stack = deploy("include: [base.yaml]\nservices: {app.test: {command: [two]}}", files)
+    assert (stack.services[0]["Name"], container(stack)["Args"]) == ("st_app-test", ["two"])

@@ -56,7 +56,7 @@ class Client:
             name: {"image": "host", "command": "true", "volumes": text.split()}
             for name, text in mounts.items()
         }
-        document = {"services": services, "volumes": {"named": {}}}
+        document: object = {"services": services, "volumes": {"named": None}}
         (self.root / "compose.yaml").write_text(json.dumps(document))
         return await self.shell.run("stack", "deploy", "--detach", "s", code=code)
 
@@ -109,7 +109,7 @@ async def test_data_on_a_node_is_bound_and_stays_so_from_another_machine(client:
     client.move("server", is_on_node=True)
     client.write({**DATABASE, "db.conf": b"a"})
     services = {"db": "./pg:/pg ./db.conf:/db.conf:ro", "backup": "./pg:/in:ro"}
-    await client.deploy(**services)
+    await client.deploy(code=0, **services)
     (node,) = client.shell.backend.snapshot().nodes
     assert await client.mounts("db") == {"/pg": f"bind {client.root}/pg"}
     for service in services:
@@ -117,7 +117,7 @@ async def test_data_on_a_node_is_bound_and_stays_so_from_another_machine(client:
 
     client.move("laptop")
     client.write({"db.conf": b"a"})
-    assert not re.search("^[+~]", await client.deploy(**services), re.MULTILINE)
+    assert not re.search("^[+~]", await client.deploy(code=0, **services), re.MULTILINE)
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
