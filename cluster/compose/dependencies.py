@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import cast
 
-from cluster.compose.fields import Json, non_empty, scoped, words
+from cluster.compose.fields import Json, non_empty, service_name, words
 from cluster.compose.merge import as_mapping
 from cluster.compose.service import with_tag
 from cluster.compose.tree import ComposeError, YamlNode
@@ -45,8 +45,8 @@ Dependencies = Mapping[str, Mapping[str, Dependency]]
 def read_dependencies(services: Mapping[str, YamlNode], stack: str) -> Dependencies:
     """Return the dependencies between `services`, without those on absent services."""
     return {
-        scoped(stack, key): {
-            scoped(stack, other): Dependency(
+        service_name(stack, key): {
+            service_name(stack, other): Dependency(
                 Condition(entry.at("condition").text(Condition.STARTED)),
                 not entry.has("required") or entry.at("required").flag(),
             )

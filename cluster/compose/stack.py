@@ -19,7 +19,7 @@ from cluster.compose.dependencies import (
     read_pre_start,
 )
 from cluster.compose.environment import read_env, read_raw_env, service_environment
-from cluster.compose.fields import STACK_LABEL, Json, labels, non_empty, scoped, texts
+from cluster.compose.fields import STACK_LABEL, Json, labels, non_empty, scoped, service_name, texts
 from cluster.compose.ignored import ignored_key_notes
 from cluster.compose.jobs import with_jobs_as_services
 from cluster.compose.merge import as_mapping
@@ -133,8 +133,8 @@ def _pre_start_steps(
                     raise step.error(f"its job needs the name {job}: rename that service")
                 files = _env_files(step, project.variables, read)
                 fields = read_pre_start(step, service_environment(step, files, project.variables))
-                steps.setdefault(scoped(stack, key), []).append(fields)
-                definitions[scoped(stack, job)] = step
+                steps.setdefault(service_name(stack, key), []).append(fields)
+                definitions[service_name(stack, job)] = step
     return steps
 
 

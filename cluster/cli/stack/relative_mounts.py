@@ -32,9 +32,10 @@ _FILE_NAME = re.compile(
     r".*(\.(cfg|cnf|conf|crt|env|ini|js|json|key|pem|php|py|sh|sql|toml|txt|xml|ya?ml)|Caddyfile)"
 )
 _ON_NODE = "node.id=="
+_MISSING = "it does not exist. Create it, or use a named volume"
 _REMEDY = (
-    "use a named volume (`hivewire volume restore` fills one), an absolute path on the nodes, or "
-    "build the files into an image"
+    "copy it to a node and mount that absolute path, build it into an image, or use a named volume "
+    "to start without it"
 )
 
 
@@ -210,7 +211,7 @@ def _apply(use: _Use, storage: _Storage, local: LocalSource, shipper: Shipper) -
     subject = f"{use.name} ({use.spec['Name']})"
     if storage.kind == "configs":
         if not local.exists or local.obstacle:
-            cause = f"{local.obstacle}. Instead, {_REMEDY}" if local.exists else "it does not exist"
+            cause = f"{local.obstacle}. Instead, {_REMEDY}" if local.exists else _MISSING
             raise use.error(cause)
         shipper.ship(use.spec, use.mount, use.name, local)
         if _is_writable(use):

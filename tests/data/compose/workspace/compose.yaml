@@ -12,6 +12,8 @@ services:
       - /var/www/vendor
       - ./storage:/var/www/storage
     networks: [dev]
+    pre_start:
+      - command: cp index.php storage/compiled.php
   mail:
     image: example/mail
     depends_on: [app.test]
