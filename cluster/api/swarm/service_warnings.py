@@ -55,10 +55,11 @@ _PARENTS = frozenset(map(dirname, ENGINE_SOCKETS))
 
 def rollback_warnings(current: ServiceSpec, previous: ServiceSpec) -> list[str]:
     """Warn about the effects of `service rollback` that `stack rollback` never has."""
+    runs_on_change = current.mode.is_job and not current.is_scheduled
     effects = {
         "changes the service's mounts": set(current.task.mounts) != set(previous.task.mounts),
         "changes the service's secrets": set(current.task.secrets) != set(previous.task.secrets),
-        "runs the job again": current.mode.is_job and current.task != previous.task,
+        "runs the job again": runs_on_change and current.task != previous.task,
     }
     return [f"the rollback {effect}" for effect, applies in effects.items() if applies]
 

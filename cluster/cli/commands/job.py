@@ -50,7 +50,7 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
     zone = labels.get(f"{SCHEDULE_LABEL}.timezone")
     ended = time_fields("Ended", status.text("LastResult.At"))
     result = ended["Ended"] and ("failed" if status.flag("LastResult.Failed") else "succeeded")
-    active = "running" if item.number("ServiceStatus.RunningTasks") else "pending"
+    active = "running" if item.number("ServiceStatus.RunningTasks") else "waiting"
     next_at = status.text("NextExecution")
     return {
         "ID": short(item.text("ID"), full=full),

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display
-from cluster.cli.terminal.task_failure import failure_lines
+from cluster.cli.terminal.task_failure import failure_lines, slot_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
@@ -103,8 +103,8 @@ def status_of(
         state = task.text("Status.State")
         is_desired = task.text("DesiredState") in ("running", "ready", "accepted", "complete")
         if is_desired or state in ("complete", *FAILED):
-            newest[_slot(service, task)] = task
-            failures[_slot(service, task)] += state in FAILED
+            newest[slot_of(service, task)] = task
+            failures[slot_of(service, task)] += state in FAILED
     is_done_once_complete = is_completion_expected(service)
     failures_max = _failures_max(service)
     slots: dict[str, str] = {}
@@ -122,7 +122,7 @@ def status_of(
             cause = "it was stopped" if is_stopped else "its node is down"
             failure = printable(task.text("Status.Err")) or cause
     left = {
-        _slot(service, task)
+        slot_of(service, task)
         for task in outdated
         if task.text("Status.State") in ("running", *_PENDING)
         and nodes.get(task.text("NodeID"), "") != "down"
@@ -177,12 +177,6 @@ def _desired_count(service: JsonObject, used: set[str]) -> int:
     return mode.number(
         "ReplicatedJob.TotalCompletions" if is_job(service) else "Replicated.Replicas"
     )
-
-
-def _slot(service: JsonObject, task: JsonObject) -> str:
-    if "ReplicatedJob" in service.fields("Spec.Mode"):
-        return str(task.number("Slot") + 1)  # the API numbers these slots from 0
-    return str(task.number("Slot") or task.text("NodeID"))
 
 
 def outdated_tasks(
@@ -258,7 +252,7 @@ def _wait(
         elif converged_at is None:
             converged_at = now
         failed = {
-            t.text("ID"): _slot(service, t) for t in tasks if t.text("Status.State") in FAILED
+            t.text("ID"): slot_of(service, t) for t in tasks if t.text("Status.State") in FAILED
         }
         past = set(failed) if past is None else past
         failures |= {task: slot for task, slot in failed.items() if task not in past}

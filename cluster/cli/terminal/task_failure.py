@@ -44,7 +44,7 @@ def failure_lines(
             return []
         task = max(failed, key=lambda it: it.text("Status.Timestamp"))
         node = daemon.find(f"/nodes/{segment(task.text('NodeID'))}") or JsonObject(None)
-        name = f"{service.text('Spec.Name')}.{task.number('Slot') or task.text('NodeID')}"
+        name = f"{service.text('Spec.Name')}.{slot_of(service, task)}"
         error = task.text("Status.Err") or task.text("Status.State")
         lines.append(f"  task {name} on {node.text('Description.Hostname')}: {error}")
         query = {"stdout": "1", "stderr": "1", "frames": "1", "tail": str(LOG_LINES_MAX)}
@@ -53,6 +53,13 @@ def failure_lines(
             for _, data in islice(read_frames(response), LOG_LINES_MAX):
                 lines.append(f"    | {data.decode(errors='replace')}")
     return [inert_line(line) for line in lines]
+
+
+def slot_of(service: JsonObject, task: JsonObject) -> str:
+    """Return a task's replica number, from 1, or its node's ID if the service is global."""
+    if "ReplicatedJob" in service.fields("Spec.Mode"):
+        return str(task.number("Slot") + 1)  # the API numbers these slots from 0
+    return str(task.number("Slot") or task.text("NodeID"))
 
 
 def inert_line(text: str) -> str:

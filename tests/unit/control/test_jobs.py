@@ -9,10 +9,11 @@ from cluster.control import batch, jobs
 from cluster.control.orchestrator import failed_job_task
 from cluster.control.problems import Observations, find_problems
 from cluster.model.errors import ConflictError
-from cluster.model.ids import ServiceId
+from cluster.model.ids import NodeId, ServiceId
 from cluster.model.service import Service
 from cluster.model.task import TaskState, is_ended
-from cluster.state.changes import PutService, SetDesiredState
+from cluster.model.volume import VolumeMove
+from cluster.state.changes import BeginMove, PutService, SetDesiredState
 from tests.unit.control.world import START, World
 
 HOUR = 3600
@@ -170,6 +171,15 @@ def test_drain_stops_a_run_at_its_timeout() -> None:
     world.play(due(0), "node b", "node a availability=drain", due(0, 299))
     assert world.states() == "RUNNING"
     world.play(due(0, 301))
+    assert (world.states(), world.problems()) == ("SHUTDOWN", "job-failed")
+
+
+def test_volume_move_stops_a_run_without_repeating_it() -> None:
+    world = JobWorld(f"{JOB} volumes=data")
+    world.play(due(0), "node b")
+    move = VolumeMove("m", ("data",), NodeId("a"), NodeId("b"), "b")
+    world.apply([BeginMove(move)])
+    world.run()
     assert (world.states(), world.problems()) == ("SHUTDOWN", "job-failed")
 
 

@@ -103,3 +103,9 @@ async def test_rollback_of_a_job_leaves_no_update_in_progress(shell: Shell) -> N
     await run(shell, "service rollback -d j")
     assert "UpdateStatus" not in await run(shell, "service inspect j")
     assert "expected one that `hivewire job ls` lists" in await run(shell, "job run j", code=1)
+
+
+async def test_rollback_of_a_scheduled_job_announces_no_run(shell: Shell) -> None:
+    await run(shell, f"{CREATE} -l hivewire.schedule=manual host true")
+    await run(shell, "service update --env-add A=1 j")
+    assert await run(shell, "service rollback --quiet j") == "j\n"
