@@ -533,7 +533,11 @@ def make_node(node_id: NodeId, hostname: str, role: Role, index: int = 1) -> Nod
         node_id,
         NodeSpec(role),
         NodeDescription(
-            hostname, nano_cpus=2_000_000_000, engine_version="1.0.0", has_haproxy=True
+            hostname,
+            nano_cpus=2_000_000_000,
+            engine_version="1.0.0",
+            has_haproxy=True,
+            has_acme_dns_hook=True,
         ),
         index=index,
         address=f"10.9.0.{index}",

@@ -56,7 +56,7 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Daemon:
 def test_example_names_every_key_and_is_equivalent_to_flags(command: Daemon) -> None:
     text = re.sub(r"^#(?=[a-z])", "", (PACKAGE / "config.toml").read_text(), flags=re.MULTILINE)
     text = text.replace("/var/backups", str(command.path.parent)).replace("= false", "= true")
-    text = text.replace("/usr/local/sbin/take-address", "/bin/true")
+    text = re.sub(r"/usr/local/sbin/[a-z-]+", "/bin/true", text)
     settings = tomllib.loads(text)
     assert {*settings, "exec-root"} == options_by_key(daemon).keys()
     flags = [

@@ -142,10 +142,8 @@ def validate_container(request: CreateContainer | ConnectContainer | UpdateConta
         endpoints[it.target] = {"Aliases": list(it.aliases), "IPAMConfig": addresses}
     config = Fields({"NetworkingConfig": {"EndpointsConfig": endpoints}})
     logging = {"Type": spec.log_driver.name, "Config": dict(spec.log_driver.options)}
-    host = Fields(
-        {"NanoCPUs": limits.nano_cpus, "Memory": limits.memory_bytes, "PidsLimit": limits.pids}
-        | {"LogConfig": logging}
-    )
+    sizes = {"NanoCPUs": limits.nano_cpus, "Memory": limits.memory_bytes, "PidsLimit": limits.pids}
+    host = Fields({**sizes, "LogConfig": logging})
     container = view.fields("ContainerSpec").raw()
     parsed = _task_spec(Fields(container | {"Secrets": None, "Configs": None}), config, host)
     for field in dataclasses.fields(TaskSpec):

@@ -20,18 +20,15 @@ async def create(shell: Shell, name: str, hostname: str, code: int = 0) -> str:
 
 async def test_wildcard_needs_the_hook_on_every_manager(shell: Shell) -> None:
     await shell.run("swarm", "update", "--acme-directory", "https://ca.test/dir", "--acme-agree")
-    assert "acme-dns-hook is not set on n1: set it" in await create(shell, "web", "*.a.org", 1)
-    assert not shell.backend.snapshot().services
-
-    (node,) = shell.backend.snapshot().nodes.values()
-    with_hook = replace(node, description=replace(node.description, has_acme_dns_hook=True))
-    await shell.backend.commit([PutNode(with_hook, expect=node.meta.version)])
     await create(shell, "web", "*.a.org")
     await create(shell, "exact", "api.a.org")
     assert "already in use by service web" in await create(shell, "twin", "*.a.org", 1)
     assert "acme-dns-hook" not in await shell.run("service", "ls", "--no-trunc")
 
-    await shell.backend.commit([PutNode(make_node(NodeId("m2"), "m2", Role.MANAGER, 2))])
+    added = make_node(NodeId("m2"), "m2", Role.MANAGER, 2)
+    description = replace(added.description, has_acme_dns_hook=False)
+    await shell.backend.commit([PutNode(replace(added, description=description))])
     assert "is not set on m2:" in await create(shell, "more", "*.b.org", 1)
+    assert len(shell.backend.snapshot().services) == 2
     await shell.run("service", "update", "-d", "--label-add=hivewire.https.port=81", "web")
     assert "while the leader is one of m2" in await shell.run("service", "ls", "--no-trunc")

@@ -131,5 +131,6 @@ async def test_stalled_receiver_does_not_block_the_task(harness: Harness, tmp_pa
         received = 0
         while not (notice := re.search(rb"(\d+) lines were not", message := receiver.recv(9999))):
             received += b"hivewire:" not in message
-    assert received + int(notice[1]) == count + 1
+    # On a slow host, the notice that the receiver has timed out is dropped and counted too.
+    assert received + int(notice[1]) in (count + 1, count + 2)
     await own_log(harness.runtime, task, notice[0])
