@@ -18,7 +18,8 @@ STAGES ?=
 MARKERS ?= not slow
 
 .PHONY: help setup demo test test-host check format lint types unit sim netns e2e coverage docs reference fresh
-.PHONY: applications guests examples tutorial postgres smoke machines machines-all release-check
+.PHONY: applications guests examples tutorial postgres smoke machines machines-all life-cycle
+.PHONY: release-check
 .PHONY: vm vm-quick vm-clusters vm-package vm-reboot vm-rules
 .PHONY: chaos chaos-seeds chaos-examples chaos-daemons chaos-status injected-faults
 .PHONY: fuzz mutations bench ui browser package lock clean
@@ -38,6 +39,7 @@ help:
 	@echo "make postgres      Run the short PostgreSQL test (root; HIVEWIRE_MINUTES=30 adds faults)"
 	@echo "make smoke         Run the application and guest tests that CI runs (root)"
 	@echo "make machines      Test installation with SSH and Ansible, and an upgrade under load"
+	@echo "make life-cycle    Run the Django tutorial, from fresh servers to a restored database (root)"
 	@echo "make vm            Test clusters of virtual machines with Debian's kernels (root)"
 	@echo "make bench         Run the benchmarks (some of them: NAME='idle cli') and save the results"
 	@echo "make package       Build a deb and an rpm for each of PYTHONS (3.11 3.12 3.13) in dist/"
@@ -147,7 +149,10 @@ machines: setup-test
 	$(BIN)/python -m pytest tests/machines -m 'not thorough'
 
 machines-all: setup-test
-	$(BIN)/python -m pytest tests/machines --log-cli-level INFO
+	$(BIN)/python -m pytest tests/machines --log-cli-level INFO --ignore tests/machines/test_life_cycle.py
+
+life-cycle: setup-tutorial setup-fresh
+	$(BIN)/python -m pytest tests/machines/test_life_cycle.py --capture no
 
 # One cluster, with the oldest kernel only.
 vm-quick: setup-vm

@@ -30,6 +30,7 @@ STAGES = (
     "guests",
     "applications",
     "machines-all",
+    "life-cycle",
     "fresh",
     "vm-clusters",
     "vm-package",

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import subprocess
 import tempfile
 from collections import deque
@@ -73,6 +72,7 @@ class Walkthrough:
     """A shell that is partway through a page."""
 
     def __init__(self, blocks: list[Block], shell: subprocess.Popen[str], scratch: Path) -> None:
+        """`scratch` is a directory that the shell finds at `$SCRATCH`."""
         self.remaining = deque(blocks)
         self._shell = shell
         self._scratch = scratch
@@ -106,7 +106,7 @@ class Walkthrough:
     def repeat(self) -> str:
         """Run the last block again, assert that all its commands succeed, and return the output."""
         script, output = self._prepare()
-        self._send(f"failed=; source {shlex.quote(str(script))} </dev/null &>{output}")
+        self._send(f"failed=; source $SCRATCH/{script.name} </dev/null &>$SCRATCH/{output.name}")
         failed = self._send(":", reply="$failed")
         text = output.read_text()
         print(f"$ {self._last.commands}{text}")  # noqa: T201
@@ -119,7 +119,8 @@ class Walkthrough:
         self._advance(fragment)
         script, output = self._prepare()
         block = self._last
-        group = self._send(f"set -m; bash -e {script} </dev/null &>{output} & set +m", reply="$!")
+        command = f"bash -e $SCRATCH/{script.name} </dev/null &>$SCRATCH/{output.name}"
+        group = self._send(f"set -m; {command} & set +m", reply="$!")
         try:
             yield output.read_text
         finally:
@@ -163,22 +164,31 @@ class Walkthrough:
 
 
 @contextmanager
-def walkthrough(page: Path, directory: Path, env: Mapping[str, str]) -> Generator[Walkthrough]:
+def walkthrough(
+    page: Path, directory: Path, env: Mapping[str, str], *, host_pid: int = 0
+) -> Generator[Walkthrough]:
     """Start a shell for a page, and assert at the end of the block that every block has run.
 
     Args:
         page: The Markdown file.
         directory: The shell's first working directory.
         env: Additional environment variables.
+        host_pid: Run the shell in the namespaces of this process, and with only `env`.
     """
     blocks, files = parse(page.read_text())
+    root = f"/proc/{host_pid}/root" if host_pid else ""
     for name, content in files.items():
-        (directory / name).write_text(content)
-    with tempfile.TemporaryDirectory(prefix="hivewire-page-") as scratch:
-        variables = {**os.environ, "CURL_HOME": scratch, "no_proxy": "*", **env}
-        pipe = subprocess.PIPE
+        Path(f"{root}{directory}", name).write_text(content)
+    enter = ["nsenter", f"--target={host_pid}", "--all"] if host_pid else []
+    with tempfile.TemporaryDirectory(prefix="hivewire-page-", dir=f"{root}/tmp") as scratch:
+        inside = scratch.removeprefix(root)
+        variables = {"SCRATCH": inside, "CURL_HOME": inside, "no_proxy": "*", **env}
         shell = subprocess.Popen(
-            ["bash"], cwd=directory, env=variables, stdin=pipe, stdout=pipe, text=True
+            [*enter, "env", f"--chdir={directory}", "bash"],
+            env=variables if host_pid else {**os.environ, **variables},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
         )
         with shell:
             try:

@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from cluster.linux import syscalls
 from tests.e2e.lab import wait_until
 
 CHECKOUT = Path(__file__).parents[2]
@@ -24,6 +25,7 @@ PACKAGES, DEPLOY = "/srv/dist", "/srv/deploy"
 """Paths of the current build's package and of `deploy/` on each test host."""
 _SHARED = "/srv/site"
 """Path on each test host of a directory that all of them share, and that can change later."""
+GATEWAY = "198.19.0.254"
 COMMAND_S = 240.0
 _TOOLS = (
     "systemd", "openssh-server", "sudo", "ansible-core", "ansible-lint", "cloud-init", "curl",
@@ -71,6 +73,7 @@ class Site:
 
     def __init__(self, directory: Path, pid: int) -> None:
         self._directory = directory
+        self._pid = pid
         self._enter = ("nsenter", f"--target={pid}", "--net", "--mount")
         self._count = 0
         self._shared = directory.with_name("shared")
@@ -78,6 +81,20 @@ class Site:
     def run(self, script: str) -> None:
         """Run a script in the bridge's namespace, where each port is named after its host."""
         subprocess.run([*self._enter, "sh", "-ec", script], check=True)
+
+    @contextmanager
+    def joined(self) -> Generator[None]:
+        """Put the calling thread and its children on the bridge, at `GATEWAY`."""
+        self.run(f"ip link set lo up; ip addr replace {GATEWAY}/24 dev site")
+        with (
+            Path("/proc/thread-self/ns/net").open("rb") as original,
+            Path(f"/proc/{self._pid}/ns/net").open("rb") as bridge,
+        ):
+            syscalls.setns(bridge.fileno(), syscalls.CLONE_NEWNET)
+            try:
+                yield
+            finally:
+                syscalls.setns(original.fileno(), syscalls.CLONE_NEWNET)
 
     @contextmanager
     def host(self, name: str) -> Generator[Host]:
@@ -149,7 +166,8 @@ def running_site(directory: Path) -> Generator[Site]:
             "the namespaces exist", lambda: Path(f"/proc/{pid}/comm").read_text() == "sleep\n"
         )
         site = Site(memory, pid)
-        site.run(f"mount -t tmpfs none {memory}; ip link add site up type bridge")
+        site.run(f"mount -t tmpfs none {memory}")
+        site.run("ip link add site address 02:00:00:00:13:fe up type bridge")
         _make_layer(directory / "layer", directory / "debs")
         site.run(f"mv {directory}/layer {memory}/")  # an overlay's layers must not overlap
         yield site

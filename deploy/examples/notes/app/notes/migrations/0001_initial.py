@@ -1,0 +1,18 @@
+"""Creates the table of notes."""
+
+from django.db import migrations, models
+
+
+class Migration(migrations.Migration):
+    initial = True
+    operations = (
+        migrations.CreateModel(
+            "Note",
+            [
+                ("id", models.BigAutoField(auto_created=True, primary_key=True, serialize=False)),
+                ("title", models.TextField()),
+                ("attachment", models.FileField()),
+                ("words", models.IntegerField(null=True)),
+            ],
+        ),
+    )
