@@ -5,6 +5,10 @@ The commands that these tests run on servers only inject faults or check results
 
 from __future__ import annotations
 
+import shutil
+import subprocess
+from pathlib import Path
+
 import pytest
 
 from tests.e2e.lab import wait_until
@@ -24,6 +28,18 @@ services:
     deploy: {placement: {constraints: [node.hostname == s2]}}
 volumes: {rows: {}}
 """
+REPOSITORY = """
+mkdir partial
+apt-get install -qq --download-only --reinstall --no-install-recommends \\
+    -oDir::Cache::archives=$PWD -oDebug::NoLocking=1 -oAPT::Sandbox::User=root "$@"
+for deb in *.deb; do
+    name=$(sha256sum <"$deb" | cut -d' ' -f1)
+    dpkg-deb --field "$deb"
+    printf 'Filename: %s.deb\\nSHA256: %s\\nSize: %s\\n\\n' $name $name $(stat -c %s "$deb")
+    mv "$deb" $name.deb
+done >Packages
+"""
+"""Script that makes an apt repository of the packages in its arguments."""
 STARTED = "systemctl show --property MainPID hivewire"
 
 
@@ -110,3 +126,23 @@ def test_init_resumes_and_upgrade_installs_changed_code(site: Site) -> None:
         server.run("hivewire swarm leave --force; hivewire swarm init")
         assert "not in this context's cluster" in laptop.run("hivewire service ls", status=125)
         assert "already in a cluster" in laptop.run(init, status=1)
+
+
+def test_interrupted_init_completes_on_a_minimal_server(site: Site, tmp_path: Path) -> None:
+    with site.laptop("home") as laptop, site.server("bare") as server:
+        python = server.run("readlink /usr/bin/python3")
+        missing = ["python3-venv", f"{python}-venv", "crun", "haproxy"]
+        subprocess.run(["sh", "-ec", REPOSITORY, "sh", *missing], cwd=tmp_path, check=True)
+        shutil.copytree(tmp_path, f"/proc/{server.pid}/root/srv/apt")
+        server.run(
+            "chmod -R a+rX /srv/apt;"
+            " echo deb [trusted=yes] file:/srv/apt ./ >/etc/apt/sources.list;"
+            " echo 'APT::Install-Recommends false;' >/etc/apt/apt.conf; apt-get -qq update;"
+            f" apt-get -qq remove {' '.join(missing)}; rm -rf /var/lib/apt/lists/*"
+        )
+        laptop.run("systemd-run --unit init --uid root hivewire machine init admin@bare")
+        wait_until("the build starts", lambda: server.run("find /var/cache -name tools"))
+        laptop.run("systemctl kill --signal KILL init")
+        laptop.run("hivewire machine init admin@bare")
+        assert nodes(laptop) == {"bare": "Ready Active Leader"}
+        server.run("crun --version; haproxy -v; ! systemctl is-enabled haproxy")

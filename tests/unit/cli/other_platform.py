@@ -17,6 +17,8 @@ import signal
 import socket
 import sys
 import time
+from typing import Any
+from unittest import mock
 
 import click
 
@@ -37,7 +39,7 @@ _NODE_ONLY = ("commands.daemon", "commands.local", "config_option", "guests.tap"
 
 
 class _Library(ctypes.CDLL):
-    def __getattr__(self, name: str) -> ctypes._NamedFuncPointer:
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401
         if name in _LINUX_FUNCTIONS:
             raise AttributeError(name)
         return super().__getattr__(name)
@@ -48,12 +50,12 @@ def main(platform: str, *arguments: str) -> None:
     for module, pattern in _LINUX_ONLY.items():
         for name in filter(re.compile(pattern).fullmatch, dir(module)):
             delattr(module, name)
-    vars(ctypes)["CDLL"] = _Library
+    mock.patch.object(ctypes, "CDLL", _Library).start()
     if platform == "win32":
         vars(sys)["modules"].update(dict.fromkeys(("fcntl", "grp", "pwd", "termios", "tty")))
     for name in ("urllib.request", "zoneinfo"):  # they would load files that only a Mac has
         importlib.import_module(name)
-    vars(sys)["platform"] = platform
+    mock.patch.object(sys, "platform", platform).start()
     command: click.Group = importlib.import_module("cluster.cli.main").main
     if arguments:
         command(arguments, prog_name="hivewire")
