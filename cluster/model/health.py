@@ -53,6 +53,7 @@ class FaultKind(StrEnum):
     RAFT_DAMAGED = "raft-damaged"
     VOLUME_OPTIONS_LOST = "volume-options-lost"
     VOLUME_DIRECTORY_DAMAGED = "volume-directory-damaged"
+    DISK_NOT_MOUNTED = "disk-not-mounted"
     DISK_READ_ONLY = "disk-read-only"
 
     # The node's identity.

@@ -128,6 +128,14 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "mounts no volumes, because {subject} in its data root is not a directory",
         "On {node}, mount the disk that it links to, or restore it. If its data is lost, delete it",
     ),
+    FaultKind.DISK_NOT_MOUNTED: (
+        ERROR,
+        "cannot start tasks, because {subject} in its data root links to a missing directory",
+        (
+            "On {node}, mount the disk that it links to, or delete the link if that data is lost. "
+            "Then restart the daemon"
+        ),
+    ),
     FaultKind.DISK_READ_ONLY: (
         ERROR,
         "starts no tasks, because the file system of its data root is read-only",

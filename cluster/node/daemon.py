@@ -25,6 +25,7 @@ from cluster.api import tcp_port
 from cluster.api.server import serve
 from cluster.images.gc import GarbageCollector
 from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
+from cluster.model.health import Fault, FaultKind
 from cluster.node.member.agent import TASKS_DIRECTORY
 from cluster.node.node import Node
 from cluster.node.process import egress, http_log, memory_tuning, open_files, rootless, systemd
@@ -85,6 +86,8 @@ async def _run(config: NodeConfig, files_max: int) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
     node = Node(config, files_max - (tcp_port.DESCRIPTORS_MAX if config.api_listen else 0))
+    links = directories.dangling_links(config.data_root)
+    node.board.set("links", [Fault(FaultKind.DISK_NOT_MOUNTED, name) for name in links])
     http_log.install_filters()
     memory_tuning.after_start()
     serving = serve(

@@ -173,7 +173,8 @@ class SupervisedRuntime:
             cgroups: Hierarchies for the cgroups of tasks. Detected by default.
             launcher: Starts the shims. By default, a new one is created.
         """
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not directory.is_symlink():  # its disk may not be mounted
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory = directory.resolve()
         self._processes = HostTaskDriver(
             hidden=sorted({str(path.resolve()) for path in (directory, *hidden)}),
@@ -463,7 +464,8 @@ class SupervisedRuntime:
 
     async def adopt(self) -> Sequence[str]:
         """Return the sorted IDs of all tasks that have a directory, whether running or not."""
-        return sorted(path.name for path in self._directory.iterdir() if path.is_dir())
+        paths = self._directory.iterdir() if self._directory.exists() else ()
+        return sorted(path.name for path in paths if path.is_dir())
 
     def image(self, task_id: str) -> Image | None:
         """Return the image of a running or exited container, or None for other tasks."""

@@ -90,6 +90,12 @@ def test_daemon_starts_with_something_else_in_place_of_its_directories(damage: s
         wait_until("doctor names the volumes' directory", is_reported)
         (root / "docker").unlink()
         wait_until("the problem is gone", lambda: not is_reported())
+        if damage == "dangling link":
+            report = "tasks in its data root links to a missing directory"
+            wait_until("doctor names the link", is_reported)
+            with stopped(layout, "w1"):
+                (root / (root / "tasks").readlink()).mkdir(parents=True)
+            wait_until("the problem is gone", lambda: not is_reported())
         assert_recovered(layout)
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from cluster.linux import state_version
 from cluster.linux.atomic_file import write_private
-from cluster.linux.damage import remove_impostors
+from cluster.linux.damage import is_not_a_directory, remove_impostors
 from cluster.linux.state_version import FORMAT, StateVersionError, version_of
 
 VERSION_FILE = "version.json"
@@ -43,6 +43,8 @@ REPLACEABLE_DIRECTORIES = (
     "images/", "docker/.deleted/", "docker/.staging/",
 )  # fmt: skip
 """Patterns of the directories in a data root that the daemon creates again when it needs them."""
+LINKED_DIRECTORIES = ("tasks", "images")
+"""The replaceable directories that an operator may have linked to another disk."""
 REPLACEABLE_IMAGE_DIRECTORIES = (
     "blobs/", "blobs/sha256/", "names/", "layers/", "pulls/", "staging/", "uses/", "copies/",
 )  # fmt: skip
@@ -70,9 +72,21 @@ def check(data_root: Path, run_root: Path, image_root: Path) -> None:
             raise StateVersionError(root / used)
 
 
+def dangling_links(data_root: Path) -> list[str]:
+    """Return the `LINKED_DIRECTORIES` whose disk seems not to be mounted."""
+    paths = (data_root / name for name in LINKED_DIRECTORIES)
+    return [path.name for path in paths if path.is_symlink() and is_not_a_directory(path)]
+
+
 def make_replaceable(data_root: Path, run_root: Path, image_root: Path) -> None:
-    """Delete whatever would block a replaceable file or directory. Call `check` first."""
-    remove_impostors(data_root, REPLACEABLE_DIRECTORIES + REPLACEABLE_FILES)
+    """Delete whatever would block a replaceable file or directory. Call `check` first.
+
+    The `dangling_links` stay. A new directory would hide the containers' files and the local images
+    on the missing disk, and fill the wrong one.
+    """
+    kept = [f"{name}/" for name in dangling_links(data_root)]
+    patterns = REPLACEABLE_DIRECTORIES + REPLACEABLE_FILES
+    remove_impostors(data_root, [it for it in patterns if it not in kept])
     remove_impostors(run_root, REPLACEABLE_RUN_DIRECTORIES + REPLACEABLE_RUN_FILES)
     remove_impostors(image_root, REPLACEABLE_IMAGE_DIRECTORIES + REPLACEABLE_IMAGE_FILES)
 

@@ -269,11 +269,22 @@ def test_replaceable_directory_can_be_created_again(tmp_path: Path, damage: str)
         (tmp_path / "images", directories.REPLACEABLE_IMAGE_DIRECTORIES),
     ):
         for path in (root / it.replace("*", "a") for it in patterns):
+            if damage == "dangling link" and path in (tmp_path / "tasks", tmp_path / "images"):
+                continue
             path.parent.mkdir(parents=True, exist_ok=True)
             NOT_DIRECTORIES[damage](path)
             directories.check(tmp_path, tmp_path / "run", tmp_path / "images")
             directories.make_replaceable(tmp_path, tmp_path / "run", tmp_path / "images")
             path.mkdir()
+
+
+@pytest.mark.parametrize("name", ["tasks", "images"])
+def test_link_to_an_unmounted_disk_is_kept(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).symlink_to("disk")
+    directories.make_replaceable(tmp_path, tmp_path / "run", tmp_path / "images")
+    assert directories.dangling_links(tmp_path) == [name]
+    (tmp_path / "disk").mkdir()
+    assert not directories.dangling_links(tmp_path)
 
 
 def test_link_to_a_directory_is_kept_but_not_one_in_place_of_a_file(tmp_path: Path) -> None:
