@@ -1,0 +1,76 @@
+"""Restores and exports whose client, target or manager is killed, on real daemons."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Generator
+from contextlib import suppress
+
+import pytest
+
+from cluster.local.layout import Layout
+from cluster.volumes.catalog import data_directory
+from tests.e2e.lab import local_cluster, short_directory, wait_until
+from tests.e2e.test_damage import hivewire, stopped
+from tests.unit.volumes.test_tar_format import archive_of, member
+
+pytestmark = pytest.mark.timeout(240)
+ROWS = b"rows" * 2**22
+ARCHIVE = archive_of(member("data/rows", content=ROWS))
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Generator[Layout]:
+    with local_cluster(short_directory(), managers=1, workers=1) as layout:
+        yield layout
+
+
+def start(layout: Layout, command: str) -> subprocess.Popen[bytes]:
+    host = f"unix://{layout.socket(layout.node('m1'))}"
+    line = [sys.executable, "-m", "cluster.cli.main", "-H", host, "volume", *command.split()]
+    pipe = subprocess.PIPE
+    return subprocess.Popen(line, stdin=pipe, stdout=pipe, stderr=pipe)
+
+
+def restore(layout: Layout, name: str) -> bool:
+    with start(layout, f"restore {name} --node w1 --force") as client:
+        client.communicate(ARCHIVE)
+    return client.returncode == 0
+
+
+@pytest.mark.parametrize("victim", ["client", "w1", "m1"])
+def test_interrupted_restore_changes_nothing(cluster: Layout, victim: str) -> None:
+    root, name = cluster.data_root(cluster.node("w1")), f"data-{victim}"
+    wait_until("the worker is ready", lambda: "Down" not in hivewire(cluster, "m1", "node ls"))
+    hivewire(cluster, "w1", f"volume create {name}")
+    (data_directory(root, name) / "old").touch()
+    with start(cluster, f"restore {name} --node w1 --force") as client:
+        assert client.stdin
+        client.stdin.write(ARCHIVE[: len(ARCHIVE) // 2])
+        wait_until("data arrives", lambda: any(root.glob("docker/.staging/*/*/_data/rows")))
+        if victim == "client":
+            client.kill()
+        else:
+            with stopped(cluster, victim):
+                pass
+        with suppress(BrokenPipeError):
+            client.communicate(ARCHIVE[len(ARCHIVE) // 2 :])
+        assert client.wait()
+    wait_until("the copy is deleted", lambda: not os.listdir(root / "docker/.staging"))  # noqa: PTH208
+    assert [it.name for it in data_directory(root, name).iterdir()] == ["old"]
+    wait_until("another restore succeeds", lambda: restore(cluster, name), seconds=90)
+    assert (data_directory(root, name) / "rows").read_bytes() == ROWS
+    assert any(root.glob(f"docker/volumes/{name}-before-*/_data/old"))
+
+
+def test_export_fails_if_its_node_is_killed(cluster: Layout) -> None:
+    assert restore(cluster, "exported")
+    with start(cluster, "export exported") as client:
+        assert client.stdout
+        assert client.stdout.read(1)
+        with stopped(cluster, "w1"):
+            _, errors = client.communicate()
+    assert client.returncode == 1
+    assert b"The file is unusable" in errors
