@@ -114,3 +114,11 @@ def test_task_waits_for_all_of_its_volumes(world: World) -> None:
     run(world, "service db volumes=data,log", "remove a")
     assert "volume restore log" in str(restore(world, "c", *STEPS))
     assert restore(world, "c", *STEPS, volume="log") == {"db.1": "c"}
+
+
+def test_replicas_that_share_a_volume_follow_its_restores(world: World) -> None:
+    restore(world, "c", *STEPS)
+    nodes = run(world, f"{DB} replicas=2 label.hivewire.shared-volumes=true")
+    assert nodes == {"db.1": "c", "db.2": "c"}
+    run(world, "remove c")
+    assert restore(world, "b", *STEPS) == {"db.1": "b", "db.2": "b"}
