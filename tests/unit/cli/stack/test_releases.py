@@ -273,7 +273,7 @@ async def test_rollback_runs_no_migration(shop: Shop) -> None:
     (task,) = backend.snapshot().tasks.by_service[shop.service("once").id].values()
     assert task.node
     await backend.propose([ReportStatus(task.id, task.node, TaskStatus(TaskState.COMPLETE, 2e9))])
-    await shop.run("stack rollback shop")
+    await shop.run("stack rollback --detach shop")
     assert shop.versions("web", "job", "once") == "1 2 2"
 
 
