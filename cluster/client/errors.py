@@ -25,6 +25,10 @@ class CliError(click.ClickException):
 
     exit_code = EXIT_ERROR
 
+    def format_message(self) -> str:
+        """Return the message, followed by the lines that callers added with `add_note`."""
+        return "\n".join([self.message, *getattr(self, "__notes__", ())])
+
     def show(self, file: IO[Any] | None = None) -> None:
         """Print the message without click's `Error:` prefix and without control characters."""
         lines = self.format_message().split("\n")  # may quote an untrusted node

@@ -116,6 +116,10 @@ def _volume_names(text: str) -> tuple[str, ...] | None:
     return names if all(map(_VOLUME.fullmatch, names)) and len(names) <= NEAR_VOLUMES_MAX else None
 
 
+def _service_name(text: str) -> str | None:
+    return text if _CALLER.fullmatch(text) and "@" not in text else None
+
+
 def _rate_limit(text: str) -> RateLimit | None:
     match = _RATE.fullmatch(text)
     if match is None or int(match[1]) > REQUESTS_MAX:
@@ -302,7 +306,7 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
         str,
         Label(
             JOB_OF_LABEL,
-            Syntax("Full name of a service"),
+            Syntax("Full name of a service", "the full name of a service", _service_name),
             "Marks a job of `pre_start` or `service run`. Access policies treat it as that "
             "service. If both write to an at-most-one volume, the service is stopped while the "
             "job runs.",

@@ -587,7 +587,8 @@ ROWS = [
     ),
     Row(
         {"labels": {"hivewire.job-of": "st_db"}, "settings.job_of": "st_db"}
-        | {"mode": "replicated-job", "task.restart.condition": "on-failure"},
+        | under("task.restart", condition="on-failure", attempts_max=12)
+        | {"mode": "replicated-job"},
         {"Labels": {"hivewire.job-of": "st_db"}, "Mode.ReplicatedJob": {}},
         "--mode replicated-job --label hivewire.job-of=st_db",
         "deploy: {mode: replicated-job, labels: {hivewire.job-of: st_db}}",

@@ -136,7 +136,7 @@ class Deployment:
                 for change in Stages(self._stack, self._steps, monitor).perform():
                     self.applied += filter(self._is_listed, [change])
         except CliError as error:
-            error.message += f"\n{self._outcome()}"
+            error.add_note(self._outcome())
             raise
         except KeyboardInterrupt:
             advice = "Running jobs continue. Deploy again to apply the remaining changes."

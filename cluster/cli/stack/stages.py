@@ -92,7 +92,8 @@ def _claims(spec: JsonObject) -> set[int | str]:
     """Return a service's published ports and the sources of its writable mounts."""
     mounts = spec.items("TaskTemplate.ContainerSpec.Mounts")
     ports = (it.number("PublishedPort") for it in spec.items("EndpointSpec.Ports"))
-    return {*ports, *(it.text("Source") for it in mounts if not it.flag("ReadOnly"))} - {0, ""}
+    sources = (it.text("Source") for it in mounts if not it.flag("ReadOnly"))
+    return {*filter(None, ports), *filter(None, sources)}
 
 
 class Stages:

@@ -108,7 +108,7 @@ def test_name_means_the_stacks_service_then_any_service_and_never_a_guest(
 
 def test_derived_job_is_admitted_while_it_names_a_caller() -> None:
     view = None
-    for parent, is_admitted in (("shop_web", False), ("shop_api", True), ("", False)):
+    for parent, is_admitted in (("shop_web", False), ("shop_api", True), ("shop_web", False)):
         view = view_of(snapshot_of(DB, service("job", {JOB_OF_LABEL: parent})), view)
         policy = view.services[DB.id].policy
         assert policy is not None

@@ -100,7 +100,7 @@ def test_crash_loop_prints_each_state_once(
 ) -> None:
     class Flapping(Cluster):
         def sleep(self, _duration_s: float) -> None:
-            self.now += 1
+            super().sleep(_duration_s)
             self._web_at = 0 if self.now % 2 or self.now > 20 else 999
 
     cluster = Flapping(999, 0, "failed")
