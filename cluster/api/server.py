@@ -93,6 +93,7 @@ from cluster.api.swarm import (
     registries,
     secrets_configs,
     services,
+    stack_trial,
     tasks,
     tls_keys,
     volume_bindings,
@@ -126,7 +127,7 @@ ROUTE_MODULES = (
     volume_bindings, volume_moves, volume_transfers, image_transfers, blobs, secrets_configs,
     containers, stats, execs, attach, container_create, container_changes, guests,
     container_networks, backups, users, addresses, archives, port_forward, challenges, tls_keys,
-    volume_restores, shutdown, jobs, unsupported, node_proxy,
+    volume_restores, shutdown, jobs, stack_trial, unsupported, node_proxy,
 )  # fmt: skip
 """The modules that declare the routes of the complete API, in the order of matching."""
 _WORKER_MODULES = (nodes, services, tasks, networks, secrets_configs)

@@ -45,7 +45,7 @@ class ApiError(CliError):
 
     def __init__(self, status: int, message: str) -> None:
         self.status = status
-        self.reason = _GRPC_STATUS.sub("", message)
+        self.reason = without_grpc_status(message)
         super().__init__(f"Error response from daemon: {self.reason}")
 
 
@@ -53,6 +53,11 @@ class DaemonUnreachableError(CliError):
     """The connection to the daemon failed or was interrupted."""
 
     exit_code = EXIT_UNREACHABLE
+
+
+def without_grpc_status(message: str) -> str:
+    """Return a message of the daemon without its `rpc error: code = ... desc =` prefix."""
+    return _GRPC_STATUS.sub("", message)
 
 
 def for_each(names: Iterable[str], action: Callable[[str], object]) -> None:

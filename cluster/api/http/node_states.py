@@ -58,6 +58,7 @@ CLUSTER = Rule(
         "*": "/services* /tasks* /nodes* /secrets* /configs* /swarm /swarm/update /swarm/unlockkey "
         "/hivewire/services/* /hivewire/nodes/* /hivewire/secrets/* /hivewire/configs/* "
         "/hivewire/users* /hivewire/backup* /hivewire/addresses* /hivewire/revocations "
+        "/hivewire/stacks/trial "
         "/hivewire/volume-bindings /hivewire/volume-moves /hivewire/stale-volumes "
         "/hivewire/volume-restores "
         "/hivewire/tls-keys/* /hivewire/diagnose /hivewire/ui/actions /networks/create",
@@ -144,7 +145,7 @@ ALWAYS = Rule(
         "/session /commit /grpc /hivewire/task-logs /hivewire/access-log /hivewire/probes/*",
         "PUT": "/volumes/{id}",
         "*": "/_ping /exec/* /containers/*/archive /plugins* /hivewire/image-uploads* "
-        "/hivewire/image-copies/* /hivewire/challenges /hivewire/shutdown",
+        "/hivewire/image-copies/* /hivewire/challenges /hivewire/shutdown /hivewire/missing-paths",
     },
     STATES,
 )

@@ -198,20 +198,25 @@ async def create(backend: StoreAndLocal, request: web.Request) -> web.Response:
         await require(CLUSTER, backend)
     except NodeRoleError as error:
         raise ForbiddenError(str(error)) from None  # Docker responds with 403 here
-    snapshot = await fresh_snapshot(backend)
+    network = new_network(backend, body, await fresh_snapshot(backend))
+    if query_flag(request, DRY_RUN):
+        return json_response({"Warning": network_warning(body)})
+    await backend.propose([PutNetwork(network, expect=ABSENT)])
+    return json_response({"Id": network.id, "Warning": network_warning(body)}, 201)
+
+
+def new_network(backend: StoreAndLocal, body: Json, snapshot: Snapshot) -> Network:
+    """Return the network that a request body describes.
+
+    Raises:
+        ClusterError: If the request is invalid or conflicts with the cluster state.
+    """
     must_encrypt = snapshot.cluster is not None and snapshot.cluster.encrypts_networks
     spec = read_network_spec(body, must_encrypt=must_encrypt, is_over_ipv6=has_ipv6_nodes(snapshot))
     _check_network(spec, snapshot)
-    if query_flag(request, DRY_RUN):
-        return json_response({"Warning": network_warning(body)})
     now = backend.now()
-    network = Network(
-        id=NetworkId(new_id(backend.rng)),
-        spec=spec,
-        meta=Meta(created_at=now, updated_at=now),
-    )
-    await backend.propose([PutNetwork(network, expect=ABSENT)])
-    return json_response({"Id": network.id, "Warning": network_warning(body)}, 201)
+    meta = Meta(created_at=now, updated_at=now)
+    return Network(id=NetworkId(new_id(backend.rng)), spec=spec, meta=meta)
 
 
 @routes.delete("/networks/{id}")

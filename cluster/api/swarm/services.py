@@ -127,24 +127,15 @@ async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
 async def create(backend: StoreAndLocal, request: web.Request) -> web.Response:
     """Handle `POST /services/create`: create a service, or only validate it in a dry run."""
     body = await read_body_untrusted(request)
-    service_id = ServiceId(new_id(backend.rng))
-    name = next((key for key in body if key.lower() == "name"), "Name")
-    if not body.get(name):
-        body[name] = f"service-{service_id[:8]}"
     snapshot = await fresh_snapshot(backend)
-    spec = _resolve(read_service_spec(body), snapshot)
-    spec = with_local_image(spec, snapshot, backend.images)
-    spec = _with_auth(spec, registry_auth(request) or _parent_auth(spec, snapshot))
     is_dry_run = query_flag(request, DRY_RUN)
-    _check(spec, service_id, snapshot, backend.now(), is_dry_run=is_dry_run)
-    warnings = _warnings(spec, snapshot, backend.engine_info())
+    change = create_change(backend, body, snapshot, registry_auth(request), is_dry_run=is_dry_run)
+    warnings = spec_warnings(change.service.spec, snapshot, backend.engine_info())
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if is_dry_run:
-        return _dry_run_response(spec, warnings)
-    now = backend.now()
-    service = Service(id=service_id, spec=spec, meta=Meta(created_at=now, updated_at=now))
-    await commit_service(backend, snapshot, PutService(service, expect=ABSENT))
-    return json_response({"ID": service_id, "Warnings": warnings or None}, 201)
+        return _dry_run_response(change.service.spec, warnings)
+    await commit_service(backend, snapshot, change)
+    return json_response({"ID": change.service.id, "Warnings": warnings or None}, 201)
 
 
 @routes.post("/services/{id}/update")
@@ -175,7 +166,7 @@ async def update(backend: StoreAndLocal, request: web.Request) -> web.Response:
         images=backend.images,
     )
     spec = change.service.spec
-    warnings = _warnings(spec, snapshot, backend.engine_info())
+    warnings = spec_warnings(spec, snapshot, backend.engine_info())
     if rollback == "previous":
         warnings += rollback_warnings(service.spec, spec)
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
@@ -192,6 +183,28 @@ async def delete(backend: StoreAndLocal, request: web.Request) -> web.Response:
     service = find_service(snapshot, request.match_info["id"])
     await backend.propose([DeleteService(service.id)])
     return web.Response()
+
+
+def create_change(
+    backend: StoreAndLocal,
+    body: Json,
+    snapshot: Snapshot,
+    auth: str = "",
+    *,
+    is_dry_run: bool = False,
+) -> PutService:
+    """Validate a new service, and return the change that creates it. See `update_change`."""
+    service_id = ServiceId(new_id(backend.rng))
+    name = next((key for key in body if key.lower() == "name"), "Name")
+    if not body.get(name):
+        body[name] = f"service-{service_id[:8]}"
+    spec = _resolve(read_service_spec(body), snapshot)
+    spec = with_local_image(spec, snapshot, backend.images)
+    spec = _with_auth(spec, auth or _parent_auth(spec, snapshot))
+    _check(spec, service_id, snapshot, backend.now(), is_dry_run=is_dry_run)
+    now = backend.now()
+    service = Service(id=service_id, spec=spec, meta=Meta(created_at=now, updated_at=now))
+    return PutService(service, expect=ABSENT)
 
 
 def update_change(
@@ -247,7 +260,8 @@ def _dry_run_response(spec: ServiceSpec, warnings: list[str]) -> web.Response:
     return json_response({"Spec": spec_view(spec), "Warnings": warnings or None})
 
 
-def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[str]:
+def spec_warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[str]:
+    """Return the warnings for a valid spec, given the state before it is stored."""
     current = _current_spec(spec, snapshot)
     return [
         *ignored_setting_warnings(spec),

@@ -132,8 +132,10 @@ def deploy(
 ) -> None:
     """Deploy a new stack or update an existing stack.
 
-    Validates the whole stack first. If anything is rejected, all errors are reported and nothing is
-    changed. Then builds and uploads the images of services with `build:`, applies the changes, and
+    Validates the whole stack first. If anything is rejected, or a changed service could not start,
+    all errors are reported and nothing is changed. With --detach, the latter is only a warning.
+
+    Then builds and uploads the images of services with `build:`, applies the changes, and
     waits for the services to converge.
 
     Changes are applied in stages, along `depends_on` and `pre_start`. --detach skips only the wait
@@ -168,15 +170,16 @@ def deploy(
             client(), desired, project.variables, builder, may_replace_pulled=bool(build)
         )
         images.built = {it.image: "" for it in desired.builds}
-    deployment = Deployment(client(), desired, images, is_pruned=prune)
-    deployment.plan()
+    deployment = Deployment(client(), desired, images, is_pruned=prune, is_detached=detach).plan()
     if dry_run:
         echo("\n".join([*(builds.lines() if builds else ()), *deployment.lines()]))
+        deployment.print_warnings(is_dry_run=True)
         return
     if builds:  # plan again, with the new digests and the cluster's current state
         images.built = builds.run(quiet=quiet)
-        deployment = Deployment(client(), desired, images, is_pruned=prune)
-        deployment.plan()
+        deployment = Deployment(
+            client(), desired, images, is_pruned=prune, is_detached=detach
+        ).plan()
     if not quiet:
         echo("\n".join(deployment.lines()))
     past = past_failures(client(), desired.name)

@@ -43,6 +43,8 @@ class Builder:
                 yield at("context").problem(f"{build.context} is not a directory")
             elif build.dockerfile and not Path(build.dockerfile).is_file():
                 yield at("dockerfile").problem(f"{build.dockerfile} does not exist")
+            elif not (build.dockerfile or build.dockerfile_inline or self._has_default(build)):
+                yield at("context").problem(f"{build.context} contains no Dockerfile")
         for secret in build.secrets:
             if secret.variable and secret.variable not in variables:
                 yield at("secrets").problem(f"variable {secret.variable} is not set")
@@ -52,6 +54,10 @@ class Builder:
                 yield at("secrets").problem(f"invalid path {secret.file!r}: expected no comma")
         if self.program != "docker":
             yield from self._docker_only_keys(build)
+
+    def _has_default(self, build: Build) -> bool:
+        other = "dockerfile" if self.program == "docker" else "Containerfile"
+        return any(Path(build.context, name).is_file() for name in ("Dockerfile", other))
 
     def _docker_only_keys(self, build: Build) -> Iterator[Problem]:
         at = build.definition.at

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
 from cluster.cli.stack.derived_jobs import parent_of, stops_parent
 from cluster.cli.stack.images import ImageResolver
+from cluster.cli.stack.prediction import Finding, Outcome, predict
 from cluster.cli.stack.progress import StackMonitor
 from cluster.cli.stack.service_writes import (
     has_active_task,
@@ -30,16 +30,12 @@ from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL, Json
 from cluster.compose.plan import StackAction, StackChange, differences, render
 from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import ExternalObject, Stack
-from cluster.model.errors import InvalidArgumentError
-from cluster.model.https import Https, read_https
 from cluster.model.labels import ATTACH_CONSTRAINT_LABEL
-from cluster.model.sharing import claim_conflict, disagreement
 
 _NOT_FOUND = 404
 _DRY_RUN = {"dryRun": "true"}
 _FILE_KINDS = ("secret", "config")
 
-_ANY_PORT = (1,)
 _NO_SPEC = JsonObject(None)
 
 
@@ -50,7 +46,13 @@ class Deployment:
     """
 
     def __init__(
-        self, daemon: Client, stack: Stack, images: ImageResolver, *, is_pruned: bool
+        self,
+        daemon: Client,
+        stack: Stack,
+        images: ImageResolver,
+        *,
+        is_pruned: bool,
+        is_detached: bool = False,
     ) -> None:
         """Prepare a deployment without contacting the daemon.
 
@@ -59,6 +61,7 @@ class Deployment:
             stack: Desired state, translated from the Compose files.
             images: Resolver that pins the services' images.
             is_pruned: Remove services that are no longer in the stack.
+            is_detached: Only warn about services that could not start yet.
         """
         self._daemon = daemon
         self._stack = with_pre_start_jobs(
@@ -69,22 +72,28 @@ class Deployment:
         self._existing: dict[str, JsonObject] = {}
         self._images = images
         self._is_pruned = is_pruned
+        self._is_detached = is_detached
         self._steps: list[Step] = []
         self._problems: list[str] = []
         self.applied: list[StackChange] = []
         """The changes that `perform` has sent so far, without those of `pre_start` jobs."""
+        self._findings: list[Finding] = []
+        self._bodies: dict[tuple[str, str], Json] = {}
+        """The requests that create objects or change their content, keyed by (kind, name)."""
         self._ids: dict[tuple[str, str], str] = {}
         """IDs of existing secrets and configs, keyed by (kind, name)."""
         self._planned: set[str] = set()
         """Names of objects that do not exist yet, which dry runs must omit."""
-        self._replaced: set[tuple[str, str]] = set()
-        """The (kind, name) of each secret and config that gets new content."""
 
-    def plan(self) -> None:
-        """Compute the required changes and validate each one with a dry run.
+    def plan(self) -> Deployment:
+        """Compute the required changes, validate each one, and predict their combined result.
+
+        Returns:
+            This deployment.
 
         Raises:
-            CliError: If any change is rejected. It lists all problems; the cluster is unchanged.
+            CliError: If any change is rejected, or a changed service could not start. It lists all
+                problems; the cluster is unchanged.
         """
         for external in self._stack.externals:
             self._check_external(external)
@@ -101,13 +110,14 @@ class Deployment:
         removed = [it for it in existing.values() if self._is_pruned and self._is_obsolete(it)]
         for service in self._stack.services:
             self._plan_service(service, existing.get(str(service["Name"])), removed)
-        for name, problem in hostname_conflicts(self._stack.services):
-            self._reject("service", name, problem)
         # Remove services first, because other services may reuse their ports.
         self._steps = [*map(self._removal, removed), *self._steps]
+        if not self._problems:
+            self._predict()
         if self._problems:
             problems = "\n".join(dict.fromkeys(self._problems))
             raise CliError(f"{problems}\nNothing was changed.")
+        return self
 
     def lines(self) -> list[str]:
         """Return a human-readable description of the planned changes, as lines."""
@@ -116,6 +126,12 @@ class Deployment:
     def has_changes(self) -> bool:
         """Return whether the plan creates, updates or removes anything."""
         return any(step.change.action is not StackAction.UNCHANGED for step in self._steps)
+
+    def print_warnings(self, *, is_dry_run: bool) -> None:
+        """Print the predicted warnings. A real deployment gets most of them from its requests."""
+        for it in self._findings:
+            if is_dry_run or it.outcome is Outcome.BLOCKED:
+                echo(f"{it.change.name}: {it.text}", err=True)
 
     def perform(self, past: frozenset[str], *, quiet: bool) -> None:
         """Apply the planned changes in stages, without waiting for the last stage to converge.
@@ -130,6 +146,7 @@ class Deployment:
                 changes remain applied, and the message lists them.
             SystemExit: On Ctrl-C.
         """
+        self.print_warnings(is_dry_run=False)
         try:
             with progress_display(quiet=quiet) as draw:
                 monitor = StackMonitor(self._daemon, self._stack.name, past, draw, quiet=quiet)
@@ -158,6 +175,23 @@ class Deployment:
         """Return whether to prune a service. A derived job may finish, as with `service run`."""
         is_busy = parent_of(service.at("Spec")) and has_active_task(self._daemon, service)
         return service.text("Spec.Name") not in self._specs and not is_busy
+
+    def _predict(self) -> None:
+        """Record the problems that only appear when the changes are applied together."""
+        steps: list[tuple[StackChange, Json]] = []
+        for change in (step.change for step in self._steps):
+            body = self._bodies.get((change.kind, change.name), {})
+            if _RECREATED in change.differences:
+                steps.append((replace(change, action=StackAction.REMOVE), {}))
+                steps.append((replace(change, action=StackAction.CREATE), body))
+            elif body or change.kind == "service":
+                steps.append((change, body))
+        self._findings = list(predict(self._daemon, self._stack.name, steps, self._images))
+        for it in self._findings:
+            if it.outcome is Outcome.REJECTED:
+                self._reject(it.change.kind, it.change.name, it.text)
+            elif it.outcome is Outcome.BLOCKED and not self._is_detached:
+                self._reject("service", it.change.name, f"{it.text}\n  {_DEPLOY_ANYWAY}")
 
     def _reject(self, kind: str, name: str, reason: str) -> None:
         """Record a problem, prefixed with its location in the Compose file."""
@@ -201,6 +235,7 @@ class Deployment:
         found = self._find("network", name)
         if found is None:
             self._planned.add(name)
+            self._bodies["network", name] = request
             self._dry_run("network", name, "/networks/create", _DRY_RUN, request)
             self._add(StackAction.CREATE, "network", name,
                       lambda: self._daemon.post("/networks/create", body=request))  # fmt: skip
@@ -231,6 +266,7 @@ class Deployment:
         name = str(request["Name"])
         found = self._find(kind, name)
         if found is None:
+            self._bodies[kind, name] = request
             self._dry_run(kind, name, f"/{kind}s/create", _DRY_RUN, request)
             self._add(StackAction.CREATE, kind, name, lambda: self._create_file(kind, request))
             return
@@ -263,7 +299,7 @@ class Deployment:
         def perform() -> None:
             self._ids[kind, name] = self._daemon.post(path, query, request).text("ID")
 
-        self._replaced.add((kind, name))
+        self._bodies[kind, name] = request
         others = tuple(f"also updates service {it}" for it in compared.texts("Names"))
         self._add(StackAction.UPDATE, kind, name, perform, others)
         return True
@@ -288,6 +324,7 @@ class Deployment:
             query = {"version": str(existing.number("Version.Index"))}
             is_repeated = is_awaited and is_job(existing) and has_failed(self._daemon, existing)
             spec = with_run_count(spec, existing.at("Spec"), is_repeated=is_repeated)
+        self._bodies["service", name] = spec
         body = self._without_planned(spec, removed)
         if existing is not None and is_recreated:  # its name and ports are still taken
             body = self._without_planned(spec, [*removed, existing]) | {"Name": existing.text("ID")}
@@ -402,7 +439,8 @@ class Deployment:
             f"{kind} {name}: new content"
             for kind in _FILE_KINDS
             for it in desired.items(f"TaskTemplate.ContainerSpec.{kind.title()}s")
-            if (kind, name := it.text(f"{kind.title()}Name")) in self._replaced
+            if (kind, name := it.text(f"{kind.title()}Name"))
+            in self._bodies.keys() & self._ids.keys()
         ]
         after = {**new, "TaskTemplate": task, "EndpointSpec": endpoint}
         return (*differences(stored.raw(), after), *replaced)
@@ -415,6 +453,7 @@ class Deployment:
 
 _REPLICAS = "Mode.Replicated.Replicas"
 _RECREATED = "Mode: changes to or from a job, so the service is removed and created again"
+_DEPLOY_ANYWAY = "to deploy anyway, use --detach"
 _REPEATED = "runs again, because its last run failed"
 _NOT_INTERRUPTIBLE = (
     "pre_start must stop the service to write to its volume, which requires one replica that "
@@ -435,22 +474,3 @@ def _port(port: JsonObject) -> tuple[int, str]:
 def relative_location(place: object) -> str:
     """Format a Compose file location or error with its path relative to the working directory."""
     return str(place).removeprefix(f"{Path.cwd()}/")
-
-
-def hostname_conflicts(services: Iterable[Json]) -> Iterator[tuple[str, str]]:
-    """Yield (service name, message) for each service that conflicts with an earlier one.
-
-    The daemon's dry runs compare each service's HTTPS hostnames only with those that already exist.
-    """
-    earlier: dict[str, Https] = {}
-    for service in map(JsonObject, services):
-        labels = {key: str(value) for key, value in service.fields("Labels").items()}
-        https = None
-        with suppress(InvalidArgumentError):  # the dry run reports it
-            https = read_https(labels, _ANY_PORT)
-        if https is None:
-            continue
-        for name, other in earlier.items():
-            if problem := claim_conflict(https, other, name) or disagreement(https, other, name):
-                yield service.text("Name"), problem
-        earlier[service.text("Name")] = https

@@ -12,6 +12,7 @@ import os
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from http import HTTPStatus
 from pathlib import Path
 
 from cluster.client.api import Client, segment
@@ -29,6 +30,8 @@ _HUB_LOGIN = "https://index.docker.io/v1/"
 
 NODE_TIMEOUT_S = 10.0
 """Time for another node to report the ID of an image."""
+_DENIALS = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+"""Docker Hub also denies access to a repository that does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +62,7 @@ class ImageResolver:
         self._resolve = resolve
         self._has_login = has_login
         self._known: dict[str, _Pinned | None] = {}
+        self._errors: dict[str, ApiError] = {}
         self.built: dict[str, str] = {}
         """The digest of each image that the stack builds, or an empty string before its upload."""
 
@@ -89,6 +93,23 @@ class ImageResolver:
         found = self._resolved(image, headers) if should_resolve else None
         return _with_image(document, found or before or _Pinned(image)), headers
 
+    def refusal(self, spec: Json, *, is_new: bool) -> str:
+        """Return why the registry does not serve the image of a `pinned` spec, or an empty string.
+
+        A registry that cannot be reached does not count. Neither does a missing tag if the spec has
+        kept the digest that is deployed.
+
+        Args:
+            spec: A result of `pinned`.
+            is_new: Whether the service is new. An existing one may have stored credentials.
+        """
+        image = JsonObject(spec).text("TaskTemplate.ContainerSpec.Image")
+        error = self._errors.get(image)
+        denials = _DENIALS if is_new or self._has_login else ()
+        if error is None or error.status not in (HTTPStatus.NOT_FOUND, *denials):
+            return ""
+        return f"failed to find {image} in its registry: {error.reason}"
+
     def _uploaded(self, image: str) -> _Pinned | None:
         """Pin a built image to the digest of this upload, even if another client moved its tag."""
         if not self.built[image]:
@@ -108,7 +129,9 @@ class ImageResolver:
                 pinned = replace(reference, digest=response.text("Descriptor.digest"))
                 platforms = [_platform(it) for it in response.items("Platforms")]
                 self._known[image] = _Pinned(pinned.familiar(), platforms)
-            except (InvalidArgumentError, ApiError):
+            except (InvalidArgumentError, ApiError) as error:
+                if isinstance(error, ApiError):
+                    self._errors[image] = error
                 self._known[image] = None  # the nodes report the error when they pull the image
         return self._known[image]
 

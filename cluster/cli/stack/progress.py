@@ -347,10 +347,15 @@ def _is_broken(watch: _Watch, now: float) -> bool:
 def _report(daemon: Client, watch: _Watch, past: frozenset[str]) -> str:
     name, status, error = watch.service.text("Spec.Name"), watch.status, printable(watch.error)
     task = failure_lines(daemon, watch.service, _failure_states(watch.service), past)
-    remedies = [it for pattern, it in _REMEDIES.items() if re.search(pattern, error, re.IGNORECASE)]
     summary = f"{name} failed to start ({status.running} of {status.desired} running): {error}"
     summary = f"job {name} failed: {error}" if status.is_job else summary
-    return "\n".join([summary, *task, *(f"  {it.format(service=name)}" for it in remedies[:1])])
+    return "\n".join([summary, *task, *(f"  {it}" for it in remedy_for(error, name))])
+
+
+def remedy_for(error: str, service: str) -> list[str]:
+    """Return the line that suggests a remedy for a task's error, or no line if none is known."""
+    remedies = [it for pattern, it in _REMEDIES.items() if re.search(pattern, error, re.IGNORECASE)]
+    return [it.format(service=service) for it in remedies[:1]]
 
 
 def _still_runs(name: str) -> str:

@@ -115,6 +115,61 @@ services:
     docker("stack", "rm", "once-replicated", "once-global")
 
 
+@pytest.mark.slow
+def test_replicas_share_a_volume_through_a_predicted_update(
+    docker: Docker, layout: Layout, tmp_path: Path
+) -> None:
+    def deploy(image: str, *options: str, mount: str = "/dev/null", code: int = 0) -> str:
+        (tmp_path / "key").write_text(image)
+        (tmp_path / "stack.yml").write_text(f"""
+x-app: &app
+  image: {image}
+  secrets: [key]
+  volumes: ["uploads:/uploads", "{mount}:/extra:ro"]
+  stop_grace_period: 1s
+services:
+  web:
+    <<: *app
+    ports: ["8091:80"]
+    deploy: {{replicas: 2, update_config: {{order: start-first, monitor: 1s}}}}
+  worker: {{<<: *app, deploy: {{update_config: {{monitor: 1s}}}}}}
+secrets: {{key: {{file: ./key}}}}
+volumes: {{uploads: {{}}}}
+""")
+        return hivewire("stack", "deploy", "-c", f"{tmp_path}/stack.yml", *options, "up", code=code)
+
+    def hivewire(*arguments: str, code: int = 0) -> str:
+        socket = f"unix://{layout.socket(layout.nodes[0])}"
+        command = [sys.executable, "-m", "cluster.cli.main", "-H", socket, *arguments]
+        ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=90)
+        assert ended.returncode == code, ended.stdout + ended.stderr
+        return ended.stdout + ended.stderr
+
+    def tasks(*filters: str) -> list[str]:
+        return sorted(docker("stack", "ps", "-q", *filters, "up").split())
+
+    refusal = deploy("missing/x:1", "--dry-run", mount=f"{tmp_path}/missing", code=1)
+    assert "failed to find missing/x:1 in its registry" in refusal
+    assert "bind source path does not exist on node" in refusal
+
+    deploy("nginx:1")
+    hivewire("exec", "up_worker.1", "--", "sh", "-c", "echo photo- > /uploads/a")
+    load = Load(layout, 8091)
+    with load.running():
+        assert "~ update    secret  up_key" in deploy("nginx:2")
+    assert (load.failures, set(load.answers)) == ([], {"1", "2"})
+    for replica in ("up_web.1", "up_web.2"):
+        files = hivewire("exec", replica, "--", "cat", "/uploads/a", "/run/secrets/key")
+        assert files.split() == ["photo-", "nginx:2"]
+    before = tasks()
+    assert len(before) == 6  # each of the three replicas was replaced once
+
+    constraint = ("--constraint-add", "node.platform.os==linux")
+    docker("service", "update", "--quiet", *constraint, "up_worker")
+    assert tasks() == before
+    docker("stack", "rm", "up")
+
+
 def test_replicated_job_runs_to_completion(docker: Docker) -> None:
     assert "job complete" in docker(
         "service", "create", "--name", "job", "--mode", "replicated-job", "--replicas", "3",

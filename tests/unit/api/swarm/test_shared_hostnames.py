@@ -8,7 +8,6 @@ from ipaddress import IPv4Address
 import pytest
 
 from cluster.agent.plan.https_routes import Replicas, plan_sites
-from cluster.cli.stack.deploy import hostname_conflicts
 from cluster.control.certificates.acme_certificates import due
 from cluster.control.problems import Observations, find_problems
 from cluster.dispatch.assignments import cluster_info
@@ -108,8 +107,9 @@ async def test_hostname_uses_haproxy_only_while_a_service_needs_it(
 async def test_conflict_is_rejected_in_either_order_and_within_a_stack(
     api: Caller, first: dict[str, object], second: dict[str, object], why: str
 ) -> None:
-    ((name, problem),) = hostname_conflicts([first, second])
-    assert (name, why in problem) == ("api", True)
+    steps = [{"Action": "create", "Kind": "service", "Spec": it} for it in (first, second)]
+    accepted, rejected = await api.post("/hivewire/stacks/trial", {"Steps": steps})
+    assert ("Error" in accepted, why in rejected["Error"]) == (False, True)
     await api.post("/services/create", first, 201)
     assert why in await api.refused("POST", "/services/create", 400, second)
     await api.delete("/services/web", 200)

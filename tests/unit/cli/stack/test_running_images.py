@@ -18,6 +18,7 @@ async def test_build_needs_consent_to_replace_an_image_from_a_registry(
     shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "buildah").touch(0o755)
+    (tmp_path / "Dockerfile").touch()
     monkeypatch.setenv("PATH", str(tmp_path))
     file = tmp_path / "compose.yaml"
     file.write_text("services: {db: {image: 'postgres:16', build: .}}")

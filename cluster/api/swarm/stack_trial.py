@@ -1,0 +1,145 @@
+"""Handles `/hivewire/stacks/trial`, which predicts the result of a stack deployment.
+
+A dry run of one request cannot see the objects that earlier requests will create. A trial applies
+all of them to a copy of the cluster state, with the checks of their own routes, and then runs the
+scheduler. See `docs/decisions/0064-predicted-deployments.md`.
+
+Invariant: nothing is proposed to the cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from itertools import filterfalse
+from pathlib import PurePosixPath
+
+from aiohttp import web
+
+from cluster.api.backend.interfaces import StoreAndLocal
+from cluster.api.docker_json.fields import Fields, Json
+from cluster.api.docker_json.secret_config import read_file_spec
+from cluster.api.http.lookup import find_file, find_service
+from cluster.api.http.request import fresh_snapshot, json_response, read_body_untrusted
+from cluster.api.http.routes import RouteTable
+from cluster.api.swarm import rotation
+from cluster.api.swarm.hostnames import check_new_secret
+from cluster.api.swarm.networks import new_network
+from cluster.api.swarm.secrets_configs import new_file
+from cluster.api.swarm.services import create_change, spec_warnings, update_change
+from cluster.control.forecast import ROUNDS_MAX, Forecast
+from cluster.model.container import MountKind, is_engine_socket
+from cluster.model.errors import ClusterError, InvalidArgumentError
+from cluster.model.ids import ServiceId
+from cluster.model.node import node_name
+from cluster.model.secret_config import FileKind
+from cluster.model.service import Service
+from cluster.model.templates import is_template
+from cluster.state.changes import DeleteService, PutFile, PutNetwork
+from cluster.volumes.mounts import DOCKER_ROOT
+
+routes = RouteTable()
+
+
+@routes.post("/hivewire/stacks/trial")
+async def run_trial(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Predict the result of a stack deployment, without changing anything.
+
+    The body has the name of the `Stack`, and its `Steps` in order. Each has an `Action` (`create`,
+    `update`, `remove` or `unchanged`), a `Kind`, a `Name`, and the body of its request as `Spec`.
+
+    The response has one result per step, up to the first rejected step that is not a service's. It
+    has an `Error` if the step would be rejected. For an accepted service, it has the `Warnings`,
+    the `Nodes` of its tasks, the `BindSources` that they need, and why a task would be `Unplaced`.
+    """
+    body = Fields(await read_body_untrusted(request))
+    forecast = Forecast(await fresh_snapshot(backend), backend.now(), backend.rng)
+    results: list[Json] = []
+    services: dict[ServiceId, Json] = {}
+    for step in body.items("Steps"):
+        results.append({})
+        try:
+            if step.text("Kind") == "service":
+                service_id, results[-1]["Warnings"] = _try_service(backend, forecast, step)
+                services[service_id] = results[-1]
+            else:
+                _try_object(backend, forecast, step, body.text("Stack"))
+        except ClusterError as error:
+            results[-1]["Error"] = str(error)
+            if step.text("Kind") != "service":  # its services would only repeat the error
+                return json_response(results)
+        forecast.advance(services)
+        await asyncio.sleep(0)  # a pass blocks the event loop
+    for _ in range(ROUNDS_MAX):
+        if not forecast.advance(services):
+            break
+        await asyncio.sleep(0)
+    for service_id, result in services.items():
+        if service := forecast.snapshot.services.get(service_id):
+            result.update(_prediction(forecast, service))
+    return json_response(results)
+
+
+@routes.post("/hivewire/missing-paths")
+async def list_missing_paths(_backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """List the `Paths` in the request that do not exist on this node."""
+    paths = Fields(await read_body_untrusted(request)).texts("Paths")
+    missing = await asyncio.to_thread(list, filterfalse(os.path.exists, paths))
+    return json_response({"Paths": missing})
+
+
+def _try_object(backend: StoreAndLocal, forecast: Forecast, step: Fields, stack: str) -> None:
+    """Create a network, secret or config, or replace the content of a secret or config."""
+    snapshot, body, now = forecast.snapshot, step.fields("Spec").raw(), backend.now()
+    if step.text("Kind") == "network":
+        forecast.commit([PutNetwork(new_network(backend, body, snapshot))])
+        return
+    if step.text("Kind") not in tuple(FileKind):
+        raise InvalidArgumentError(
+            f"invalid Kind {step.text('Kind')!r}: expected network, secret, config or service"
+        )
+    kind = FileKind(step.text("Kind"))
+    new = new_file(backend, kind, read_file_spec(kind, body), snapshot)
+    check_new_secret(new, snapshot, now)
+    if step.text("Action") == "create":
+        forecast.commit([PutFile(new)])
+    else:
+        old = find_file(snapshot, kind, new.name)
+        forecast.commit(rotation.update(snapshot, old, new, now, stack))
+
+
+def _try_service(
+    backend: StoreAndLocal, forecast: Forecast, step: Fields
+) -> tuple[ServiceId, list[str]]:
+    """Create, update or remove a service, and return its ID and the warnings."""
+    snapshot, body, action = forecast.snapshot, step.fields("Spec"), step.text("Action")
+    container = body.fields("TaskTemplate").fields("ContainerSpec")
+    for kind in FileKind:  # the client cannot know the IDs of new versions
+        for reference in container.items(f"{kind.title()}s"):
+            name = reference.text(f"{kind.title()}Name")
+            reference.raw()[f"{kind.title()}ID"] = find_file(snapshot, kind, name).id
+    if action == "create":
+        change = create_change(backend, body.raw(), snapshot)
+    else:
+        service = find_service(snapshot, step.text("Name"))
+        if action != "update":
+            forecast.commit([DeleteService(service.id)] if action == "remove" else [])
+            return service.id, []
+        change = update_change(service, body.raw(), snapshot, backend.now(), images=backend.images)
+    forecast.put_service(change)
+    return change.service.id, spec_warnings(change.service.spec, snapshot, backend.engine_info())
+
+
+def _prediction(forecast: Forecast, service: Service) -> Json:
+    sources = [
+        it.source
+        for it in service.spec.task.mounts
+        if it.kind is MountKind.BIND and not (it.creates_source or is_template(it.source))
+        # The node provides these paths itself.
+        if not (is_engine_socket(it) or PurePosixPath(it.source).is_relative_to(DOCKER_ROOT))
+    ]
+    return {
+        "Unplaced": forecast.placement_error(service),
+        "Nodes": {it: node_name(forecast.snapshot.nodes[it]) for it in forecast.nodes(service.id)},
+        "BindSources": sources,
+    }

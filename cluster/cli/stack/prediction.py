@@ -1,0 +1,83 @@
+"""Asks the cluster for the reasons why a planned stack deployment would fail."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import Enum, auto
+from http import HTTPStatus
+
+from cluster.cli.stack.images import NODE_TIMEOUT_S, ImageResolver
+from cluster.cli.stack.progress import remedy_for
+from cluster.cli.terminal.output import echo
+from cluster.client.api import Client, segment
+from cluster.client.errors import ApiError, CliError, without_grpc_status
+from cluster.client.json_object import JsonObject
+from cluster.compose.fields import Json
+from cluster.compose.plan import StackAction, StackChange
+
+
+class Outcome(Enum):
+    """The effect of a finding on the deployment."""
+
+    REJECTED = auto()
+    """The manager would reject the request."""
+    BLOCKED = auto()
+    """A changed service could not start until the nodes or the registry change."""
+    WARNING = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """A predicted error or warning for one step of a deployment."""
+
+    change: StackChange
+    outcome: Outcome
+    text: str
+
+
+def predict(
+    daemon: Client, stack: str, steps: Sequence[tuple[StackChange, Json]], images: ImageResolver
+) -> Iterator[Finding]:
+    """Yield the errors and warnings that a deployment would have. This changes nothing.
+
+    Args:
+        daemon: Client for a manager.
+        stack: Stack name.
+        steps: The changes in order, each with the body of its request.
+        images: The resolver that has pinned the services' images.
+    """
+    sent = [
+        {"Action": it.action, "Kind": it.kind, "Name": it.name, "Spec": body} for it, body in steps
+    ]
+    try:
+        results = daemon.post("/hivewire/stacks/trial", body={"Stack": stack, "Steps": sent})
+    except ApiError as error:
+        if error.status != HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            raise
+        echo(f"warning: failed to predict the result: {error.reason}", err=True)
+        return
+    for (change, body), result in zip(steps, results.items(), strict=False):
+        if reason := result.text("Error"):
+            yield Finding(change, Outcome.REJECTED, without_grpc_status(reason))
+        yield from (Finding(change, Outcome.WARNING, it) for it in result.texts("Warnings"))
+        is_changed = change.action is not StackAction.UNCHANGED
+        obstacles = [result.text("Unplaced")]
+        if is_changed:
+            obstacles += _missing_sources(daemon, result)
+            obstacles.append(images.refusal(body, is_new=change.action is StackAction.CREATE))
+        for text in filter(None, obstacles):
+            explained = "\n  ".join([text, *remedy_for(text, change.name)])
+            yield Finding(change, Outcome.BLOCKED if is_changed else Outcome.WARNING, explained)
+
+
+def _missing_sources(daemon: Client, result: JsonObject) -> Iterator[str]:
+    """Yield an error for each bind source that is missing on a node that would need it."""
+    needed, bounded = result.texts("BindSources"), daemon.with_timeout(NODE_TIMEOUT_S)
+    for node, name in result.fields("Nodes").items() if needed else ():
+        with suppress(CliError):  # a node that does not answer may still have the paths
+            path = f"/hivewire/nodes/{segment(node)}/hivewire/missing-paths"
+            missing = bounded.post(path, body={"Paths": needed}).texts("Paths")
+            for source in (it for it in needed if it in missing):
+                yield f"bind source path does not exist on node {name}: {source}"

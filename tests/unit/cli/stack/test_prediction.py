@@ -1,0 +1,180 @@
+"""`stack deploy` and its dry run reject a deployment that would fail, before the first change."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from cluster.cli.stack.images import ImageResolver
+from cluster.client.api import Client
+from cluster.client.errors import ApiError
+from cluster.client.json_object import JsonObject
+from cluster.model.ids import NodeId
+from cluster.model.node import NodeState, Role
+from cluster.model.volume import VolumeBinding
+from cluster.state.changes import DeleteTask, PutNode, PutVolumeBinding
+from tests.fakes.backend import make_node
+from tests.unit.cli.conftest import Shell
+
+ID = re.compile(r"\b\w{25}\b")
+GPU = "{generic_resources: [{discrete_resource_spec: {kind: gpu, value: 1}}]}"
+HTTPS = "hivewire.https=a.test, hivewire.https.port=80, hivewire.https.tls=x_tls"
+SSD = "deploy: {placement: {constraints: [node.labels.disk==ssd]}}"
+HOST_PORT = "ports: [{target: 80, published: 80, mode: host}]"
+CPUS = "deploy: {resources: {reservations: {cpus: '1.5'}}, update_config: {order: %s}}"
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def write(*services: str, rest: str = "", command: str = "serve") -> None:
+    """Write a stack whose services s0, s1... are each given as the inside of a YAML mapping."""
+    lines = [f"  s{n}: {{image: host, command: {command}, {it}}}" for n, it in enumerate(services)]
+    Path("compose.yaml").write_text("\n".join(["name: x", "services:", *lines, rest]))
+
+
+async def rejection(shell: Shell) -> str:
+    """Return the error of a deployment, after checking that it is predicted and changes nothing."""
+    before = shell.backend.snapshot()
+    predicted = await shell.run("stack", "deploy", "--dry-run", code=1)
+    real = await shell.run("stack", "deploy", code=1)
+    assert ID.sub("", real) == ID.sub("", predicted)
+    assert shell.backend.snapshot() is before
+    return predicted
+
+
+@pytest.mark.parametrize(
+    ("services", "reason"),
+    [
+        ([SSD], "scheduling constraints not satisfied on 1 node"),
+        ([SSD.replace("{p", "{mode: global, p")], "no active node satisfies"),
+        ([SSD.replace("{p", "{mode: replicated-job, p")], "constraints not satisfied"),
+        ([CPUS % "stop-first"] * 2, "x_s1: no suitable node (insufficient resources"),
+        (["deploy: {replicas: 2, placement: {max_replicas_per_node: 1}}"], "max replicas per node"),
+        ([HOST_PORT, HOST_PORT], "x_s1: no suitable node (host-mode port already in use"),
+        ([f"deploy: {{resources: {{reservations: {GPU}}}}}"], "insufficient resources"),
+    ],
+)
+async def test_service_without_a_suitable_node_is_rejected_unless_detached(
+    shell: Shell, services: list[str], reason: str
+) -> None:
+    write(*services)
+    assert reason in await rejection(shell)
+    assert reason in await shell.run("stack", "deploy", "--dry-run", "--detach")
+    assert reason in await shell.run("stack", "deploy", "--detach")
+
+
+@pytest.mark.parametrize(
+    ("services", "rest", "reason"),
+    [
+        (["ports: ['80:80']"] * 2, "", "x_s1: port '80' is already in use by service 'x_s0'"),
+        (
+            ["networks: [a, b]"],
+            "networks: {a: &n {ipam: {config: [{subnet: 10.5.0.0/24}]}}, b: *n}",
+            "network x_b: subnet 10.5.0.0/24 overlaps network x_a",
+        ),
+        ([f"deploy: {{labels: [{HTTPS}]}}"], "secrets: {tls: {file: compose.yaml}}", "x_tls"),
+    ],
+)
+async def test_conflict_between_new_objects_is_rejected_even_if_detached(
+    shell: Shell, services: list[str], rest: str, reason: str
+) -> None:
+    write(*services, rest=rest)
+    assert reason in await rejection(shell)
+    assert reason in await shell.run("stack", "deploy", "--detach", code=1)
+
+
+async def test_update_is_rejected_if_its_tasks_do_not_fit_beside_the_old_ones(shell: Shell) -> None:
+    write(CPUS % "start-first")
+    await shell.run("stack", "deploy", "--detach")
+    write(CPUS % "start-first", command="new")
+    assert "insufficient resources" in await rejection(shell)
+    write(CPUS % "stop-first", command="new")
+    await shell.run("stack", "deploy", "--dry-run")
+
+
+async def test_resources_of_jobs_and_pruned_services_become_free(shell: Shell) -> None:
+    write("", "", CPUS % "stop-first")
+    await shell.run("stack", "deploy", "--detach")
+    await shell.run("service", "rm", "x_s0")
+    job = "deploy: {mode: replicated-job, resources: {reservations: {cpus: '1.5'}}}"
+    write(job, CPUS % "stop-first")
+    assert "insufficient resources" in await rejection(shell)
+    await shell.run("stack", "deploy", "--dry-run", "--prune")
+
+
+async def test_long_rollout_neither_hides_nor_causes_a_rejection(shell: Shell) -> None:
+    write("deploy: {replicas: 60}")
+    await shell.run("stack", "deploy", "--detach")
+    write("deploy: {replicas: 60}", SSD, command="new")
+    predicted = await shell.run("stack", "deploy", "--dry-run", code=1)
+    assert ("x_s0" in predicted, "x_s1" in predicted) == (False, True)
+
+
+@pytest.mark.parametrize("state", [NodeState.DOWN, NodeState.DISCONNECTED])
+async def test_volume_is_unavailable_only_if_its_node_is_down(
+    shell: Shell, state: NodeState
+) -> None:
+    node = replace(make_node(NodeId("1" * 25), "w1", Role.WORKER, 2), state=state)
+    binding = VolumeBinding("x_data", "x_s0", 1, node.id, "w1")
+    await shell.backend.commit([PutNode(node), PutVolumeBinding(binding)])
+    write("volumes: ['data:/data']", rest="volumes: {data: {}}")
+    if state is NodeState.DOWN:
+        assert "volume x_data is on node w1, which is down" in await rejection(shell)
+    else:
+        await shell.run("stack", "deploy", "--dry-run")
+
+
+async def test_unchanged_service_without_a_node_is_only_a_warning(shell: Shell) -> None:
+    write(SSD)
+    await shell.run("stack", "deploy", "--detach")
+    write(SSD, "")
+    await shell.backend.commit([DeleteTask(it) for it in shell.backend.snapshot().tasks])
+    assert "x_s0: no suitable node" in await shell.run("stack", "deploy", "--dry-run")
+
+
+async def test_dry_run_prints_the_warnings_of_the_deployment(shell: Shell) -> None:
+    write("volumes: ['/srv/pg:/data']")
+    assert "x_s0: the bind mount /srv/pg" in await shell.run("stack", "deploy", "--dry-run")
+
+
+async def test_missing_dockerfile_is_rejected(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "buildah").touch(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (tmp_path / "compose.yaml").write_text("{name: x, services: {web: {build: .}}}")
+    assert "contains no Dockerfile" in await rejection(shell)
+    (tmp_path / "Containerfile").touch()
+    await shell.run("stack", "deploy", "--dry-run")
+
+
+class Registry(Client):
+    """Fake client whose registry fails with the status that is the image's tag."""
+
+    def get(
+        self,
+        path: str,
+        query: Mapping[str, object] | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> JsonObject:
+        del query, headers
+        raise ApiError(int(path.removesuffix("/json").rpartition(":")[2]), "no")
+
+
+@pytest.mark.parametrize(
+    ("status", "is_new", "is_refused"),
+    [(404, False, True), (401, True, True), (401, False, False), (503, True, False)],
+)
+def test_image_is_refused_only_if_the_nodes_could_not_pull_it(
+    status: int, is_new: bool, is_refused: bool
+) -> None:
+    images = ImageResolver(Registry("unix:///none"), "always", has_login=False)
+    spec, _ = images.pinned({"TaskTemplate": {"ContainerSpec": {"Image": f"web:{status}"}}})
+    assert bool(images.refusal(spec, is_new=is_new)) is is_refused
