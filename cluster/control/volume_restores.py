@@ -49,7 +49,7 @@ def plan_restore(snapshot: Snapshot, move: VolumeMove, origin: str, now: float) 
         and volume in written_volumes(task, service_settings(snapshot, task))
     ]
     for task in (*running_users(snapshot, move), *released_writers):
-        if task.node in snapshot.nodes:
+        if task.node and task.node in snapshot.nodes:
             raise ConflictError(_remedy(task, snapshot.nodes[task.node]))
     if move.source != move.target:
         check_move(snapshot, move, now)

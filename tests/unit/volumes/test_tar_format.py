@@ -92,8 +92,8 @@ def test_oversized_header_is_not_read() -> None:
     assert stream.tell() < 10_000
 
 
-KEYS = ["size", "path", "uid", "hdrcharset", "SCHILY.xattr.%ff"]
-KEYS += [f"GNU.sparse.{it}" for it in ("map", "size", "major", "minor", "realsize", "name")]
+SPARSE_KEYS = [f"GNU.sparse.{it}" for it in ("map", "size", "major", "minor", "realsize", "name")]
+KEYS = ["size", "path", "uid", "hdrcharset", "SCHILY.xattr.%ff", *SPARSE_KEYS]
 
 
 @given(
