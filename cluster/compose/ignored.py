@@ -23,7 +23,7 @@ TRANSLATED: Mapping[str, str] = {
         "init labels logging mem_limit mem_reservation networks oom_score_adj pids_limit ports "
         "pre_start profiles read_only restart scale secrets security_opt shm_size stdin_open "
         "stop_grace_period stop_signal sysctls tmpfs tty ulimits user volumes working_dir "
-        "container_name links volumes_from"
+        "container_name links network_mode volumes_from"
     ),
     "services.*.build": (
         "additional_contexts args cache_from cache_to context dockerfile dockerfile_inline "
@@ -84,7 +84,6 @@ Sections that are not listed, such as `labels`, may contain any key.
 ADVICE: Mapping[str, str] = {
     "services.*.external_links": "attach both services to the same network instead",
     "services.*.expose": "services on the same network can reach all of each other's ports",
-    "services.*.network_mode": "use `networks`; for host networking, declare `host` as external",
     "services.*.privileged": "add the required capabilities with `cap_add`",
     "services.*.devices": "mount the device with `volumes`",
     "services.*.ipc": "each container has its own IPC namespace",

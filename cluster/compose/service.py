@@ -322,6 +322,8 @@ def _names(name: str, node: YamlNode, project: Project) -> list[str]:
 
 def _networks(name: str, node: YamlNode, project: Project, stack: str) -> list[Json]:
     """Return a service's network attachments, with its names as aliases on each overlay."""
+    if node.has("network_mode"):
+        return [{"Target": _network_mode(node)}]
     known = project.networks
     requested = as_mapping(node.at("networks"), "").entries() or {
         DEFAULT_NETWORK: node.at("networks")
@@ -339,6 +341,19 @@ def _networks(name: str, node: YamlNode, project: Project, stack: str) -> list[J
             aliases += _names(name, node, project)
         attachments.append({"Target": target, **non_empty(Aliases=aliases, DriverOpts=drivers)})
     return sorted(attachments, key=lambda a: str(a["Target"]))
+
+
+def _network_mode(node: YamlNode) -> str:
+    """Return the predefined network that `network_mode` selects."""
+    mode = node.at("network_mode")
+    if mode.text() not in NODE_NETWORKS:
+        raise mode.error(
+            f"invalid network_mode {mode.text()!r}: expected host, none or bridge. Services cannot "
+            "share a network namespace: use `networks`, and connect to the other service's name"
+        )
+    if node.has("networks"):
+        raise mode.error("network_mode cannot be combined with `networks`")
+    return mode.text()
 
 
 def network_name(key: str, node: YamlNode | None, stack: str) -> str:

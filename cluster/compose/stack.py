@@ -158,7 +158,7 @@ def _add_networks(
 ) -> None:
     """Add the networks that services use. As in Docker, unused networks are not created."""
     used: dict[str, None] = {}
-    for service in project.services.values():
+    for service in (it for it in project.services.values() if not it.has("network_mode")):
         with problems.collect():
             used |= dict.fromkeys(
                 as_mapping(service.at("networks"), "").entries() or [DEFAULT_NETWORK]

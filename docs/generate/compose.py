@@ -89,6 +89,7 @@ _NOTES: Mapping[str, str] = {
     "services.*.logging.options": "See [Logs](../guides/logs.md#options).",
     "services.*.mem_limit": "`deploy.resources` takes precedence.",
     "services.*.mem_reservation": "`deploy.resources` takes precedence.",
+    "services.*.network_mode": "`host`, `none` or `bridge`.",
     "services.*.oom_score_adj": _IMAGES_ONLY,
     "services.*.pids_limit": "`deploy.resources` takes precedence.",
     "services.*.ports.host_ip": "An address or a CIDR. Requires `published`.",

@@ -118,6 +118,7 @@ services:
   debug: {image: debug, profiles: [debug]}
   inline:
     build: {dockerfile_inline: FROM scratch}
+    network_mode: none
 networks:
   first:
     name: renamed

@@ -266,3 +266,16 @@ def test_service_with_a_dot_gets_a_valid_name_and_is_merged_like_others() -> Non
     files = {"base.yaml": "services: {app.test: {image: x, command: [one]}}"}
     stack = deploy("include: [base.yaml]\nservices: {app.test: {command: [two]}}", files)
     assert (stack.services[0]["Name"], container(stack)["Args"]) == ("st_app-test", ["two"])
+
+
+@pytest.mark.parametrize("mode", ["host", "none", "bridge"])
+def test_network_mode_replaces_the_default_network(mode: str) -> None:
+    stack = deploy(f"services: {{a: {{image: a, network_mode: {mode}}}}}")
+    assert JsonObject(stack.services[0]).get("TaskTemplate.Networks") == [{"Target": mode}]
+    assert (stack.networks, stack.notes) == ([], [])
+
+
+@pytest.mark.parametrize("keys", ["network_mode: 'service:a'", "network_mode: host, networks: [b]"])
+def test_network_mode_is_rejected_if_it_cannot_take_effect(keys: str) -> None:
+    (problem,) = problems(f"{{services: {{a: {{image: a, {keys}}}}}, networks: {{b: {{}}}}}}")
+    assert "network_mode" in problem
