@@ -42,7 +42,11 @@ def test_every_format_version_is_documented() -> None:
 
 @pytest.mark.parametrize(
     "path",
-    ["README.md", "deploy/cloud-init.yaml", "deploy/ansible/roles/hivewire/defaults/main.yml"],
+    [
+        "docs/guides/install.md",
+        "deploy/cloud-init.yaml",
+        "deploy/ansible/roles/hivewire/defaults/main.yml",
+    ],
 )
 def test_installation_files_use_current_version(path: str) -> None:
     named = re.findall(r"(?:hivewire_|version[=:] ?)(\d+\.\d+\.\d+)", (CHECKOUT / path).read_text())
