@@ -47,3 +47,9 @@ def test_kept_task_follows_the_new_constraints(world: World) -> None:
     assert running(world, ssd, "service web", "node a") == ["web.1#1@a"]
     moved = running(world, "node a label.disk=ssd", ssd, "node b label.disk=ssd", "node a")
     assert moved == ["web.1#2@b"]
+
+
+def test_bound_task_on_an_excluded_node_does_not_count_as_updated(world: World) -> None:
+    db = "service db volumes=data"
+    old, *new = running(world, db, f"{db} constraints=node.id==b")
+    assert (old, "volume data is on node a" in "".join(new)) == ("db.1#1@a", True)
