@@ -8,6 +8,7 @@ import click
 
 from cluster.cli.terminal.options import client, format_option, list_options
 from cluster.cli.terminal.output import Table, ago, image_name, short, show, show_objects
+from cluster.cli.terminal.target import slot_of
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
 from cluster.client.json_object import JsonObject
@@ -53,24 +54,25 @@ def show_tasks(
         full: Do not truncate IDs, image references or errors.
     """
     tasks = daemon.get("/tasks", {"filters": query}).items()
-    services = {s.text("ID"): s.text("Spec.Name") for s in daemon.get("/services").items()}
+    services = {s.text("ID"): s for s in daemon.get("/services").items()}
     nodes = {n.text("ID"): n.text("Description.Hostname") for n in daemon.get("/nodes").items()}
     tasks.sort(key=lambda t: t.text("CreatedAt"), reverse=True)
-    tasks.sort(key=lambda t: (services.get(t.text("ServiceID"), ""), _slot(t)))
+    named = sorted(((_name(it, services), it) for it in tasks), key=lambda it: it[0])
     rows: list[dict[str, str]] = []
     previous = ""
-    for item in tasks:
-        service = services.get(item.text("ServiceID"), item.text("ServiceID"))
-        name = f"{service}.{item.number('Slot') or item.text('NodeID')}"
+    for (service, _, slot), item in named:
+        name = f"{service}.{slot}"
         is_history = name == previous and not quiet
         previous = name
         rows.append(_row(item, f"\\_ {name}" if is_history else name, nodes, full=full))
     show(Table(_HEADERS, rows), style, quiet=quiet)
 
 
-def _slot(item: JsonObject) -> tuple[int, str]:
-    slot = item.number("Slot")
-    return slot, "" if slot else item.text("NodeID")
+def _name(item: JsonObject, services: Mapping[str, JsonObject]) -> tuple[str, int, str]:
+    """Return a task's service name, its slot as a number for sorting, and its slot as text."""
+    service = services.get(item.text("ServiceID"), JsonObject(None))
+    name = service.text("Spec.Name") or item.text("ServiceID")
+    return name, item.number("Slot"), slot_of(service, item)
 
 
 def _row(item: JsonObject, name: str, nodes: Mapping[str, str], *, full: bool) -> dict[str, str]:

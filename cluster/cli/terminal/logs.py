@@ -10,6 +10,7 @@ from typing import Any, Protocol
 import click
 
 from cluster.cli.terminal.options import time_option
+from cluster.cli.terminal.target import slot_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 
@@ -174,6 +175,6 @@ class _Names:
             node = self._daemon.get(f"/nodes/{segment(node_id)}")
         except ApiError:
             return f"{shown}@{node_id}"
-        name = f"{service.text('Spec.Name')}.{task.number('Slot') or node_id}"
+        name = f"{service.text('Spec.Name')}.{slot_of(service, task)}"
         suffix = f".{shown}" if self._style.task_ids else ""
         return f"{name}{suffix}@{node.text('Description.Hostname')}"

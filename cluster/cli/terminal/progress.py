@@ -8,7 +8,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display
-from cluster.cli.terminal.task_failure import failure_lines, slot_of
+from cluster.cli.terminal.target import slot_of
+from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject

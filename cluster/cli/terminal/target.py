@@ -52,10 +52,17 @@ def find_task(daemon: Client, name: str) -> JsonObject | None:
     if found is None:
         return daemon.find(f"/tasks/{segment(name)}")
     tasks = daemon.get("/tasks", {"filters": {"service": [found.text("ID")]}}).items()
-    tasks = [it for it in tasks if slot in ("", str(it.number("Slot") or it.text("NodeID")))]
+    tasks = [it for it in tasks if slot in ("", slot_of(found, it))]
     if not tasks:
         raise CliError(f"no task found for {name}: see `hivewire service ps {service}`")
     return max(tasks, key=_rank)
+
+
+def slot_of(service: JsonObject, task: JsonObject) -> str:
+    """Return a task's replica number, from 1, or its node's ID if the service is global."""
+    if "ReplicatedJob" in service.fields("Spec.Mode"):
+        return str(task.number("Slot") + 1)  # the API numbers these slots from 0
+    return str(task.number("Slot") or task.text("NodeID"))
 
 
 def _rank(task: JsonObject) -> tuple[bool, bool, bool, int, str]:

@@ -12,6 +12,7 @@ from contextlib import suppress
 from itertools import islice
 
 from cluster.cli.terminal.logs import read_frames
+from cluster.cli.terminal.target import slot_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
@@ -53,13 +54,6 @@ def failure_lines(
             for _, data in islice(read_frames(response), LOG_LINES_MAX):
                 lines.append(f"    | {data.decode(errors='replace')}")
     return [inert_line(line) for line in lines]
-
-
-def slot_of(service: JsonObject, task: JsonObject) -> str:
-    """Return a task's replica number, from 1, or its node's ID if the service is global."""
-    if "ReplicatedJob" in service.fields("Spec.Mode"):
-        return str(task.number("Slot") + 1)  # the API numbers these slots from 0
-    return str(task.number("Slot") or task.text("NodeID"))
 
 
 def inert_line(text: str) -> str:
