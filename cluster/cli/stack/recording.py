@@ -13,7 +13,7 @@ from cluster.cli.stack.deploy import Deployment
 from cluster.cli.stack.history import History
 from cluster.cli.stack.images import ImageResolver
 from cluster.cli.stack.progress import ServiceFailedError
-from cluster.cli.stack.releases import Result, image_of
+from cluster.cli.stack.releases import CONTAINER, Result, image_of
 from cluster.cli.stack.rollback import perform_reverts, plan_reverts
 from cluster.cli.terminal.output import echo
 from cluster.client.api import Client
@@ -122,6 +122,15 @@ def _roll_back(before: History, updated: set[str], failed: frozenset[str], *, qu
         if before.current and before.current.is_complete:
             command = f"stack rollback {before.stack} {before.current.number}"
         lines.append(f"Not rolled back: {revert.name}: {revert.risk}. To do so: hivewire {command}")
+    secrets = history.daemon.get("/secrets").items()
+    retired = {it.text("ID") for it in secrets if "@" in it.text("Spec.Name")}
+    for name in sorted(failed & history.state.specs.keys()):
+        lines += (
+            f"warning: {name} is back on the old value of secret {it.text('SecretName')}, until "
+            "the next deployment or `hivewire secret update`"
+            for it in history.state.specs[name].items(f"{CONTAINER}.Secrets")
+            if it.text("SecretID") in retired
+        )
     return "\n".join(lines)
 
 

@@ -91,8 +91,7 @@ class StackState:
         specs = {
             name: _restored(old[name], live, secret_ids)
             for name, live in self.specs.items()
-            if name in old
-            and not (name in self.finished or any(map(_runs_once, (live, old[name]))))
+            if name in old.keys() - self.finished and _kind(old[name]) == _kind(live) != "job"
         }
         return {name: it for name, it in specs.items() if differences(self.specs[name].raw(), it)}
 
@@ -120,14 +119,19 @@ class StackState:
                 yield f"{name} was added later and stays: remove it with `hivewire service rm`"
             elif name not in self.specs:
                 yield f"{name} was removed and is not restored: deploy a Compose file that has it"
+            elif _kind(old[name]) != _kind(self.specs[name]):
+                yield f"{name} was a {_kind(old[name])} and is not rolled back"
+            elif name in self.finished:
+                yield f"{name} has run to completion before and is not rolled back"
             elif _data_mounts(old[name]) != _data_mounts(self.specs[name]):
                 yield f"{name} keeps its current mounts"
 
 
-def _runs_once(spec: JsonObject) -> bool:
-    """Return whether a spec is that of a job which runs whenever it is updated."""
-    is_job = any(mode.endswith("Job") for mode in spec.fields("Mode"))
-    return is_job and SCHEDULE_LABEL not in spec.fields("Labels")
+def _kind(spec: JsonObject) -> str:
+    """Return what no update can change about a spec. A `job` runs whenever it is updated."""
+    if SCHEDULE_LABEL in spec.fields("Labels"):
+        return "scheduled job"
+    return "job" if any(mode.endswith("Job") for mode in spec.fields("Mode")) else "service"
 
 
 def _holds_configs(mount: JsonObject) -> bool:
