@@ -17,9 +17,10 @@ from dataclasses import replace
 
 from cluster.api.docker_json.container_spec import with_file
 from cluster.model.errors import FailedPreconditionError
+from cluster.model.ids import FileId
 from cluster.model.labels import STACK_LABEL
 from cluster.model.secret_config import FileKind, SecretOrConfig
-from cluster.model.service import Service
+from cluster.model.service import Service, ServiceSpec
 from cluster.state.changes import Change, DeleteFile, PutFile, PutService, RelabelFile
 from cluster.state.secrets_configs import kept_by_releases, references
 from cluster.state.snapshot import Snapshot
@@ -37,9 +38,29 @@ def next_revision(snapshot: Snapshot, kind: FileKind, name: str) -> int:
 
 
 def users(snapshot: Snapshot, file: SecretOrConfig, stack: str | None = None) -> list[Service]:
-    """Return the services that refer to a secret or config, except for those of `stack`."""
-    found = (it for it in snapshot.services.values() if file.id in references(it.spec.task))
-    return [it for it in found if stack is None or it.spec.labels.get(STACK_LABEL) != stack]
+    """Return the services that get the next version of a secret or config, whichever they have.
+
+    Those of `stack` are omitted. So are the migrations of all stacks and one-off commands, because
+    an update would run them again.
+    """
+    return [
+        it
+        for it in snapshot.services.values()
+        if _used_versions(it.spec, file)
+        and not _runs_once(it.spec)
+        and (stack is None or it.spec.labels.get(STACK_LABEL) != stack)
+    ]
+
+
+def _used_versions(spec: ServiceSpec, file: SecretOrConfig) -> list[FileId]:
+    """Return the versions that a spec uses under a file's name. A rollback can leave an old one."""
+    used = spec.task.secrets if file.kind is FileKind.SECRET else spec.task.configs
+    return [it.id for it in used if it.id == file.id or it.name == file.name]
+
+
+def _runs_once(spec: ServiceSpec) -> bool:
+    is_managed = STACK_LABEL in spec.labels or bool(spec.settings.job_of)
+    return is_managed and spec.mode.is_job and not spec.is_scheduled
 
 
 def update(
@@ -56,10 +77,11 @@ def update(
         stack: The stack whose services keep the old version, if any.
     """
     kept = kept_by_releases(snapshot.files)
+    kept.update(*(references(it.spec.task) for it in snapshot.services.values()))
     unused = [
         DeleteFile(file.id)
         for file in _versions(snapshot, old.kind, old.name)
-        if file.replaced and file.id not in kept and not users(snapshot, file)
+        if file.replaced and file.id not in kept
     ]
     switched = _switch(users(snapshot, old, stack), old, new, now)
     return [*unused, _retire(old, now), PutFile(new), *switched]
@@ -107,11 +129,14 @@ def _retire(file: SecretOrConfig, now: float) -> RelabelFile:
 def _switch(
     services: list[Service], old: SecretOrConfig, new: SecretOrConfig, now: float
 ) -> Iterator[PutService]:
-    """Yield an update for each service, so that it uses `new` instead of `old`."""
+    """Yield an update for each service, so that it uses `new` instead of any version of `old`."""
     for service in services:
+        spec = service.spec
+        for version in _used_versions(spec, old):
+            spec = with_file(spec, version, new.id)
         changed = replace(
             service,
-            spec=with_file(service.spec, old.id, new.id),
+            spec=spec,
             previous_spec=service.spec,
             meta=replace(service.meta, updated_at=now),
         )

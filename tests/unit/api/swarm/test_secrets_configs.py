@@ -160,7 +160,8 @@ async def test_earlier_version_is_kept_while_a_service_uses_it(api: Caller) -> N
     version = str(service["Version"]["Index"])
     await api.post("/services/web/update", service["Spec"], version=version, rollback="previous")
     assert await in_use(api, "web") == first
-    assert (await api.post("/hivewire/secrets/key/replace", {"Data": "Mw=="}))["Services"] == []
+    third = await api.post("/hivewire/secrets/key/replace", {"Data": "Mw=="})
+    assert await in_use(api, "web") == third["ID"]
     names = [it["Spec"]["Name"] for it in await api.get("/secrets")]
     assert names == ["key", "key@1", "key@2"]
 

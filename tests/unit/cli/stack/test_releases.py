@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from cluster.cli.stack import progress, rollback
 from cluster.cli.stack.history import History
 from cluster.cli.stack.releases import RELEASES_MAX, Release, Result, expired
+from cluster.cli.terminal.target import find_task
 from cluster.client.api import Client
 from cluster.client.json_object import JsonObject
 from cluster.images.store import ImageStore
@@ -30,6 +31,7 @@ from tests.unit.cli.conftest import Shell
 
 VOLUME = {"volumes": ["data:/data"]}
 JOB = {"deploy": {"mode": "replicated-job"}}
+NIGHTLY = {"deploy": {"mode": "replicated-job", "labels": {"hivewire.schedule": "0 3 * * *"}}}
 
 
 def app(version: object, **keys: object) -> dict[str, object]:
@@ -273,14 +275,51 @@ async def test_rollback_runs_no_migration(shop: Shop) -> None:
     (task,) = backend.snapshot().tasks.by_service[shop.service("once").id].values()
     assert task.node
     await backend.propose([ReportStatus(task.id, task.node, TaskStatus(TaskState.COMPLETE, 2e9))])
-    await shop.run("stack rollback --detach shop")
+    assert "shop_once has run to completion" in await shop.run("stack rollback --detach shop")
     assert shop.versions("web", "job", "once") == "1 2 2"
 
 
+async def test_secret_update_runs_no_migration_again(shop: Shop) -> None:
+    write("key", "one")
+    await shop.deploy(job=app(1, secrets=["key"], **JOB), daily=app(1, secrets=["key"], **NIGHTLY))
+    options = "--detach --mode replicated-job --secret shop_key"
+    await shop.run(f"service create {options} --name shop_run --label hivewire.job-of=a host 1")
+    before = shop.spec("job"), shop.spec("run")
+    for value in ("two", "three"):
+        rotated = (await shop.run("secret update --detach shop_key -", stdin=value)).strip()
+        assert [it.id for it in shop.spec("daily").task.secrets] == [rotated]
+    assert (shop.spec("job"), shop.spec("run")) == before
+    assert "shop_key@1" in await shop.run("secret ls")
+
+
+async def test_secret_update_reaches_a_rolled_back_service(shop: Shop) -> None:
+    write("key", "leaked")
+    await shop.deploy(web=app(1, secrets=["key"]))
+    write("key", "new")
+    output = await shop.deploy("", 1, web=app("broken", secrets=["key"]))
+    assert "shop_web is back on the old value of secret shop_key" in output
+    rotated = (await shop.run("secret update --detach shop_key -", stdin="new")).strip()
+    assert [it.id for it in shop.spec("web").task.secrets] == [rotated]
+
+
+async def test_service_that_became_a_scheduled_job_does_not_block_a_rollback(shop: Shop) -> None:
+    await shop.deploy(web=app(1), backup=app(1))
+    await shop.run("service rm shop_backup")
+    await shop.deploy(web=app(2), backup=app(2, **NIGHTLY))
+    assert "shop_backup was a service and is not" in await shop.run("stack rollback shop")
+    assert shop.versions("web", "backup") == "1 2"
+
+
+async def test_tasks_of_a_job_are_named_by_their_slot(shop: Shop) -> None:
+    await shop.deploy(job=app(1, **JOB))
+    assert await shop.run("stack ps shop --format {{.Name}}") == "shop_job.1\n"
+    client = Client(f"unix://{shop.shell.socket}")
+    assert await asyncio.to_thread(find_task, client, "shop_job.1")
+
+
 async def test_scheduled_job_is_rolled_back(shop: Shop) -> None:
-    nightly = {"deploy": {"mode": "replicated-job", "labels": {"hivewire.schedule": "0 3 * * *"}}}
     for version in (1, 2):
-        await shop.deploy(backup=app(version, **nightly))
+        await shop.deploy(backup=app(version, **NIGHTLY))
     assert "(1 of 1 services)" in await shop.run("stack rollback shop")
     assert shop.versions("backup") == "1"
 
