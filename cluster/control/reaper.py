@@ -49,11 +49,7 @@ def orphan_tasks(snapshot: Snapshot, now: float) -> list[Change]:
 
     `now` is the Unix time in seconds.
     """
-    lost = {
-        n.id
-        for n in snapshot.nodes.values()
-        if n.state is NodeState.DOWN and n.meta.updated_at and _orphaned_at(n) <= now
-    }
+    lost = {node.id for node in snapshot.nodes.values() if _is_lost(node, now)}
     error = "the node has been down for too long"
     status = TaskStatus(TaskState.ORPHANED, now, "task was orphaned", error=error)
     groups = (*sorted(lost), None) if lost else ()
@@ -67,6 +63,19 @@ def orphan_tasks(snapshot: Snapshot, now: float) -> list[Change]:
         and not is_attached(task)
         and not _has_restart_policy(task)
     ]
+
+
+def may_run_orphans(snapshot: Snapshot, node: Node, now: float) -> bool:
+    """Return whether a node may run tasks that count as ended, or were deleted, at Unix time `now`.
+
+    An update of the node restarts its day, so the remaining orphans are checked too.
+    """
+    states = (task.status.state for task in snapshot.tasks.values() if task.node == node.id)
+    return _is_lost(node, now) or (node.state is NodeState.DOWN and TaskState.ORPHANED in states)
+
+
+def _is_lost(node: Node, now: float) -> bool:
+    return node.state is NodeState.DOWN and bool(node.meta.updated_at) and _orphaned_at(node) <= now
 
 
 def _has_restart_policy(task: Task) -> bool:

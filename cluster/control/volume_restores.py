@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cluster.control.reaper import may_run_orphans
 from cluster.control.slots import is_live
 from cluster.control.volume_moves import check_move
 from cluster.model.errors import ConflictError
@@ -51,6 +52,8 @@ def plan_restore(snapshot: Snapshot, move: VolumeMove, origin: str, now: float) 
     for task in (*running_users(snapshot, move), *released_writers):
         if task.node and task.node in snapshot.nodes:
             raise ConflictError(_remedy(task, snapshot.nodes[task.node]))
+    if (source := snapshot.nodes.get(move.source)) and may_run_orphans(snapshot, source, now):
+        raise ConflictError(_unconfirmed("every task", source))
     if move.source != move.target:
         check_move(snapshot, move, now)
     return move
@@ -66,7 +69,12 @@ def _remedy(task: Task, node: Node) -> str:
             f"{slot_name(task)} is using it on node {name}. Run `hivewire service scale "
             f"{service}=0` first, and scale the service up after the restore"
         )
+    return _unconfirmed(slot_name(task), node)
+
+
+def _unconfirmed(subject: str, node: Node) -> str:
+    name = node_name(node)
     return (
-        f"node {name} has not confirmed that {slot_name(task)} has stopped. Try again when it has. "
+        f"node {name} has not confirmed that {subject} has stopped. Try again when it has. "
         f"If the node is lost, power off its host and run `hivewire node rm --force {name}`"
     )

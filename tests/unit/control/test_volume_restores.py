@@ -30,7 +30,7 @@ def restore(
     world: World, node: str, *steps: MoveStep, origin: str = "", volume: str = "data"
 ) -> dict[str, str | None]:
     move = replace(RESTORE, volumes=(volume,), target=NodeId(node), target_name=node)
-    world.apply([BeginMove(plan_restore(world.snapshot, move, origin, 0))])
+    world.apply([BeginMove(plan_restore(world.snapshot, move, origin, world.now))])
     for step in steps:
         run(world, "run")
         world.apply([AdvanceMove(move.id, step)])
@@ -122,3 +122,19 @@ def test_replicas_that_share_a_volume_follow_its_restores(world: World) -> None:
     assert nodes == {"db.1": "c", "db.2": "c"}
     run(world, "remove c")
     assert restore(world, "b", *STEPS) == {"db.1": "b", "db.2": "b"}
+
+
+@pytest.mark.parametrize("then", ["decide", "delete service db", "node a state=down"])
+def test_restore_is_refused_while_orphans_may_write(world: World, then: str) -> None:
+    run(world, f"{DB} label.hivewire.shared-volumes=true")
+    world.handle(f"node a state=down\ndecide\nat 90000\ndecide\n{then}\ndecide")
+    with pytest.raises(ConflictError, match="`hivewire node rm --force a`"):
+        restore(world, "c")
+    world.handle("remove a")
+    restore(world, "c", *STEPS)
+
+
+def test_restore_needs_no_removal_of_a_node_that_confirmed_the_stop(world: World) -> None:
+    run(world, DB, f"{DB} replicas=0", "node a state=down")
+    restore(world, "c", *STEPS)
+    assert run(world, DB) == {"db.1": "c"}
