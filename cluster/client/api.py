@@ -19,7 +19,7 @@ from typing import cast
 from urllib.parse import quote, urlencode
 
 from cluster.client.endpoint import Endpoint
-from cluster.client.errors import ApiError, DaemonUnreachableError
+from cluster.client.errors import ApiError, CliError, DaemonUnreachableError
 from cluster.client.json_object import JsonObject, decode
 from cluster.client.ssh_address import LOGIN_TIMEOUT_S
 
@@ -192,7 +192,10 @@ class Client:
         headers: Mapping[str, str] | None = None,
     ) -> JsonObject:
         content = self.request(method, path, query, body, headers)
-        return decode(content) if content else JsonObject(None)
+        try:
+            return decode(content) if content else JsonObject(None)
+        except ValueError as error:  # a manager forwards the responses of workers unchanged
+            raise CliError(f"invalid response to {method} {path}: expected JSON") from error
 
     def _connection_lost(self, error: Exception) -> DaemonUnreachableError:
         is_cut = isinstance(error, http.client.IncompleteRead)

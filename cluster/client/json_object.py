@@ -70,4 +70,7 @@ def decode(body: bytes) -> JsonObject:
     Raises:
         ValueError: If the body is not valid JSON.
     """
-    return JsonObject(json.loads(body))
+    try:
+        return JsonObject(json.loads(body))
+    except RecursionError as error:
+        raise ValueError("the JSON is nested too deeply") from error
