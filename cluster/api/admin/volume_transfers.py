@@ -327,7 +327,6 @@ async def _helper(
 async def _finish(process: Process) -> bytes:
     output, errors = await process.communicate()
     if process.returncode:
-        raise ConflictError(
-            errors.decode(errors="replace").strip() or "the helper process was killed"
-        )
+        cause = errors.decode(errors="replace").strip().removeprefix("ValueError: ")
+        raise ConflictError(cause or "the helper process was killed")
     return output

@@ -157,6 +157,11 @@ def _only_holder(daemon: Client, name: str) -> str:
     if len(holders) > 1:
         choices = ", ".join(f"{row['Node']} ({row['Owner'] or row['Status']})" for row in holders)
         raise CliError(f"several nodes have a volume {name}: {choices}. Choose one with --from")
+    if holders[0]["Status"] == "bound, node removed":
+        raise CliError(
+            f"volume {name} is on node {holders[0]['Node']}, which was removed. If "
+            "`hivewire volume ls` lists a stale copy, you can export that with --from"
+        )
     return holders[0]["NodeID"]
 
 

@@ -18,7 +18,7 @@ from cluster.cli.main import main
 from cluster.linux.confinement import helper_command
 from cluster.model.errors import ConflictError
 from cluster.model.volume import VolumeBinding
-from cluster.state.changes import BeginMove, Change, PutVolumeBinding
+from cluster.state.changes import BeginMove, Change, DeleteNode, PutVolumeBinding
 from cluster.state.volumes import bindings_of
 from cluster.volumes.catalog import Catalog, VolumeRequest, data_directory
 from cluster.volumes.store import VolumeStore
@@ -210,3 +210,12 @@ async def test_command_needs_redirection_and_confirmation(
 
 def test_read_only_users_can_neither_export_nor_restore() -> None:
     assert not [it for it in READ_ONLY if "volume-exports" in it or "volume-restores" in it]
+
+
+async def test_export_names_the_removed_node_of_a_volume(shell: Shell) -> None:
+    await volume(
+        shell, "restore new --node w1 -f", (await volume(shell, "export data")).stdout_bytes
+    )
+    (binding,) = bindings_of(shell.backend.snapshot(), "new")
+    await shell.backend.commit([DeleteNode(binding.node)])
+    assert "node w1, which was removed" in (await volume(shell, "export new", code=1)).stderr
