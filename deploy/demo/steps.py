@@ -145,7 +145,7 @@ class Demo:
             deployed = subprocess.run(
                 [sys.executable, "-m", "cluster.cli.main", "stack", "deploy", "-c", STACK.name,
                  "--quiet", "hello"],
-                cwd=directory, env={**os.environ, "DOCKER_HOST": self._api.address, **_SAFE_PATH},
+                cwd=directory, env={**os.environ, "HIVEWIRE_HOST": self._api.address, **_SAFE_PATH},
                 capture_output=True, text=True, check=False,
             )  # fmt: skip
         check(deployed.returncode == 0, f"the stack failed: {deployed.stderr[-1000:]}")
