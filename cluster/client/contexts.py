@@ -1,7 +1,7 @@
 """Saved contexts: the managers of each cluster that this user works with, and the default one.
 
 They are separate from Docker's contexts, which have a single address. Concurrent commands lose no
-change, because each edit holds a lock. Every function raises `CliError` if the file is invalid or
+change, because each edit holds a lock. The functions raise `CliError` if the file is invalid or
 inaccessible, so that a command never silently uses another cluster.
 """
 
@@ -13,7 +13,7 @@ import os
 import re
 import shutil
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -130,8 +130,11 @@ def remember(name: str, manager: Manager, *, is_first: bool = False) -> None:
 
 
 def forget(node: str) -> None:
-    """Remove a node from all contexts."""
-    if any(it.node == node for context in load().values() for it in context.managers):
+    """Remove a node from all contexts. An unreadable file is ignored, as nothing can use it."""
+    known: list[Context] = []
+    with suppress(CliError):
+        known += load().values()
+    if any(it.node == node for context in known for it in context.managers):
         with _editing() as saved:
             for context in saved.values():
                 context.managers[:] = [it for it in context.managers if it.node != node]

@@ -22,6 +22,7 @@ from cluster.model.text import printable
 
 QUICK_TIMEOUT_S = 5
 """Time for a manager's SSH server, and then its daemon, to respond if there is an alternative."""
+_EMPTY = "it lists no manager any more: replace it with `hivewire context rm` and `context create`"
 
 
 def connect(name: str, *, avoid: str = "") -> Client:
@@ -38,7 +39,7 @@ def connect(name: str, *, avoid: str = "") -> Client:
         DaemonUnreachableError: If no manager responds with its saved node ID.
     """
     managers = [it for it in contexts.find(name).managers if it.node != avoid or not avoid]
-    failures: list[str] = []
+    failures: list[str] = [] if managers else [_EMPTY]
     degraded: list[Client] = []
     for manager in managers:
         is_last_resort = manager is managers[-1] and not degraded
@@ -46,7 +47,7 @@ def connect(name: str, *, avoid: str = "") -> Client:
         daemon = Client(manager.url, ssh_options=manager.ssh_options, login_timeout_s=timeout_s)
         try:
             swarm = daemon.with_timeout(timeout_s).get("/info").at("Swarm")
-        except (CliError, ValueError) as error:
+        except CliError as error:
             failures.append(f"{manager.url}: {error}")
             continue
         if not manager.node or swarm.text("NodeID") != manager.node:

@@ -150,6 +150,8 @@ def _put_spec(daemon: Client, item: JsonObject, spec: Mapping[str, object]) -> N
     version = str(item.number("Version.Index"))
     path = f"/nodes/{segment(item.text('ID'))}/update"
     _print_warnings(daemon.post(path, {"version": version}, spec))
+    if spec.get("Role") == "worker":  # it is untrusted, and could claim to be a manager
+        contexts.forget(item.text("ID"))
 
 
 @node.command("rm")

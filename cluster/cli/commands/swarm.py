@@ -423,9 +423,9 @@ def unlock() -> None:
 
     Prompts for the unlock key, or reads it from standard input.
     """
-    is_interactive = sys.stdin.isatty()
+    daemon, is_interactive = client(is_for_one_node=True), sys.stdin.isatty()
     key = click.prompt("Unlock key", hide_input=True) if is_interactive else sys.stdin.readline()
-    client().post("/swarm/unlock", body={"UnlockKey": key.strip()})
+    daemon.post("/swarm/unlock", body={"UnlockKey": key.strip()})
 
 
 @swarm.command("unlock-key")

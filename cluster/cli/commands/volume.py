@@ -404,7 +404,7 @@ def remove(*, names: tuple[str, ...], force: bool, node: str, offline: bool) -> 
 
     A volume that a task or service needs cannot be removed.
     """
-    daemon = client()
+    daemon = client(is_for_one_node=not node)
     prefix = f"/hivewire/nodes/{segment(node)}" if node else ""
     query = {"force": str(force), "offline": str(offline)}
 
@@ -429,11 +429,12 @@ def prune(*, is_all: bool, force: bool) -> None:
 
     By default, only anonymous volumes are removed.
     """
+    daemon = client(is_for_one_node=True)
     kind = "all volumes" if is_all else "all anonymous volumes"
     if not force:
         click.confirm(f"Delete {kind} that no task uses?", abort=True)
     query = {"filters": {"all": ["true"]}} if is_all else None
-    deleted = client().post("/volumes/prune", query)
+    deleted = daemon.post("/volumes/prune", query)
     if names := deleted.texts("VolumesDeleted"):
         echo("Deleted Volumes:\n" + "\n".join(names))
     echo(f"Total reclaimed space: {deleted.number('SpaceReclaimed')} bytes")

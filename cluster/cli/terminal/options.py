@@ -17,7 +17,14 @@ from cluster.model.units import parse_duration_ns
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _READ_ONLY = "doctor events exec history info inspect logs ls ps services stats top ui version"
 """Commands that do not announce their context. `exec` leaves the output to its program."""
-_ONE_NODE = ("swarm init", "swarm join", "swarm leave", "node accept-host", "node shutdown")
+_ONE_NODE = (
+    "swarm init",
+    "swarm join",
+    "swarm leave",
+    "swarm restore",
+    "node accept-host",
+    "node shutdown",
+)
 """Commands that must not reach whichever manager happens to respond."""
 
 
@@ -30,16 +37,21 @@ def context_name() -> str:
     return str(root.meta["context"])
 
 
-def client() -> Client:
+def client(*, is_for_one_node: bool = False) -> Client:
     """Return a client for the daemon selected by the options, the environment or a saved context.
 
     With a saved context, a command that may change the cluster names it on standard error.
+
+    Args:
+        is_for_one_node: Refuse a context with several managers, because the result depends on
+            which of them responds.
     """
     command = click.get_current_context()
     root = command.find_root()
     if not (name := context_name()):
         return Client(*resolve_host(root.params.get("host", ""), root.params.get("context", "")))
-    if command.command_path.endswith(_ONE_NODE):
+    is_ambiguous = is_for_one_node and len(contexts.find(name).managers) > 1
+    if is_ambiguous or command.command_path.endswith(_ONE_NODE):
         raise CliError(
             f"this command changes one node, but context {name} selects any manager: name the "
             "node with `--host ssh://USER@HOST`, or use `--context default` for this computer"

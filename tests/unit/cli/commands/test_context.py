@@ -109,6 +109,7 @@ async def test_damaged_file_selects_no_other_daemon(manager: Manager, laptop_hom
     (laptop_home / "hivewire/contexts.json").write_text("[{")
     assert "failed to read" in await run("node ls", 1)
     await run(f"-H {manager.url} node ls")
+    contexts.forget(manager.node)  # as after `node rm`, which has succeeded
 
 
 def test_concurrent_edits_lose_no_manager() -> None:
@@ -128,6 +129,16 @@ async def test_only_changes_announce_the_context(manager: Manager) -> None:
 async def test_context_does_not_choose_the_node_that_leaves(shell: Shell, manager: Manager) -> None:
     assert "--host" in await run("swarm leave --force", 1)
     assert manager.node in shell.backend.snapshot().nodes
+    assert "--host" in await run("swarm restore --key-file /dev/null /dev/null", 1)
+
+
+async def test_fallback_does_not_choose_the_node_of_a_command(manager: Manager) -> None:
+    contexts.remember("prod", DOWN, is_first=True)
+    for command in ("volume rm data", "volume prune --all --force", "swarm unlock"):
+        assert "--host" in await run(command, 1)
+    assert "--host" not in await run("volume rm --node typo data", 1)
+    contexts.forget(DOWN.node)
+    assert f"Using context prod ({manager.url})" in await run("volume rm data", 1)
 
 
 async def test_client_falls_back_and_remembers_the_manager(
@@ -170,6 +181,17 @@ async def test_interrupted_request_is_not_repeated(
     monkeypatch.setattr(Client, "post", post)
     await run("network create shop", 125)
     assert post.call_count == 1
+
+
+@pytest.mark.parametrize("command", ["demote old", "update --role worker old"])
+async def test_demoted_node_is_forgotten(shell: Shell, manager: Manager, command: str) -> None:
+    old = NodeId("b" * 25)
+    await shell.backend.commit([PutNode(make_node(old, "old", Role.MANAGER, 2))])
+    contexts.remember("prod", Manager(old, "ssh://old"))
+    await run(f"node {command}")
+    assert contexts.find("prod").managers == [manager]
+    contexts.forget(manager.node)
+    assert "context create" in await run("node ls", 125)
 
 
 async def test_removed_node_is_forgotten(shell: Shell, manager: Manager) -> None:
