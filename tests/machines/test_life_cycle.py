@@ -151,13 +151,7 @@ def world(site: Site, tmp_path: Path) -> Generator[World]:
         laptop.run("mkdir -m 700 ~/.ssh; cat >~/pebble.pem", stdin=pebble.certificate.read_text())
         laptop.run("cat >~/root.pem", stdin=pebble.root())
         trusted = ssl.create_default_context(cadata=pebble.root())
-        try:
-            yield World(
-                laptop, vault, pebble, Visitor([s2.address, s3.address], trusted), first_server
-            )
-        finally:
-            for server in (s2, s3, s4):
-                print(server.name, server.run("journalctl -u hivewire -n 100"))  # noqa: T201
+        yield World(laptop, vault, pebble, Visitor([s2.address, s3.address], trusted), first_server)
 
 
 def _prepare(host: Host, registries_conf: str) -> None:
