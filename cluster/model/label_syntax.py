@@ -47,7 +47,7 @@ class Requirement(Enum):
         "hostname, or remove the label"
     )
     SCHEDULE = "needs a cron expression in the label hivewire.schedule"
-    REPLICATED_JOB = "applies only to replicated jobs: remove the label"
+    SERIAL_JOB = "applies only to replicated jobs that run one task at a time: remove the label"
 
 
 @dataclass(frozen=True, slots=True)

@@ -311,7 +311,7 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             "service. If both write to an at-most-one volume, the service is stopped while the "
             "job runs.",
             default="None",
-            requires=Requirement.REPLICATED_JOB,
+            requires=Requirement.SERIAL_JOB,
         ),
     ] = ""
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import msgspec
 import pytest
 
@@ -16,6 +18,7 @@ from cluster.model.labels import (
     read_settings,
     reject_service_labels,
 )
+from cluster.model.service import ServiceMode, ServiceSpec, TaskSpec, check_label_requirements
 
 SETTINGS = [
     label.name
@@ -46,3 +49,11 @@ def test_empty_and_false_values_stay_distinct_from_missing_labels_when_stored() 
     settings = read_settings({f"hivewire.{name}": text for name, text in labels.items()})
     stored = msgspec.msgpack.decode(msgspec.msgpack.encode(settings), type=ServiceSettings)
     assert stored == ServiceSettings(allowed_names=(), at_most_one=False, replacement_delay_s=0)
+
+
+def test_derived_job_is_rejected_if_its_tasks_could_write_at_the_same_time() -> None:
+    settings = read_settings({"hivewire.job-of": "db"})
+    spec = ServiceSpec("job", TaskSpec("a"), mode=ServiceMode.REPLICATED_JOB, settings=settings)
+    check_label_requirements(spec, has_overlay=False)
+    with pytest.raises(InvalidArgumentError, match="one task at a time"):
+        check_label_requirements(replace(spec, concurrency_max=2), has_overlay=False)
