@@ -32,7 +32,6 @@ from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import ExternalObject, Stack
 from cluster.model.labels import ATTACH_CONSTRAINT_LABEL
 
-_NOT_FOUND = 404
 _DRY_RUN = {"dryRun": "true"}
 _FILE_KINDS = ("secret", "config")
 
@@ -204,12 +203,7 @@ class Deployment:
         self._problems.append(f"{place}{kind} {name}: {reason}")
 
     def _find(self, kind: str, name: str) -> JsonObject | None:
-        try:
-            return self._daemon.get(f"/{kind}s/{segment(name)}")
-        except ApiError as error:
-            if error.status != _NOT_FOUND:
-                raise
-            return None
+        return self._daemon.find(f"/{kind}s/{segment(name)}")
 
     def _add(self, action: StackAction, kind: str, name: str, perform: Callable[[], object],
              changed: tuple[str, ...] = ()) -> None:  # fmt: skip
