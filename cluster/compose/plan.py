@@ -101,6 +101,9 @@ def _text(value: object) -> str:
             text = "(none)"
         case str():
             text = value
+        case {"ConfigName": str(name)} | {"SecretName": str(name)}:
+            # The name comes first, because it is the difference between two shipped files.
+            return f"{name} {_text(cast('Json', value).get('File'))}"
         case dict():
             fields = cast("Json", value)
             text = " ".join(f"{key}={_text(item)}" for key, item in fields.items())

@@ -218,6 +218,12 @@ def test_zero_duration_differs_from_default() -> None:
     )
 
 
+def test_difference_names_both_versions_of_a_file() -> None:
+    file = {"Name": "/etc/nginx/conf.d/default.conf", "UID": "0", "GID": "0", "Mode": 0o444}
+    old, new = ({"Configs": [{"File": file, "ConfigName": it}]} for it in ("s_a-01", "s_a-02"))
+    assert [it.split()[1:3] for it in differences(old, new)] == [["-", "s_a-01"], ["+", "s_a-02"]]
+
+
 @pytest.mark.parametrize("text", ["1e3", "089", "0o7", "_1", "a\x85b"])
 def test_written_string_round_trips(text: str) -> None:
     written = write_yaml({"services": {"a": {"image": "x", "environment": {"A": text}}}})
