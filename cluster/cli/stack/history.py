@@ -126,7 +126,11 @@ class History:
             self.daemon.post(f"/configs/{config.text('ID')}/update", query, body)
 
     def prune(self) -> None:
-        """Delete the expired releases, and the configs of relative mounts that nothing needs."""
+        """Delete the expired releases, and the configs of relative mounts that nothing needs.
+
+        A config that is newer than the expired releases stays: another client may have created it
+        for a service that still waits for a migration.
+        """
         releases = self._read()
         gone = expired(releases)
         specs = [spec for it in releases if it not in gone for spec in it.specs.values()]
@@ -134,8 +138,9 @@ class History:
             it.at(key) for it in self._members("/services") for key in ("Spec", "PreviousSpec")
         )
         needed = config_ids(*specs)
+        newest = max((it.config.number("Version.Index") for it in gone), default=0)
         for config in (*(it.config for it in gone), *self._members("/configs", SOURCE_LABEL)):
-            if config.text("ID") not in needed:
+            if config.text("ID") not in needed and config.number("Version.Index") <= newest:
                 with suppress(ApiError):  # another client deleted it, or another stack uses it
                     self.daemon.delete(f"/configs/{config.text('ID')}")
 

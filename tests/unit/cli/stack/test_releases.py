@@ -379,6 +379,15 @@ async def test_shipped_files_roll_back_and_are_deleted_with_their_last_release(s
     assert [files().files[it.id].data for it in shop.spec("web").task.configs] == [b"2"]
 
 
+async def test_shipped_file_of_a_concurrent_deployment_is_kept(shop: Shop) -> None:
+    labels = "-l com.docker.stack.namespace=shop -l com.docker.stack.source=./a"
+    for version in range(RELEASES_MAX + 1):
+        await shop.run(f"config create {labels} theirs{version} -", stdin="a")
+        await shop.deploy("--detach", web=app(version))
+        await shop.run(f"config inspect theirs{version}")
+    assert "theirs0" not in await shop.run("config ls")
+
+
 @requires(IMAGES)
 async def test_rollback_needs_its_image_and_no_build_refuses_the_broken_one(
     shop: Shop, image_store: ImageStore
