@@ -18,7 +18,7 @@ from cluster.cli.stack.service_writes import (
     with_run_count,
     write_service,
 )
-from cluster.cli.stack.shared_volumes import with_shared_volumes
+from cluster.cli.stack.shared_volumes import contested_volumes, with_shared_volumes
 from cluster.cli.stack.stages import Stages, Step, with_pre_start_jobs
 from cluster.cli.terminal.output import echo, progress_display
 from cluster.cli.terminal.progress import is_job
@@ -109,6 +109,8 @@ class Deployment:
         removed = [it for it in existing.values() if self._is_pruned and self._is_obsolete(it)]
         for service in self._stack.services:
             self._plan_service(service, existing.get(str(service["Name"])), removed)
+        if not self._is_pruned:
+            self._check_renamed()
         # Remove services first, because other services may reuse their ports.
         self._steps = [*map(self._removal, removed), *self._steps]
         if not self._problems:
@@ -174,6 +176,13 @@ class Deployment:
         """Return whether to prune a service. A derived job may finish, as with `service run`."""
         is_busy = parent_of(service.at("Spec")) and has_active_task(self._daemon, service)
         return service.text("Spec.Name") not in self._specs and not is_busy
+
+    def _check_renamed(self) -> None:
+        """Reject a new service that would write to a volume while its former self still does."""
+        for name in sorted(self._specs.keys() - self._existing.keys()):
+            for old in sorted(self._existing.keys() - self._specs.keys()):
+                if volumes := contested_volumes(self._specs[name], self._existing[old].at("Spec")):
+                    self._reject("service", name, _RENAMED.format(old, min(volumes)))
 
     def _predict(self) -> None:
         """Record the problems that only appear when the changes are applied together."""
@@ -449,6 +458,11 @@ _REPLICAS = "Mode.Replicated.Replicas"
 _RECREATED = "Mode: changes to or from a job, so the service is removed and created again"
 _DEPLOY_ANYWAY = "to deploy anyway, use --detach"
 _REPEATED = "runs again, because its last run failed"
+_RENAMED = (
+    "service {} is no longer in the file, but still writes to the volume {}, and two servers "
+    "corrupt a database. If it was renamed, use --prune. If they can share the volume, set the "
+    "service label hivewire.shared-volumes=true"
+)
 _NOT_INTERRUPTIBLE = (
     "pre_start must stop the service to write to its volume, which requires one replica that "
     "restarts. If tasks can share the volume, set the service label hivewire.shared-volumes=true"

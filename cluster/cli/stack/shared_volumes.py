@@ -46,6 +46,16 @@ def with_shared_volumes(specs: Sequence[Json]) -> list[Json]:
     return placed
 
 
+def contested_volumes(service: JsonObject, other: JsonObject) -> set[str]:
+    """Return the volumes that two service specs would both write to, without agreeing to share."""
+    for it in (service, other):
+        is_job = not {"ReplicatedJob", "GlobalJob"}.isdisjoint(it.fields("Mode"))
+        is_shared = it.fields("Labels").get(SHARED_VOLUMES_LABEL) == "true"
+        if is_job or is_shared or it.get("Mode.Replicated.Replicas") == 0:
+            return set()
+    return _written(service) & _written(other)
+
+
 def _shares_by_default(service: JsonObject, services: Sequence[JsonObject]) -> bool:
     """Return whether the stack shows that a service's replicas expect the same files.
 
