@@ -19,6 +19,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from itertools import permutations
 
+from cluster.cli.stack.shared_volumes import share_directories
 from cluster.cli.stack.shipping import LocalSource, Shipper, container_of, hashed_name, is_below
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import STACK_LABEL, Json, non_empty
@@ -120,6 +121,9 @@ def resolve_mounts(
         with problems.collect():
             _check_no_data_is_hidden(use, stack, deployed)
     problems.check()
+    directories = {str(use.mount["Source"]) for path in volumes for use in groups[path]}
+    for spec in stack.services:
+        share_directories(spec, directories)
     notes += (
         f"{groups[outer][0].name} does not contain {groups[inner][0].name}: they are stored apart"
         for inner, outer in permutations(groups, 2)

@@ -46,6 +46,16 @@ def with_shared_volumes(specs: Sequence[Json]) -> list[Json]:
     return placed
 
 
+def share_directories(spec: Json, volumes: set[str]) -> None:
+    """Label a spec in place if its replicas write only to `volumes`, which stand for directories.
+
+    With `docker compose`, all replicas see the same directory.
+    """
+    service = JsonObject(spec)
+    if _may_share(service) and set[str]() < _written(service) <= volumes:
+        spec.update(_labeled(service, SHARED_VOLUMES_LABEL, "true").fields())
+
+
 def contested_volumes(service: JsonObject, other: JsonObject) -> set[str]:
     """Return the volumes that two service specs would both write to, without agreeing to share."""
     for it in (service, other):
@@ -62,9 +72,7 @@ def _shares_by_default(service: JsonObject, services: Sequence[JsonObject]) -> b
     They do if they only read another service's volume, or if a service with the same image writes
     to all of their volumes too. Otherwise, they could be database servers with their own data.
     """
-    labels = service.fields("Labels")
-    is_per_node = service.number(f"{_PLACEMENT}.MaxReplicas") or NODE_BOUND_LABEL in labels
-    if is_per_node or service.number("Mode.Replicated.Replicas") <= 1:
+    if not _may_share(service):
         return False
     others = [it for it in services if it is not service and not _is_global(it)]
     if not _written(service):
@@ -75,6 +83,13 @@ def _shares_by_default(service: JsonObject, services: Sequence[JsonObject]) -> b
         for it in others
         if it.get("Mode.ReplicatedJob") is None  # it may only initialize a database
     )
+
+
+def _may_share(service: JsonObject) -> bool:
+    """Return whether a service has several replicas, and does not ask for a copy per node."""
+    labels = service.fields("Labels")
+    is_per_node = service.number(f"{_PLACEMENT}.MaxReplicas") or NODE_BOUND_LABEL in labels
+    return not is_per_node and service.number("Mode.Replicated.Replicas") > 1
 
 
 def _is_global(service: JsonObject) -> bool:

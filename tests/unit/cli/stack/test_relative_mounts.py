@@ -288,4 +288,23 @@ async def test_renamed_database_does_not_start_beside_the_old_one(
     await client.deploy(db=mount)
     assert "s_db is no longer in the file" in await client.deploy(database=mount, code=1)
     await client.shell.run("stack", "deploy", "--detach", "--prune", "s")
-    await client.deploy(reader=f"{mount}:ro")
+    await client.deploy(reader="named:/data:ro")
+
+
+@pytest.mark.parametrize(
+    ("mounts", "placement", "is_shared"),
+    [
+        ("./uploads:/a", "", True),
+        ("./logs:/a, named:/b", "", False),
+        ("./uploads:/a", "max_replicas_per_node: 1", False),
+    ],
+)
+async def test_replicas_see_the_same_directory(
+    client: Client, mounts: str, placement: str, *, is_shared: bool
+) -> None:
+    deploy = f"{{replicas: 2, placement: {{{placement}}}}}"
+    web = f"{{image: host, command: serve, volumes: [{mounts}], deploy: {deploy}}}"
+    client.write({"compose.yaml": f"services: {{web: {web}}}\nvolumes: {{named: }}".encode()})
+    await client.shell.run("stack", "deploy", "--detach", "s")
+    inspected = await client.shell.run("service", "inspect", "s_web")
+    assert ("hivewire.shared-volumes" in inspected) is is_shared
