@@ -32,7 +32,7 @@ class Project:
     """The merged content of a set of Compose files, after variable interpolation."""
 
     name: str
-    """The top-level `name`, or an empty string if no file sets it."""
+    """`COMPOSE_PROJECT_NAME`, or else the top-level `name`, or an empty string."""
     services: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     networks: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     volumes: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
@@ -60,7 +60,8 @@ def load(
             are resolved against the directory of the first file.
         variables: Values for interpolation. They override the values in `.env`.
         read: Returns the content of a file.
-        profiles: The active profiles, or `*` for all. Services in other profiles are omitted.
+        profiles: The active profiles besides `COMPOSE_PROFILES`, or `*` for all. Services in other
+            profiles are omitted.
 
     Raises:
         ComposeError: With all problems that were found.
@@ -72,6 +73,7 @@ def load(
         variables = {**loader.variables(directory, variables), **variables}
     root = loader.project(paths, directory, variables)
     problems.check()
+    profiles = [*profiles, *map(str.strip, variables.get("COMPOSE_PROFILES", "").split(","))]
     found = {section: root.at(section).entries() for section in SECTIONS}
     services = found["services"]
     for section in _WORKLOADS:
@@ -82,7 +84,7 @@ def load(
         for key in root.entries()
         if key not in ("name", *SECTIONS) and not key.startswith("x-") and root.has(key)
     )
-    name = root.at("name").text()
+    name = variables.get("COMPOSE_PROJECT_NAME") or root.at("name").text()
     return Project(
         name, variables=variables, ignored_sections=ignored, directory=directory, **found
     )

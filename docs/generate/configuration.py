@@ -130,7 +130,8 @@ Errors in the configuration file and the log files of the sidecars are always pl
 | `XDG_CACHE_HOME` | Base of the packages that managers have built. Defaults to `~/.cache`. |
 | `HIVEWIRE_BUILDER` | Default of `hivewire stack deploy --builder`. |
 | `HIVEWIRE_JOIN_TOKEN` | Token for `hivewire swarm join`. |
-| `COMPOSE_PROFILES` | Compose profiles to enable, separated by commas. |
+| `COMPOSE_PROFILES` | Compose profiles to enable, separated by commas. Also read from `.env`. |
+| `COMPOSE_PROJECT_NAME` | Default name of the stack. Also read from `.env`. |
 | `NO_COLOR` | Disables colors. |
 | `TERM` | The value `dumb` selects plain output, as in a pipe. |
 

@@ -113,8 +113,8 @@ def _file_options(function: _Function) -> _Function:
     "name",
     required=False,
     default="",
-    help="Stack name. Defaults to `name:` in the Compose file, then to the name of the "
-    "working directory.",
+    help="Stack name. Defaults to COMPOSE_PROJECT_NAME, then to `name:` in the Compose file, then "
+    "to the name of the working directory.",
 )
 def deploy(
     *,
@@ -275,8 +275,7 @@ def _load(files: tuple[str, ...], profiles: tuple[str, ...]) -> Project:
         echo(f"note: {override} is merged: to omit it, use -c {paths[0]}", err=True)
         paths = (*paths, override)
     paths = tuple(str(Path(path).absolute()) for path in paths)
-    chosen = [*profiles, *filter(None, os.environ.get("COMPOSE_PROFILES", "").split(","))]
-    return _checked(load, paths, dict(os.environ), _read, chosen)
+    return _checked(load, paths, dict(os.environ), _read, profiles)
 
 
 def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:
@@ -296,9 +295,7 @@ def _read(path: str) -> bytes:
 
 def _stack_name(name: str, project: Project) -> str:
     """Return the stack name from the argument, the Compose file, or the working directory."""
-    if not name and not project.name:
-        name = re.sub(r"[^a-z0-9_-]", "", Path.cwd().name.lower()).strip("-_")
-    name = name or project.name or os.environ.get("COMPOSE_PROJECT_NAME", "")
+    name = name or project.name or re.sub(r"[^a-z0-9_-]", "", Path.cwd().name.lower()).strip("-_")
     if not _NAME.fullmatch(name):
         raise CliError(f"invalid stack name {name!r}: expected up to 40 letters, digits, - and _")
     return name

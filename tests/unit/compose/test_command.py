@@ -253,3 +253,10 @@ networks: {host: {external: true}}
     await shell.run("stack", "deploy", "--detach")
     again = await shell.run("stack", "deploy", "--detach")
     assert [line.split()[0] for line in again.splitlines()] == ["unchanged"] * 3
+
+
+async def test_env_file_sets_the_stack_name_and_the_profiles(shell: Shell, here: Path) -> None:
+    (here / ".env").write_text("COMPOSE_PROJECT_NAME=paper\nCOMPOSE_PROFILES=a, full\n")
+    (here / "compose.yaml").write_text("services: {web: {image: nginx, profiles: [full]}}")
+    planned = await shell.run("stack", "deploy", "--dry-run", "--resolve-image=never", "--detach")
+    assert "service paper_web" in planned
