@@ -33,6 +33,7 @@ _CALL = re.compile(r'([a-z]+)\s+(?:\.([A-Za-z]+\.[A-Za-z]+)\s+)?"((?:[^"\\]|\\.)
 _EXAMPLE_FIELDS = (
     "Service.ID", "Service.Name", "Node.ID", "Node.Hostname", "Task.ID", "Task.Name", "Task.Slot",
 )  # fmt: skip
+_ESCAPE = 'For a literal {{, write {{"{{"}}'
 _MAPS = ("Service.Labels", "Node.Platform")
 _EXAMPLE: Mapping[str, Value] = {
     **dict.fromkeys(_EXAMPLE_FIELDS, "x"),
@@ -165,6 +166,8 @@ def expand(text: str, values: Mapping[str, Value], functions: Functions | None =
 def _fill(expression: str, values: Mapping[str, Value], functions: Functions) -> str:
     if expression.startswith("/*"):
         return ""
+    if expression == '"{{"':
+        return "{{"
     if field := _FIELD.fullmatch(expression):
         name, key = field[1], field[2]
     elif (call := _CALL.fullmatch(expression)) and bool(call[2]) is (call[1] == "index"):
@@ -174,13 +177,13 @@ def _fill(expression: str, values: Mapping[str, Value], functions: Functions) ->
     else:
         raise UnimplementedError(
             f"template expression {{{{{expression}}}}} is not supported: "
-            "expected a field such as {{.Node.Hostname}}"
+            f"expected a field such as {{{{.Node.Hostname}}}}. {_ESCAPE}"
         )
     value = values.get(name)
     if value is None or isinstance(value, str) is (key is not None):
         known = ", ".join(f".{it}" for it in sorted(_EXAMPLE))
         raise InvalidArgumentError(
-            f"unknown template field {{{{{expression}}}}}: expected one of {known}"
+            f"unknown template field {{{{{expression}}}}}: expected one of {known}. {_ESCAPE}"
         )
     return value if isinstance(value, str) else value.get(key, "")
 

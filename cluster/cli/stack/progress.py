@@ -37,6 +37,7 @@ _STARTED_STATES = ("starting", "running", "complete", "failed")
 _EXITS_CLEANLY = "its command exits with code 0 and is restarted repeatedly"
 STOPPED_UPDATES = ("paused", "rollback_started", "rollback_paused", "rollback_completed")
 _REMEDIES = {
+    r"bind source path .*: /etc/(timezone|localtime)$": "remove this mount, and set TZ instead",
     r"bind source path": (
         "add a constraint for the node that has the data, and the label hivewire.node-bound=true "
         "under deploy.labels. Do not create the path on other nodes, where the service would "

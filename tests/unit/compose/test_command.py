@@ -12,6 +12,7 @@ from cluster.cli.stack import progress
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.model.service import ServiceSpec, UpdateState, UpdateStatus
+from cluster.model.templates import expand
 from cluster.state.changes import PutService
 from cluster.state.secrets_configs import references
 from tests.unit.cli.conftest import Shell
@@ -260,3 +261,22 @@ async def test_env_file_sets_the_stack_name_and_the_profiles(shell: Shell, here:
     (here / "compose.yaml").write_text("services: {web: {image: nginx, profiles: [full]}}")
     planned = await shell.run("stack", "deploy", "--dry-run", "--resolve-image=never", "--detach")
     assert "service paper_web" in planned
+
+
+async def test_braces_in_a_variable_can_be_escaped_as_the_error_says(
+    shell: Shell, here: Path
+) -> None:
+    text, escape = (
+        "services: {a: {image: host, command: a, environment: ['A=%s .X }}']}}",
+        '{{"{{"}}',
+    )
+    (here / "compose.yaml").write_text(text % "{{")
+    assert escape in await shell.run("stack", "deploy", "--detach", code=1)
+    (here / "compose.yaml").write_text(text % escape)
+    await shell.run("stack", "deploy", "--detach")
+    assert expand(f"{escape} .X }}}}", {}) == "{{ .X }}"
+
+
+def test_missing_time_zone_file_is_not_taken_for_data() -> None:
+    error = "bind source path does not exist on node n1: /etc/timezone"
+    assert progress.remedy_for(error, "a") == ["remove this mount, and set TZ instead"]
