@@ -27,15 +27,18 @@ from cluster.api.swarm.hostnames import check_new_secret
 from cluster.api.swarm.networks import new_network
 from cluster.api.swarm.secrets_configs import new_file
 from cluster.api.swarm.services import create_change, spec_warnings, update_change
+from cluster.control.constraints import meets
 from cluster.control.forecast import ROUNDS_MAX, Forecast
 from cluster.model.container import MountKind, is_engine_socket
 from cluster.model.errors import ClusterError, InvalidArgumentError
-from cluster.model.ids import ServiceId
-from cluster.model.node import node_name
+from cluster.model.ids import NodeId, ServiceId
+from cluster.model.node import can_start_tasks, node_name
 from cluster.model.secret_config import FileKind
-from cluster.model.service import Service
+from cluster.model.service import Service, ServiceSpec
 from cluster.model.templates import is_template
 from cluster.state.changes import DeleteService, PutFile, PutNetwork
+from cluster.state.snapshot import Snapshot
+from cluster.state.volumes import bindings_of
 from cluster.volumes.mounts import DOCKER_ROOT
 
 routes = RouteTable()
@@ -50,10 +53,12 @@ async def run_trial(backend: StoreAndLocal, request: web.Request) -> web.Respons
 
     The response has one result per step, up to the first rejected step that is not a service's. It
     has an `Error` if the step would be rejected. For an accepted service, it has the `Warnings`,
-    the `Nodes` of its tasks, the `BindSources` that they need, and why a task would be `Unplaced`.
+    the `Nodes` that its tasks may get, the `BindSources` that they need, and why a task would be
+    `Unplaced`.
     """
     body = Fields(await read_body_untrusted(request))
-    forecast = Forecast(await fresh_snapshot(backend), backend.now(), backend.rng)
+    before = await fresh_snapshot(backend)
+    forecast = Forecast(before, backend.now(), backend.rng)
     results: list[Json] = []
     services: dict[ServiceId, Json] = {}
     for step in body.items("Steps"):
@@ -76,7 +81,7 @@ async def run_trial(backend: StoreAndLocal, request: web.Request) -> web.Respons
         await asyncio.sleep(0)
     for service_id, result in services.items():
         if service := forecast.snapshot.services.get(service_id):
-            result.update(_prediction(forecast, service))
+            result.update(_prediction(forecast, service, before))
     return json_response(results)
 
 
@@ -130,7 +135,7 @@ def _try_service(
     return change.service.id, spec_warnings(change.service.spec, snapshot, backend.engine_info())
 
 
-def _prediction(forecast: Forecast, service: Service) -> Json:
+def _prediction(forecast: Forecast, service: Service, before: Snapshot) -> Json:
     sources = [
         it.source
         for it in service.spec.task.mounts
@@ -138,8 +143,18 @@ def _prediction(forecast: Forecast, service: Service) -> Json:
         # The node provides these paths itself.
         if not (is_engine_socket(it) or PurePosixPath(it.source).is_relative_to(DOCKER_ROOT))
     ]
+    nodes = forecast.nodes(service.id) | _alternative_nodes(service.spec, before)
     return {
         "Unplaced": forecast.placement_error(service),
-        "Nodes": {it: node_name(forecast.snapshot.nodes[it]) for it in forecast.nodes(service.id)},
+        "Nodes": {it: node_name(forecast.snapshot.nodes[it]) for it in sorted(nodes)},
         "BindSources": sources,
     }
+
+
+def _alternative_nodes(spec: ServiceSpec, snapshot: Snapshot) -> set[NodeId]:
+    """Return the nodes that the real scheduler may choose instead, as it breaks ties at random."""
+    volumes = [*(it.source for it in spec.task.mounts), *spec.settings.near_volumes]
+    if not spec.replicas or any(bindings_of(snapshot, it) for it in volumes):
+        return set()
+    usable = filter(can_start_tasks, snapshot.nodes.values())
+    return {it.id for it in usable if meets(it, spec.task.placement.constraints)}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Mapping
 from dataclasses import replace
@@ -178,3 +179,23 @@ def test_image_is_refused_only_if_the_nodes_could_not_pull_it(
     images = ImageResolver(Registry("unix:///none"), "always", has_login=False)
     spec, _ = images.pinned({"TaskTemplate": {"ContainerSpec": {"Image": f"web:{status}"}}})
     assert bool(images.refusal(spec, is_new=is_new)) is is_refused
+
+
+@pytest.mark.parametrize(
+    ("constraints", "is_bound", "count"),
+    [([], False, 2), (["node.role==worker"], False, 1), ([], True, 1)],
+)
+async def test_bind_source_is_needed_on_every_node_that_could_be_chosen(
+    shell: Shell, constraints: list[str], count: int, *, is_bound: bool
+) -> None:
+    node = replace(make_node(NodeId("1" * 25), "w1", Role.WORKER, 2), state=NodeState.READY)
+    binding = PutVolumeBinding(VolumeBinding("/srv/pg", "x_db", 1, node.id, "w1"))
+    await shell.backend.commit([PutNode(node), *[binding] * is_bound])
+    mount = {"Type": "bind", "Source": "/srv/pg", "Target": "/data"}
+    container = {"Image": "host", "Args": ["serve"], "Mounts": [mount]}
+    task = {"ContainerSpec": container, "Placement": {"Constraints": constraints}}
+    spec = {"Name": "x_db", "Labels": {"hivewire.node-bound": "true"}, "TaskTemplate": task}
+    body = {"Stack": "x", "Steps": [{"Action": "create", "Kind": "service", "Spec": spec}]}
+    daemon = Client(f"unix://{shell.socket}")
+    results = await asyncio.to_thread(daemon.post, "/hivewire/stacks/trial", body=body)
+    assert len(results.items()[0].fields("Nodes")) == count
