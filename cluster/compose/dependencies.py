@@ -12,7 +12,7 @@ from typing import cast
 
 from cluster.compose.fields import Json, non_empty, service_name, words
 from cluster.compose.merge import as_mapping
-from cluster.compose.service import with_tag
+from cluster.compose.service import entry_point, with_tag
 from cluster.compose.tree import ComposeError, YamlNode
 
 PRE_START_KEYS = "command entrypoint env_file environment image per_replica user working_dir"
@@ -115,7 +115,7 @@ def read_pre_start(step: YamlNode, environment: Sequence[str]) -> Json:
         raise step.error("missing required key command")
     fields: Json = {"Args": words(step.at("command")), "Env": list(environment)}
     if step.has("entrypoint") or step.has("image"):
-        fields["Command"] = words(step.at("entrypoint"))
+        fields["Command"] = entry_point(step)
     return fields | non_empty(
         Image=step.has("image") and with_tag(step.at("image").text()),
         User=step.at("user").text(),

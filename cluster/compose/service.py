@@ -27,6 +27,7 @@ from cluster.compose.mounts import external_name, is_external, read_mounts
 from cluster.compose.ports import read_ports, with_host_addresses
 from cluster.compose.project import Project
 from cluster.compose.tree import Problems, YamlNode
+from cluster.model.container import NO_ENTRY_POINT
 from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
 
 DEFAULT_NETWORK = "default"
@@ -110,6 +111,11 @@ def with_tag(image: str) -> str:
     return image if is_tagged or image == "host" or image.startswith("/") else f"{image}:latest"
 
 
+def entry_point(node: YamlNode) -> list[str]:
+    """Return the `Command` for a definition's `entrypoint`. An empty one clears the image's."""
+    return (words(node.at("entrypoint")) or [*NO_ENTRY_POINT]) if node.has("entrypoint") else []
+
+
 def _container(node: YamlNode, environment: Sequence[str]) -> Json:
     dns = non_empty(
         Nameservers=[item.text() for item in texts(node.at("dns"))],
@@ -117,7 +123,7 @@ def _container(node: YamlNode, environment: Sequence[str]) -> Json:
         Options=[item.text() for item in texts(node.at("dns_opt"))],
     )
     return _explicit_duration("StopGracePeriod", node.at("stop_grace_period")) | non_empty(
-        Command=words(node.at("entrypoint")),
+        Command=entry_point(node),
         Args=words(node.at("command")),
         Hostname=node.at("hostname").text(),
         Hosts=[f"{address} {name}" for name, address in extra_hosts(node.at("extra_hosts"))],

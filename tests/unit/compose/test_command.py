@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -280,3 +281,13 @@ async def test_braces_in_a_variable_can_be_escaped_as_the_error_says(
 def test_missing_time_zone_file_is_not_taken_for_data() -> None:
     error = "bind source path does not exist on node n1: /etc/timezone"
     assert progress.remedy_for(error, "a") == ["remove this mount, and set TZ instead"]
+
+
+@pytest.mark.parametrize("empty", ["[]", "''"])
+async def test_empty_entrypoint_clears_that_of_the_image(
+    shell: Shell, here: Path, empty: str
+) -> None:
+    (here / "compose.yaml").write_text(f"services: {{a: {{image: a, entrypoint: {empty}}}}}")
+    await shell.run("stack", "deploy", "--detach", "--resolve-image=never")
+    (service,) = json.loads(await shell.run("service", "inspect", "myshop_a"))
+    assert service["Spec"]["TaskTemplate"]["ContainerSpec"]["Command"] == [""]
