@@ -32,7 +32,7 @@ from cluster.control.forecast import ROUNDS_MAX, Forecast
 from cluster.model.container import MountKind, is_engine_socket
 from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.ids import NodeId, ServiceId
-from cluster.model.node import can_start_tasks, node_name
+from cluster.model.node import Availability, can_start_tasks, node_name
 from cluster.model.secret_config import FileKind
 from cluster.model.service import Service, ServiceSpec
 from cluster.model.templates import is_template
@@ -156,5 +156,6 @@ def _alternative_nodes(spec: ServiceSpec, snapshot: Snapshot) -> set[NodeId]:
     volumes = [*(it.source for it in spec.task.mounts), *spec.settings.near_volumes]
     if not spec.replicas or any(bindings_of(snapshot, it) for it in volumes):
         return set()
-    usable = filter(can_start_tasks, snapshot.nodes.values())
+    active = (it for it in snapshot.nodes.values() if it.spec.availability is Availability.ACTIVE)
+    usable = filter(can_start_tasks, active)
     return {it.id for it in usable if meets(it, spec.task.placement.constraints)}
