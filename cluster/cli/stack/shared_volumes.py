@@ -63,7 +63,16 @@ def contested_volumes(service: JsonObject, other: JsonObject) -> set[str]:
         is_shared = it.fields("Labels").get(SHARED_VOLUMES_LABEL) == "true"
         if is_job or is_shared or it.get("Mode.Replicated.Replicas") == 0:
             return set()
-    return _written(service) & _written(other)
+    return (_written(service) & _written(other)) | (_bound_paths(service) & _bound_paths(other))
+
+
+def _bound_paths(service: JsonObject) -> set[str]:
+    """Return the writable host paths that the cluster treats as a service's volumes."""
+    is_bound = service.fields("Labels").get(NODE_BOUND_LABEL) == "true"
+    mounts = service.items("TaskTemplate.ContainerSpec.Mounts") if is_bound else ()
+    return {
+        it.text("Source") for it in mounts if it.text("Type") == "bind" and not it.flag("ReadOnly")
+    }
 
 
 def _shares_by_default(service: JsonObject, services: Sequence[JsonObject]) -> bool:

@@ -281,10 +281,12 @@ async def test_override_file_is_merged_unless_files_are_given(client: Client) ->
     assert "image: one" in await client.shell.run("stack", "config", "-c", "docker-compose.yml")
 
 
-@pytest.mark.parametrize("mount", ["./pg:/data", "named:/data"])
+@pytest.mark.parametrize("mount", ["./new:/data", "./pg:/data", "named:/data"])
 async def test_renamed_database_does_not_start_beside_the_old_one(
     client: Client, mount: str
 ) -> None:
+    client.move("server", is_on_node=True)
+    client.write(DATABASE)
     await client.deploy(db=mount)
     assert "s_db is no longer in the file" in await client.deploy(database=mount, code=1)
     await client.shell.run("stack", "deploy", "--detach", "--prune", "s")
