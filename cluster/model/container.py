@@ -10,6 +10,7 @@ make a modified copy.
 
 from __future__ import annotations
 
+import re
 import signal
 from enum import StrEnum
 
@@ -141,6 +142,16 @@ def parse_tmpfs(target: str, text: str) -> tuple[dict[str, object], list[str]]:
             case _:
                 unsupported.append(word)
     return mount | ({"TmpfsOptions": options} if options else {}), unsupported
+
+
+VOLUME_OWNER_LABEL = "com.docker.stack.owner"
+"""Volume label with a value of `UID[:GID]`. An empty volume gets that owner, and no image files."""
+
+
+def numeric_owner(text: str) -> tuple[int, int] | None:
+    """Parse `UID[:GID]`, or return None if it has another form. The GID defaults to 0."""
+    match = re.fullmatch(r"([0-9]{1,9})(?::([0-9]{1,9}))?", text)
+    return match and (int(match[1]), int(match[2] or 0))
 
 
 def is_engine_socket(mount: Mount) -> bool:

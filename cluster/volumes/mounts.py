@@ -19,7 +19,13 @@ from posixpath import normpath
 
 from msgspec.structs import replace
 
-from cluster.model.container import Mount, MountKind, is_engine_socket
+from cluster.model.container import (
+    VOLUME_OWNER_LABEL,
+    Mount,
+    MountKind,
+    is_engine_socket,
+    numeric_owner,
+)
 from cluster.model.errors import ForbiddenError, NotFoundError
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.path_aliases import aliases_of, is_in
@@ -85,8 +91,10 @@ class TaskMounts:
         points = await asyncio.to_thread(partial(self._plan, mounts, volumes))
         for mount in mounts:  # copy only after all validation has passed
             if mount.kind is MountKind.VOLUME and not mount.is_not_copied:
+                owner = numeric_owner(dict(mount.labels).get(VOLUME_OWNER_LABEL, ""))
+                layers = () if owner else image.layers
                 volume = volumes[mount.target]
-                await self._store.fill(volume, mount.target, image.layers, image.owner)
+                await self._store.fill(volume, mount.target, layers, owner or image.owner)
         for mount in mounts:
             if mount.kind is MountKind.VOLUME and not mount.is_read_only:
                 await self._store.abandon_fill(volumes[mount.target])

@@ -27,6 +27,7 @@ from cluster.compose.mounts import client_paths
 from cluster.compose.project import Project
 from cluster.compose.stack import Stack
 from cluster.compose.tree import ComposeError, Problems, YamlNode
+from cluster.model.container import VOLUME_OWNER_LABEL, numeric_owner
 from cluster.model.labels import NODE_BOUND_LABEL
 
 _FILE_NAME = re.compile(
@@ -148,9 +149,14 @@ def _is_writable(use: _Use) -> bool:
     return not use.mount.get("ReadOnly")
 
 
-def _volume(stack: str, use: _Use) -> _Storage:
-    name = hashed_name(stack, use.name, f"{stack} {use.name}".encode())
-    return _Storage("volume", name, volume_options={"Labels": {STACK_LABEL: stack}})
+def _volume(stack: str, uses: Sequence[_Use]) -> _Storage:
+    """Return the volume for a source. It belongs to the first writer with a numeric `user`."""
+    name = hashed_name(stack, uses[0].name, f"{stack} {uses[0].name}".encode())
+    writers = (JsonObject(it.spec) for it in uses if _is_writable(it))
+    users = (it.text("TaskTemplate.ContainerSpec.User") for it in writers)
+    owner = next(filter(numeric_owner, users), "")
+    labels = {STACK_LABEL: stack} | ({VOLUME_OWNER_LABEL: owner} if owner else {})
+    return _Storage("volume", name, volume_options={"Labels": labels})
 
 
 def _owner(binding: JsonObject) -> str:
@@ -161,7 +167,7 @@ def _earlier_storage(
     stack: Stack, path: str, uses: Sequence[_Use], deployed: Deployed
 ) -> _Storage | None:
     """Return the storage that a source already has, even if its services were removed."""
-    volume = _volume(stack.name, uses[0])
+    volume = _volume(stack.name, uses)
     for binding in deployed.bindings:
         if binding.text("Name") == volume.source:
             return volume
@@ -201,7 +207,7 @@ def _new_storage(stack: str, path: str, uses: Sequence[_Use], local: LocalSource
     if not local.exists and all(map(_FILE_NAME.fullmatch, (path, use.target))):
         raise use.error("it seems to be a file, and does not exist")
     if not local.exists or not (local.files or local.obstacle):
-        return _volume(stack, use)
+        return _volume(stack, uses)
     if binary := next((name for name, it in local.files.items() if name and not it.is_text), ""):
         raise use.error(
             f"it is writable, and {binary} is not a text file. If the service only reads it, add "

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.linux.confinement import helper_command
-from cluster.model.container import Mount, MountKind
+from cluster.model.container import VOLUME_OWNER_LABEL, Mount, MountKind
 from cluster.model.errors import FailedPreconditionError
 from cluster.volumes.catalog import Catalog, VolumeRequest
 from cluster.volumes.mounts import ImageFiles, TaskMounts
@@ -62,6 +62,20 @@ def test_rootless_copy_keeps_mapped_owners(tmp_path: Path, layer: Path) -> None:
     assert process.returncode == 0
     assert (volume.stat().st_uid, volume.stat().st_gid) == (999, 998)
     assert (volume / "file").stat().st_uid == 0
+
+
+@requires(OTHER_USERS)
+async def test_owner_label_applies_only_to_an_empty_volume(
+    tmp_path: Path, store: VolumeStore, layer: Path
+) -> None:
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=[])
+    data = Catalog(tmp_path, lambda: 1.0).data("db")
+    for task, owner in (("first", "999:998"), ("second", "5")):
+        mount = Mount(MountKind.VOLUME, "/data", "db", labels=((VOLUME_OWNER_LABEL, owner),))
+        await mounts.prepare(task, [mount], ImageFiles((str(layer),)))
+        assert (data.stat().st_uid, data.stat().st_gid) == (999, 998)
+        (data / task).touch()
+    assert {it.name for it in data.iterdir()} == {"first", "second"}
 
 
 @requires(NAMESPACES)

@@ -19,6 +19,7 @@ from cluster.api.docker_json.secret_config import check_file_name
 from cluster.cli.stack import local_sources
 from cluster.cli.stack.local_sources import DIRECTORY_BYTES_MAX, ENTRIES_MAX, read_source
 from cluster.cli.stack.shipping import hashed_name
+from cluster.model.container import VOLUME_OWNER_LABEL
 from cluster.model.secret_config import CONFIG_BYTES_MAX
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import PutVolumeBinding
@@ -103,6 +104,17 @@ async def test_missing_or_empty_source_becomes_a_volume(
     assert re.fullmatch("volume s_pg-[0-9a-f]{10}", mounts["/pg"])
     assert mounts["/empty"].startswith("volume s_empty-")
     assert f"note: ./pg (s_db) is the {mounts['/pg']}\n" in output
+
+
+@pytest.mark.parametrize(("user", "owner"), [("1000:100", "1000:100"), ("www-data", None)])
+async def test_new_volume_belongs_to_a_numeric_user(
+    client: Client, user: str, owner: str | None
+) -> None:
+    service = f"{{image: host, command: 'true', user: '{user}', volumes: ['./data:/data']}}"
+    client.write({"compose.yaml": f"services: {{app: {service}}}".encode()})
+    await client.shell.run("stack", "deploy", "--detach", "s")
+    (mount,) = (await client.task("app"))["ContainerSpec"]["Mounts"]
+    assert mount["VolumeOptions"]["Labels"].get(VOLUME_OWNER_LABEL) == owner
 
 
 async def test_data_on_a_node_is_bound_and_stays_so_from_another_machine(client: Client) -> None:
