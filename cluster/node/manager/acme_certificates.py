@@ -323,7 +323,7 @@ def _log(before: AcmeCertificate, after: AcmeCertificate, now: float) -> None:
     elif after.file != before.file:
         logger.info("certificate issued: name=%s", name)
     elif before.txt_value and not after.txt_value:
-        logger.info("TXT record cleanup has ended: name=%s", name)
+        logger.info("TXT record cleanup finished: name=%s", name)
     elif after.order is None:
         logger.info("hostname looked up: name=%s resolves=%s", name, not after.is_unresolved)
     elif after.order.is_answered:

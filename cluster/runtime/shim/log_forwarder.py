@@ -84,7 +84,7 @@ class LogQueue:
         if events & select.POLLHUP:
             self._poll.unregister(self._forwarder)
             self._log.on_records = None
-            self._log.note(b"log forwarding has ended: its process was killed", time.time_ns())
+            self._log.note(b"log forwarding stopped: its process was killed", time.time_ns())
         if events & select.POLLOUT and self._dropped:
             count, self._dropped = self._dropped, 0
             notice = b"%d lines were not forwarded: the receiver is slow or unreachable" % count
