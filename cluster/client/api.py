@@ -24,6 +24,8 @@ from cluster.client.json_object import JsonObject, decode
 from cluster.client.ssh_address import LOGIN_TIMEOUT_S
 
 API_PREFIX = "/v1.51"
+RESPONSE_BYTES_MAX = 256 * 1024 * 1024
+"""Limit on a response that is not streamed, because it may come from a worker."""
 _OK_MAX = 299
 
 Query = Mapping[str, str | Mapping[str, list[str]]]
@@ -149,7 +151,10 @@ class Client:
     ) -> bytes:
         """Send a request and return the undecoded response body. See `Client` for the arguments."""
         with self.stream(path, query, method=method, body=body, headers=headers) as response:
-            return response.read()
+            content = response.read(RESPONSE_BYTES_MAX)
+            if len(content) == RESPONSE_BYTES_MAX:
+                raise CliError(f"invalid response to {method} {path}: it is too large")
+            return content + response.read()  # only this call notices a truncated body
 
     def upgrade(self, path: str, query: Query | None = None, body: object = None) -> socket.socket:
         """Send a POST request with `Upgrade: tcp` and return the hijacked connection.
@@ -266,7 +271,7 @@ def _filters(values: Mapping[str, list[str]]) -> dict[str, dict[str, bool]]:
 
 
 def _message(response: http.client.HTTPResponse) -> str:
-    body = response.read()
+    body = response.read(RESPONSE_BYTES_MAX)
     try:
         return decode(body).text("message") or response.reason
     except ValueError:
