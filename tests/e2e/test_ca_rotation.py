@@ -40,10 +40,10 @@ def test_ca_rotation_reissues_all_node_certificates(tmp_path: Path) -> None:
             }
             return len(roots) == 1 and roots.pop().strip() not in {first, ""}
 
-        def has_dropped_old_root() -> bool:
-            """Return whether all nodes have dropped the first root, which is the last step."""
+        def has_dropped_roots(count: int) -> bool:
+            """Return whether all nodes have dropped that many roots. Each drop restarts Raft."""
             over = "previous root CA is no longer trusted"
-            return all(over in layout.log(node).read_text() for node in layout.nodes)
+            return all(layout.log(node).read_text().count(over) >= count for node in layout.nodes)
 
         def trusted() -> str:
             return str(json.loads(api.call("GET", "/swarm"))["TLSInfo"]["TrustRoot"]).strip()
@@ -51,7 +51,7 @@ def test_ca_rotation_reissues_all_node_certificates(tmp_path: Path) -> None:
         with assert_no_outage(layout, "w1"):
             docker("swarm", "ca", "--rotate", "--quiet")
             wait_until("the root CA is replaced", is_done)
-            wait_until("all nodes have dropped the old root", has_dropped_old_root)
+            wait_until("all nodes have dropped the old root", lambda: has_dropped_roots(1))
             assert docker("swarm", "join-token", "-q", "worker") != token
 
             root = new_root_ca(1.7e9)
@@ -70,6 +70,7 @@ def test_ca_rotation_reissues_all_node_certificates(tmp_path: Path) -> None:
             # Poll the API, because `docker` would fail while m2 and m3 restart and no leader
             # exists.
             wait_until("the root CA is replaced", lambda: trusted() == expected, seconds=60)
+        wait_until("all nodes have dropped the second root", lambda: has_dropped_roots(2))
         wait_until("all managers are back", lambda: managers(api) == {"m1", "m2", "m3"})
         wait_until("all replicas run", lambda: len(api.running("web")) == 3)
         assert_recovered(layout)
