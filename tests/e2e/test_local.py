@@ -36,7 +36,7 @@ from tests.e2e.lab import (
 from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.recovery import assert_recovered
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
 CLI = (sys.executable, "-m", "cluster.cli.main")
 PORT = 8080
 BAD_PACKETS = 'hivewire_gossip_packets_bad_total{reason="malformed"}'

@@ -21,7 +21,7 @@ from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 from tests.unit.migration import test_command
 from tests.unit.migration.recorded import docker_api, recorded
 
-pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180)]
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180), pytest.mark.slow]
 STACKS = Path(__file__).parents[2] / "data/stacks"
 
 
@@ -115,7 +115,6 @@ services:
     docker("stack", "rm", "once-replicated", "once-global")
 
 
-@pytest.mark.slow
 def test_replicas_share_a_volume_through_a_predicted_update(
     docker: Docker, layout: Layout, tmp_path: Path
 ) -> None:
