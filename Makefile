@@ -19,7 +19,7 @@ MARKERS ?= not slow
 
 .PHONY: help setup demo test test-host check format lint types unit sim netns e2e coverage docs reference fresh
 .PHONY: applications guests examples tutorial postgres smoke machines machines-all life-cycle
-.PHONY: release-check
+.PHONY: rootless release-check
 .PHONY: vm vm-quick vm-clusters vm-package vm-reboot vm-rules
 .PHONY: chaos chaos-seeds chaos-examples chaos-daemons chaos-status injected-faults
 .PHONY: fuzz mutations bench ui browser package lock clean
@@ -124,6 +124,10 @@ reference: setup
 # Run this whenever a dependency changes. It tests the last commit, not the working tree.
 fresh: setup-fresh
 	tests/fresh $(MODE) demo test MARKERS=
+
+# The slow tests too, as CI's unprivileged user. It tests the last commit, and needs root.
+rootless: setup-test
+	.ci/run rootless
 
 applications: setup-applications
 	$(BIN)/python -m pytest tests/applications -n 3 --dist loadfile --timeout 900

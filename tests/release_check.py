@@ -32,6 +32,7 @@ STAGES = (
     "machines-all",
     "life-cycle",
     "fresh",
+    "rootless",
     "vm-clusters",
     "vm-package",
     "vm-reboot",
