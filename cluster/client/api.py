@@ -153,6 +153,7 @@ class Client:
         with self.stream(path, query, method=method, body=body, headers=headers) as response:
             content = response.read(RESPONSE_BYTES_MAX)
             if len(content) == RESPONSE_BYTES_MAX:
+                response.close()
                 raise CliError(f"invalid response to {method} {path}: it is too large")
             return content + response.read()  # only this call notices a truncated body
 
@@ -271,7 +272,8 @@ def _filters(values: Mapping[str, list[str]]) -> dict[str, dict[str, bool]]:
 
 
 def _message(response: http.client.HTTPResponse) -> str:
-    body = response.read(RESPONSE_BYTES_MAX)
+    with response:  # a bounded read does not close it
+        body = response.read(RESPONSE_BYTES_MAX)
     try:
         return decode(body).text("message") or response.reason
     except ValueError:

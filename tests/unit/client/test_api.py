@@ -33,3 +33,11 @@ def test_oversized_or_truncated_response_is_an_error(
     monkeypatch.setattr(Client, "stream", Mock(return_value=response))
     with pytest.raises((CliError, http.client.IncompleteRead), match=error):
         Client("unix:///unused").get("/volumes")
+
+
+def test_error_response_without_a_length_is_closed() -> None:
+    sent = io.BytesIO(b"HTTP/1.0 404 -\r\n\r\nnot found")
+    response = http.client.HTTPResponse(Mock(makefile=Mock(return_value=sent)))
+    response.begin()
+    assert api._message(response) == "not found"  # pyright: ignore[reportPrivateUsage]
+    assert sent.closed
