@@ -9,7 +9,7 @@ import click
 from cluster.cli.terminal.logs import LogStyle, print_logs
 from cluster.cli.terminal.options import client, list_options
 from cluster.cli.terminal.output import Table, echo, short, show, time_fields, with_problems
-from cluster.cli.terminal.progress import JOB_FAILED, POLL_PERIOD_S, SCHEDULE_LABEL
+from cluster.cli.terminal.progress import JOB_ENDED, POLL_PERIOD_S, SCHEDULE_LABEL
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_ERROR, EXIT_INTERRUPTED, CliError
@@ -22,7 +22,6 @@ _HEADERS = {
 PENDING_S_MAX = 20.0
 """Time for which `job run` waits for a suitable node."""
 _EXIT_CODES = range(1, 256)
-_ENDED = ("complete", *JOB_FAILED)
 _RAW = LogStyle(raw=True)
 _BOTH_STREAMS = {"stdout": "1", "stderr": "1"}
 _job_argument = click.argument("name", metavar="JOB", help="Job name or ID.")
@@ -79,12 +78,12 @@ def run(*, name: str, detach: bool) -> None:
         echo(task_id)
         return
     try:
-        _wait_for(daemon, name, task_id, ("running", *_ENDED))
+        _wait_for(daemon, name, task_id, ("running", *JOB_ENDED))
         try:
             print_logs(daemon, f"/tasks/{task_id}/logs", {**_BOTH_STREAMS, "follow": "1"}, _RAW)
         except CliError as error:  # the exit code must still be that of the run
             error.show()
-        task = _wait_for(daemon, name, task_id, _ENDED)
+        task = _wait_for(daemon, name, task_id, JOB_ENDED)
     except KeyboardInterrupt:
         echo(f"\nThe run continues. Use `hivewire job stop {name}` to stop it.", err=True)
         raise SystemExit(EXIT_INTERRUPTED) from None
@@ -121,7 +120,7 @@ def stop(*, name: str) -> None:
     """Stop the current run of a job, which then counts as failed. The schedule is kept."""
     daemon = client()
     task_id = daemon.post(f"/hivewire/services/{segment(name)}/stop").text("TaskID")
-    _wait_for(daemon, name, task_id, _ENDED)
+    _wait_for(daemon, name, task_id, JOB_ENDED)
     echo(name)
 
 

@@ -18,14 +18,13 @@ from cluster.cli.commands.execute import (
 )
 from cluster.cli.terminal.options import client
 from cluster.cli.terminal.output import echo
-from cluster.cli.terminal.progress import DEPENDENCY_WAIT_S, POLL_PERIOD_S
+from cluster.cli.terminal.progress import DEPENDENCY_WAIT_S, JOB_ENDED, POLL_PERIOD_S
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 
 _PREFIX_LENGTH_MAX = 50
 """Limit on the part of a job's name that is taken from its service. A name has up to 63 bytes."""
-_ENDED = ("complete", "failed", "rejected", "shutdown", "orphaned")
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
@@ -96,7 +95,7 @@ def run(
 
 def _follow(daemon: Client, job: str, *, interactive: bool, has_tty: bool) -> int:
     """Relay the streams of a job's task, and return its exit code."""
-    task = _wait_for(daemon, job, ("running", *_ENDED))
+    task = _wait_for(daemon, job, ("running", *JOB_ENDED))
     if task.text("Status.State") in ("running", "complete", "failed"):
         path = f"/containers/{segment(task.text('Status.ContainerStatus.ContainerID'))}"
         query = {"stream": "1", "logs": "1", "stdin": str(int(interactive))}
@@ -104,7 +103,7 @@ def _follow(daemon: Client, job: str, *, interactive: bool, has_tty: bool) -> in
             if has_tty:
                 resize(daemon, path)
             relay(daemon, path, connection, interactive=interactive, has_tty=has_tty)
-    task = _wait_for(daemon, job, _ENDED)
+    task = _wait_for(daemon, job, JOB_ENDED)
     exit_code, error = task.number("Status.ContainerStatus.ExitCode"), task.text("Status.Err")
     if task.text("Status.State") != "complete" and not (exit_code and "non-zero exit" in error):
         raise CliError(f"failed to run the command: {error or 'its task was stopped'}")

@@ -41,7 +41,8 @@ When the CLI waits for such a service, a task that exits with code 0 counts as a
 
 FAILED = ("failed", "rejected")
 JOB_FAILED = (*FAILED, "shutdown", "orphaned")
-"""The states in which a job's task has ended without completing."""
+"""The final states of a job's task other than `complete`."""
+JOB_ENDED = ("complete", *JOB_FAILED)
 SCHEDULE_LABEL = "hivewire.schedule"
 """Repeats a constant of `cluster.model.labels`, which is slow to import."""
 _PAUSED = ("paused", "rollback_paused")
