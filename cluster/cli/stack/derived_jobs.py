@@ -64,6 +64,11 @@ def derived_job(
     }
 
 
+def is_job_spec(spec: JsonObject) -> bool:
+    """Return whether a spec is that of a replicated or global job."""
+    return not {"ReplicatedJob", "GlobalJob"}.isdisjoint(spec.fields("Mode"))
+
+
 def parent_of(spec: JsonObject) -> str:
     """Return the name of the service from which a spec is derived, or an empty string."""
     return str(spec.fields("Labels").get(JOB_OF_LABEL, ""))

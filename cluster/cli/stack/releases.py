@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
+from cluster.cli.stack.derived_jobs import is_job_spec
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
 from cluster.compose.plan import differences
@@ -131,7 +132,7 @@ def _kind(spec: JsonObject) -> str:
     """Return what no update can change about a spec. A `job` runs whenever it is updated."""
     if SCHEDULE_LABEL in spec.fields("Labels"):
         return "scheduled job"
-    return "job" if any(mode.endswith("Job") for mode in spec.fields("Mode")) else "service"
+    return "job" if is_job_spec(spec) else "service"
 
 
 def _holds_configs(mount: JsonObject) -> bool:

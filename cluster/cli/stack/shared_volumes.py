@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from cluster.cli.stack.derived_jobs import is_job_spec
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
 from cluster.model.labels import (
@@ -59,9 +60,8 @@ def share_directories(spec: Json, volumes: set[str]) -> None:
 def contested_volumes(service: JsonObject, other: JsonObject) -> set[str]:
     """Return the volumes that two service specs would both write to, without agreeing to share."""
     for it in (service, other):
-        is_job = not {"ReplicatedJob", "GlobalJob"}.isdisjoint(it.fields("Mode"))
         is_shared = it.fields("Labels").get(SHARED_VOLUMES_LABEL) == "true"
-        if is_job or is_shared or it.get("Mode.Replicated.Replicas") == 0:
+        if is_job_spec(it) or is_shared or it.get("Mode.Replicated.Replicas") == 0:
             return set()
     return (_written(service) & _written(other)) | (_bound_paths(service) & _bound_paths(other))
 
