@@ -30,6 +30,7 @@ from dataplane.plan import Peer, Protocol, PublishedPort, RemoteEndpoint, Virtua
 from dataplane.policy import Policy, SourceFilter, revoked
 from dataplane.state import (
     Base,
+    EgressState,
     EncryptionState,
     IngressRules,
     NetworkState,
@@ -204,6 +205,17 @@ class SetPolicy:
 
 
 @dataclass(frozen=True, slots=True)
+class SetEgress:
+    """Install, update or remove the egress policy of one sandbox. None stands for no policy."""
+
+    sandbox: str
+    before: EgressState | None
+    after: EgressState | None
+    is_new: bool = False
+    """Whether the sandbox has just been created, so that its task has resolved no names."""
+
+
+@dataclass(frozen=True, slots=True)
 class SetSourceFilter:
     """Install, update or remove the anti-spoofing rules of one network. None stands for none."""
 
@@ -305,6 +317,7 @@ Operation = (
     | RemoveSandboxes
     | SetServices
     | SetPolicy
+    | SetEgress
     | SetSourceFilter
     | SetRules
     | FlushFlows
@@ -321,6 +334,7 @@ def operations(found: NodeState, desired: NodeState) -> tuple[Operation, ...]:
     return (
         *early,
         *_policies(found, changed),
+        *_egress(found, changed),
         *_encryption(found, desired),
         *_base(found, desired),
         *_networks(found, changed),
@@ -409,6 +423,8 @@ def _sandboxes(found: NodeState, desired: NodeState) -> list[Operation]:
             made.append(CreateSandbox(name, sandbox.has_user_namespace))
             if sandbox.policy is not None:
                 made.append(SetPolicy(name, None, sandbox.policy))
+            if sandbox.egress is not None:
+                made.append(SetEgress(name, None, sandbox.egress, is_new=True))
             current = SandboxState()
         surplus = current.interfaces.keys() - sandbox.interfaces.keys()
         # Detach first, because an address or a default route can exist only once.
@@ -425,6 +441,14 @@ def _policies(found: NodeState, desired: NodeState) -> list[Operation]:
         SetPolicy(name, current.policy, sandbox.policy, revoked(current.policy, sandbox.policy))
         for name, sandbox in desired.sandboxes.items()
         if (current := found.sandboxes.get(name)) is not None and current.policy != sandbox.policy
+    ]
+
+
+def _egress(found: NodeState, desired: NodeState) -> list[Operation]:
+    return [
+        SetEgress(name, current.egress, sandbox.egress)
+        for name, sandbox in desired.sandboxes.items()
+        if (current := found.sandboxes.get(name)) is not None and current.egress != sandbox.egress
     ]
 
 

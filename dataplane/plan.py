@@ -17,6 +17,7 @@ from dataplane.access import OPEN, Access
 from dataplane.addressing import GATEWAY_POOL, Address
 from dataplane.affinity import ROUND_ROBIN, Balancing
 from dataplane.dual_stack import SubnetPair
+from dataplane.egress import EgressPolicy
 from dataplane.guests import Guest
 from dataplane.policy import Policy, SourceCheck
 
@@ -271,6 +272,8 @@ class Sandbox:
 
     policy: Policy | None = None
     """The inbound connections that the task accepts, or None if it accepts all."""
+    egress: EgressPolicy | None = None
+    """The outside destinations that the task may connect to, or None for all."""
     guest: Guest | None = None
     """The workload for which this sandbox is the router, or None if a process runs in it."""
     is_ipv6_disabled: bool = False

@@ -24,6 +24,7 @@ from dataplane.addressing import (
 )
 from dataplane.affinity import score
 from dataplane.dual_stack import SubnetPair
+from dataplane.egress import EgressPolicy
 from dataplane.guests import GuestState
 from dataplane.memo import Memo
 from dataplane.plan import (
@@ -114,6 +115,15 @@ class Uplink:
 
 
 @dataclass(frozen=True, slots=True)
+class EgressState:
+    """The egress policy of a sandbox that has an uplink."""
+
+    policy: EgressPolicy
+    uplink: int
+    """The number of that interface."""
+
+
+@dataclass(frozen=True, slots=True)
 class SandboxState:
     """The interfaces and the load-balancing rules of one sandbox."""
 
@@ -131,6 +141,7 @@ class SandboxState:
     """See `Sandbox.has_user_namespace`. It applies at creation, and is not read from the kernel."""
     is_writable: bool = field(default=False, compare=False)
     """See `Sandbox.is_writable`. It is not read from the kernel either."""
+    egress: EgressState | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -402,7 +413,14 @@ def _sandbox(sandbox: Sandbox, networks: Mapping[str, Network], base: Base) -> S
         _guest(sandbox, networks, base),
         sandbox.has_user_namespace,
         sandbox.is_writable,
+        _egress(sandbox),
     )
+
+
+def _egress(sandbox: Sandbox) -> EgressState | None:
+    if sandbox.egress is None or sandbox.gateway_address is None:
+        return None
+    return EgressState(sandbox.egress, sandbox.interface_numbers[-1])
 
 
 def _with_services(state: SandboxState, services: tuple[VirtualService, ...]) -> SandboxState:

@@ -23,7 +23,7 @@ from typing import Annotated
 
 from cluster.agent.endpoints.host_probe import HostProbe
 from cluster.agent.endpoints.publisher import Gossip
-from cluster.agent.plan.access_plan import network_checks, policies, with_retained_policies
+from cluster.agent.plan.access_plan import all_policies, network_checks, with_retained_policies
 from cluster.agent.plan.https_routes import HttpsRoutes
 from cluster.agent.plan.plan_loop import ApplyNames, LocalState, PlanLoop, PlanStats
 from cluster.agent.plan.port_conflicts import ProxySocket
@@ -461,7 +461,7 @@ class TaskManager:
             self._begin(task)
         if any(not self.is_saved(task) for task in assignment.tasks):
             self._awaited.set()
-        if policies(assignment) != policies(self.saved.assignment):
+        if all_policies(assignment) != all_policies(self.saved.assignment):
             self._awaited.set()  # a daemon that restarts without a manager applies the saved ones
         for task_id, status in self._tasks.ahead_of(assignment).items():
             self._report(task_id, status)

@@ -197,7 +197,7 @@ def _rollback_problem(snapshot: Snapshot, service: Service) -> str | None:
     if not can_roll_back(snapshot, service):
         return message
     if subjects := loosened(service.spec, previous):
-        return f"{message}: {subjects[0]} would admit clients that are now denied"
+        return f"{message}: {subjects[0]} would allow connections that are now denied"
     return None
 
 

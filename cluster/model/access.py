@@ -25,6 +25,7 @@ from cluster.model.ids import NetworkId, NodeId
 from cluster.model.label_syntax import read_restriction
 from cluster.model.labels import (
     ALLOW_LABEL,
+    EGRESS_LABEL,
     HTTPS_LABEL,
     PORT_ADDRESSES_MAX,
     PORT_SOURCES_MAX,
@@ -36,7 +37,7 @@ from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec
 from cluster.model.task import Task, is_standalone
 from dataplane.access import Access, shortened
 
-LOOSENED_WARNING = "now admits clients that the previous spec denied"
+LOOSENED_WARNING = "now allows connections that the previous spec denied"
 """The end of the warning for each result of `loosened`, by which clients recognize it."""
 
 
@@ -195,7 +196,7 @@ def with_access_of(ports: Iterable[PortSpec], spec: ServiceSpec) -> tuple[PortSp
 
 
 def loosened(old: ServiceSpec, new: ServiceSpec) -> list[str]:
-    """Name the ports, hostnames and access policy that admit more clients if `new` replaces `old`.
+    """Name the ports, hostnames and policies that allow more connections if `new` replaces `old`.
 
     A port is compared with the old one that has its number. If there is none, it is compared with
     the restricted ports that led to the same target port.
@@ -214,10 +215,16 @@ def loosened(old: ServiceSpec, new: ServiceSpec) -> list[str]:
             found.append(f"{new.https.names[0]} ({HTTPS_LABEL}.{FROM})")
         if old.https.client_ca and not new.https.client_ca:
             found.append(f"{new.https.names[0]} ({HTTPS_LABEL}.client-ca)")
-    allowed, will_allow = old.settings.allowed_names, new.settings.allowed_names
-    if allowed is not None and (will_allow is None or not set(will_allow) <= set(allowed)):
+    if _is_extended(old.settings.allowed_names, new.settings.allowed_names):
         found.append(f"the access policy ({ALLOW_LABEL})")
+    if _is_extended(old.settings.egress, new.settings.egress):
+        found.append(f"the egress policy ({EGRESS_LABEL})")
     return found
+
+
+def _is_extended(old: tuple[str, ...] | None, new: tuple[str, ...] | None) -> bool:
+    """Return whether an allowlist gains an entry. None allows everything."""
+    return old is not None and (new is None or not set(new) <= set(old))
 
 
 def describe_access(access: Access) -> str:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Container, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated
@@ -34,6 +35,7 @@ from cluster.model.label_syntax import (
 )
 from cluster.model.port_labels import ADDRESS, FROM, PORT_LABEL, port_label, split_port_label
 from cluster.model.schedule import SCHEDULE, TIMEZONE
+from dataplane.egress import DESTINATIONS_MAX, EgressPolicy, parse_destination
 
 NODE_BOUND_LABEL = "hivewire.node-bound"
 AT_MOST_ONE_LABEL = "hivewire.at-most-one"
@@ -72,6 +74,7 @@ HOSTNAMES_MAX = HTTPS_SOURCES_MAX = 100
 _ANY_PORT = "PORT"
 """Stands for the number of a published port in the name of a label."""
 ALLOW_LABEL = "hivewire.allow"
+EGRESS_LABEL = "hivewire.egress"
 ANTI_SPOOFING_LABEL = "hivewire.anti-spoofing"
 LINK_LOCAL_LABEL = "hivewire.allow-link-local"
 SOCKETCALL_LABEL = "hivewire.allow-socketcall"
@@ -111,6 +114,14 @@ def _callers(text: str) -> tuple[str, ...] | None:
     return tuple(sorted({name.lower() for name in names}))
 
 
+def _destinations(text: str) -> tuple[str, ...] | None:
+    items = text.split(",") if text.strip() else []
+    with suppress(ValueError):
+        if len(items) <= DESTINATIONS_MAX:
+            return tuple(sorted({str(parse_destination(item.strip())) for item in items}))
+    return None
+
+
 def _volume_names(text: str) -> tuple[str, ...] | None:
     names = tuple(name.strip() for name in text.split(","))
     return names if all(map(_VOLUME.fullmatch, names)) and len(names) <= NEAR_VOLUMES_MAX else None
@@ -129,6 +140,13 @@ def _rate_limit(text: str) -> RateLimit | None:
 
 _NAMES = f"{ALLOWED_NAMES_MAX} service names or GUEST@NODE_ID, separated by commas"
 _CALLERS = Syntax(f"Up to {_NAMES}", f"up to {_NAMES}", _callers)
+_DESTINATIONS = Syntax(
+    f"Up to {DESTINATIONS_MAX} of `NAME:PORT`, `*.DOMAIN:PORT` or `CIDR[:PORT]`, separated by "
+    "commas",
+    f"up to {DESTINATIONS_MAX} names with a port, or addresses and CIDRs with an optional port, "
+    "such as api.example.com:443,*.example.net:443,192.0.2.0/24:5432,[2001:db8::/48]:25",
+    _destinations,
+)
 _VOLUME_NAMES = f"{NEAR_VOLUMES_MAX} volume names, separated by commas"
 _RATE_LIMIT = Syntax(
     "Requests per second, minute or hour, such as `100/s`, `600/m` or `50/h`",
@@ -173,6 +191,18 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
         ),
     ] = None
     """Sorted lowercase names (see `cluster.model.access`), or None if all callers are admitted."""
+    egress: Annotated[
+        tuple[str, ...] | None,
+        Label(
+            EGRESS_LABEL,
+            _DESTINATIONS,
+            "Allows connections only to these destinations outside the service's networks, and "
+            "resolves no other outside names. A port applies to TCP and UDP. An empty value denies "
+            "all egress.",
+            default="All destinations",
+        ),
+    ] = None
+    """Sorted entries (see `dataplane.egress`), or None if egress is not restricted."""
     anti_spoofing: Annotated[
         bool | None,
         Label(
@@ -314,6 +344,11 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             requires=Requirement.SERIAL_JOB,
         ),
     ] = ""
+
+    @property
+    def egress_policy(self) -> EgressPolicy | None:
+        """The policy that `egress` stands for."""
+        return None if self.egress is None else EgressPolicy(self.egress)
 
 
 @dataclass(frozen=True, slots=True)

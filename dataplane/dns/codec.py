@@ -18,6 +18,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import NamedTuple
 
 from dataplane.addressing import Address
 
@@ -28,6 +29,8 @@ UDP_BYTES_MAX = 512
 EDNS_BYTES_MAX = 65_507
 """The largest UDP payload in IPv4. Responses use the loopback interface, so none is fragmented."""
 TCP_BYTES_MAX = 65_535
+ANSWERS_MAX = 64
+"""Limit on the records that are read from an upstream's response."""
 
 QR = 0x8000
 TC = 0x0200
@@ -37,7 +40,7 @@ _OPCODE = 0x7800
 _RCODE = 0x000F
 _LABEL_BYTES_MAX = 63
 _NAME_BYTES_MAX = 255
-_POINTER = 0xC0
+_POINTER, _POINTER_OFFSET = 0xC0, 0x3FFF
 _QUESTION_TAIL = struct.Struct(">HH")
 _RECORD_TAIL = struct.Struct(">HHIH")
 _ANSWER_TO_QUESTION = b"\xc0\x0c"
@@ -54,6 +57,7 @@ class Type(IntEnum):
     """The DNS record types that this server handles itself."""
 
     A = 1
+    CNAME = 5
     PTR = 12
     AAAA = 28
     OPT = 41
@@ -115,6 +119,21 @@ class AnswerRecords:
     data: tuple[Address | str, ...] = ()
     """Addresses are encoded as A or AAAA records, and names (no trailing dot) as PTR records."""
     ttl_s: int = 0
+
+
+class _Record(NamedTuple):
+    """A resource record, with the offsets of its name and its data in the message."""
+
+    name_at: int
+    type: int
+    class_: int
+    ttl: int
+    data_at: int
+    data: bytes
+
+    @property
+    def is_address(self) -> bool:
+        return (self.type, len(self.data)) in _ADDRESS_RECORDS
 
 
 def decode_query_untrusted(data: bytes) -> Query:
@@ -204,9 +223,40 @@ def decode_answer_untrusted(response: bytes) -> tuple[int, list[IPv4Address | IP
     records = _read_records(
         response, _skip_name(response, HEADER_BYTES) + _QUESTION_TAIL.size, answers
     )
-    return rcode, [
-        ip_address(data) for type_, _, _, data in records if (type_, len(data)) in _ADDRESS_RECORDS
-    ]
+    return rcode, [ip_address(it.data) for it in records if it.is_address]
+
+
+def decode_addresses_untrusted(response: bytes, query: Query) -> tuple[tuple[Address, ...], int]:
+    """Return the addresses that a response gives for a query, and their lowest TTL in seconds.
+
+    Only the records at the end of the question's CNAME chain count. A response that is truncated,
+    reports an error or repeats another question has none.
+
+    Raises:
+        MalformedQueryError: If the records are malformed.
+    """
+    start = HEADER_BYTES + len(query.question)
+    is_answer = response[HEADER_BYTES:start].lower() == query.question.lower()
+    if rcode_of_untrusted(response) != Rcode.NOERROR or not is_answer:
+        return (), 0
+    _, flags, _, answers, _, _ = HEADER.unpack_from(response)
+    name, found, ttls = _read_name(response, HEADER_BYTES), list[Address](), list[int]()
+    for it in _read_records(response, start, 0 if flags & TC else min(answers, ANSWERS_MAX)):
+        if _read_name(response, it.name_at) != name:
+            continue
+        ttls.append(it.ttl)
+        if it.type == Type.CNAME and not found:
+            name = _read_name(response, it.data_at)
+        elif it.type == query.type and it.is_address:
+            found.append(ip_address(it.data))
+    return tuple(found), min(ttls, default=0)
+
+
+def without_extras(query: Query) -> bytes:
+    """Encode a query again, without any record or option that the client has added."""
+    size = query.edns_bytes_max
+    opt = b"" if size is None else b"\0" + _RECORD_TAIL.pack(Type.OPT, query.udp_bytes_max, 0, 0)
+    return HEADER.pack(query.id, RD, 1, 0, 0, int(bool(opt))) + query.question + opt
 
 
 def rcode_of_untrusted(response: bytes) -> int | None:
@@ -256,23 +306,40 @@ def _label_text(label: bytes) -> str:
 
 def _find_edns(data: bytes, at: int, records: int) -> tuple[int, int] | None:
     """Return the payload size and version of the OPT record among the next records, if any."""
-    for type_, class_, ttl, _ in _read_records(data, at, records):
-        if type_ == Type.OPT:
-            return class_, ttl >> 16 & 0xFF
+    for it in _read_records(data, at, records):
+        if it.type == Type.OPT:
+            return it.class_, it.ttl >> 16 & 0xFF
     return None
 
 
-def _read_records(data: bytes, at: int, count: int) -> Iterator[tuple[int, int, int, bytes]]:
-    """Yield the type, class, TTL and data of the `count` records that start at offset `at`."""
+def _read_records(data: bytes, at: int, count: int) -> Iterator[_Record]:
+    """Yield the `count` records that start at offset `at`."""
     for _ in range(count):
-        at = _skip_name(data, at)
+        name_at, at = at, _skip_name(data, at)
         if at + _RECORD_TAIL.size > len(data):
             raise MalformedQueryError("DNS record is truncated")
         type_, class_, ttl, length = _RECORD_TAIL.unpack_from(data, at)
         at += _RECORD_TAIL.size + length
         if at > len(data):
             raise MalformedQueryError("DNS record is truncated")
-        yield type_, class_, ttl, data[at - length : at]
+        yield _Record(name_at, type_, class_, ttl, at - length, data[at - length : at])
+
+
+def _read_name(data: bytes, at: int) -> list[bytes]:
+    """Return the lowercase labels of the name at offset `at`, following compression pointers."""
+    labels: list[bytes] = []
+    for _ in range(_NAME_BYTES_MAX):  # pointers may form a loop
+        if at >= len(data):
+            break
+        length = data[at]
+        if length == 0:
+            return labels
+        if length >= _POINTER:
+            at = int.from_bytes(data[at : at + 2]) & _POINTER_OFFSET
+        else:
+            labels.append(data[at + 1 : at + 1 + length].lower())
+            at += 1 + length
+    raise MalformedQueryError("DNS name is truncated or too long")
 
 
 def _skip_name(data: bytes, at: int) -> int:

@@ -41,6 +41,7 @@ def _view(sandbox: Sandbox) -> View:
         addresses=frozenset(interface.address for interface in sandbox.interfaces),
         has_ipv6=sandbox.has_ipv6,
         search=sandbox.search,
+        egress=sandbox.egress,
     )
 
 

@@ -24,6 +24,7 @@ from dataplane.dns.codec import (
     decode_query_untrusted,
     encode_response,
 )
+from dataplane.dns.egress import EgressGuard
 from dataplane.dns.forwarder import Forwarder
 from dataplane.dns.zone import Reply, SearchGuard, Zone, reply_without_upstream
 
@@ -51,11 +52,19 @@ class Listener:
     """Answers the DNS queries of one sandbox."""
 
     def __init__(
-        self, zone: Zone, forwarder: Forwarder, guard: SearchGuard, rng: Random, counters: Counters
+        self,
+        zone: Zone,
+        forwarder: Forwarder,
+        guard: SearchGuard,
+        rng: Random,
+        counters: Counters,
+        *,
+        egress: EgressGuard,
     ) -> None:
         self.zone = zone
         self.forwarder = forwarder
         self._guard = guard
+        self._egress = egress
         self._rng = rng
         self._counters = counters
         self._udp: socket.socket | None = None
@@ -114,13 +123,16 @@ class Listener:
             return
         query, reply = decided
 
-        def send(response: bytes | Rcode) -> None:
+        def send(response: bytes) -> None:
             if self._udp is not None:
                 with contextlib.suppress(OSError):
-                    self._udp.sendto(_response(query, response, query.udp_bytes_max), client)
+                    self._udp.sendto(response, client)
 
         if reply is None:
-            self.forwarder.forward(data, send)
+            self.forwarder.forward(
+                self._egress.outbound(query, data),
+                lambda result: send(self._response(query, result, query.udp_bytes_max)),
+            )
         else:
             send(encode_response(query, reply.rcode, reply.answer, bytes_max=query.udp_bytes_max))
 
@@ -134,6 +146,8 @@ class Listener:
             counters.malformed += 1
             return None
         reply = self._guard.check(query, self.zone.answer(query, self._rng), time.monotonic())
+        if not isinstance(reply, Reply) and not self._egress.admits(query):
+            reply = Reply(Rcode.NXDOMAIN)
         if not isinstance(reply, Reply) and not self.forwarder.has_upstream:
             reply = reply_without_upstream(query)
         if isinstance(reply, Reply):
@@ -169,8 +183,8 @@ class Listener:
             return False
         query, reply = decided
         if reply is None:
-            result = await self.forwarder.forward_stream(data)
-            response = _response(query, result, TCP_BYTES_MAX)
+            result = await self.forwarder.forward_stream(self._egress.outbound(query, data))
+            response = self._response(query, result, TCP_BYTES_MAX)
         else:
             response = encode_response(query, reply.rcode, reply.answer, bytes_max=TCP_BYTES_MAX)
         async with asyncio.timeout(TCP_IDLE_S):
@@ -179,8 +193,7 @@ class Listener:
         await asyncio.sleep(0)  # reading a pipelined query does not yield to the event loop
         return True
 
-
-def _response(query: Query, result: bytes | Rcode, bytes_max: int) -> bytes:
-    return (
-        result if isinstance(result, bytes) else encode_response(query, result, bytes_max=bytes_max)
-    )
+    def _response(self, query: Query, result: bytes | Rcode, bytes_max: int) -> bytes:
+        if isinstance(result, bytes):
+            return self._egress.inbound(query, result, bytes_max)
+        return encode_response(query, result, bytes_max=bytes_max)

@@ -16,6 +16,7 @@ from functools import partial
 from random import Random
 from typing import Annotated
 
+from dataplane.dns.egress import EgressGuard
 from dataplane.dns.forwarder import Exchanges, Forwarder
 from dataplane.dns.listener import Counters, Listener
 from dataplane.dns.upstreams import Upstream
@@ -81,6 +82,8 @@ class DnsServer:
         """Upstream failures counted by forwarders that have since been closed."""
         self._counters = Counters()
         self._listeners: dict[str, Listener] = {}
+        self.egress: dict[str, EgressGuard] = {}
+        """The egress policy and the lookups of each sandbox."""
         self.names = Names({}, {})
         """The records being served; see `set_names`."""
         self.host_search: tuple[str, ...] = ()
@@ -93,6 +96,10 @@ class DnsServer:
             self._close(sandbox_id)
         for sandbox_id, listener in self._listeners.items():
             listener.zone = names.zone(sandbox_id)
+        for sandbox_id in self.egress.keys() - names.views.keys():
+            self.egress.pop(sandbox_id).close()
+        for sandbox_id, view in names.views.items():
+            self._egress(sandbox_id).policy = view.egress
 
     async def serve(self, sandbox_id: str, udp: socket.socket, tcp: socket.socket) -> None:
         """Start answering a sandbox's queries. The server takes ownership of the sockets.
@@ -105,7 +112,8 @@ class DnsServer:
         self._close(sandbox_id)
         zone, forwarder = self.names.zone(sandbox_id), self._forwarder(sandbox_id)
         guard = SearchGuard(partial(self._search, sandbox_id))
-        listener = Listener(zone, forwarder, guard, self._rng, self._counters)
+        egress = self._egress(sandbox_id)
+        listener = Listener(zone, forwarder, guard, self._rng, self._counters, egress=egress)
         self._listeners[sandbox_id] = listener
         await listener.open(udp, tcp)
 
@@ -138,6 +146,8 @@ class DnsServer:
         """Close all sockets and abandon the queries in flight."""
         for sandbox_id in self.sandboxes:
             self._close(sandbox_id)
+        for egress in self.egress.values():
+            egress.close()
 
     def stats(self) -> DnsStats:
         """Return a snapshot of the server's counters."""
@@ -158,6 +168,11 @@ class DnsServer:
             self._failures += listener.forwarder.failures
             listener.forwarder.close()
             listener.close()
+
+    def _egress(self, sandbox_id: str) -> EgressGuard:
+        if sandbox_id not in self.egress:
+            self.egress[sandbox_id] = EgressGuard(sandbox_id)
+        return self.egress[sandbox_id]
 
     def _search(self, sandbox_id: str) -> Sequence[str]:
         view = self.names.views.get(sandbox_id)

@@ -42,6 +42,7 @@ from dataplane.access import IPV4
 from dataplane.addressing import Address
 from dataplane.dns.codec import CLASS_IN, AnswerRecords, Query, Rcode, Type, reverse_address
 from dataplane.dual_stack import SubnetPair
+from dataplane.egress import EgressPolicy
 
 SEARCH_DOMAIN = "hivewire.internal"
 """The search domain of guests. systemd-resolved, for example, never queries a single label.
@@ -125,6 +126,7 @@ class View:
     """Whether the sandbox gets the AAAA records of its dual-stack networks."""
     search: tuple[str, ...] = ()
     """Custom search domains. If empty, the task may have the host's."""
+    egress: EgressPolicy | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -57,7 +57,7 @@ from dataplane.driver import (
     TunnelStats,
 )
 from dataplane.guests import GuestStatus, GuestTarget
-from dataplane.kernel import encryption, ipv6, names, path_probes, pmtu, resets, sandboxes
+from dataplane.kernel import egress, encryption, ipv6, names, path_probes, pmtu, resets, sandboxes
 from dataplane.kernel.deferred_flows import DeferredFlows
 from dataplane.kernel.executor import Executor, OperationFailures, subject
 from dataplane.kernel.features import detect_features
@@ -372,6 +372,14 @@ class KernelDriver:
             OSError: If the sandbox does not exist.
         """
         return run_in_namespace(self.sandbox_path(sandbox_id), call)
+
+    def open_grant_socket(self) -> socket.socket:
+        """Return a socket with which the DNS sidecar can open addresses, or raise OSError."""
+        return self._on_node(egress.open_grant_socket)
+
+    def egress_revision(self, sandbox_id: str) -> int:
+        """Return how often this driver has written a sandbox's egress policy."""
+        return 0 if self._executor is None else self._executor.egress_revisions[sandbox_id]
 
     def host_listeners(self, ignored: Container[tuple[str, int, int]]) -> AbstractSet[Listener]:
         """Return the listening sockets of the host, or raise OSError."""
@@ -734,7 +742,7 @@ def _kept_interfaces(
     kept: dict[str, Mapping[int, Port | Uplink]] = {}
     for name, sandbox in desired.sandboxes.items():
         if name in held:
-            kept[name] = sandbox.interfaces if sandbox.policy is None else {}
+            kept[name] = {} if sandbox.policy or sandbox.egress else sandbox.interfaces
         elif name in writable:
             current = found.sandboxes.get(name, SandboxState()).interfaces
             if is_observed or current != sandbox.interfaces:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import re
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -12,7 +13,7 @@ from pathlib import Path
 from typing import assert_never
 
 from dataplane import diff
-from dataplane.kernel import encryption, filters, names, networks, node, resets, sandboxes
+from dataplane.kernel import egress, encryption, filters, names, networks, node, resets, sandboxes
 from dataplane.kernel.guests.router import GuestRouters
 from dataplane.kernel.names import FILTER_TABLE, GENERATION, GUEST_TABLE_PATTERN, TABLE
 from dataplane.kernel.netlink import conntrack, dumps
@@ -37,7 +38,12 @@ _OnNetwork = (
     | diff.SetSourceFilter
 )
 _OnSandbox = (
-    diff.CreateSandbox | diff.Attach | diff.Detach | diff.ConnectGuest | diff.RemoveSandboxes
+    diff.CreateSandbox
+    | diff.Attach
+    | diff.Detach
+    | diff.ConnectGuest
+    | diff.RemoveSandboxes
+    | diff.SetEgress
 )
 _Flush = diff.FlushFlows | diff.FlushRemovedBackends | diff.FlushUnbalanced
 _GONE = (errno.ENOENT,)
@@ -62,6 +68,7 @@ SUBJECTS: dict[type[diff.Operation], str] = {
     diff.RemoveSandboxes: "obsolete sandboxes",
     diff.SetServices: "load-balancing rules",
     diff.SetPolicy: "access policy",
+    diff.SetEgress: "egress policy",
     diff.SetSourceFilter: "anti-spoofing rules",
     diff.SetRules: "node firewall rules",
     diff.FlushFlows: "conntrack entries",
@@ -122,6 +129,7 @@ class OperationFailures:
                 | diff.ConnectGuest(sandbox=str(sandbox))
                 | diff.SetServices(sandbox=str(sandbox))
                 | diff.SetPolicy(sandbox=str(sandbox))
+                | diff.SetEgress(sandbox=str(sandbox))
                 | diff.FlushFlows(sandbox=str(sandbox))
                 | diff.FlushRemovedBackends(sandbox=str(sandbox))
                 | diff.FlushUnbalanced(sandbox=str(sandbox))
@@ -163,6 +171,8 @@ class Executor:
         self._rules = RuleWriter(directory, self.nft, kernel)
         self.guests = GuestRouters(directory, self.nft)
         self.kernel = kernel
+        self.egress_revisions = Counter[str]()
+        """How often each sandbox's egress policy has been written."""
         self.flushed_flows = 0
         """Number of conntrack flush requests of any kind that were sent to the kernel."""
 
@@ -323,10 +333,16 @@ class Executor:
                 sandboxes.detach(self._directory, operation)
             case diff.ConnectGuest():
                 self.guests.connect(operation.sandbox, operation.guest)
+            case diff.SetEgress():
+                egress.set_egress(self._directory, self.nft, operation)
+                self.egress_revisions[operation.sandbox] += 1
             case diff.RemoveSandboxes():
                 sandboxes.remove_sandboxes(self._directory, operation)
                 self.guests.forget(operation.sandboxes)
                 self._rules.forget(operation.sandboxes)
+                for sandbox in operation.sandboxes:
+                    del self.egress_revisions[sandbox]
+                egress.remove_unused(self._directory, self.nft)
             case _:
                 assert_never(operation)
 
@@ -432,7 +448,8 @@ def clear_generations(nft: Nft) -> None:
     commands = [
         f"delete chain {_FAMILIES[it.family]} {it.table} {it.name}\n"
         for it in chains
-        if it.family in _FAMILIES and _TABLE.fullmatch(it.table) and _CHAIN.fullmatch(it.name)
+        if it.family in _FAMILIES and _CHAIN.fullmatch(it.name)
+        if _TABLE.fullmatch(it.table) or names.egress_owner(it.table)
     ]
     if commands:
         nft.run("".join(commands[:CHAINS_MAX]))

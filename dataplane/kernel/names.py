@@ -20,6 +20,8 @@ SHARES_TABLE = f"inet {TABLE}_shares"
 """Family and name of the table that blocks the sources that fill the conntrack table."""
 FILTER_TABLE = "hivewire_filter"
 """Name of the nftables table with a sandbox's access policy or a network's anti-spoofing rules."""
+EGRESS_TABLE = f"{TABLE}_egress_"
+"""Name prefix of the node's nftables table with one sandbox's egress policy. The ID follows it."""
 GUEST_TABLE = f"{TABLE}_guest"
 """Name of the nftables table in a guest's sandbox, and prefix of such tables on the node."""
 GUEST_TABLE_PATTERN = f"{GUEST_TABLE}(_[A-Za-z0-9_-]+)?"
@@ -75,6 +77,8 @@ only if the kernel lacks the netfilter egress hook.
 """
 PROXY_MARK = 0x48571000
 """Firewall mark of connections that the HTTPS proxy opens with a client's source address."""
+GRANT_MARK = 0x48572000
+"""Firewall mark of the datagrams with which the DNS sidecar opens addresses for a task."""
 PROXY_ROUTE_TABLE = 0x4858
 """ID of the routing table for replies to the HTTPS proxy, and the priority of its routing rule."""
 INSIDE_GROUP = 0x4857
@@ -163,6 +167,17 @@ def port_names(sandbox: str, numbers: Iterable[int] = range(_INTERFACES_MAX)) ->
     A task with NET_ADMIN can rename or move its own devices, but not their peers.
     """
     return {port_name(sandbox, number) for number in numbers}
+
+
+def egress_table(sandbox: str) -> str:
+    """Return the name of the `inet` table with a sandbox's egress policy."""
+    return EGRESS_TABLE + _checked(sandbox)
+
+
+def egress_owner(table: str) -> str | None:
+    """Return the sandbox for which `egress_table` returns this name, or None if there is none."""
+    sandbox = table.removeprefix(EGRESS_TABLE)
+    return sandbox if sandbox != table and _ID.fullmatch(sandbox) else None
 
 
 def vip_chain(vip: str) -> str:

@@ -25,7 +25,7 @@ from dataplane.addressing import (
     is_wireguard_address,
 )
 from dataplane.dual_stack import UPLINK_HOP
-from dataplane.kernel import filters, names
+from dataplane.kernel import egress, filters, names
 from dataplane.kernel.encryption import SYSCTLS as WIREGUARD_SYSCTLS
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
@@ -181,10 +181,12 @@ def _with_filters(
         if kernel.has_bridge_filter or (found is not None and found.is_required):
             found = filters.observed_filter(view.filter_chains if view else (), found)
         networks[name] = replace(networks[name], source_filter=found)
+    restricted = egress.installed_chains()
     for name in sandboxes.keys() & desired.sandboxes.keys():
         view, policy = views.sandboxes[name], desired.sandboxes[name].policy
         policy = filters.observed_policy(view.filter_chains if view else (), policy)
-        sandboxes[name] = replace(sandboxes[name], policy=policy)
+        rules = egress.observed(name, restricted.get(name, ()), desired.sandboxes[name].egress)
+        sandboxes[name] = replace(sandboxes[name], policy=policy, egress=rules)
     return replace(state, networks=networks, sandboxes=sandboxes)
 
 

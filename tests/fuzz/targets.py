@@ -50,7 +50,9 @@ from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.state.snapshot import Snapshot
 from dataplane.dns import codec as dns
+from dataplane.dns.egress import EgressGuard
 from dataplane.dns.zone import Forward, Zone
+from dataplane.egress import EgressPolicy
 from dataplane.ingress.client_hello import MalformedHelloError, read_hello_untrusted
 from dataplane.ingress.http1 import MalformedRequestError
 from dataplane.ingress.proxy_protocol import write_proxy_header
@@ -83,6 +85,7 @@ from gossip.messages import (
 )
 from tests.unit.consensus.test_messages import EXAMPLES as RAFT_MESSAGES
 from tests.unit.dataplane.dns import test_dhcp as dhcp
+from tests.unit.dataplane.dns import test_egress as dns_egress
 from tests.unit.dataplane.ingress import test_http1 as web
 from tests.unit.dataplane.ingress import test_http1_differential as differential
 from tests.unit.dataplane.ingress.test_client_hello import hello_of, in_records
@@ -299,6 +302,13 @@ def _join_token(data: bytes) -> None:
         assert parse_token_untrusted(format_token(token)) == token
 
 
+def _dns_response(data: bytes) -> None:
+    guard, query = EgressGuard("task"), dns.decode_query_untrusted(dns_egress.QUERY)
+    guard.policy = EgressPolicy(("*.example.com:443",))
+    assert len(guard.inbound(query, data, 512)) <= max(len(data), 512)
+    assert len(guard.history.resolved) <= dns.ANSWERS_MAX
+
+
 def _dns_query(data: bytes) -> None:
     with contextlib.suppress(dns.MalformedQueryError):
         dns.decode_answer_untrusted(data)
@@ -479,6 +489,7 @@ TARGETS: Mapping[str, Target] = MappingProxyType(
         "certificate": Target(_certificate, (_ROOT.certificate, _REQUEST.csr)),
         "join_token": Target(_join_token, (new_token(_ROOT.certificate).encode(),)),
         "dns_query": Target(_dns_query, (_QUERY,)),
+        "dns_response": Target(_dns_response, (dns_egress.ALIASED,)),
         "dhcp_request": Target(
             dhcp.check_any_request,
             (dhcp.request(1, b"\x3d\2id"), dhcp.request(3, b"\x32\4" + dhcp.OWN, dhcp.OWN)),

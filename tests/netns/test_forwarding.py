@@ -28,6 +28,7 @@ import pytest
 from dataplane.access import OPEN, Access
 from dataplane.addressing import INGRESS_VNI, Address, ingress_mac
 from dataplane.diff import Flow
+from dataplane.egress import EgressPolicy
 from dataplane.kernel import netns
 from dataplane.kernel.host import firewalls
 from dataplane.kernel.netlink.rtnetlink import family_of, mac_bytes
@@ -42,9 +43,9 @@ from tests.prerequisites import program, requires
 
 WEB, REMOTE_WEB = Replica("web", 1, 11), Replica("remote-web", 2, 12)
 TASK, REMOTE_TASK = Replica("task", 1, 21), Replica("remote-task", 2, 22)
-LABELED_TASK = Replica("labeled", 1, 23)
+LABELED_TASK, RESTRICTED_TASK = Replica("labeled", 1, 23), Replica("restricted", 1, 24)
 TARGET, UNPUBLISHED, HOST_TARGET, BACKEND = PORT, 5001, 5002, 5003
-PUBLISHED_REMOTE, PUBLISHED_HOST = 8081, 8082
+PUBLISHED_REMOTE, PUBLISHED_HOST, LISTED = 8081, 8082, 5432
 NODE, GATEWAY = underlay(1), IPv4Address("100.64.1.1")
 INGRESS, PROXY_PORT = IPv4Address("100.64.1.254"), 443
 PROTOCOLS = (Protocol.TCP, Protocol.UDP)
@@ -73,10 +74,13 @@ class Source(Flag):
     TASK = auto()
     LABELED_TASK = auto()
     REMOTE_TASK = auto()
+    RESTRICTED_TASK = auto()
+    """A task with the egress policy `EGRESS`."""
 
 
 NOBODY = Source(0)
-EVERYONE = ~NOBODY
+EVERYONE = ~Source.RESTRICTED_TASK
+"""All sources that have no egress policy."""
 USERS = {Source.LOCAL_USER: 1000, Source.PROXY: TLS_PROXY.user_id, Source.HAPROXY: HAPROXY.user_id}
 USERS[Source.IMPOSTOR] = TLS_PROXY.user_id
 TRANSPARENT = Source.LOCAL_USER | Source.PROXY | Source.HAPROXY
@@ -107,10 +111,16 @@ def restricted(
     return Destination(NODE, port, allowed, server, target, access)
 
 
+EGRESS = EgressPolicy(
+    (
+        *(f"{it}:{LISTED}" for it in ("192.0.2.0/24", "[2001:db8:1::/64]", "169.254.0.0/16")),
+        *(f"{it}:{PUBLISHED_REMOTE}" for it in (NODE, f"[{lan6(1)}]")),
+    )
+)
 ONLY_CLIENT = Access(sources=(f"{underlay(CLIENT)}/32", f"{lan6(CLIENT)}/128"))
 DESTINATIONS = {
     "published port": Destination(NODE, PUBLISHED, EVERYONE, WEB, TARGET),
-    "remote published port": Destination(NODE, PUBLISHED_REMOTE, EVERYONE, REMOTE_WEB, TARGET),
+    "remote published port": Destination(NODE, PUBLISHED_REMOTE, ~NOBODY, REMOTE_WEB, TARGET),
     "host-mode port": Destination(NODE, PUBLISHED_HOST, EVERYONE, WEB, HOST_TARGET),
     "port with source ranges": restricted(8083, Source.LAN_HOST, ONLY_CLIENT),
     "remote port with source ranges": restricted(8084, Source.LAN_HOST, ONLY_CLIENT, REMOTE_WEB),
@@ -142,6 +152,11 @@ DESTINATIONS = {
     ),
     "node's ingress address": Destination(INGRESS, PORT, LOCAL, "node1"),
     "node's other network": Destination(PRIVATE_HOST, PORT, LOCAL, "private"),
+    "listed destination": Destination(
+        PRIVATE_HOST, LISTED, LOCAL | Source.RESTRICTED_TASK, "private"
+    ),
+    "listed port on another host": Destination(underlay(CLIENT), LISTED, EVERYONE, "client"),
+    "listed link-local": Destination(METADATA, LISTED, LABELED, "private"),
     "LAN": Destination(underlay(CLIENT), PORT, EVERYONE, "client"),
     "link-local": Destination(METADATA, 80, LABELED, "private"),
     "link-local resolver": Destination(METADATA, 53, LABELED, "private"),
@@ -155,13 +170,14 @@ def plan(node: int, *, is_open: bool = True) -> NodePlan:
     """Return a node's plan. Without `is_open`, no task has ingress ports or link-local access."""
     targets = tuple((protocol, PUBLISHED, TARGET) for protocol in PROTOCOLS if is_open)
     blue = World(2, (WEB, REMOTE_WEB), ports=targets).plan(node)
-    red = World(2, (TASK, LABELED_TASK, REMOTE_TASK), ports=()).plan(node)
+    red = World(2, (TASK, LABELED_TASK, REMOTE_TASK, RESTRICTED_TASK), ports=()).plan(node)
     backends = frozenset((protocol, BACKEND) for protocol in PROTOCOLS)
     others = (
         replace(
             sandbox,
             interfaces=(replace(sandbox.interfaces[0], network="red"),),
             allows_link_local=is_open and sandbox.id == LABELED_TASK.name,
+            egress=EGRESS if sandbox.id == RESTRICTED_TASK.name else None,
         )
         for sandbox in red.sandboxes
     )
@@ -269,6 +285,7 @@ SOURCES: dict[Source, Replica | str] = {
     Source.TASK: TASK,
     Source.LABELED_TASK: LABELED_TASK,
     Source.REMOTE_TASK: REMOTE_TASK,
+    Source.RESTRICTED_TASK: RESTRICTED_TASK,
 }
 
 
@@ -285,7 +302,7 @@ def listening(
         yield server
 
 
-def check(site: Lab, table: Mapping[str, Destination], sources: Source = EVERYONE) -> None:
+def check(site: Lab, table: Mapping[str, Destination], sources: Source = ~NOBODY) -> None:
     """Assert that exactly the allowed handshakes complete and the allowed datagrams arrive.
 
     Datagrams are observed at the server, so a path that is open in one direction is found too.

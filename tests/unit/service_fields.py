@@ -576,6 +576,7 @@ ROWS = [
         under("settings", allows_link_local=True, node_bound=False, at_most_one=True)
         | under("settings", replacement_delay_s=1, drain_timeout_s=2, stop_delay_s=3),
     ),
+    labeled({"hivewire.egress": "a.test:443"}, under("settings", egress=("a.test:443",))),
     labeled({"hivewire.near-volumes": "a,b"}, under("settings", near_volumes=("a", "b"))),
     Row(
         _VOLUME | {"labels": _SHARED_LABELS, "settings.shares_volumes": True},

@@ -92,6 +92,8 @@ def network_checks(assignment: Assignment) -> dict[NetworkId, SourceCheck]:
 
 def source_check(service: ServiceInfo | None, default: SourceCheck) -> SourceCheck:
     """Return the source check of a task's interface in a network with the given default."""
+    if service is not None and service.settings.egress is not None:
+        return SourceCheck.REQUIRED  # a peer would send its replies to any forged source
     if service is None or service.settings.anti_spoofing is None:
         return default
     return SourceCheck.REQUIRED if service.settings.anti_spoofing else SourceCheck.OFF
@@ -101,6 +103,13 @@ def policies(assignment: Assignment | None) -> Mapping[ServiceId, AccessPolicy]:
     """Return the policy of each restricted service in an assignment."""
     services = () if assignment is None else assignment.services.values()
     return {it.id: it.policy for it in services if it.policy is not None}
+
+
+def all_policies(assignment: Assignment | None) -> Mapping[ServiceId, object]:
+    """Return the access and egress policies of each service that has either."""
+    services = () if assignment is None else assignment.services.values()
+    pairs = {it.id: (it.policy, it.settings.egress) for it in services}
+    return {key: pair for key, pair in pairs.items() if pair != (None, None)}
 
 
 def restricted_networks(assignment: Assignment, tasks: Iterable[TaskId]) -> frozenset[NetworkId]:
@@ -118,10 +127,10 @@ def restricted_networks(assignment: Assignment, tasks: Iterable[TaskId]) -> froz
 def with_retained_policies(assignment: Assignment, previous: Assignment | None) -> Assignment:
     """Return `assignment`, plus the policies and backend ports of removed services' tasks.
 
-    Those tasks would otherwise accept every caller while they stop.
+    Those tasks would otherwise accept every caller and reach every destination while they stop.
     """
     services = () if previous is None else previous.services.values()
-    guarded = {it.id for it in services if it.policy is not None or it.https_port}
+    guarded = all_policies(previous).keys() | {it.id for it in services if it.https_port}
     removed = guarded - assignment.services.keys()
     if previous is None or not removed:
         return assignment

@@ -459,6 +459,7 @@ def _sandbox(
         numbers=_interface_numbers(task),
         allows_link_local=service is not None and service.settings.allows_link_local,
         policy=policy,
+        egress=None if service is None else service.settings.egress_policy,
         guest=plan_guest(task, networks),
         is_ipv6_disabled=not can_use_ipv6(task),
         has_user_namespace=needs_user_namespace(task.spec.options),

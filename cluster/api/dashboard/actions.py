@@ -85,7 +85,7 @@ def _change(action: DashboardAction, snapshot: Snapshot, now: float) -> Change:
     change = update_change(service, body, snapshot, now)
     if subjects := loosened(service.spec, change.service.spec):  # the page shows no warnings
         raise FailedPreconditionError(
-            f"{subjects[0]} would admit clients that are now denied: use "
+            f"{subjects[0]} would allow connections that are now denied: use "
             f"`hivewire service rollback {service.spec.name}`"
         )
     return change

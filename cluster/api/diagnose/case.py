@@ -27,6 +27,7 @@ from dataplane.affinity import score
 from dataplane.dns.resolv_conf import is_ip_address
 from dataplane.dns.zone import SEARCH_DOMAIN
 from dataplane.dual_stack import SubnetPair
+from dataplane.egress import EgressPolicy
 
 REPLICAS_MAX = 100
 """Maximum number of a destination's replicas that are probed."""
@@ -144,6 +145,12 @@ class Case:
             if (address := self.address_of(task)) and address not in self.addresses
         }
         return dict(found.values())
+
+    @property
+    def egress(self) -> EgressPolicy | None:
+        """The source's egress policy, if it has one."""
+        service = self.snapshot.services.get(self.source.service)
+        return None if service is None else service.spec.settings.egress_policy
 
     def address_of(self, task: Task) -> str:
         """Return a task's IPv4 address on `network`, or an empty string."""

@@ -16,11 +16,14 @@ from cluster.api.diagnose.messages import DnsResult, Step, StepResult
 from cluster.model.access import guest_caller, may_call
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId
-from cluster.model.labels import ALLOW_LABEL, Balance
+from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL, Balance
 from cluster.model.node import NodeState
 from cluster.model.task import Task, TaskState, can_use_ipv6, is_standalone
 from cluster.model.text import loggable
+from dataplane import egress
 from dataplane.dns.codec import Rcode
+from dataplane.dns.resolv_conf import is_ip_address
+from dataplane.egress import EgressPolicy
 
 _OK, _FAILED = StepResult.OK, StepResult.FAILED
 
@@ -108,6 +111,8 @@ def _until_failure(all_steps: Iterable[Step]) -> list[Step]:
 
 def _steps(case: Case, evidence: Evidence) -> Iterator[Step]:
     yield check_network(case)
+    if case.destination is None and case.egress is not None:
+        yield _check_egress(case, case.egress, evidence.source.dns)
     yield _check_dns(case, evidence)
     if (destination := case.destination) is not None:
         yield _check_replicas(case, destination, evidence)
@@ -256,6 +261,31 @@ def _check_policy(case: Case, destination: Destination) -> Step:
         label = f"{ALLOW_LABEL}={','.join((*allowed, caller))}"
         remedy = f"Run `hivewire service update --label-add {label} {name}`."
     return Step("policy", _FAILED, text, remedy)
+
+
+def _check_egress(case: Case, policy: EgressPolicy, answer: DnsResult | None) -> Step:
+    """Check an outside destination against the source's egress policy."""
+    target, service = case.target, case.source.service_name
+    name = "" if target.is_address else target.host
+    found = answer.addresses if answer else () if name else (target.host,)
+    addresses = [ip_address(it) for it in found if is_ip_address(it)]
+    ports = policy.ports_of(name)
+    port = target.port or min(ports, default=0)
+    text = f"the egress policy of {service}"
+    if any(it.is_loopback or policy.admits(name, it, port) for it in addresses):
+        return Step("egress", _OK, f"{text} allows {target.host}")
+    if name and port not in ports:
+        text += f" does not list {name}" + (f" with port {port}" if ports else "")
+        entry = f"{name}:{port or 'PORT'}"
+    elif addresses:
+        entry = str(egress.Destination(ip_network(addresses[0]), port))
+        text += f" does not list {entry}"
+        text += f", the private address of {name}" if name else ""
+    else:
+        return Step("egress", _OK, f"{text} lists {name}")  # the next step finds the cause
+    label = f"{EGRESS_LABEL}={','.join((*policy.entries, entry))}"
+    remedy = f"Run `hivewire service update --label-add '{label}' {service}`."
+    return Step("egress", _FAILED, text, remedy)
 
 
 def _attach_command(task: Task, network: str) -> str:

@@ -36,6 +36,7 @@ from cluster.api.http.request import (
 )
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.local_images.pinning import local_image_warnings, with_local_image
+from cluster.api.swarm.egress_checks import check_egress
 from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
 from cluster.api.swarm.http_routing import routing_warnings
 from cluster.api.swarm.https_commit import commit_service
@@ -350,6 +351,7 @@ def _check(
     # The dry run of `stack deploy` omits the networks that it has not created yet.
     has_overlay = bool(spec.task.networks) or (is_dry_run and spec.task.options.network is None)
     check_label_requirements(spec, has_overlay=has_overlay)
+    check_egress(spec)
     for other in snapshot.services.values():
         if is_same_name(other.spec.name, spec.name) and other.id != service_id:
             raise ConflictError(

@@ -204,7 +204,10 @@ class Agent:
         keys = gossip_keys.load(keystore)
         self.peer = create_peer(record, config.profile, keys, contexts, rng)
         self._dns = DnsController(
-            config.run_root, self._open_resolver, open_dhcp_socket=self._open_dhcp_socket
+            config.run_root,
+            self._open_resolver,
+            open_dhcp_socket=self._open_dhcp_socket,
+            kernel=self.driver,
         )
         self._proxy = HttpsProxy(
             config.run_root, config.node_namespace, config.proxy_processes, lambda: self.info.https

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from dataplane.dns.dhcp.codec import Lease
+from dataplane.dns.history import Lookups
 from dataplane.dns.resolv_conf import ResolvConf
 from dataplane.dns.sidecar.messages import (
     Command,
@@ -22,7 +23,7 @@ from dataplane.sidecar.client import SidecarClient
 from dataplane.sidecar.sync import Sender, Update
 
 _SOCKETS_PER_SANDBOX = 2
-_NO_UPDATE = Update()
+_NO_UPDATE, _NO_LOOKUPS = Update(), Lookups()
 
 
 def socket_path(directory: Path, version: str) -> Path:
@@ -61,6 +62,18 @@ class DnsClient(SidecarClient[DnsStatus]):
         """Return copies of a sandbox's UDP and TCP socket, or an empty list if it is not served."""
         return self._request(Command.SOCKETS, sandbox_id)[1]
 
+    def grant(self, sandbox_id: str, marked: socket.socket) -> None:
+        """Pass the socket for a sandbox's grants to the sidecar. The caller closes its own copy."""
+        self._request(Command.GRANT, sandbox_id, sockets=[marked])
+
+    def lookups(self, sandbox_id: str) -> Lookups:
+        """Return the outside names that a sandbox has looked up."""
+        return self._request(Command.LOOKUPS, sandbox_id)[0].lookups
+
+    def restore(self, sandbox_id: str, lookups: Lookups) -> None:
+        """Give the sidecar the lookups that its predecessor has recorded for a sandbox."""
+        self._request(Command.RESTORE, sandbox_id, lookups=lookups)
+
     def _request_stop(self) -> None:
         self._request(Command.STOP)
 
@@ -74,10 +87,13 @@ class DnsClient(SidecarClient[DnsStatus]):
         *,
         lease: bytes = b"",
         names: Update = _NO_UPDATE,
+        lookups: Lookups = _NO_LOOKUPS,
         sockets: Sequence[socket.socket] = (),
     ) -> tuple[DnsStatus, list[socket.socket]]:
         host = self._resolv_conf
-        request = DnsRequest(command, sandbox_id, host.read(), lease, names, host.read_search())
+        request = DnsRequest(
+            command, sandbox_id, host.read(), lease, names, host.read_search(), lookups
+        )
         return self._exchange(
             msgspec.json.encode(request),
             [sock.fileno() for sock in sockets],

@@ -8,16 +8,19 @@ network namespace.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import fields, replace
 from pathlib import Path
 from random import SystemRandom
+from typing import Protocol
 
 from dataplane.dns.from_plan import NameBuilder, PlannedLease, leases_of
+from dataplane.dns.history import Lookups
 from dataplane.dns.server import DnsStats, Sockets
 from dataplane.dns.sidecar.client import DnsClient, socket_path
 from dataplane.dns.sidecar.messages import NO_NAMES, DnsStatus, encode_names
@@ -30,6 +33,18 @@ from dataplane.sidecar.sync import Sender
 logger = logging.getLogger(__name__)
 
 
+class EgressKernel(Protocol):
+    """The kernel's side of egress policies. Both methods are called in a worker thread."""
+
+    def open_grant_socket(self) -> socket.socket:
+        """Return a socket with which the sidecar can open addresses, or raise OSError."""
+        ...
+
+    def egress_revision(self, sandbox_id: str) -> int:
+        """Return a number that changes whenever a sandbox's rules may have lost their grants."""
+        ...
+
+
 class DnsController(SidecarController):
     """Starts, updates and replaces the DNS sidecar of this node."""
 
@@ -39,6 +54,7 @@ class DnsController(SidecarController):
         open_sockets: Callable[[str], Sockets],
         *,
         open_dhcp_socket: Callable[[str], tuple[socket.socket, int]] | None = None,
+        kernel: EgressKernel | None = None,
         version: str | None = None,
     ) -> None:
         """Initialize the controller. A sidecar from a previous daemon is left alone until `apply`.
@@ -49,6 +65,7 @@ class DnsController(SidecarController):
                 that receive the sandbox's queries, or raises OSError. Called in a worker thread.
             open_dhcp_socket: Like `open_sockets`, but returns the DHCP socket on a sandbox's tap
                 device, and that device's MTU. If None, DHCP is not served.
+            kernel: If None, the names in egress policies resolve, but open no address.
             version: Overrides the sidecar's code version, for tests.
         """
         path = socket_path(directory, version or code_version(DnsClient.package))
@@ -56,6 +73,9 @@ class DnsController(SidecarController):
         self._directory = directory
         self._open_sockets = open_sockets
         self._open_dhcp_socket = open_dhcp_socket
+        self._kernel = kernel
+        self._granted: Mapping[str, object] = {}
+        """The policy and revision for which the sidecar has made each sandbox's grants."""
         self._leases: Mapping[str, PlannedLease] = {}
         self._sent_leases: Mapping[str, PlannedLease] = {}
         self._desired: tuple[Names | None, bool] = (None, False)
@@ -86,6 +106,16 @@ class DnsController(SidecarController):
         """Return the sidecar's counters as of the most recent check."""
         return DnsStats(*(self._status.dns.get(field.name, 0) for field in fields(DnsStats)))
 
+    async def lookups(self, sandbox_id: str) -> Lookups:
+        """Return the outside names that a task has looked up, or none if the sidecar is down."""
+
+        def read() -> Lookups:
+            with self._lock, suppress(OSError), DnsClient(self._socket_path) as client:
+                return client.lookups(sandbox_id)
+            return Lookups()
+
+        return await asyncio.to_thread(read)
+
     def _reconcile(self) -> bool:
         names, is_early = self._desired
         if names is None:
@@ -113,6 +143,7 @@ class DnsController(SidecarController):
         else:
             self._sender.set(names)
             status = client.set_names(self._sender)
+        self._update_grants(client, names, {} if sent is None else self._granted)
         missing = names.views.keys() - status.sandboxes
         for old in self._running(exclude=self._socket_path) if sent is None else ():
             with old:
@@ -121,6 +152,20 @@ class DnsController(SidecarController):
             self._serve(client, sorted(missing))
             status = client.status()
         self._status = status
+
+    def _update_grants(self, client: DnsClient, names: Names, done: Mapping[str, object]) -> None:
+        """Make the sidecar repeat the grants of each sandbox whose policy or rules have changed."""
+        if (kernel := self._kernel) is None:
+            return
+        due = {
+            sandbox_id: (view.egress, kernel.egress_revision(sandbox_id))
+            for sandbox_id, view in names.views.items()
+            if view.egress is not None
+        }
+        for sandbox_id, _ in due.items() - done.items():
+            with kernel.open_grant_socket() as marked:
+                client.grant(sandbox_id, marked)
+        self._granted = due
 
     def _update_dhcp(self, client: DnsClient) -> None:
         """Send the leases that the sidecar lacks. Raise the first error after trying all."""
@@ -197,6 +242,7 @@ def _take_over(new: DnsClient, old: DnsClient, sandboxes: AbstractSet[str]) -> A
     for sandbox_id in sorted(moved):
         with ExitStack() as stack:
             new.serve(sandbox_id, [stack.enter_context(sock) for sock in old.sockets(sandbox_id)])
+        new.restore(sandbox_id, old.lookups(sandbox_id))
     old.stop()
     logger.info("replaced the DNS sidecar process after a version change: sandboxes=%d", len(moved))
     return moved

@@ -2,8 +2,9 @@
 
 The sidecar replies to every request with a `DnsStatus`.
 
-Compatibility: to replace a sidecar of another version, the daemon sends only STATUS, SOCKETS and
-STOP, and uses only the reply's list of sandboxes. These must not change between releases.
+Compatibility: to replace a sidecar of another version, the daemon sends only STATUS, SOCKETS,
+LOOKUPS and STOP, and uses only the reply's sandboxes and lookups. These must not change between
+releases.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ from typing import Any
 
 from dataplane.addressing import Address
 from dataplane.dns.dhcp.codec import Lease
+from dataplane.dns.history import Lookups
 from dataplane.dns.zone import Names, NetworkNames, View
 from dataplane.dual_stack import SubnetPair
+from dataplane.egress import EgressPolicy
 from dataplane.sidecar import replies
 from dataplane.sidecar.replies import Counters, Text
 from dataplane.sidecar.sync import Update, decode_mapping, encode_mapping
@@ -43,6 +46,12 @@ class Command(StrEnum):
     """Start answering one task's DNS queries on the UDP and TCP sockets attached to the request."""
     SERVE_DHCP = "serve_dhcp"
     """Start offering a lease to one sandbox's VM, on the UDP socket attached to the request."""
+    GRANT = "grant"
+    """Open the addresses that one task's egress policy lists, with the attached marked socket."""
+    LOOKUPS = "lookups"
+    """Request the outside names that one task has looked up."""
+    RESTORE = "restore"
+    """Add the request's lookups, which are those of the previous sidecar, to one task's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +69,8 @@ class DnsRequest:
     """For NAMES, the changes from `encode_names`."""
     search: tuple[str, ...] = ()
     """The host's search domains, which every request carries too."""
+    lookups: Lookups = Lookups()
+    """For RESTORE."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +85,8 @@ class DnsStatus:
     """IDs of the sandboxes in which the sidecar serves DHCP."""
     is_out_of_sync: bool = False
     """Whether the sidecar lacks the records that a NAMES request is based on."""
+    lookups: Lookups = Lookups()
+    """The response to LOOKUPS."""
 
 
 decode_request = replies.decoder(DnsRequest, "request to the DNS sidecar")
@@ -119,14 +132,18 @@ def decode_names(old: Names, changes: Any) -> Names:  # noqa: ANN401  (parsed JS
 
 def _plain_view(_: object, view: View) -> object:
     own = list(map(int, view.addresses))
-    return view.networks, view.has_upstream, view.upstreams, own, view.has_ipv6, view.search
+    egress = None if view.egress is None else view.egress.entries
+    return view.networks, view.has_upstream, view.upstreams, own, view.has_ipv6, view.search, egress
 
 
 def _view(_: object, plain: Any) -> View:  # noqa: ANN401  (JSON from `_plain_view`)
-    networks, has_upstream, upstreams, own, has_ipv6, search = plain
+    networks, has_upstream, upstreams, own, has_ipv6, search, egress = plain
     resolvers = tuple((host, port) for host, port in upstreams)
     addresses = frozenset(map(ip_address, own))
-    return View(tuple(networks), has_upstream, resolvers, addresses, has_ipv6, tuple(search))
+    policy = None if egress is None else EgressPolicy(tuple(egress))
+    return View(
+        tuple(networks), has_upstream, resolvers, addresses, has_ipv6, tuple(search), policy
+    )
 
 
 def _plain_addresses(_: object, addresses: tuple[Address, ...]) -> object:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import gc
 import socket
+import time
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 from random import SystemRandom
@@ -13,6 +14,7 @@ from random import SystemRandom
 import msgspec
 
 from dataplane.dns.dhcp.server import DhcpServer
+from dataplane.dns.history import Lookups
 from dataplane.dns.server import DnsServer
 from dataplane.dns.sidecar.messages import (
     NO_NAMES,
@@ -96,7 +98,8 @@ class DnsSidecar:
         request = decode_request(message)
         self._upstreams, self._dns.host_search = request.upstreams, request.search
         attached: Sequence[int] = ()
-        is_in_sync = True
+        is_in_sync, lookups = True, Lookups()
+        egress = self._dns.egress.get(request.sandbox)
         match request.command:
             case Command.NAMES:
                 is_in_sync = self._names.receive(request.names, self._dns.set_names)
@@ -110,12 +113,19 @@ class DnsSidecar:
             case Command.SOCKETS:
                 if request.sandbox in self._dns.sandboxes:
                     attached = self._dns.sockets(request.sandbox)
+            case Command.GRANT if egress is not None:
+                (marked,) = sockets
+                egress.start_grants(marked)
+            case Command.LOOKUPS if egress is not None:
+                lookups = egress.history.copy(time.monotonic())
+            case Command.RESTORE if egress is not None:
+                egress.restore(request.lookups)
             case Command.STOP:
                 self._is_stopping = True
-            case Command.STATUS:
+            case _:
                 pass
         dhcp = self._dhcp
         stats = replace(self._dns.stats(), dhcp_replies=dhcp.replies, dhcp_malformed=dhcp.malformed)
         sandboxes = frozenset(self._dns.sandboxes)
-        status = DnsStatus(sandboxes, asdict(stats), dhcp.sandboxes, not is_in_sync)
+        status = DnsStatus(sandboxes, asdict(stats), dhcp.sandboxes, not is_in_sync, lookups)
         return msgspec.json.encode(status), attached

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 
 from dataplane.guests import HOST_DEVICE_PREFIX
 from dataplane.kernel.names import (
+    EGRESS_TABLE,
     FILTER_TABLE,
     GATEWAY_DEVICE,
     GUEST_TABLE,
@@ -43,7 +44,7 @@ def is_firewall_change(received: Received) -> bool:
         return False
     attributes = unpack_attributes(received.body[_NFGENMSG_BYTES:])
     table = text(attributes.get(_NFTA_TABLE, b""))
-    return table in (TABLE, FILTER_TABLE) or table.startswith(GUEST_TABLE)
+    return table in (TABLE, FILTER_TABLE) or table.startswith((GUEST_TABLE, EGRESS_TABLE))
 
 
 def is_routing_change(received: Received, names: DeviceNames | None) -> bool:

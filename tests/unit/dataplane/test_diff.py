@@ -12,10 +12,12 @@ from hypothesis import strategies as st
 
 from dataplane import diff
 from dataplane.addressing import is_wireguard_address
+from dataplane.egress import EgressPolicy
 from dataplane.plan import NodePlan, Peer, Protocol, RemoteEndpoint, VirtualService
 from dataplane.policy import Callers, Policy, SourceFilter
 from dataplane.state import (
     Base,
+    EgressState,
     EncryptionState,
     IngressRules,
     NodeState,
@@ -50,7 +52,10 @@ def plans(draw: st.DrawFn) -> NodePlan:
     plan = world.plan(1)
     addresses = st.frozensets(st.sampled_from([it.address for it in REPLICAS]))
     policies = st.none() | st.builds(Policy, st.tuples(st.builds(Callers, addresses)))
-    sandboxes = tuple(replace(it, policy=draw(policies)) for it in plan.sandboxes)
+    egress = st.sampled_from([None, EgressPolicy(), EgressPolicy(("example.com:443",))])
+    sandboxes = tuple(
+        replace(it, policy=draw(policies), egress=draw(egress)) for it in plan.sandboxes
+    )
     return replace(plan, sandboxes=sandboxes)
 
 
@@ -79,6 +84,7 @@ class ModelNode:
     rules: IngressRules | None = None
     encryption: EncryptionState | None = None
     policies: dict[str, Policy | None] = field(default_factory=dict[str, Policy | None])
+    egress: dict[str, EgressState | None] = field(default_factory=dict[str, EgressState | None])
     filters: dict[str, SourceFilter | None] = field(default_factory=dict[str, SourceFilter | None])
     desired: NodeState = field(default_factory=NodeState)
 
@@ -108,7 +114,7 @@ class ModelNode:
                 assert operation.sandbox is None or operation.sandbox in self.sandboxes
             case diff.CreateNetwork() | diff.SetSegment() | diff.RemoveNetwork():
                 self._on_network(operation)
-            case diff.SetPolicy() | diff.SetSourceFilter():
+            case diff.SetPolicy() | diff.SetEgress() | diff.SetSourceFilter():
                 self._on_filter(operation)
             case diff.AddRemotes() | diff.DropRemotes():
                 self._on_remotes(operation)
@@ -152,10 +158,13 @@ class ModelNode:
             case _:
                 assert_never(operation)
 
-    def _on_filter(self, operation: diff.SetPolicy | diff.SetSourceFilter) -> None:
+    def _on_filter(self, operation: diff.SetPolicy | diff.SetEgress | diff.SetSourceFilter) -> None:
         if isinstance(operation, diff.SetPolicy):
             assert operation.before == self.policies[operation.sandbox]
             self.policies[operation.sandbox] = operation.after
+        elif isinstance(operation, diff.SetEgress):
+            assert operation.before == self.egress.get(operation.sandbox)
+            self.egress[operation.sandbox] = operation.after
         else:
             assert operation.before == self.filters[operation.network]
             self.filters[operation.network] = operation.after
@@ -184,10 +193,14 @@ class ModelNode:
     ) -> None:
         match operation:
             case diff.CreateSandbox():
+                self.egress[operation.sandbox] = None
                 self.policies[operation.sandbox] = None
                 self.sandboxes[operation.sandbox], self.services[operation.sandbox] = {}, None
             case diff.Attach():
                 interface = operation.interface
+                if isinstance(operation.interface, Uplink):
+                    desired = self.desired.sandboxes[operation.sandbox]
+                    assert self.egress.get(operation.sandbox) == desired.egress
                 # A new interface may reuse an address that an outdated policy still allows.
                 for name in self.sandboxes.keys() & self.desired.sandboxes.keys():
                     assert self.policies[name] == self.desired.sandboxes[name].policy
@@ -225,6 +238,7 @@ def check(node: ModelNode, desired: NodeState) -> None:
     assert node.services == {name: s.services for name, s in desired.sandboxes.items()}
     assert node.rules == desired.rules
     assert all(node.policies[name] == it.policy for name, it in desired.sandboxes.items())
+    assert all(node.egress.get(name) == it.egress for name, it in desired.sandboxes.items())
     assert all(node.filters[name] == it.source_filter for name, it in desired.networks.items())
     assert node.encryption == desired.encryption
 

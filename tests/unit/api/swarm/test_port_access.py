@@ -100,7 +100,7 @@ async def test_loosening_is_reported_and_never_automatic(
     await update(api, publishing(OFFICE))
     assert "now denied" in str(_rollback_problem(backend.snapshot(), stored(backend)))
     (warning,) = (await update(api, looser, rollback="previous"))["Warnings"]
-    assert "admits clients that the previous spec denied" in warning
+    assert "allows connections that the previous spec denied" in warning
     assert _rollback_problem(backend.snapshot(), stored(backend)) is None
 
 

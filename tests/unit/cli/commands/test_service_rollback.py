@@ -61,7 +61,9 @@ async def test_access_policy_with_another_caller_is_loosened(
 ) -> None:
     create = "service create -d --name db --network net -l hivewire.allow=a,b host true"
     await run(shell, "network create net", create)
-    assert ("admits clients" in await run(shell, f"service update -d {change} db")) is is_loosened
+    assert (
+        "allows connections" in await run(shell, f"service update -d {change} db")
+    ) is is_loosened
     (service,) = shell.backend.snapshot().services.values()
     assert service.previous_spec
     assert bool(loosened(service.previous_spec, service.spec)) is is_loosened

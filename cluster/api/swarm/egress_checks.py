@@ -1,0 +1,43 @@
+"""Rejects an egress policy that the service's tasks could bypass (pure)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cluster.model.container import NodeNetwork, is_engine_socket
+from cluster.model.errors import InvalidArgumentError
+from cluster.model.labels import ANTI_SPOOFING_LABEL, EGRESS_LABEL, SOCKETCALL_LABEL
+from cluster.model.service import ServiceSpec
+from cluster.runtime.capabilities import ALL, NET_ADMIN, granted_capabilities, host_capabilities
+
+_HARMLESS = frozenset({"CAP_IPC_LOCK", "CAP_MKNOD", "CAP_SYS_NICE", "CAP_SYS_RESOURCE"})
+"""The capabilities of the node's user namespace that give no access to its network."""
+
+
+def check_egress(spec: ServiceSpec) -> None:
+    """Check that a service's egress policy, if any, can be enforced.
+
+    Raises:
+        InvalidArgumentError: If another setting gives the tasks a path around it.
+    """
+    if spec.settings.egress is not None and (reason := next(_bypasses(spec), None)):
+        raise InvalidArgumentError(
+            f"label {EGRESS_LABEL} cannot be enforced together with {reason}: remove one of them"
+        )
+
+
+def _bypasses(spec: ServiceSpec) -> Iterator[str]:
+    options = spec.task.options
+    if options.network is NodeNetwork.HOST:
+        yield "the host network, on which tasks are not distinct from their node"
+    held = [ALL] if ALL in options.capabilities_added else host_capabilities(options)
+    for name in held:
+        # Any of them rules out the user namespace that confines NET_ADMIN.
+        if name not in _HARMLESS or NET_ADMIN in granted_capabilities(options):
+            yield f"the capability {name.removeprefix('CAP_')}, which gives access to the node"
+    if any(map(is_engine_socket, spec.task.mounts)):
+        yield "a mount of the Docker socket, through which tasks could remove the label"
+    if spec.settings.anti_spoofing is False:
+        yield f"{ANTI_SPOOFING_LABEL}=false, which lets tasks relay packets through their peers"
+    if spec.settings.allows_socketcall:
+        yield f"{SOCKETCALL_LABEL}=true, which lets tasks connect to the hypervisor"

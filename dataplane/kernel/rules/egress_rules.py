@@ -1,0 +1,155 @@
+"""Renders the egress policy of one sandbox as an nftables table (pure).
+
+The table is in the node's namespace, out of reach of a task with CAP_NET_ADMIN, and recognizes the
+task by the outer end of its uplink. It filters before routing and DNAT, so the node's own addresses
+and the published ports are destinations like any other. Each sandbox has its own sets, so it can
+fill only those.
+
+Every packet is checked, so a stricter policy also ends open connections. Ranges are plain rules,
+because kernels disagree about overlapping intervals in sets.
+
+A grant (`dataplane.dns.egress`) is a UDP datagram to the allowed port. Its payload is the policy's
+`grant_key` and the address. The sets use raw header fields, because nft does not convert types.
+
+Invariant: no verdict that denies a packet shares a rule with a set update, which fails and ends the
+rule if the set is full.
+
+Source: nft(8); decision 0071.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dataplane.egress import GRANT_TIMEOUT_S
+from dataplane.kernel import names
+from dataplane.kernel.rules import nft
+from dataplane.kernel.rules.family import IPV4, IPV6, Family
+from dataplane.state import EgressState
+
+GRANTS_MAX = 16_384
+USED_TIMEOUT_S = 24 * 3600
+"""Time for which a granted address stays open after its last packet. Some clients never resolve a
+name again.
+"""
+DENIED_MAX = 4096
+DENIED_TIMEOUT_S = 48 * 3600
+SETTLE_S = 5
+"""Time after a change in which a running task's denied packets are dropped instead of refused.
+
+The DNS sidecar meanwhile grants the addresses that the task has cached, and TCP retransmits.
+"""
+_FAMILIES = (IPV4, IPV6)
+_ADDRESS = {IPV4: (128, 32), IPV6: (192, 128)}
+"""The offset and length, in bits, of the destination address in the network header."""
+_GRANT_HEADER_BYTES = 16
+"""The UDP header and the key."""
+_HAS_PORTS = "meta l4proto { tcp, udp }"
+
+
+def denied_set(family: Family) -> str:
+    """Return the name of the set that counts denied attempts by address, protocol and port."""
+    return f"denied_{family.ip}"
+
+
+def generation(sandbox: str, state: EgressState) -> str:
+    """Return the name of the empty chain that identifies the table's contents after a restart."""
+    return nft.generation_chain(nft.digest("", _body(sandbox, state)))
+
+
+def replace(sandbox: str, state: EgressState, *, is_running: bool) -> str:
+    """Return commands that atomically create or replace a sandbox's table.
+
+    `is_running` is whether the task may already have resolved names.
+    """
+    table = f"inet {names.egress_table(sandbox)}"
+    body = [*nft.chain_block(generation(sandbox, state), []), *_body(sandbox, state)]
+    return nft.replace_table(table, body) + (_settle(table, state) if is_running else "")
+
+
+def update(sandbox: str, before: EgressState, after: EgressState) -> str:
+    """Return commands that atomically change a table. Grants remain unless a name is removed."""
+    table = f"inet {names.egress_table(sandbox)}"
+    stale = ["settling", *map(denied_set, _FAMILIES)]
+    if not before.policy.names <= after.policy.names:
+        stale += (f"granted_{family.ip}" for family in _FAMILIES)
+    lines = (
+        f"flush table {table}",
+        f"delete chain {table} {generation(sandbox, before)}",
+        *(f"flush set {table} {name}" for name in stale),
+        f"table {table} {{",
+        *nft.chain_block(generation(sandbox, after), []),
+        *_body(sandbox, after),
+        "}\n",
+    )
+    return "\n".join(lines) + _settle(table, after)
+
+
+def _settle(table: str, state: EgressState) -> str:
+    return f"add element {table} settling {{ tcp, udp }}\n" if state.policy.names else ""
+
+
+def _body(sandbox: str, state: EgressState) -> list[str]:
+    lines = nft.set_block("settling", f"type inet_proto; flags timeout; timeout {SETTLE_S}s", ())
+    for family in _FAMILIES:
+        granted = f"typeof {_granted_key(family)}; {_dynamic(GRANT_TIMEOUT_S, GRANTS_MAX)}"
+        denied = f"type {family.address_type} . inet_proto . inet_service"
+        lines += nft.set_block(f"granted_{family.ip}", granted, ())
+        lines += nft.set_block(
+            denied_set(family), f"{denied}; {_dynamic(DENIED_TIMEOUT_S, DENIED_MAX)}", ()
+        )
+    uplink = f'iifname "{names.port_name(sandbox, state.uplink)}" goto restrict'
+    key = state.policy.grant_key(sandbox).hex()
+    # Only root's sockets: a process with CAP_NET_RAW, such as the HTTPS proxy, may set marks.
+    grant = f"meta mark {names.GRANT_MARK:#x} meta skuid 0 meta l4proto udp @th,64,64 0x{key}"
+    return [
+        *lines,
+        *nft.chain_block("restrict", list(_restrict(state))),
+        *nft.chain_block("grant", list(map(_grant, _FAMILIES))),
+        *nft.chain_block("prerouting", [uplink], "type filter hook prerouting priority -160"),
+        *nft.chain_block(
+            "output", [f"{grant} goto grant"], "type filter hook output priority -310"
+        ),
+    ]
+
+
+def _dynamic(timeout_s: int, size: int) -> str:
+    return f"flags dynamic,timeout; timeout {timeout_s}s; size {size}"
+
+
+def _granted_key(family: Family) -> str:
+    offset, length = _ADDRESS[family]
+    return f"@nh,{offset},{length} . th dport"
+
+
+def _grant(family: Family) -> str:
+    _, length = _ADDRESS[family]
+    element = f"@th,{8 * _GRANT_HEADER_BYTES},{length} . th dport"
+    size = _GRANT_HEADER_BYTES + length // 8
+    return f"udp length {size} update @granted_{family.ip} {{ {element} }} drop"
+
+
+def _restrict(state: EgressState) -> Iterator[str]:
+    # Not `related`: a task could forge ICMP errors, with any payload, for the node's connections.
+    yield "ct direction reply ct state established accept"
+    # A reset in response to a late segment would end an inbound connection.
+    yield "ct state invalid drop"
+    yield "meta pkttype != host drop"  # the kernel's MLD reports, which are not counted as denied
+    for it in state.policy.destinations:
+        if not isinstance(it.host, str):
+            ip = (IPV4 if it.host.version == IPV4.version else IPV6).ip
+            port = f" {_HAS_PORTS} th dport {it.port}" if it.port else ""
+            yield f"{ip} daddr {it.host}{port} accept"
+    for family in _FAMILIES:
+        key, name = _granted_key(family), f"granted_{family.ip}"
+        yield (
+            f"meta nfproto ipv{family.version} {_HAS_PORTS} {key} @{name} "
+            f"update @{name} {{ {key} timeout {USED_TIMEOUT_S}s }} accept"
+        )
+    yield "meta l4proto @settling drop"
+    yield "tcp flags & (syn | ack) != syn reject with tcp reset"  # not an attempt to connect
+    for family in _FAMILIES:
+        attempt = f"{family.ip} daddr . meta l4proto . th dport"
+        yield f"update @{denied_set(family)} {{ {attempt} counter }}"
+    yield "meta l4proto tcp reject with tcp reset"
+    yield "reject"

@@ -1,0 +1,242 @@
+"""Egress policies in the kernel: grants, changes, repairs and hostile packets, in both families.
+
+`test_forwarding` and `test_forwarding6` check a restricted task against every kind of destination.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import select
+import socket
+import struct
+from collections.abc import AsyncGenerator, Generator
+from dataclasses import dataclass, replace
+from ipaddress import ip_address
+from pathlib import Path
+
+import pytest
+
+from dataplane.addressing import Address
+from dataplane.diff import SetEgress
+from dataplane.dns.egress import GRANT_ADDRESS, EgressGuard
+from dataplane.egress import EgressPolicy
+from dataplane.kernel import egress, names, netns
+from dataplane.kernel.netlink.rtnetlink import family_of
+from dataplane.kernel.rules import egress_rules
+from dataplane.kernel.rules.nftables import LibraryNft, NftError
+from dataplane.plan import NodePlan
+from dataplane.sidecar.privileges import TLS_PROXY, user_id_of
+from dataplane.state import EgressState
+from tests.netns.lab import Lab, lab, ping
+from tests.netns.test_dual_stack import add_lan6, shell
+from tests.netns.test_forwarding import QUIET_S, TIMEOUT_S, Source, ip, listening, open_socket
+from tests.netns.world import CLIENT, Replica, World, lan6, underlay
+
+pytestmark = pytest.mark.slow
+TASK, PEER = Replica("task", 1, 11), Replica("peer", 1, 12)
+WORLD = World(1, (TASK, PEER), is_dual_stack=True)
+NAME, PORT = "api.example.com", 443
+API = EgressPolicy((f"{NAME}:{PORT}",))
+PUBLIC = (ip_address("93.184.216.34"), ip_address("2606:2800::34"))
+"""Addresses of the lab's client, which also has the next address after each."""
+BOTH_FAMILIES = pytest.mark.parametrize("address", PUBLIC, ids=["ipv4", "ipv6"])
+
+
+def plan(policy: EgressPolicy | None) -> NodePlan:
+    made = WORLD.plan(1)
+    return replace(made, sandboxes=tuple(replace(it, egress=policy) for it in made.sandboxes))
+
+
+@dataclass
+class Site:
+    """One node whose tasks have the same policy, and a server outside."""
+
+    lab: Lab
+    listener: socket.socket
+
+    @property
+    def node(self) -> Path:
+        return self.lab.nodes[1].namespace
+
+    async def apply(self, policy: EgressPolicy | None) -> int:
+        return await self.lab.nodes[1].apply(plan(policy))
+
+    def grant(self, *addresses: Address, policy: EgressPolicy = API, task: Replica = TASK) -> bool:
+        """Grant addresses as the DNS sidecar does, and return whether all were recorded."""
+        with contextlib.closing(EgressGuard(task.name)) as guard:
+            guard.policy = policy
+            guard.history.resolved = dict.fromkeys((str(it), NAME) for it in addresses)
+            guard.start_grants(netns.run_in_namespace(self.node, egress.open_grant_socket))
+            return not guard.history.is_full
+
+    def client(self, address: Address, task: Replica = TASK) -> socket.socket:
+        made = netns.open_socket_in(self.lab.sandbox(task), family_of(address), socket.SOCK_STREAM)
+        made.settimeout(TIMEOUT_S)
+        return made
+
+    @contextlib.contextmanager
+    def connection(self, address: Address) -> Generator[tuple[socket.socket, socket.socket]]:
+        with self.client(address) as client:
+            client.connect((str(address), PORT))
+            with self.listener.accept()[0] as server:
+                server.settimeout(TIMEOUT_S)
+                yield client, server
+
+    def is_open(self, address: Address, port: int = PORT, task: Replica = TASK) -> bool:
+        with self.client(address, task) as client:
+            try:
+                client.connect((str(address), port))
+            except ConnectionRefusedError:
+                return False
+        if port == PORT:
+            self.listener.accept()[0].close()
+        return True
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncGenerator[Site]:
+    async with lab(tmp_path, nodes=1) as made:
+        add_lan6(made)
+        node = made.nodes[1].namespace
+        ip(made.client, *(f"addr add {it + n} dev lo" for it in PUBLIC for n in (0, 1)))
+        ip(node, "addr add fe80::1/64 dev eth0 nodad", f"route add ::/0 via {lan6(CLIENT)}")
+        ip(node, f"route add default via {underlay(CLIENT)}")
+        with listening(made.client, socket.SOCK_STREAM, PORT, socket.AF_INET6) as listener:
+            yield Site(made, listener)
+
+
+async def test_grant_opens_one_address_and_port_for_one_task(site: Site) -> None:
+    await site.apply(API)
+    with listening(site.lab.client, socket.SOCK_STREAM, 80, socket.AF_INET6):
+        for address in PUBLIC:
+            assert not site.is_open(address)
+            assert site.grant(address)
+            assert site.is_open(address)
+            assert not site.is_open(address + 1)
+            assert not site.is_open(address, 80)
+            assert not site.is_open(address, task=PEER)
+    denied = shell(site.node, f"nft list table inet {names.egress_table(TASK.name)}")
+    assert all(f"{it + 1} . tcp . {PORT} counter packets 1 " in denied for it in PUBLIC)
+
+    await site.lab.nodes[1].kill()
+    assert site.grant(PUBLIC[0] + 1)
+    await site.lab.nodes[1].start()
+    assert await site.apply(API) == 0
+    assert site.is_open(PUBLIC[0] + 1)
+
+    await site.lab.nodes[1].apply(World(1).plan(1))
+    assert names.EGRESS_TABLE not in shell(site.node, "nft list tables")
+
+
+async def test_grant_needs_the_mark_root_and_the_current_names(site: Site) -> None:
+    await site.apply(API)
+    address = PUBLIC[0]
+    assert not site.grant(address, policy=EgressPolicy((*API.entries, "old.example.com:1")))
+    forgers = [
+        (Source.NODE, 0),
+        *([(Source.PROXY, names.GRANT_MARK)] * bool(user_id_of(TLS_PROXY))),
+    ]
+    for source, mark in forgers:
+        with open_socket(site.node, source, socket.AF_INET, socket.SOCK_DGRAM) as forger:
+            forger.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
+            forger.sendto(API.grant_key(TASK.name) + address.packed, (GRANT_ADDRESS, PORT))
+    assert not site.is_open(address)
+
+
+async def test_full_sets_open_nothing_and_affect_no_other_task(site: Site) -> None:
+    await site.apply(API)
+    address = PUBLIC[0]
+    assert not site.grant(*(address + 2 + n for n in range(egress_rules.GRANTS_MAX)), address)
+    with netns.open_socket_in(site.lab.sandbox(TASK), socket.AF_INET, socket.SOCK_DGRAM) as scanner:
+        for port in range(1000, 1100 + egress_rules.DENIED_MAX):
+            scanner.sendto(b"", (str(address), port))
+    assert not site.is_open(address)
+    assert site.grant(address, task=PEER)
+    assert site.is_open(address, task=PEER)
+
+
+@BOTH_FAMILIES
+async def test_changes_keep_listed_connections_and_end_others(site: Site, address: Address) -> None:
+    await site.apply(None)
+    with site.connection(address) as (client, server):
+        await site.apply(API)
+        client.send(b"a")  # dropped, because the sidecar has not granted the address yet
+        assert site.grant(address)
+        assert server.recv(1) == b"a"
+
+        await site.apply(EgressPolicy((*API.entries, "more.example.com:443")))
+        client.send(b"b")
+        assert server.recv(1) == b"b"
+
+        await site.apply(EgressPolicy())
+        client.send(b"c")
+        with pytest.raises(ConnectionResetError):
+            client.recv(1)
+        assert not select.select([server], [], [], QUIET_S)[0]
+    await site.apply(None)
+    assert site.is_open(address)
+
+
+async def test_rules_are_restored_after_another_program_empties_them(site: Site) -> None:
+    await site.apply(EgressPolicy())
+    table = f"inet {names.egress_table(TASK.name)}"
+    for command in (f"flush table {table}", f"delete table {table}"):
+        shell(site.node, f"nft {command}")
+        async with asyncio.timeout(TIMEOUT_S):
+            while site.is_open(PUBLIC[0]):
+                await asyncio.sleep(0.05)
+
+
+async def test_task_is_disconnected_if_its_rules_are_rejected(site: Site) -> None:
+    class Rejecting(LibraryNft):
+        def run(self, commands: str, *, is_check: bool = False) -> None:
+            super().run(commands + "not a command", is_check=is_check)
+
+    await site.apply(None)
+    await site.lab.nodes[1].kill()
+    directory, operation = (
+        site.lab.sandbox(TASK).parent,
+        SetEgress(TASK.name, None, EgressState(API, 1)),
+    )
+    with pytest.raises(NftError):
+        netns.run_in_namespace(
+            site.node, lambda: egress.set_egress(directory, Rejecting(), operation)
+        )
+    assert "eth" not in shell(site.lab.sandbox(TASK), "ip -brief link")
+
+
+def checksum(data: bytes) -> bytes:
+    return (-int.from_bytes(data) % 0xFFFF).to_bytes(2)
+
+
+async def test_raw_packets_leave_only_for_a_range_without_a_port(site: Site) -> None:
+    outside, sandbox = underlay(CLIENT), site.lab.sandbox(TASK)
+    await site.apply(EgressPolicy((f"{outside}:{PORT}",)))
+    # An ICMP error that conntrack relates to a datagram from the outside host to the node.
+    with (
+        listening(site.node, socket.SOCK_DGRAM, 7) as echo,
+        netns.open_socket_in(site.lab.client, socket.AF_INET, socket.SOCK_DGRAM) as caller,
+    ):
+        caller.bind(("", 7))
+        caller.sendto(b"", (str(underlay(1)), 7))
+        echo.recv(1)
+    quoted = struct.pack("!BxH4xBB2x", 0x45, 28, 64, socket.IPPROTO_UDP)
+    quoted += outside.packed + underlay(1).packed + struct.pack("!4H", 7, 7, 8, 0)
+    messages = [
+        (protocol, kind + checksum(kind + rest) + rest)
+        for protocol, kind, rest in (
+            (socket.IPPROTO_ICMP, b"\x03\x03", bytes(4) + quoted + b"secret"),
+            (socket.IPPROTO_ICMP, b"\x08\x00", bytes(4) + b"secret"),
+            (socket.IPPROTO_GRE, PORT.to_bytes(2), b"secret"),
+        )
+    ]
+    for protocol, message in messages:
+        with (
+            netns.open_socket_in(site.lab.client, socket.AF_INET, socket.SOCK_RAW, protocol) as tap,
+            netns.open_socket_in(sandbox, socket.AF_INET, socket.SOCK_RAW, protocol) as raw,
+        ):
+            raw.sendto(message, (str(outside), 0))
+            assert not select.select([tap], [], [], QUIET_S)[0], message
+    await site.apply(EgressPolicy((str(outside),)))
+    await ping(sandbox, outside)

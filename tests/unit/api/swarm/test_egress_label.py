@@ -1,0 +1,55 @@
+"""The API rejects an egress policy that cannot be enforced, and never drops one silently."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.api.caller import Caller, container, service_spec
+from tests.unit.api.swarm.test_port_access import update
+
+LABEL = {"hivewire.egress": "api.example.com:443"}
+SOCKET = {"Type": "bind", "Source": "/var/run/docker.sock", "Target": "/var/run/docker.sock"}
+
+
+def restricted(**fields: object) -> dict[str, object]:
+    return {**container(**fields), "Labels": LABEL}
+
+
+@pytest.mark.parametrize(
+    ("spec", "message"),
+    [
+        (service_spec(Labels={"hivewire.egress": "example.com"}), "names with a port"),
+        (service_spec(Labels={"hivewire.egress": ",".join(["a:1"] * 65)}), "up to 64"),
+        (container(Labels=LABEL), "expected it on a service"),
+        (service_spec(Labels=LABEL, Networks=[{"Target": "host"}]), "the host network"),
+        (restricted(CapabilityAdd=["SYS_ADMIN"]), "capability SYS_ADMIN"),
+        (restricted(CapabilityAdd=["ALL"]), "capability ALL"),
+        (restricted(CapabilityAdd=["NET_ADMIN", "MKNOD"]), "capability MKNOD"),
+        (restricted(Mounts=[SOCKET]), "Docker socket"),
+        (service_spec(Labels=LABEL | {"hivewire.allow-socketcall": "true"}), "hypervisor"),
+        (
+            service_spec(
+                Labels=LABEL | {"hivewire.anti-spoofing": "false"}, Networks=[{"Target": "back"}]
+            ),
+            "relay packets",
+        ),
+    ],
+)
+async def test_policy_that_could_be_bypassed_is_rejected(
+    api: Caller, spec: object, message: str
+) -> None:
+    await api.post("/networks/create", {"Name": "back"}, 201)
+    assert message in (await api.post("/services/create", spec, 400))["message"]
+    assert await api.get("/services") == []
+
+
+@pytest.mark.parametrize("added", [["NET_ADMIN", "NET_RAW"], ["IPC_LOCK", "SYS_NICE"]])
+async def test_confined_capabilities_are_accepted(api: Caller, added: list[str]) -> None:
+    await api.post("/services/create", restricted(CapabilityAdd=added), 201)
+
+
+async def test_removing_the_policy_causes_a_warning(api: Caller) -> None:
+    await api.post("/services/create", service_spec(Labels=LABEL), 201)
+    assert not (await update(api, service_spec(Labels={"hivewire.egress": ""})))["Warnings"]
+    (warning,) = (await update(api, service_spec()))["Warnings"]
+    assert warning.startswith("the egress policy (hivewire.egress) now allows connections")

@@ -1,0 +1,139 @@
+"""The DNS server forwards only listed names, and grants only the addresses that they lead to."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from ipaddress import ip_address
+from typing import cast
+
+import dns.edns
+import dns.flags
+import dns.message
+import dns.rrset
+import msgspec
+import pytest
+
+from dataplane.dns import history
+from dataplane.dns.codec import Query, decode_query_untrusted
+from dataplane.dns.egress import TTL_S_MAX, EgressGuard
+from dataplane.dns.sidecar.messages import DnsStatus, decode_status
+from dataplane.dns.sidecar.process import FILE_BYTES_MAX
+from dataplane.egress import EgressPolicy
+
+NAME, PUBLIC = "api.example.com", "93.184.216.34"
+POLICY = EgressPolicy((f"{NAME}:443",))
+QUERY = dns.message.make_query("API.example.com", "A", id=7).to_wire()
+
+
+def response(*records: str, query: bytes = QUERY, flags: int = 0) -> bytes:
+    """Encode a response whose answers are given as `NAME TYPE DATA`."""
+    message = dns.message.make_response(dns.message.from_wire(query))
+    message.flags |= flags
+    for name, kind, data in map(str.split, records):
+        message.answer.append(dns.rrset.from_text(f"{name}.", 86_400, "IN", kind, data))
+    return message.to_wire()
+
+
+ALIASED = response(
+    "unrelated.example.org A 93.184.216.1",
+    f"{NAME} CNAME edge.example.net.",
+    f"edge.example.net A {PUBLIC}",
+    "edge.example.net A 10.0.0.5",
+    "edge.example.net AAAA 2606:2800::1",
+)
+
+
+class Kernel:
+    """Stands for the marked socket and the rule that records its datagrams."""
+
+    def __init__(self, guard: EgressGuard, *, is_full: bool = False) -> None:
+        self.granted: set[tuple[str, int]] = set()
+        self._is_full = is_full
+        guard.start_grants(cast("socket.socket", self))
+
+    def sendto(self, data: bytes, target: tuple[str, int]) -> None:
+        if not self._is_full:
+            self.granted.add((str(ip_address(data[8:])), target[1]))
+            raise OSError(errno.EPERM, "dropped")
+
+
+def query_for(name: str) -> Query:
+    return decode_query_untrusted(dns.message.make_query(name, "A").to_wire())
+
+
+@pytest.fixture
+def guard() -> EgressGuard:
+    made = EgressGuard("task")
+    made.policy = POLICY
+    return made
+
+
+def test_only_public_addresses_of_the_cname_chain_are_granted(guard: EgressGuard) -> None:
+    kernel = Kernel(guard)
+    sent = dns.message.from_wire(guard.inbound(decode_query_untrusted(QUERY), ALIASED, 512))
+    assert kernel.granted == {(PUBLIC, 443)}
+    (answer,) = sent.answer
+    assert (sent.id, answer.ttl, set(map(str, answer))) == (7, TTL_S_MAX, {PUBLIC, "10.0.0.5"})
+    assert not guard.history.is_full
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        response(f"{NAME} A {PUBLIC}", flags=dns.flags.TC),
+        response(f"{NAME} A {PUBLIC}")[:-1],
+        response(f"b.test A {PUBLIC}", query=dns.message.make_query("b.test", "A").to_wire()),
+        response(f"{NAME} A {PUBLIC}").replace(b"\xc0\x0c", b"\xc0" + bytes([len(QUERY)])),
+    ],
+    ids=["truncated", "malformed", "other question", "pointer loop"],
+)
+def test_unusable_response_is_passed_on_and_grants_nothing(guard: EgressGuard, data: bytes) -> None:
+    kernel = Kernel(guard)
+    assert guard.inbound(decode_query_untrusted(QUERY), data, 512) == data
+    assert not kernel.granted
+
+
+def test_grant_that_the_kernel_does_not_record_is_reported(guard: EgressGuard) -> None:
+    Kernel(guard, is_full=True)
+    guard.inbound(decode_query_untrusted(QUERY), ALIASED, 512)
+    assert guard.history.copy(0).is_full
+
+
+def test_new_policy_grants_earlier_answers_also_after_an_upgrade() -> None:
+    old, new = EgressGuard("task"), EgressGuard("task")
+    assert old.inbound(decode_query_untrusted(QUERY), ALIASED, 512) == ALIASED
+    old.history.add_resolved("unlisted.example.com", ["93.184.216.2"])
+    new.restore(old.history.copy(0))
+    new.policy = POLICY
+    assert Kernel(new).granted == {(PUBLIC, 443)}
+
+
+def test_restricted_task_cannot_send_data_in_options(guard: EgressGuard) -> None:
+    options: list[dns.edns.Option] = [dns.edns.GenericOption(65_001, b"secret")]
+    data = dns.message.make_query(NAME, "A", payload=1232, options=options).to_wire() + b"secret"
+    sent = guard.outbound(decode_query_untrusted(data), data)
+    assert b"secret" not in sent
+    assert dns.message.from_wire(sent).payload == 1232
+
+
+def test_denied_names_are_counted_and_bounded(guard: EgressGuard) -> None:
+    names = [NAME, "b.test", "b.test", "\\027[2J.test"]
+    assert [guard.admits(query_for(it)) for it in names] == [True, False, False, False]
+    assert [it[:2] for it in guard.history.copy(0).denied] == [("b.test", 2), ("??2j.test", 1)]
+    for number in range(history.DENIED_MAX):
+        guard.admits(query_for(f"{number}.test"))
+    lookups = guard.history.copy(0)
+    assert (len(lookups.denied), lookups.is_full) == (history.DENIED_MAX, True)
+
+
+@pytest.mark.parametrize("character", ["a", "\x1b", "\xff"])
+def test_largest_history_fits_a_reply(character: str) -> None:
+    full = history.History()
+    for number in range(history.RESOLVED_MAX + 1):
+        name = str(number).ljust(506, character)  # every byte of a name may need an escape
+        full.add_resolved(name, [":".join(["ffff"] * 8)])
+        full.add_denied(name, 0)
+    reply = msgspec.json.encode(DnsStatus(lookups=full.copy(1)))
+    assert len(reply) < FILE_BYTES_MAX * 0.9
+    assert decode_status(reply).lookups == full.copy(1)
