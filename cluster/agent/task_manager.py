@@ -25,7 +25,7 @@ from cluster.agent.endpoints.host_probe import HostProbe
 from cluster.agent.endpoints.publisher import Gossip
 from cluster.agent.plan.access_plan import all_policies, network_checks, with_retained_policies
 from cluster.agent.plan.https_routes import HttpsRoutes
-from cluster.agent.plan.plan_loop import ApplyNames, LocalState, PlanLoop, PlanStats
+from cluster.agent.plan.plan_loop import ApplyNames, BeforeApply, LocalState, PlanLoop, PlanStats
 from cluster.agent.plan.port_conflicts import ProxySocket
 from cluster.agent.state_file import AgentState, StateFile, record_uptime, was_down_briefly
 from cluster.agent.tasks import local_restart
@@ -140,6 +140,7 @@ class TaskManager:
         now: Callable[[], float],
         proxy_ports: AbstractSet[ProxySocket] = frozenset(),
         on_yield: Callable[[], None] = lambda: None,
+        before_apply: BeforeApply | None = None,
         on_event: Callable[[Task, str, Mapping[str, str]], None] = lambda _task, _action, _more: (
             None
         ),
@@ -162,6 +163,7 @@ class TaskManager:
             now: Returns the Unix time in seconds.
             proxy_ports: The ports on which the previous daemon's HTTPS proxy listens.
             on_yield: Called when the set of published ports that host programs occupy changes.
+            before_apply: See `BeforeApply`.
             on_event: Called with a task, one of Docker's container events, and its attributes.
         """
         self._node_id = node_id
@@ -219,6 +221,7 @@ class TaskManager:
             has_predecessor=self.saved.assignment is not None,
             proxy_ports=proxy_ports,
             on_yield=on_yield,
+            before_apply=before_apply,
         )
         """Maintains the tasks' data plane and endpoints. Other classes only read its state."""
         self._listeners = ListenerWatch(self._tasks, driver, self.changed)

@@ -66,6 +66,7 @@ from cluster.api.engine.containers import networks as container_networks
 from cluster.api.engine.containers import routes as containers
 from cluster.api.engine.events import EventHistory
 from cluster.api.engine.system import OS_TYPE
+from cluster.api.flows import routes as flows
 from cluster.api.http.access import USER_HEADER, admitted, authorized, is_read_only
 from cluster.api.http.errors import PAGE_NOT_FOUND, message_of, status_of
 from cluster.api.http.forwarding import Forwarder, worker_readable_routes
@@ -127,7 +128,7 @@ ROUTE_MODULES = (
     volume_bindings, volume_moves, volume_transfers, image_transfers, blobs, secrets_configs,
     containers, stats, execs, attach, container_create, container_changes, guests,
     container_networks, backups, users, addresses, archives, port_forward, challenges, tls_keys,
-    volume_restores, shutdown, jobs, stack_trial, unsupported, node_proxy,
+    volume_restores, shutdown, jobs, stack_trial, flows, unsupported, node_proxy,
 )  # fmt: skip
 """The modules that declare the routes of the complete API, in the order of matching."""
 _WORKER_MODULES = (nodes, services, tasks, networks, secrets_configs)

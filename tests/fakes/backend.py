@@ -91,6 +91,7 @@ from cluster.store.replica import Replica
 from cluster.volumes.store import VolumeStore
 from dataplane.driver import Counters, FilteredPackets
 from dataplane.floating.driver import AddressStatus
+from dataplane.flows import NodeFlows
 from dataplane.http_traffic import AccessPage
 from tests.fakes.consensus import LocalConsensus
 from tests.fakes.gossip import NoGossip
@@ -183,6 +184,10 @@ async def _no_access_log(_service: str, after: int) -> AccessPage:
     return AccessPage((), after)
 
 
+async def _no_flows(_with_open: object) -> NodeFlows:
+    return NodeFlows(0, {})
+
+
 IDLE_VIEW = AgentView(
     info=ClusterInfo(ClusterId("")),
     disconnected_at=None,
@@ -194,6 +199,7 @@ IDLE_VIEW = AgentView(
     readiness_problem=lambda _service, _is_local: "",
     http_traffic=_no_counters,
     access_log=_no_access_log,
+    flows=_no_flows,
 )
 
 

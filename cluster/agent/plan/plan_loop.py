@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -100,6 +100,8 @@ class ApplyNames(Protocol):
         """
 
 
+BeforeApply = Callable[[NodePlan, Container[str]], Awaitable[None]]
+"""Called before a plan removes any sandbox, with the plan and the IDs of the assigned tasks."""
 ApplyRoutes = Callable[[HttpsRoutes], Awaitable[AbstractSet[int] | None]]
 """Configures the HTTPS proxy, and returns the ports that it listens on, or None if unknown."""
 
@@ -240,6 +242,7 @@ class PlanLoop:
         has_predecessor: bool,
         proxy_ports: AbstractSet[ProxySocket],
         on_yield: Callable[[], None],
+        before_apply: BeforeApply | None = None,
     ) -> None:
         """Create the loop. It applies nothing before `run`.
 
@@ -255,10 +258,12 @@ class PlanLoop:
             has_predecessor: Whether a previous daemon may have left its plan in the kernel.
             proxy_ports: The ports on which the previous daemon's HTTPS proxy listens.
             on_yield: Called when the set of published ports that host programs occupy changes.
+            before_apply: See `BeforeApply`.
         """
         self._node = node
         self._driver = driver
         self._gossip = gossip
+        self._before_apply = before_apply
         self._apply_names = apply_names
         self._apply_routes = apply_routes
         self._on_change = on_change
@@ -602,6 +607,8 @@ class PlanLoop:
             # Sandboxes that the plan removes are unusable as soon as it starts to apply.
             kept = {sandbox.id: sandbox for sandbox in desired.plan.sandboxes}
             self._sandboxes = {key: it for key, it in self._sandboxes.items() if key in kept}
+            if self._before_apply is not None and self._local is not None:
+                await self._before_apply(desired.plan, self._local.assignment.tasks)
             try:
                 outcome = await self._driver.apply(desired.plan)
                 await self._apply_names(desired.plan, is_early=False)

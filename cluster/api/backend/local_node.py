@@ -32,6 +32,7 @@ from dataplane.guests import GuestStatus
 
 if TYPE_CHECKING:
     from cluster.allocation.records import EndpointRecord
+    from dataplane.flows import NodeFlows
     from dataplane.http_traffic import AccessPage, ServiceTraffic
     from dataplane.ingress.messages import RouteStats
     from gossip.peer import LogView, MemberView, StoredView
@@ -89,6 +90,8 @@ class AgentView:
     """Returns the current counters of each service whose HTTP requests this node parses."""
     access_log: Callable[[str, int], Awaitable[AccessPage]]
     """Returns the entries of a service's access log that follow a cursor, given its ID."""
+    flows: Callable[[bool], Awaitable[NodeFlows]]
+    """Returns the connections of this node's tasks. The argument adds a scan for open ones."""
     conditions: frozenset[Condition] = frozenset()
 
 

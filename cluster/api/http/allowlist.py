@@ -195,6 +195,10 @@ _ROUTES = {
     "/hivewire/volume-bindings /hivewire/stale-volumes":
         _tree("Name Owner Slot NodeID Node NodeState Moving"),
     "/hivewire/gossip/members /hivewire/gossip/tables /hivewire/gossip/tables/{scope}": _GOSSIP,
+    "/hivewire/flows": _tree(
+        "Warnings", Flows=_tree("Port Verdict Connections LastUsedAt", "Source Destination"),
+        Suggestions=_tree("Service Stack IsScheduled Allow Egress ObservedSeconds Warnings"),
+    ),
     "/hivewire/doctor": _tree("Node Check Severity Text"),
     "/services/{id}/logs /tasks/{id}/logs /containers/{id}/logs /hivewire/services/{id}/access-log "
     "/hivewire/stacks/{name}/logs "

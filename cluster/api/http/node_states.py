@@ -62,7 +62,7 @@ CLUSTER = Rule(
         "/hivewire/volume-bindings /hivewire/volume-moves /hivewire/stale-volumes "
         "/hivewire/volume-restores "
         "/hivewire/tls-keys/* /hivewire/diagnose /hivewire/ui/actions /networks/create",
-        "GET": "/hivewire/stacks/*/logs",
+        "GET": "/hivewire/stacks/*/logs /hivewire/flows",
         "DELETE": "/networks/{id}",
     },
     _MANAGERS,
@@ -138,7 +138,7 @@ ALWAYS = Rule(
         "GET": "/version /info /events /metrics /system/df /containers/* /images/* /volumes* "
         "/networks* /distribution/* /hivewire/doctor /hivewire/gossip/* /hivewire/ui/* "
         "/hivewire/report* /hivewire/attachments* /hivewire/address-states* /hivewire/stats "
-        "/hivewire/file-identity",
+        "/hivewire/file-identity /hivewire/flow-records",
         "POST": "/containers/*/wait /containers/*/stop /containers/*/kill /containers/*/attach "
         "/containers/*/resize /containers/*/exec /containers/*/port-forward /containers/*pause "
         "/images/create /images/load /images/*/tag /images/*/push /volumes/create /auth /build* "

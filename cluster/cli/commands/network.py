@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from cluster.cli.commands.attach import attach, attachments, detach
+from cluster.cli.commands.flows import flows
 from cluster.cli.terminal.ipam import ipam_config
 from cluster.cli.terminal.options import client, format_option, list_options
 from cluster.cli.terminal.output import Table, echo, short, show, show_objects
@@ -30,6 +31,7 @@ def network() -> None:
 network.add_command(attach)
 network.add_command(attachments)
 network.add_command(detach)
+network.add_command(flows)
 
 
 @network.command("ls")

@@ -15,7 +15,9 @@ from cluster.client.errors import CliError
 from cluster.model.units import parse_duration_ns
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
-_READ_ONLY = "doctor events exec history info inspect logs ls ps services stats top ui version"
+_READ_ONLY = (
+    "doctor events exec flows history info inspect logs ls ps services stats top ui version"
+)
 """Commands that do not announce their context. `exec` leaves the output to its program."""
 _ONE_NODE = (
     "swarm init",

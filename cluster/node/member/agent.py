@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random
 
+from cluster.agent.endpoints.flow_history import FlowHistory
 from cluster.agent.plan.readiness import Serving
 from cluster.agent.task_manager import TaskManager, TaskManagerStats
 from cluster.agent.tasks.container_runner import start_stopped
@@ -209,6 +210,7 @@ class Agent:
             open_dhcp_socket=self._open_dhcp_socket,
             kernel=self.driver,
         )
+        self._flows = FlowHistory(config.run_root, config.node_namespace, self._dns.lookups, clock)
         self._proxy = HttpsProxy(
             config.run_root, config.node_namespace, config.proxy_processes, lambda: self.info.https
         )
@@ -248,6 +250,7 @@ class Agent:
             now=clock,
             proxy_ports=self._proxy_ports(),
             on_yield=self.announce,
+            before_apply=self._flows.prepare,
             on_event=self._emit,
         )
         self._guest_tunnels = GuestTunnels(
@@ -454,6 +457,7 @@ class Agent:
             self.readiness.problem,
             self._proxy.current_traffic,
             self._proxy.haproxy.access_log,
+            lambda with_open: self._flows.read(with_open=with_open),
             self.monitor.stats.conditions,
         )
 

@@ -32,6 +32,7 @@ _NFTA_RULE_TABLE, _NFTA_RULE_CHAIN, _NFTA_RULE_EXPRESSIONS = 1, 2, 4
 _NFTA_EXPR_NAME, _NFTA_EXPR_DATA = 1, 2
 _NFTA_LOOKUP_SET, _NFTA_IMMEDIATE_DATA, _NFTA_COUNTER_PACKETS, _NFTA_DATA_VALUE = 1, 2, 2, 1
 _NFTA_SET_ELEM_KEY, _NFTA_SET_ELEM_DATA, _NFTA_SET_ELEM_EXPR = 1, 2, 7
+_NFTA_SET_ELEM_EXPIRATION = 5
 _NFTA_CMP_OP, _NFTA_CMP_DATA, _NFT_CMP_EQ, _NFT_CMP_NEQ = 2, 3, 0, 1
 _NFTA_DATA_VERDICT, _NFTA_VERDICT_CODE = 2, 1
 _NFT_GETSETELEM = (10 << 8) | 13
@@ -154,6 +155,8 @@ class SetElement:
     """The mapped value, or empty if the element belongs to a set."""
     packets: int
     """The element's packet counter, or 0 if it has none."""
+    expires_ms: int = 0
+    """The time until the element's timeout, or 0 if it has none."""
 
 
 def read_links(dump: Iterable[Received]) -> list[Link]:
@@ -262,6 +265,7 @@ def read_elements(dump: Iterable[Received]) -> list[SetElement]:
             int.from_bytes(
                 _inner(element, _NFTA_SET_ELEM_EXPR, _NFTA_EXPR_DATA, _NFTA_COUNTER_PACKETS)
             ),
+            int.from_bytes(_inner(element, _NFTA_SET_ELEM_EXPIRATION)),
         )
         for element in _listed(dump, _NFTA_SET_ELEM_LIST_ELEMENTS)
     ]

@@ -12,6 +12,7 @@ from dataplane.guests import HOST_DEVICE_PREFIX
 from dataplane.kernel.names import (
     EGRESS_TABLE,
     FILTER_TABLE,
+    FLOW_TABLE,
     GATEWAY_DEVICE,
     GUEST_TABLE,
     INGRESS_DEVICE,
@@ -44,7 +45,8 @@ def is_firewall_change(received: Received) -> bool:
         return False
     attributes = unpack_attributes(received.body[_NFGENMSG_BYTES:])
     table = text(attributes.get(_NFTA_TABLE, b""))
-    return table in (TABLE, FILTER_TABLE) or table.startswith((GUEST_TABLE, EGRESS_TABLE))
+    is_prefixed = table.startswith((GUEST_TABLE, EGRESS_TABLE))
+    return is_prefixed or table in (TABLE, FILTER_TABLE, FLOW_TABLE)
 
 
 def is_routing_change(received: Received, names: DeviceNames | None) -> bool:

@@ -23,7 +23,7 @@ from functools import cached_property, lru_cache
 
 from dataplane.addressing import Address
 from dataplane.kernel.names import FILTER_TABLE, NETWORK_TUNNEL, interface_name, port_name
-from dataplane.kernel.rules import nft
+from dataplane.kernel.rules import flow_rules, nft
 from dataplane.kernel.rules.family import IPV4, IPV6, Family
 from dataplane.policy import Policy, SourceCheck, SourceFilter
 
@@ -51,7 +51,7 @@ class Table:
     """The table's address family and name."""
     sets: _Sets
     chains: tuple[str, ...]
-    """The lines that define the chains."""
+    """The lines that define the chains, and the sets that the kernel fills."""
 
     @cached_property
     def generation(self) -> str:
@@ -114,8 +114,15 @@ def policy_table(policy: Policy) -> Table:
         *refused,
         "counter drop",
     ]
+    refuse = [
+        "counter",
+        f"ct state new jump {flow_rules.REFUSED}",
+        "meta l4proto tcp reject with tcp reset",
+        "reject",
+    ]
     chains = (
-        *nft.chain_block("refuse", ["counter", "meta l4proto tcp reject with tcp reset", "reject"]),
+        *flow_rules.inbound_blocks(flow_rules.REFUSED),
+        *nft.chain_block("refuse", refuse),
         *nft.chain_block("input", rules, "type filter hook input priority -10"),
         *nft.chain_block("forward", rules, "type filter hook forward priority -10"),
     )

@@ -19,11 +19,11 @@ from functools import partial
 from pathlib import Path
 
 from dataplane.diff import SetRules, SetServices
-from dataplane.kernel.names import TABLE, sandbox_path
+from dataplane.kernel.names import FLOW_TABLE, TABLE, sandbox_path
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import channels_in, run_in_each
-from dataplane.kernel.rules import ingress_rules, vip_messages, vip_rules
+from dataplane.kernel.rules import flow_rules, ingress_rules, vip_messages, vip_rules
 from dataplane.kernel.rules.confined_nft import ConfinedNft
 from dataplane.kernel.rules.family import IPV4, IPV6
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
@@ -50,6 +50,7 @@ class _TableUpdate:
     """A function that returns a single transaction to replace the table, whatever its contents."""
     is_large: bool
     has_ipv6: bool
+    is_sandbox: bool = False
 
 
 class RuleWriter:
@@ -129,15 +130,15 @@ class RuleWriter:
     def _write(self, update: _TableUpdate) -> None:
         if update.difference or not _chains():
             with contextlib.suppress(NftError):  # the table was modified externally, so replace it
-                self._run(update.difference or update.build)
+                self._run(update.difference or _with_flow_table(update, update.build))
                 return
         try:
-            self._nft.run(update.replace())
+            self._run(_with_flow_table(update, (update.replace(),)))
         except NftError as error:
             # In a user namespace, the size of a transaction is limited to the socket buffer.
             if not update.build or os.strerror(errno.EMSGSIZE) not in str(error):
                 raise
-            self._run(update.build)
+            self._run(_with_flow_table(update, update.build))
         if not update.has_ipv6:
             remove_ipv6_table(self._nft)
 
@@ -175,7 +176,15 @@ class RuleWriter:
             lambda: full(after, rotation),
             is_large=len(after.targets[IPV4]) >= _LARGE_TARGETS,
             has_ipv6=IPV6 in after.targets,
+            is_sandbox=True,
         )
+
+
+def _with_flow_table(update: _TableUpdate, transactions: _Transactions) -> _Transactions:
+    """Make the first transaction also create a sandbox's flow table, unless that exists."""
+    if not update.is_sandbox or _chains(FLOW_TABLE):
+        return transactions
+    return (f"{flow_rules.table()}{transactions[0]!s}", *transactions[1:])
 
 
 def _send_differences(todo: dict[Path, _TableUpdate]) -> None:
@@ -195,7 +204,7 @@ def remove_ipv6_table(nft: Nft) -> None:
         nft.run(delete_table(IPV6.table))
 
 
-def _chains() -> list[tuple[int, str]]:
-    """Return the (address family, name) pairs of hivewire's chains in the current namespace."""
+def _chains(table: str = TABLE) -> list[tuple[int, str]]:
+    """Return the (address family, name) pairs of a table's chains in the current namespace."""
     with Channel(NETLINK_NETFILTER) as channel:
-        return dumps.read_chains(channel.dump(dumps.list_chains()), TABLE)
+        return dumps.read_chains(channel.dump(dumps.list_chains()), table)

@@ -1,0 +1,82 @@
+"""The routes of `hivewire network flows`: one for users, and one that managers call on nodes."""
+
+from __future__ import annotations
+
+import asyncio
+
+from aiohttp import web
+
+from cluster.aio.task_group import TaskGroup
+from cluster.api.backend.interfaces import StoreAndRemote
+from cluster.api.backend.local_node import LocalNode, require_agent
+from cluster.api.flows.parties import Kind, Party
+from cluster.api.flows.summary import Report, Summary, summarize
+from cluster.api.http.lookup import find_service
+from cluster.api.http.node_client import NodeApi
+from cluster.api.http.reader_slots import SCANS
+from cluster.api.http.request import json_response, query_flag
+from cluster.api.http.routes import RouteTable
+from cluster.model.errors import ClusterError
+from cluster.model.ids import NodeId
+from cluster.model.node import Node, NodeState
+from dataplane.flows import RECORDS_MAX, NodeFlows
+
+FLOWS_PATH = "/hivewire/flows"
+RECORDS_PATH = "/hivewire/flow-records"
+NODE_TIMEOUT_S = 10.0
+NODES_MAX = 16
+"""Maximum number of nodes that one request asks at a time."""
+
+routes = RouteTable()
+
+
+@routes.get(FLOWS_PATH)
+async def list_flows(backend: StoreAndRemote, request: web.Request) -> web.Response:
+    """List the connections of all tasks, and the labels that would admit them.
+
+    `service` selects one service. With `open`, nodes also look for long-lived connections.
+
+    Raises:
+        NotFoundError: If the service does not exist.
+    """
+    name = request.query.get("service")
+    selected = find_service(backend.snapshot(), name).spec.identity if name else None
+    with SCANS.of(request).held(request):
+        summary = await collect(backend, with_open=query_flag(request, "open"))
+    if selected is None:
+        return json_response(summary)
+    party = Party(selected, Kind.SERVICE)
+    flows = [it for it in summary.flows if party in (it.source, it.destination)]
+    suggestions = [it for it in summary.suggestions if it.service == selected]
+    return json_response(Summary(flows, summary.warnings, suggestions))
+
+
+@routes.get(RECORDS_PATH)
+async def list_records(backend: LocalNode, request: web.Request) -> web.Response:
+    """List the connections that this node's tasks have recorded."""
+    read = require_agent(backend).view().flows
+    return json_response(await read(query_flag(request, "open")))
+
+
+async def collect(backend: StoreAndRemote, *, with_open: bool = False) -> Summary:
+    """Ask the nodes that have tasks for their records, and add them up."""
+    reports: dict[NodeId, Report | None] = {}
+    slots = asyncio.Semaphore(NODES_MAX)
+
+    async def ask(node: Node) -> None:
+        try:
+            async with slots, asyncio.timeout(NODE_TIMEOUT_S):
+                path = f"{RECORDS_PATH}?open={with_open:d}"
+                flows = await NodeApi(backend, node).get(path, NodeFlows)
+            if sum(len(it.records) for it in flows.sandboxes.values()) <= RECORDS_MAX:
+                reports[node.id] = Report(flows, backend.now())
+        except* (ClusterError, OSError):
+            pass  # the summary names the node
+
+    snapshot = backend.snapshot()
+    async with TaskGroup() as group:
+        for node in (it for it in snapshot.nodes.values() if snapshot.tasks.by_node.get(it.id)):
+            reports[node.id] = None
+            if node.state is not NodeState.DOWN:
+                group.create_task(ask(node))
+    return await asyncio.to_thread(summarize, backend.snapshot(), reports, backend.now())

@@ -1,0 +1,89 @@
+"""`hivewire network flows`: lists connections, and suggests the policies that admit them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from itertools import groupby
+
+import click
+
+from cluster.cli.terminal.options import client, format_option
+from cluster.cli.terminal.output import Table, echo, show, time_fields
+from cluster.client.errors import CliError
+from cluster.client.json_object import JsonObject
+from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL
+from cluster.model.text import printable
+from cluster.model.units import human_duration
+
+_HEADERS = {
+    "Source": "SOURCE", "Destination": "DESTINATION", "Port": "PORT", "Verdict": "VERDICT",
+    "Connections": "CONNECTIONS", "LastUsed": "LAST USED",
+}  # fmt: skip
+
+
+@click.command()
+@click.argument("service", default="", help="Show only connections from or to this service.")
+@click.option("--denied", is_flag=True, help="Show only connections that a policy has denied.")
+@click.option(
+    "--suggest",
+    is_flag=True,
+    help="Print the labels that admit the allowed connections, as a Compose fragment.",
+)
+@format_option
+def flows(*, service: str, denied: bool, suggest: bool, style: str) -> None:
+    """List who has connected to whom in the last 8 days.
+
+    Warns if the list may be incomplete. Run this command on a manager.
+    """
+    if suggest and (denied or style):
+        raise click.UsageError("--suggest cannot be combined with --denied or --format")
+    summary = client().get("/hivewire/flows", {"service": service, "open": "true"})
+    warnings, suggestions = summary.texts("Warnings"), summary.items("Suggestions")
+    if suggest:
+        for line in (*(f"# Warning: {it}" for it in warnings), *_fragments(suggestions)):
+            echo(printable(line))
+        warnings += (
+            f"{s.text('Service')}: {it}" for s in suggestions for it in s.texts("Warnings")
+        )
+    else:
+        rows = map(_row, summary.items("Flows"))
+        show(Table(_HEADERS, [it for it in rows if not denied or it["Verdict"] == "denied"]), style)
+    for warning in warnings:
+        echo(f"Warning: {printable(warning)}", err=True)
+    if suggest and not suggestions:
+        raise CliError(f"nothing to suggest: no task of {service or 'any service'} was observed")
+
+
+def _row(flow: JsonObject) -> dict[str, str]:
+    last_used = datetime.fromtimestamp(flow.number("LastUsedAt"), UTC)
+    return {
+        **{end: flow.text(f"{end}.Name") for end in ("Source", "Destination")},
+        **{f"{end}Kind": flow.text(f"{end}.Kind") for end in ("Source", "Destination")},
+        **{name: str(flow.get(name)) for name in ("Port", "Verdict", "Connections")},
+        **time_fields("LastUsed", f"{last_used:%Y-%m-%dT%H:%M:%SZ}"),
+    }
+
+
+def _fragments(suggestions: Sequence[JsonObject]) -> Iterator[str]:
+    """Yield the lines of one YAML document for each stack. JSON strings are valid YAML."""
+    ordered = sorted(suggestions, key=lambda it: (it.text("Stack"), it.flag("IsScheduled")))
+    for stack, members in groupby(ordered, lambda it: it.text("Stack")):
+        yield f"--- # Stack {stack}" if stack else "--- # Not in a stack"
+        for is_job, section in groupby(members, lambda it: it.flag("IsScheduled")):
+            yield "jobs:" if is_job else "services:"
+            for it in section:
+                name = it.text("Service").removeprefix(f"{stack}_" if stack else "")
+                yield f"  {json.dumps(name)}:"
+                yield from _labels(it, ["labels"] if is_job else ["deploy", "labels"])
+
+
+def _labels(suggestion: JsonObject, path: Sequence[str]) -> Iterator[str]:
+    yield f"    # Observed for {human_duration(suggestion.number('ObservedSeconds')).lower()}."
+    yield from (f"    # Warning: {text}" for text in suggestion.texts("Warnings"))
+    yield from (f"{'  ' * depth}{key}:" for depth, key in enumerate(path, 2))
+    for label, field in ((ALLOW_LABEL, "Allow"), (EGRESS_LABEL, "Egress")):
+        if suggestion.get(field) is not None:
+            value = json.dumps(",".join(suggestion.texts(field)))
+            yield f"{'  ' * (len(path) + 2)}{label}: {value}"
