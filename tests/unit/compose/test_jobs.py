@@ -74,6 +74,18 @@ def test_job_extends_a_service_or_a_job() -> None:
     assert found["restore"].settings.schedule == "manual"
 
 
+def test_job_has_the_egress_policy_of_its_service_unless_it_sets_its_own() -> None:
+    found = specs("""
+        services:
+          web: {image: app, deploy: {labels: ["hivewire.egress="]}}
+        jobs:
+          report: {extends: web, triggers: {manual: true}}
+          backup: {extends: web, triggers: {manual: true}, labels: {hivewire.egress: "s3.test:443"}}
+    """)
+    assert found["report"].settings.egress == ()
+    assert found["backup"].settings.egress == ("s3.test:443",)
+
+
 @pytest.mark.parametrize(
     ("job", "services", "error"),
     [
