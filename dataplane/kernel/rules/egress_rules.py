@@ -27,13 +27,14 @@ from dataplane.kernel.rules import nft
 from dataplane.kernel.rules.family import IPV4, IPV6, Family
 from dataplane.state import EgressState
 
-GRANTS_MAX = 16_384
+GRANTS_MAX = 12_000
+"""Size of a set. The kernel allocates a hash table for 4/3 of it, rounded up to a power of 2."""
 USED_TIMEOUT_S = 24 * 3600
 """Time for which a granted address stays open after its last packet. Some clients never resolve a
 name again.
 """
-DENIED_MAX = 4096
-DENIED_TIMEOUT_S = 48 * 3600
+DENIED_MAX = 3000
+DENIED_TIMEOUT_S = 8 * 24 * 3600
 SETTLE_S = 5
 """Time after a change in which a running task's denied packets are dropped instead of refused.
 
@@ -114,7 +115,7 @@ def _body(sandbox: str, state: EgressState) -> list[str]:
 
 
 def _dynamic(timeout_s: int, size: int) -> str:
-    return f"flags dynamic,timeout; timeout {timeout_s}s; size {size}"
+    return f"flags dynamic,timeout; timeout {timeout_s}s; gc-interval 1m; size {size}"
 
 
 def _granted_key(family: Family) -> str:
