@@ -83,3 +83,27 @@ def test_local_replica_is_probed_among_very_many() -> None:
     tasks = tasks_of([*snapshot.tasks.values(), *more, local])
     snapshot = replace(snapshot, services={**snapshot.services, db.id: db}, tasks=tasks)
     assert local in resolve_case(snapshot, "shop_web", Target("db")).replicas.values()
+
+
+@pytest.mark.parametrize(
+    ("destination", "answer", "entry"),
+    [
+        ("api.example.com:443", "93.184.216.34", ""),
+        ("api.example.com", "93.184.216.34", ""),
+        ("192.0.2.7:5432", "", ""),
+        ("other.example.com:443", "", "other.example.com:443"),
+        ("api.example.com:80", "93.184.216.34", "api.example.com:80"),
+        ("api.example.com:443", "10.9.0.1", "10.9.0.1:443"),
+        ("[2001:db8::1]:25", "", "[2001:db8::1]:25"),
+    ],
+)
+def test_egress_step_names_the_missing_entry(destination: str, answer: str, entry: str) -> None:
+    snapshot, label = cluster(), "192.0.2.0/24:5432,api.example.com:443"
+    web = snapshot.services[ServiceId("shop_web")]
+    web = replace(web, spec=with_labels(web.spec, {"hivewire.egress": label}))
+    snapshot = replace(snapshot, services={**snapshot.services, web.id: web})
+    case = replace(case_for(destination), snapshot=snapshot)
+    dns = None if case.target.is_address else DnsResult(0, (answer,) if answer else ())
+    step = explain(case, Evidence(ProbeResult(dns)))[1]
+    assert (step.check, step.result) == ("egress", StepResult.FAILED if entry else StepResult.OK)
+    assert (f"'hivewire.egress={label},{entry}'" in step.remedy) is bool(entry)

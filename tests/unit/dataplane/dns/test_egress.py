@@ -110,7 +110,7 @@ def test_new_policy_grants_earlier_answers_also_after_an_upgrade() -> None:
 
 
 def test_restricted_task_cannot_send_data_in_options(guard: EgressGuard) -> None:
-    options: list[dns.edns.Option] = [dns.edns.GenericOption(65_001, b"secret")]
+    options = [dns.edns.option_from_wire(dns.edns.OptionType.PADDING, b"secret", 0, 6)]
     data = dns.message.make_query(NAME, "A", payload=1232, options=options).to_wire() + b"secret"
     sent = guard.outbound(decode_query_untrusted(data), data)
     assert b"secret" not in sent
