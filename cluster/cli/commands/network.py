@@ -249,8 +249,8 @@ def diagnose(*, source: str, destination: str, style: str) -> None:
     """Find out why a task cannot reach a destination.
 
     From the source task's own network namespace, checks the shared network, DNS, the VIP, the
-    access policy, the tunnel, the path MTU and each replica's listener. Stops at the first step
-    that fails, prints its remedy, and exits with code 1. Run this command on a manager.
+    access and egress policies, the tunnel, the path MTU and each replica's listener. Stops at the
+    first step that fails, prints its remedy, and exits with code 1. Run this command on a manager.
     """
     question = {"Source": source, "Destination": destination}
     report = client().post("/hivewire/diagnose", body=question)
