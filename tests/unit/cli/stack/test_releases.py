@@ -236,7 +236,7 @@ async def test_rollback_asks_before_it_changes_a_service_with_a_volume(
     ("old", "new", "reason"),
     [
         ({}, {"deploy": {"labels": {"hivewire.allow": "api"}}}, "access policy"),
-        ({"ports": ["80:80"]}, {"ports": ["127.0.0.1:80:80"]}, "port 80/tcp now admits"),
+        ({"ports": ["80:80"]}, {"ports": ["127.0.0.1:80:80"]}, "port 80/tcp now allows"),
         ({"ports": ["80:80"]}, {}, "port 80 would be published again"),
     ],
 )
