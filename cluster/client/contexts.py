@@ -21,6 +21,8 @@ from cluster.client.errors import CliError
 from cluster.client.json_object import decode
 from cluster.linux.atomic_file import write_private
 
+FORMAT = 1
+"""Version of the file. Increment it for a field that an older client must not ignore or drop."""
 NO_CONTEXT = "default"
 """Reserved name that bypasses the saved contexts, as it does in Docker."""
 
@@ -69,6 +71,12 @@ def load() -> dict[str, Context]:
         return {}
     except (OSError, ValueError) as error:
         raise CliError(f"failed to read {_path()}: {error}. Repair it, or use --host") from error
+    if (version := saved.number("version")) != FORMAT:
+        remedy = "Upgrade the client" if version > FORMAT else "Repair it"
+        raise CliError(
+            f"failed to read {_path()}: it has format version {version}, expected {FORMAT}. "
+            f"{remedy}, or use --host"
+        )
     return {
         it.text("name"): Context(
             [
@@ -77,7 +85,7 @@ def load() -> dict[str, Context]:
             ],
             it.flag("default"),
         )
-        for it in saved.items()
+        for it in saved.items("contexts")
     }
 
 
@@ -162,6 +170,7 @@ def _editing() -> Generator[dict[str, Context]]:
                 {"name": name, "default": is_default, "managers": [it._asdict() for it in managers]}
                 for name, (managers, is_default) in saved.items()
             ]
-            write_private(_path(), json.dumps(entries, indent=2).encode())
+            content = {"version": FORMAT, "contexts": entries}
+            write_private(_path(), json.dumps(content, indent=2).encode())
     except OSError as error:
         raise CliError(f"failed to write {_path()}: {error}") from error

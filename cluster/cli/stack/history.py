@@ -34,8 +34,11 @@ from cluster.compose.fields import SOURCE_LABEL, STACK_LABEL
 from cluster.model.local_image import digest_of
 from cluster.model.release import RELEASE_KEEPS_LABEL, RELEASE_LABEL
 
+FORMAT = "1"
+"""Version of a release's config. Increment it for anything that an older client must not ignore."""
 NUMBERS_TRIED_MAX = 10
 """Limit on the numbers that a client tries for a release while other clients take them first."""
+_FORMAT_LABEL = f"{RELEASE_LABEL}.format"
 _RESULT_LABEL = f"{RELEASE_LABEL}.result"
 _ROLLED_BACK_LABEL = f"{RELEASE_LABEL}.rolled-back"
 
@@ -54,7 +57,7 @@ class History:
         """Read the releases and services of a stack.
 
         Raises:
-            CliError: If the user may not read them.
+            CliError: If the user may not read them, or a release has a newer format.
         """
         self.daemon, self.stack = daemon, stack
         services = [it for it in self._members("/services") if not parent_of(it.at("Spec"))]
@@ -104,7 +107,7 @@ class History:
         for number in range(first, first + NUMBERS_TRIED_MAX):
             body = {
                 "Name": f"{self.stack}.release.{number}",
-                "Labels": {**labels, RELEASE_LABEL: str(number)},
+                "Labels": {**labels, RELEASE_LABEL: str(number), _FORMAT_LABEL: FORMAT},
                 "Data": b64encode(gzip.compress(data.encode())).decode(),
             }
             try:
@@ -154,6 +157,12 @@ def _release(config: JsonObject) -> Release | None:
     if not config.text("Spec.Data"):
         raise CliError("failed to read the stack's releases: they require the admin role")
     labels = config.fields("Spec.Labels")
+    # If such a release were skipped, `prune` would delete the configs that it needs.
+    if (version := labels.get(_FORMAT_LABEL, FORMAT)) != FORMAT:
+        raise CliError(
+            f"failed to read {config.text('Spec.Name')}: it has format version {version!r}, "
+            f"expected {FORMAT!r}. Upgrade the client"
+        )
     with suppress(ValueError, OSError, EOFError, zlib.error):
         content = decode(gzip.decompress(b64decode(config.text("Spec.Data"))))
         return Release(

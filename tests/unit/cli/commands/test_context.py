@@ -112,6 +112,17 @@ async def test_damaged_file_selects_no_other_daemon(manager: Manager, laptop_hom
     contexts.forget(manager.node)  # as after `node rm`, which has succeeded
 
 
+def test_file_of_a_newer_client_is_neither_used_nor_overwritten(laptop_home: Path) -> None:
+    contexts.create("prod", [])
+    path, newer = laptop_home / "hivewire/contexts.json", '{"version": 2, "clusters": {}}'
+    path.write_text(newer)
+    with pytest.raises(CliError, match="Upgrade the client"):
+        contexts.load()
+    with pytest.raises(CliError, match="Upgrade the client"):
+        contexts.create("test", [])
+    assert path.read_text() == newer
+
+
 def test_concurrent_edits_lose_no_manager() -> None:
     contexts.create("prod", [])
     managers = [Manager(str(it), f"ssh://m{it}", ("-i", "/key")) for it in range(16)]

@@ -206,6 +206,14 @@ async def test_invalid_release_is_ignored(shop: Shop) -> None:
     assert await shop.history() == ["2 (current) detached"]
 
 
+async def test_release_of_a_newer_client_prevents_a_deployment(shop: Shop) -> None:
+    labels = "-l com.docker.stack.namespace=shop -l com.docker.stack.release=1"
+    newer = "-l com.docker.stack.release.format=2"
+    await shop.run(f"config create {labels} {newer} shop.release.1 -", stdin="another encoding")
+    assert "Upgrade the client" in await shop.deploy(code=1, web=app(1))
+    assert "shop_web" not in await shop.run("service ls")
+
+
 async def test_rolled_back_service_takes_the_others_along_except_those_with_volumes(
     shop: Shop,
 ) -> None:
