@@ -19,7 +19,7 @@ MARKERS ?= not slow
 
 .PHONY: help setup demo test test-host check format lint types unit sim netns e2e coverage docs reference fresh
 .PHONY: applications guests examples tutorial postgres smoke machines machines-all life-cycle
-.PHONY: rootless release-check
+.PHONY: rootless release-check formats
 .PHONY: vm vm-quick vm-clusters vm-package vm-reboot vm-rules
 .PHONY: chaos chaos-seeds chaos-examples chaos-daemons chaos-status injected-faults
 .PHONY: fuzz mutations bench ui browser package lock clean
@@ -30,6 +30,7 @@ help:
 	@echo "make check         Run the formatter, linters, type checkers, unit tests and simulations"
 	@echo "make docs          Build the manual in docs/_build/html"
 	@echo "make reference     Regenerate the pages in docs/reference that are derived from the code"
+	@echo "make formats       Record the wire and disk formats of this version in tests/data/releases"
 	@echo "make coverage      Measure the coverage of the unit, simulation and network tests"
 	@echo "make fresh         Run demo and test on a minimal Debian 12 (root; MODE=root|user|container)"
 	@echo "make applications  Test PostgreSQL, nginx and HAProxy under faults (root)"
@@ -120,6 +121,10 @@ docs: setup-docs
 # The generated pages are committed, and a unit test fails if one is out of date.
 reference: setup
 	$(BIN)/python -m docs.generate
+
+# The record is committed, and a unit test fails if it is out of date. It runs a one-node cluster.
+formats: setup-test
+	$(BIN)/python -m tests.formats
 
 # Run this whenever a dependency changes. It tests the last commit, not the working tree.
 fresh: setup-fresh

@@ -1,36 +1,64 @@
-"""The previous release, for upgrade tests. Update `VERSION` and `COMMIT` at each release.
+"""The release from which tests upgrade: the code of `RELEASE`, taken from the Git history.
 
-While `COMMIT` is empty, this code stands in for that release, under a lower version number.
+Its commit is the one that dated its heading in the changelog, so no tag is needed (decision 0072).
+Until that commit exists, the current code stands in for it, but only while it has the same version.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import shlex
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
-from tests.prerequisites import Prerequisite, require, succeeds
+from cluster.model import version
 
-VERSION = "0.3.99"
-COMMIT = ""
+RELEASE = "0.4.0"
+"""The oldest release from which an upgrade is tested."""
+VERSION = "0.3.99" if version.VERSION == RELEASE else RELEASE
+"""The version that its code reports in tests. It is always lower than the current one."""
 CHECKOUT = Path(__file__).parents[1]
-_HISTORY = Prerequisite(
-    "the previous release in the Git history",
-    "use a full clone, or run `git fetch --unshallow`",
-    succeeds(shlex.join(["git", "-C", str(CHECKOUT), "cat-file", "-e", COMMIT or "HEAD"])),
-)
+
+
+def is_released(checkout: Path, release: str) -> bool:
+    """Return whether the changelog has a date for a release."""
+    changelog = (checkout / "CHANGELOG.md").read_text()
+    return re.search(_dated_heading(release), changelog, re.MULTILINE) is not None
+
+
+def release_commit(checkout: Path = CHECKOUT, current: str = version.VERSION) -> str | None:
+    """Return the commit of `RELEASE`, or None if the current code stands in for it.
+
+    Raises:
+        LookupError: If the `current` version is a later one, and the history lacks that commit.
+    """
+
+    def git(*arguments: str) -> str:
+        command = ["git", "-C", str(checkout), *arguments]
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout
+
+    # The first commit of a shallow clone has no parent, and seems to add every line.
+    search = ("--reverse", "--min-parents=1", "--format=%H", f"-G{_dated_heading(RELEASE)}")
+    for commit in git("log", *search, "--", "CHANGELOG.md").split()[:1]:
+        if f'\nVERSION = "{RELEASE}"\n' in git("show", f"{commit}:cluster/model/version.py"):
+            return commit
+    if current == RELEASE:
+        return None
+    raise LookupError(
+        f"failed to find release {RELEASE}: no commit with that version dates it in CHANGELOG.md. "
+        "Use a full clone, or run `git fetch --unshallow`"
+    )
 
 
 def unpack(directory: Path) -> Path:
-    """Put the release's code into a new directory and return it. A shallow clone may skip the test.
+    """Put the release's code into a new directory and return it.
 
     The code of its sidecars always differs from the current code, so an upgrade replaces them.
     """
-    return _marked(_extract(directory) if COMMIT else copy_checkout(directory))
+    commit = release_commit()
+    return _marked(_extract(directory, commit) if commit else copy_checkout(directory))
 
 
 def build_package(directory: Path, python: str) -> Path:
@@ -39,7 +67,8 @@ def build_package(directory: Path, python: str) -> Path:
     `python` is a version such as `3.11`. `make package` must have run before.
     """
     # The release's build script reads the version from this file.
-    metadata = _marked(_extract(directory)) / "hivewire.dist-info/METADATA"
+    code = _marked(_extract(directory, release_commit() or "HEAD"))
+    metadata = code / "hivewire.dist-info/METADATA"
     metadata.parent.mkdir()
     metadata.write_text(f"Name: hivewire\nVersion: {VERSION}\n")
     environment = os.environ | {
@@ -56,9 +85,7 @@ def copy_checkout(directory: Path) -> Path:
     for package in ("cluster", "dataplane", "gossip"):
         ignore = shutil.ignore_patterns("node_modules")
         shutil.copytree(CHECKOUT / package, directory / package, ignore=ignore)
-    (directory / "tests/unit").mkdir(parents=True)
-    for file in ("pyproject.toml", "tests/unit/schema.py"):
-        shutil.copy(CHECKOUT / file, directory / file)
+    shutil.copy(CHECKOUT / "pyproject.toml", directory)
     return directory
 
 
@@ -69,9 +96,12 @@ def patch(path: Path, pattern: str, replacement: str) -> None:
     path.write_text(text)
 
 
-def _extract(directory: Path) -> Path:
-    require(_HISTORY)
-    command = ["git", "-C", str(CHECKOUT), "archive", COMMIT or "HEAD", "--", ".", ":!bench"]
+def _dated_heading(release: str) -> str:
+    return rf"^## {re.escape(release)} \([0-9]{{4}}-"
+
+
+def _extract(directory: Path, commit: str) -> Path:
+    command = ["git", "-C", str(CHECKOUT), "archive", commit, "--", ".", ":!bench"]
     archive = subprocess.run(command, capture_output=True, check=True)
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)

@@ -8,15 +8,15 @@ import subprocess
 import sys
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from cluster.model.protocol_level import LEVEL
 from cluster.model.version import VERSION
-from tests import next_release, previous_release
-from tests.previous_release import CHECKOUT
-from tests.unit import schema
-from tests.unit.schema import Member, Schema
+from tests import next_release
+from tests.formats import RECORDS, SCHEMA_FILE, recorded_versions, schema
+from tests.formats.schema import Member, Schema, incompatible
+from tests.formats.values import LEVEL_MODULE
+from tests.previous_release import CHECKOUT, RELEASE
 
 PAGE = (CHECKOUT / "docs/reference/formats.md").read_text()
 VERSIONS = re.findall(r"^\|[^|]+\| `([^`]+)` \| `([\w.]+)\.(\w+)` \|", PAGE, re.MULTILINE)
@@ -53,43 +53,42 @@ def test_installation_files_use_current_version(path: str) -> None:
     assert set(named) == {VERSION}
 
 
-def incompatible(old: Schema, new: Schema, old_level: int) -> set[str]:
-    """Return the changed types and members, except new types and new optional fields.
-
-    A new field in the cluster state must also declare a level above `old_level`.
-    """
-
-    def is_safe(added: Member) -> bool:
-        return added.is_optional and (added.level is None or added.level > old_level)
-
-    found = old.keys() - new.keys()
-    for kind in old.keys() & new.keys():
-        before, now = old[kind], new[kind]
-        changed = [name for name, member in before.items() if now.get(name) != member]
-        added = [name for name in now.keys() - before.keys() if not is_safe(now[name])]
-        found |= {f"{kind}.{name}" for name in (*changed, *added)}
-    return found
+def recorded(version: str) -> Schema:
+    return schema.load((RECORDS / version / SCHEMA_FILE).read_text())
 
 
 def described(release: Path) -> Schema:
-    command = [sys.executable, "-P", str(release / "tests/unit/schema.py"), str(release)]
-    return msgspec.json.decode(subprocess.check_output(command), type=Schema)
+    script = (
+        f"import sys; sys.path[:0] = {[str(release), str(CHECKOUT)]}\n"
+        "from tests.formats import schema; print(schema.dump(schema.describe()))"
+    )
+    return schema.load(subprocess.check_output([sys.executable, "-c", script], text=True))
 
 
 def test_only_new_optional_fields_are_compatible() -> None:
+    level = {LEVEL_MODULE: {"LEVEL": Member("1")}}
     old = {"A": {"moved": Member("0"), "gone": Member("")}, "B": {}}
     new = {"A": {"moved": Member("1"), "new": Member(""), "fine": Member("", is_optional=True)}}
-    assert incompatible(old, new, 1) == {"A.moved", "A.gone", "A.new", "B"}
+    assert incompatible(old | level, new | level) == {"A.moved", "A.gone", "A.new", "B"}
 
 
-def test_every_incompatible_change_is_documented(tmp_path: Path) -> None:
-    release = previous_release.unpack(tmp_path / "old")
-    source = (release / "cluster/model/protocol_level.py").read_text()
-    (level,) = re.findall(r"^LEVEL = (\d+)", source, re.MULTILINE)
-    _, heading, section = PAGE.partition("## Changes since the previous release")
+def test_record_of_this_version_is_current() -> None:
+    """If this fails, run `make formats`. After a release, start the next version first."""
+    assert (RECORDS / VERSION / SCHEMA_FILE).read_text() == schema.dump(schema.describe())
+
+
+def test_every_release_since_the_pinned_one_has_a_record() -> None:
+    releases = re.findall(r"^## ([\d.]+)", (CHECKOUT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert set(releases[: releases.index(RELEASE) + 1]) == set(recorded_versions())
+
+
+def test_every_incompatible_change_is_documented() -> None:
+    _, heading, section = PAGE.partition("## Reviewed changes")
     assert heading
     explained = set(re.findall(r"^- `([\w.]+)`", section, re.MULTILINE))
-    assert incompatible(described(release), schema.describe(), int(level)) == explained
+    current = schema.describe()
+    found = {name for it in recorded_versions() for name in incompatible(recorded(it), current)}
+    assert found == explained
 
 
 def test_no_field_is_declared_above_the_protocol_level() -> None:
@@ -98,10 +97,11 @@ def test_no_field_is_declared_above_the_protocol_level() -> None:
     )
 
 
+@pytest.mark.slow
 def test_new_field_in_the_cluster_state_needs_a_higher_level(tmp_path: Path) -> None:
     old, new = schema.describe(), described(next_release.build(tmp_path / "next"))
-    assert not incompatible(old, new, LEVEL)
-    assert incompatible(old, new, LEVEL + 1) == {
+    assert not incompatible(old, new)
+    assert incompatible(old | {LEVEL_MODULE: new[LEVEL_MODULE]}, new) == {
         "cluster.model.node.NodeDescription.is_next",
         "cluster.model.service.ServiceSpec.is_next",
     }

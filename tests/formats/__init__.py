@@ -1,0 +1,17 @@
+"""The record of each release's formats, in `tests/data/releases/VERSION`.
+
+`make formats` writes the record of the current version, and `tests/unit/formats` checks the code
+against all records. See `docs/reference/formats.md`.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+RECORDS = Path(__file__).parents[1] / "data/releases"
+SCHEMA_FILE = "schema.yaml"
+SAMPLES_FILE = "samples.tar.gz"
+
+
+def recorded_versions() -> list[str]:
+    return sorted(path.name for path in RECORDS.iterdir())

@@ -1,0 +1,15 @@
+"""Records the formats of the current version: `make formats`."""
+
+from __future__ import annotations
+
+import sys
+
+from cluster.model.version import VERSION
+from tests.formats import RECORDS, SAMPLES_FILE, SCHEMA_FILE, samples, schema
+from tests.previous_release import CHECKOUT, is_released
+
+if is_released(CHECKOUT, VERSION):
+    sys.exit(f"failed to record the formats: {VERSION} is released. Start the next version first")
+(RECORDS / VERSION).mkdir(parents=True, exist_ok=True)
+samples.record(RECORDS / VERSION / SAMPLES_FILE)
+(RECORDS / VERSION / SCHEMA_FILE).write_text(schema.dump(schema.describe()))

@@ -1,0 +1,121 @@
+"""This code reads the files that each release has written (see `tests.formats.samples`)."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from base64 import b64encode
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from cluster.agent.state_file import StateFile
+from cluster.ca.tokens import format_token, parse_token_untrusted
+from cluster.cli.stack.history import History
+from cluster.cli.stack.releases import Result
+from cluster.client import contexts
+from cluster.client.json_object import JsonObject
+from cluster.images import catalog as image_catalog
+from cluster.images.reference import parse_reference
+from cluster.model.node import Role
+from cluster.node.storage import directories, gossip_keys
+from cluster.node.storage.backup import open_untrusted
+from cluster.node.storage.keystore import KeyStore
+from cluster.runtime.logs import LogReader
+from cluster.state.codec import decode_snapshot
+from cluster.volumes.catalog import Catalog
+from tests.formats import RECORDS, SAMPLES_FILE, recorded_versions
+from tests.formats.samples import IMAGE, PASSWORD, VOLUME, replayed
+from tests.prerequisites import USER_NAMESPACES, requires
+from tests.unit.volumes.test_archive import ROOTLESS, helper
+
+
+@pytest.fixture(params=recorded_versions())
+def samples(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    path = RECORDS / request.param / SAMPLES_FILE
+    subprocess.run(["tar", "--no-same-owner", "-xf", path, "-C", tmp_path], check=True)
+    return tmp_path
+
+
+def text(samples: Path, name: str) -> str:
+    return str(json.loads((samples / "texts.json").read_text())[name])
+
+
+def test_directories_are_accepted(samples: Path) -> None:
+    directories.check(samples / "data", samples / "run", samples / "images")
+
+
+def test_raft_log_results_in_the_same_state(samples: Path) -> None:
+    """Managers of both releases apply the same log, and would otherwise diverge."""
+    state = replayed(samples / "data", text(samples, "unlock_key"))
+    assert state == decode_snapshot((samples / "state").read_bytes())
+    assert PASSWORD in {it.data for it in state.files.values()}
+    assert any(it.spec.settings.allowed_names for it in state.services.values())
+
+
+def test_node_keeps_its_identity(samples: Path) -> None:
+    keystore = KeyStore(samples / "data")
+    assert keystore.is_locked
+    keystore.open(text(samples, "unlock_key"))
+    _, identity = keystore.certificates.load_at_any_time()
+    assert identity.role is Role.MANAGER
+    node = decode_snapshot((samples / "state").read_bytes()).nodes[identity.node]
+    assert gossip_keys.load(keystore).public == node.description.gossip_key
+
+
+def test_backup_is_opened(samples: Path) -> None:
+    backup = open_untrusted((samples / "backup").read_bytes(), text(samples, "backup_key"))
+    assert PASSWORD in {it.data for it in decode_snapshot(backup.state).files.values()}
+
+
+def test_join_token_is_parsed(samples: Path) -> None:
+    token = text(samples, "join_token")
+    assert format_token(parse_token_untrusted(token)) == token
+
+
+def test_agent_finds_its_task_with_the_log_and_the_volume(samples: Path) -> None:
+    assignment = StateFile(samples / "data/worker").load().assignment
+    assert assignment is not None
+    (task,) = (it.id for it in assignment.tasks.values() if it.spec.mounts)
+    log = LogReader(samples / "data/tasks" / task)
+    assert [line.data for line in log.read()] == [b"started\n"]
+    log.close()
+    volumes = Catalog(samples / "data", now=lambda: 0.0)
+    assert volumes.find(VOLUME).labels["team"] == "shop"
+    assert volumes.users(VOLUME) == [task]
+
+
+def test_image_is_found_by_its_name(samples: Path) -> None:
+    assert image_catalog.Catalog(samples / "images/names").find(parse_reference(IMAGE))
+
+
+@requires(USER_NAMESPACES)
+@pytest.mark.usefixtures("canary")
+@pytest.mark.parametrize(("verb", "file"), [("unpack", "move"), ("restore", "export.tar")])
+def test_volume_is_copied_with_the_same_digest(samples: Path, verb: str, file: str) -> None:
+    target, usage = samples / "target", json.loads(text(samples, "volume_usage"))
+    assert helper(verb, target, (samples / file).read_bytes(), ROOTLESS, usage).stderr == b""
+    assert (target / "symbolic").read_text() == "rows"
+    assert helper("digest", target, b"", ROOTLESS).stdout.decode() == text(samples, "volume_digest")
+
+
+def test_release_of_a_stack_is_read(samples: Path) -> None:
+    configs = [
+        {"Spec": {"Labels": dict(it.labels), "Data": b64encode(it.data).decode()}}
+        for it in decode_snapshot((samples / "state").read_bytes()).files.values()
+        if it.name == "shop.release.1"
+    ]
+
+    def get(path: str, _: object) -> JsonObject:
+        return JsonObject(configs if path == "/configs" else [])
+
+    (release,) = History(Mock(get=get), "shop").releases
+    assert (release.number, release.result) == (1, Result.SUCCEEDED)
+    assert release.specs.keys() == {"shop_db", "shop_migrate"}
+
+
+def test_context_is_read(samples: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(samples / "config"))
+    (manager,) = contexts.find("prod").managers
+    assert manager.node in decode_snapshot((samples / "state").read_bytes()).nodes
