@@ -8,6 +8,8 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from cluster.agent.endpoints.flow_history import FlowHistory
 from dataplane.addressing import Address
 from dataplane.dns.history import Lookups
@@ -83,6 +85,7 @@ def scan(place: Path, address: Address) -> None:
             scanner.sendto(b"", (str(address), port))
 
 
+@pytest.mark.slow
 async def test_connections_are_counted_once_and_survive_updates(tmp_path: Path) -> None:
     async with lab(tmp_path, nodes=2) as made:
         add_lan6(made)
