@@ -31,6 +31,7 @@ routes = RouteTable()
 
 
 @routes.get(FLOWS_PATH)
+@routes.get("/hivewire/ui/flows")  # the dashboard uses only relative URLs
 async def list_flows(backend: StoreAndRemote, request: web.Request) -> web.Response:
     """List the connections of all tasks, and the labels that would admit them.
 

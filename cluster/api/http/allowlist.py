@@ -195,7 +195,7 @@ _ROUTES = {
     "/hivewire/volume-bindings /hivewire/stale-volumes":
         _tree("Name Owner Slot NodeID Node NodeState Moving"),
     "/hivewire/gossip/members /hivewire/gossip/tables /hivewire/gossip/tables/{scope}": _GOSSIP,
-    "/hivewire/flows": _tree(
+    "/hivewire/flows /hivewire/ui/flows": _tree(
         "Warnings", Flows=_tree("Port Verdict Connections LastUsedAt", "Source Destination"),
         Suggestions=_tree("Service Stack IsScheduled Allow Egress ObservedSeconds Warnings"),
     ),

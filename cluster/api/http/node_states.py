@@ -62,7 +62,7 @@ CLUSTER = Rule(
         "/hivewire/volume-bindings /hivewire/volume-moves /hivewire/stale-volumes "
         "/hivewire/volume-restores "
         "/hivewire/tls-keys/* /hivewire/diagnose /hivewire/ui/actions /networks/create",
-        "GET": "/hivewire/stacks/*/logs /hivewire/flows",
+        "GET": "/hivewire/stacks/*/logs /hivewire/flows /hivewire/ui/flows",
         "DELETE": "/networks/{id}",
     },
     _MANAGERS,

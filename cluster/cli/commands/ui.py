@@ -38,7 +38,7 @@ BODY_BYTES_MAX = 4096
 TIMEOUT_S = 30.0
 """Socket timeout for a browser connection that has stalled."""
 _PUBLIC = re.compile(r"GET /(app\.js|app\.css|icon\.svg)?")
-_PRIVATE = re.compile(r"GET /live(/[a-z0-9]+)?|POST /actions")
+_PRIVATE = re.compile(r"GET /live(/[a-z0-9]+)?|GET /flows|POST /actions")
 _OWN_HEADERS = frozenset({"connection", "date", "server", "transfer-encoding"})
 _Request = socket | tuple[bytes, socket]
 

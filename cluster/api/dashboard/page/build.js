@@ -3,7 +3,7 @@ import { readFileSync } from "node:fs";
 import { build } from "esbuild";
 
 const isCheck = process.argv.includes("--check");
-const licenses = ["preact", "@preact/signals"].map(
+const licenses = ["preact", "@preact/signals", "@dagrejs/dagre", "@dagrejs/graphlib"].map(
   (name) => `${name}\n${readFileSync(`node_modules/${name}/LICENSE`, "utf8")}`,
 );
 const { outputFiles = [] } = await build({

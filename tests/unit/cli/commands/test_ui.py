@@ -42,7 +42,7 @@ async def test_link_works_once_and_grants_only_dashboard_routes(links: list[str]
         async with http.post(f"{base}/session", headers={TOKEN_HEADER: token}) as response:
             session = (await response.json())["session"]
             assert not response.cookies
-        for call in ("POST /session", "GET /live", "GET /live/abc", "POST /actions"):
+        for call in ("POST /session", "GET /live", "GET /live/abc", "GET /flows", "POST /actions"):
             assert [await status(call, wrong) for wrong in ("", "é", token)] == [401] * 3
         assert len(set(links)) == 2
         for path in ("/swarm", "/../../swarm", "/live/../../../swarm", "/live/..%2F", "/actions"):

@@ -120,6 +120,7 @@ async def test_read_only_user_can_stream_dashboard(site: Site) -> None:
             return response.readline()
 
     assert b'"name":"n1"' in await asyncio.to_thread(first_event)
+    assert "'Flows': []" in await site.get("rob", "/hivewire/ui/flows")
 
 
 async def test_read_only_user_is_denied_other_routes_despite_role_header(site: Site) -> None:

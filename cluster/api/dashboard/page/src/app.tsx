@@ -4,6 +4,7 @@ import { render } from "preact";
 import { Confirmation } from "./actions";
 import { CONNECTING, follow, isSignedOut, now, signIn } from "./client";
 import { EventsView } from "./events";
+import { FlowsView } from "./flows";
 import { clock, duration, plural } from "./format";
 import { MapView } from "./map";
 import { NetworksView, NetworkView } from "./networks";
@@ -24,6 +25,7 @@ import {
 
 const TABS = {
   "#/": "Map",
+  "#/flows": "Flows",
   "#/stacks": "Stacks",
   "#/nodes": "Nodes",
   "#/network": "Networks",
@@ -75,6 +77,7 @@ function View() {
   const [, view, id] = /^#\/(\w+)(?:\/(\w+))?$/.exec(route.value) ?? [];
   if (view === "service" && id) return <ServiceView key={id} id={id} />;
   if (view === "network") return id ? <NetworkView id={id} /> : <NetworksView />;
+  if (view === "flows") return <FlowsView />;
   if (view === "stacks") return <StacksView />;
   if (view === "nodes") return <NodesView />;
   return view === "events" ? <EventsView /> : <MapView />;

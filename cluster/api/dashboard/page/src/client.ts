@@ -40,29 +40,41 @@ export async function request(path: string, options: RequestInit): Promise<Respo
   throw new Error(body.message ?? `HTTP status ${response.status}`);
 }
 
-/** Keeps the tables up to date, and reconnects, until the returned function is called. */
-export function follow(path: string, tables: Tables, error: Signal<string>): () => void {
+/** Runs `attempt` with pauses, and stores its failures, until the returned function is called. */
+export function repeat(
+  attempt: (stop: AbortSignal) => Promise<void>,
+  pauseMs: number,
+  error: Signal<string>,
+): () => void {
   const stop = new AbortController();
   error.value = CONNECTING;
   void (async () => {
     while (!stop.signal.aborted) {
       try {
-        let isFirst = true;
-        for await (const event of events(path, stop.signal)) {
-          batch(() => {
-            apply(tables, event.changes, isFirst);
-            now.value = Math.floor(event.now);
-            error.value = "";
-          });
-          isFirst = false;
-        }
+        await attempt(stop.signal);
       } catch (failure) {
         if (!stop.signal.aborted) error.value = (failure as Error).message;
       }
-      await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+      await new Promise((resolve) => setTimeout(resolve, pauseMs));
     }
   })();
   return () => stop.abort();
+}
+
+/** Keeps the tables up to date, and reconnects, until the returned function is called. */
+export function follow(path: string, tables: Tables, error: Signal<string>): () => void {
+  const read = async (stop: AbortSignal) => {
+    let isFirst = true;
+    for await (const event of events(path, stop)) {
+      batch(() => {
+        apply(tables, event.changes, isFirst);
+        now.value = Math.floor(event.now);
+        error.value = "";
+      });
+      isFirst = false;
+    }
+  };
+  return repeat(read, RETRY_MS, error);
 }
 
 /** Reads server-sent events. EventSource can neither send headers nor report a failure's cause. */

@@ -1,10 +1,13 @@
 // Lays out the map: networks (hubs) in the middle, and services on both sides, or one on a phone.
 // Positions depend only on names and attachments, so health and traffic changes move nothing.
+// The graph of flows shares these shapes, and dagre places them.
+import { Graph, layout as layoutLayers } from "@dagrejs/dagre";
 import type { Service } from "./model";
 
 /** The key of the hub for published ports and HTTPS hostnames, as in `Traffic.networks`. */
 export const INGRESS = "";
 const [CARD_HEIGHT, HUB_HEIGHT, GAP, NARROW_WIDTH] = [54, 48, 8, 620];
+const [PEER, LABEL_WIDTH, LINE_HEIGHT] = [{ width: 136, height: 32 }, 124, 16];
 
 export interface Box {
   x: number;
@@ -58,6 +61,39 @@ export function wire(hub: Box, card: Box): string {
   const [middle, y1, y2] = [(from + to) / 2, hub.y + hub.height / 2, card.y + card.height / 2];
   return `M${from} ${y1}C${middle} ${y1} ${middle} ${y2} ${to} ${y2}`;
 }
+
+export const position = ({ x, y, width, height }: Box) =>
+  `left: ${x}px; top: ${y}px; width: ${width}px; height: ${height}px`;
+
+/** Lays out labeled arrows from left to right, in alternating columns of boxes and labels. */
+export function layoutArrows<T extends { from: string; to: string; lines: unknown[] }>(of: T[]) {
+  const ranksep = 28 + of.length; // more arrows need more space to cross
+  const graph = new Graph().setGraph({ rankdir: "LR", ranksep, nodesep: 14, edgesep: 10 });
+  for (const { from, to, lines } of of) {
+    graph.setNode(from, { ...PEER }).setNode(to, { ...PEER });
+    const height = lines.length * LINE_HEIGHT;
+    graph.setEdge(from, to, { width: LABEL_WIDTH, height, labelpos: "c" });
+  }
+  const { width, height } = layoutLayers(graph).graph();
+  const arrows = of.map((arrow) => {
+    const [from, to] = [graph.node(arrow.from), graph.node(arrow.to)];
+    const edge = graph.edge(arrow.from, arrow.to);
+    // An arrow that points left runs lower, so that its head is not taken for that of another.
+    const [drop, head] = from.x < to.x ? [0, "l-9 -4v8z"] : [10, "l9 -4v8z"];
+    // An arrow crosses each column horizontally, and curves only in the gaps between them.
+    const stops = [from, ...edge.points.slice(1, -1), to].map(({ x, y }, i) =>
+      around(i % 2 ? { x, y, width: LABEL_WIDTH, height: 0 } : { x, y: y + drop, ...PEER }),
+    );
+    const curves = stops.slice(1).map((stop, i) => wire(stops[i]!, stop).slice(1));
+    const tip = curves.at(-1)!.split(" ").slice(-2);
+    return { ...arrow, path: `M${curves.join("L")}`, head: `M${tip}${head}`, label: around(edge) };
+  });
+  const boxes = graph.nodes().map((id) => ({ id, box: around(graph.node(id)) }));
+  return { arrows, boxes, size: position({ x: 0, y: 0, width, height }) };
+}
+
+/** Converts a box whose position is its center. */
+const around = (box: Box) => ({ ...box, x: box.x - box.width / 2, y: box.y - box.height / 2 });
 
 /** Orders hubs depth first along the services that join them, which keeps wires short. */
 function connectedOrder(services: Service[], hubs: string[]): string[] {

@@ -2,9 +2,9 @@
 import { signal, useSignal } from "@preact/signals";
 import { useLayoutEffect, useMemo, useRef } from "preact/hooks";
 import { byteRate, count, UNKNOWN } from "./format";
-import { hubsOf, INGRESS, layout, wire, type Box } from "./layout";
+import { hubsOf, INGRESS, layout, position, wire, type Box } from "./layout";
 import type { Service, Task, Traffic } from "./model";
-import { Ago, Dots, Figures, Panel, Problems, mostSevereFirst } from "./parts";
+import { Ago, Dots, Figures, Filter, Name, Panel, Problems, mostSevereFirst } from "./parts";
 import * as store from "./store";
 
 const { cluster, rate } = store;
@@ -30,13 +30,7 @@ export const MapView = () => (
             <i class="dot ok" /> running <i class="dot warning" /> pending{" "}
             <i class="dot critical" /> unhealthy
           </span>
-          <input
-            type="search"
-            aria-label="Filter services"
-            placeholder="Filter services"
-            value={filter}
-            onInput={(event) => (filter.value = event.currentTarget.value)}
-          />
+          <Filter label="Filter services" text={filter} />
         </div>
         <Graph />
       </section>
@@ -180,13 +174,6 @@ function Wires({ services, boxes }: { services: Service[]; boxes: Map<string, Bo
   );
 }
 
-/** A name that is truncated at the start, because the names in a stack share a prefix. */
-const Name = ({ text }: { text: string }) => (
-  <strong dir="rtl">
-    <bdi dir="ltr">{text}</bdi>
-  </strong>
-);
-
 function Hub({ id, box }: { id: string; box: Box }) {
   const network = cluster.networks.value.get(id);
   // Within a network both ends count each byte.
@@ -249,10 +236,10 @@ function caption(service: Service, tasks?: Task[], traffic?: Traffic): string {
     .join(" · ");
 }
 
-function placed(id: string, { x, y, width, height }: Box) {
+function placed(id: string, box: Box) {
   const [enter, leave] = [() => (pointed.value = id), () => (pointed.value = null)];
   return {
-    style: { left: `${x}px`, top: `${y}px`, width: `${width}px`, height: `${height}px` },
+    style: position(box),
     onPointerEnter: enter,
     onFocus: enter,
     onPointerLeave: leave,

@@ -104,6 +104,15 @@ export interface Traffic {
   responses?: Rates;
   latencies?: Rates;
 }
+/** See cluster/api/flows/summary.py. */
+export interface Flow {
+  Source: Peer;
+  Destination: Peer;
+  Port: string;
+  Verdict: string;
+  Connections: number;
+}
+export type Peer = { Kind: string; Name: string };
 export interface Load {
   cpu: number;
   memory: number;

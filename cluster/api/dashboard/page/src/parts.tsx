@@ -1,4 +1,5 @@
 // Small components that several views use. A level is never shown by color alone.
+import type { Signal } from "@preact/signals";
 import type { ComponentChildren } from "preact";
 import { useMemo } from "preact/hooks";
 import { now } from "./client";
@@ -23,6 +24,23 @@ export const Panel = ({ title, hint, children }: { title: string; hint?: string 
     {hint && <p class="hint">{hint}</p>}
     {children}
   </section>
+);
+
+/** A name that is truncated at the start, because the names in a stack share a prefix. */
+export const Name = ({ text }: { text: string }) => (
+  <strong dir="rtl">
+    <bdi dir="ltr">{text}</bdi>
+  </strong>
+);
+
+export const Filter = ({ label, text }: { label: string; text: Signal<string> }) => (
+  <input
+    type="search"
+    aria-label={label}
+    placeholder={label}
+    value={text}
+    onInput={(event) => (text.value = event.currentTarget.value)}
+  />
 );
 
 export const levelOf = (problem: Problem): Level =>

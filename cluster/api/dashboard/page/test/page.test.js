@@ -24,6 +24,7 @@ const hivewire = async (line) =>
   (await promisify(execFile)("hivewire", line.split(" "), { env, cwd: shared })).stdout;
 const [browserErrors, servers] = [[], []];
 let browser, page, proxy, link;
+let flowRequests = 0;
 
 const find = (selector, hasText) => page.locator(selector, { hasText }).first();
 const see = (selector, text) => find(selector, text).waitFor();
@@ -49,6 +50,7 @@ before(async () => {
   link = `http://127.0.0.1:${proxy.address().port}${PREFIX}/${servers[0].link.hash}`;
   page = await browser.newPage({ viewport: DESKTOP, reducedMotion: "reduce" });
   page.setDefaultTimeout(60_000);
+  page.on("request", (sent) => (flowRequests += sent.url().endsWith("/flows")));
   page.on("pageerror", (error) => browserErrors.push(error.stack));
   page.on("console", (message) => message.type() === "error" && browserErrors.push(message.text()));
 });
@@ -219,7 +221,60 @@ test("networks, ports and policies are shown, however long their settings are", 
   await page.getByRole("combobox").selectOption("intruder");
   await see("code", "hivewire network diagnose intruder vault");
   await inspect("policy");
+});
+
+test("observed calls are drawn, and denied ones are marked", async () => {
+  assert.equal(flowRequests, 0, "other views do not read flows");
+  await follow("nav a", "Flows");
+  await see(".call:not(.denied)[title^='shop_web → shop_gateway'] small", /^80\/tcp × \d+$/);
+  await see(".call.denied[title^='intruder → vault 80/tcp denied'] .denied", /^80\/tcp × \d+$/);
+  const left = async (name) => (await find(".hub", name).boundingBox()).x;
+  assert.ok((await left("shop_web")) < (await left("shop_gateway")));
+  const dashes = (path) => getComputedStyle(path).strokeDasharray;
+  assert.notEqual(await find(".call.denied path").evaluate(dashes), "none");
+  await inspect("flows");
+  await page.getByRole("searchbox").fill("denied");
+  await find(".hub", "shop_web").waitFor({ state: "detached" });
+  assert.deepEqual(await page.locator(".hub").allTextContents(), ["intruder", "vault"]);
+  await page.getByRole("searchbox").clear();
   await hivewire("service rm intruder");
+});
+
+test("hostile flows are drawn as text and within limits, and only while visible", async () => {
+  const flow = (from, Kind, Name, Port = "80/tcp", Verdict = "allowed") => ({
+    Source: { Kind: "service", Name: from },
+    Destination: { Kind, Name },
+    Port,
+    Verdict,
+    Connections: 1,
+  });
+  const many = (length, make) => Array.from({ length }, (_, i) => make(i));
+  const Flows = [
+    ...many(2000, (i) => flow("crawler", "external", `${i}.example.com`, `${i}/tcp`, "denied")),
+    flow("db", "service", "db"),
+    ...many(120, (i) => flow(`s${i % 30}`, "service", `t${i % 29}`)),
+    flow("__proto__", "external", "<img src=x>", "dns", "denied"),
+  ];
+  await page.route("**/flows", (route) => route.fulfill({ json: { Flows, Warnings: ["<hr>"] } }));
+  await setHidden(true);
+  await page.clock.install();
+  await setHidden(false);
+  for (const name of ["<img src=x>", "(many outside)", "db (itself)"]) await see(".hub", name);
+  await see(".call.denied small", "1997 more");
+  await see(".notice", "<hr>");
+  await see(".notice", "showing 100 of 123 arrows");
+
+  const before = flowRequests;
+  await Promise.all([page.waitForResponse("**/flows"), page.clock.fastForward(15_000)]);
+  await setHidden(true);
+  await page.clock.fastForward(60_000);
+  await follow("nav a", "Map");
+  await see("h1", "Map");
+  await page.clock.setSystemTime(Date.now());
+  await setHidden(false);
+  await see("[role=status]", "live from");
+  assert.equal(flowRequests, before + 1);
+  await page.unroute("**/flows");
 });
 
 test("guests and floating addresses are shown", ROOT_ONLY, async () => {
@@ -244,6 +299,8 @@ test("a killed node is shown as down", async (t) => {
   await inspect("nodes");
   await follow("nav a", "Stacks");
   await see("[aria-label=Volumes] tr", "dataw2dbnode down");
+  await follow("nav a", "Flows");
+  await see(".notice.warning", "w2");
 });
 
 test("the address and the guest of a dead node are problems", ROOT_ONLY, async () => {
@@ -277,4 +334,6 @@ test("a worker shows its local state and its age when no manager is reachable", 
   await follow(".card", "shop_web");
   await see("tr", /^w1.*18420 \(tcp\).*in sync/);
   assert.equal(await page.locator("main .buttons button").count(), 0);
+  await follow("nav a", "Flows");
+  await see(".notice.warning", /failed to update: .*manager/);
 });
