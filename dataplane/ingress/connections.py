@@ -78,6 +78,7 @@ class Connection:
         "events",
         "failure",
         "fd",
+        "forwarded_at",
         "guard",
         "held",
         "holder",
@@ -119,6 +120,8 @@ class Connection:
         """The client whose share of resources this connection uses; see `holder_of`."""
         self.opened_at = self.active_at = 0.0
         """Monotonic times at which it became OPEN and last transferred data, or 0."""
+        self.forwarded_at = 0.0
+        """Monotonic time at which an HTTP/1.1 client's input was last passed on, or 0."""
         self.asked_at = 0.0
         """Monotonic time of a client's request whose response is still to be counted, or 0."""
         self.pending = 0

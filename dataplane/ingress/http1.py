@@ -139,7 +139,7 @@ class RequestRewriter:
         self.outdated_at: float | None = None
         """Set it to make the next request need a new connection.
 
-        The value is for the caller: the monotonic time of the client's last input until then.
+        The value is for the caller: the monotonic time of the last input that was passed on.
         """
         self.requests = 0
 

@@ -358,7 +358,7 @@ class Proxy:
         for client in self._connections.clients:
             rewriter = client.rewriter
             if rewriter is not None and rewriter.outdated_at is None and client.moved_target():
-                rewriter.outdated_at = client.active_at
+                rewriter.outdated_at = client.forwarded_at
 
     def _reconnect(self, client: Connection) -> None:
         client.target = client.moved_target() or client.target

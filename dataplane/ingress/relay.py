@@ -232,6 +232,8 @@ class Relay:
     def _edit(self, client: Connection, rewriter: RequestRewriter, data: memoryview) -> memoryview:
         before = rewriter.requests
         edited = rewriter.feed_untrusted(data.tobytes())
+        if edited:
+            client.forwarded_at = self._connections.now
         if rewriter.requests > before:
             client.target.requests += rewriter.requests - before
             if not client.asked_at and client.target.route.mode is _COUNTED_MODE:

@@ -97,6 +97,25 @@ def test_connection_follows_its_hostname_to_haproxy_and_back(
         assert rig.receive(client) == b""
 
 
+def test_partly_received_request_follows_its_hostname(rig: SteppedProxy) -> None:
+    client, task = rig.connect()
+    rig.transfer(client, task, REQUEST)
+    rig.transfer(task, client, b"HTTP/1.1 204 No Content\r\n\r\n")
+    client.send(REQUEST[:10])
+    rig.proxy.handle_events()
+    haproxy, channel = socket.socketpair()
+    rig.stack.enter_context(haproxy).setblocking(False)
+    rig.proxy.set_handover(channel)
+
+    rig.serve(ProtocolMode.ROUTED)
+    client.send(REQUEST[10:])
+
+    assert rig.receive(task) == b""
+    (descriptor,) = socket.recv_fds(haproxy, 1, 1)[1]
+    with socket.socket(fileno=descriptor) as routed:
+        assert b"GET / HTTP/1.1" in rig.receive(routed)
+
+
 @pytest.mark.parametrize("is_routed", [True, False], ids=["to HAProxy", "from HAProxy"])
 def test_handshake_in_progress_follows_its_hostname(rig: SteppedProxy, is_routed: bool) -> None:
     haproxy, channel = socket.socketpair()
