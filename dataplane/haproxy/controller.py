@@ -13,6 +13,7 @@ import logging
 import operator
 import os
 import socket
+import time
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -53,6 +54,12 @@ OLD_PROCESSES_MAX = 16
 
 Beyond it, the one with the fewest connections is killed. The newer half is spared, because those
 processes may still be finishing ordinary requests.
+"""
+STOP_DELAY_S = 0.2
+"""Time that the last process gets to route the requests that the proxy has already passed to it.
+
+A stopping process passes them to its successor, and the last one has none. The delay starts when
+the process has replied to a command, which shows that at least one of its threads has caught up.
 """
 THREADS_MAX = 4
 _T = TypeVar("_T")
@@ -350,6 +357,8 @@ class HaproxyController(SidecarController):
             collector.stop()
         for generation in list_generations(self._directory):
             if generation.is_accepting():
+                self._describe(generation)
+                time.sleep(STOP_DELAY_S)
                 generation.retire()
 
     def _remove_old(self) -> None:

@@ -201,6 +201,27 @@ async def test_proxy_keeps_its_channel_if_the_daemon_has_none(node: Node, is_clo
         assert (await curl.communicate())[0].startswith(b"web")
 
 
+async def test_waiting_requests_succeed_when_the_last_hostname_leaves_haproxy(node: Node) -> None:
+    async with replica(answering("web")) as web:
+        await node.apply(site_of(Upstream("web", (web,))))
+        accepted = await node.front.connect()
+        accepted[1].write(request())
+        await read_response(accepted[0])
+        haproxy = psutil.Process(node.generations()[0].process_id())
+        built_in = ProxyRoute("app.test", (web,), ProtocolMode.HTTP, node.credential.digest)
+
+        async with node.haproxy.applying(()):
+            haproxy.suspend()  # as if it had to wait for a CPU
+            queued = await node.front.connect()
+            for _, writer in (accepted, queued):
+                writer.write(request())
+            await wait_until(lambda: sum(it.requests for it in node.front.proxy.stats()) == 3)
+            node.front.apply(built_in, credentials=(node.credential,))
+            asyncio.get_running_loop().call_later(0.5, haproxy.resume)
+
+        assert [(await read_response(it[0])).status for it in (accepted, queued)] == [200, 200]
+
+
 async def test_idle_connections_never_use_a_replaced_configuration(node: Node) -> None:
     async with replica(answering("old")) as old, replica(answering("new")) as new:
         await node.apply(site_of(Upstream("old", (old,))))
