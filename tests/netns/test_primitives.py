@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import resource
+import signal
 import socket
 import subprocess
+import threading
 from collections.abc import Generator
 from contextlib import ExitStack
 from ipaddress import IPv4Address, IPv4Network
@@ -218,6 +221,21 @@ def test_nft_commands_run_with_over_1024_open_files(place: Path) -> None:
         netns.run_in_namespace(place, lambda: LibraryNft().run("table ip t {\n}\n"))
         assert not first.closed
         os.fstat(first.fileno())
+
+
+async def test_event_loop_gets_a_signal_that_arrives_during_an_nft_command() -> None:
+    class SignaledNft(LibraryNft):
+        def run_in_this_thread(self, *_: object, **__: object) -> None:
+            # This signals the process, but the kernel prefers the thread with this ID.
+            os.kill(threading.get_native_id(), signal.SIGUSR2)
+
+    loop, received = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_signal_handler(signal.SIGUSR2, received.set)
+    try:
+        SignaledNft().run("")
+        await asyncio.wait_for(received.wait(), 5)
+    finally:
+        loop.remove_signal_handler(signal.SIGUSR2)
 
 
 def test_open_ports_lists_only_listening_sockets(place: Path) -> None:

@@ -17,12 +17,14 @@ from __future__ import annotations
 import ctypes
 import os
 import shutil
+import signal
 import subprocess
 from typing import Protocol
 
 from dataplane.kernel.netns import run_in_thread
 
 _LIBRARY = "libnftables.so.1"
+_SIGNALS = signal.valid_signals()
 _COMMAND_TIMEOUT_S = 30.0
 _MESSAGE_LENGTH_MAX = 500
 _SYS_CLOSE_RANGE = 436
@@ -139,6 +141,8 @@ def _take_own_descriptors() -> None:
 
     This cannot be undone, so the thread must be short-lived.
     """
+    # A signal handler in this thread would miss the descriptor that wakes the event loop.
+    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     first, last = ctypes.c_uint(_FIRST_DESCRIPTOR), ctypes.c_uint(_LAST_DESCRIPTOR)
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.syscall(_SYS_CLOSE_RANGE, first, last, ctypes.c_uint(_CLOSE_RANGE_UNSHARE)) != 0:
