@@ -19,6 +19,7 @@ import signal
 import struct
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -49,6 +50,8 @@ _HOST_NETWORK = os.open("/proc/self/ns/net", os.O_RDONLY)
 T = TypeVar("T")
 DISK_BYTES = 16 << 30
 HIVEWIRE = f"{sys.prefix}/bin/hivewire"
+_STACK_DUMP_S = 2.0
+_LOG_CHARACTERS = 20_000
 _EXT4_IOC_SHUTDOWN = 0x8004587D
 _EXT4_GOING_FLAGS_NOLOGFLUSH = 2
 
@@ -258,7 +261,25 @@ class Node:
                 [*self._nsenter(), *command], env=env, stdout=log, stderr=log
             )
         ping = partial(self.api.call, "GET", "/_ping")
-        wait_until(f"{self.name} answers", ping, seconds=CONVERGENCE_TIMEOUT_S)
+        try:
+            wait_until(f"{self.name} answers", ping, seconds=CONVERGENCE_TIMEOUT_S)
+        except AssertionError as error:
+            error.add_note(self.describe_daemon())
+            raise
+
+    def describe_daemon(self) -> str:
+        """Return where the daemon's threads wait, or its exit status, and the end of its log."""
+        assert self._daemon
+        lines = [f"load average: {os.getloadavg()}", f"exit status: {self._daemon.poll()}"]
+        with suppress(OSError):  # it has exited
+            pid = _child_of(self._daemon)
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                for name in ("stat", "schedstat", "wchan", "stack"):
+                    with suppress(OSError):  # not every kernel has every file
+                        lines.append(f"{thread / name}: {(thread / name).read_text().strip()}")
+            os.kill(pid, signal.SIGUSR1)
+            time.sleep(_STACK_DUMP_S)
+        return "\n".join([*lines, self.log.read_text(errors="replace")[-_LOG_CHARACTERS:]])
 
     def stop_daemon(self, signal_number: int = signal.SIGTERM) -> None:
         """Signal the daemon and wait for its exit. Its tasks keep running."""

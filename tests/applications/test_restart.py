@@ -101,3 +101,8 @@ def test_stack_sets_shm_size(lab: Lab, tmp_path: Path) -> None:
     container = node.docker("ps --quiet --filter name=s_db")
     mounts = node.docker(f"exec {container} cat /.dockerenv /etc/mtab").splitlines()
     assert ["size=262144k" in line for line in mounts if " /dev/shm " in line] == [True]
+
+
+def test_daemon_logs_its_stacks_on_sigusr1_and_keeps_running(lab: Lab) -> None:
+    assert " in run_daemon\n" in lab["m1"].describe_daemon()
+    assert lab["m1"].api.call("GET", "/_ping") == b"OK"

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import faulthandler
 import logging
 import os
+import signal
 import sys
 from pathlib import Path
 from typing import NoReturn
@@ -27,6 +29,7 @@ from dataplane.ingress.routes import DEFAULT_PROCESSES_MAX, PROCESSES_MAX
 
 logger = logging.getLogger(__name__)
 
+_STDERR = 2
 _NEW_CLUSTER = ', then follow "Moving from 0.3" in the changelog to keep your volumes'
 _LEVELS = ("debug", "info", "warning", "error")
 
@@ -327,10 +330,12 @@ def daemon(
 ) -> None:
     """Run a node in the foreground.
 
-    SIGTERM stops the daemon and leaves its tasks running. Options can also be set in a
-    configuration file (see --config); flags and environment variables override it.
+    SIGTERM stops the daemon and leaves its tasks running. SIGUSR1 writes the stacks of its threads
+    to standard error. Options can also be set in a configuration file (see --config); flags and
+    environment variables override it.
     """
     log_format.configure(log_level, LogFormat(log_format_name))
+    faulthandler.register(signal.SIGUSR1, _STDERR)  # works even if the event loop is blocked
     if config_path != NO_FILE and node_namespace is None:  # a rootless daemon has logged this
         logger.info("configuration file loaded: path=%s", config_path)
         if overridden := overridden_keys(click.get_current_context()):
