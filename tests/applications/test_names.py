@@ -138,6 +138,7 @@ def test_haproxy_over_task_addresses_loses_no_request_during_an_update(lab: Lab)
     manager.docker(
         "service create -d --name slow --network net --replicas 2 --update-order start-first"
         " --health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s --health-retries 60"
+        " --label hivewire.stop-delay=5s"  # HAProxy resolves the name once per second
         " web sh -c 'sleep 5; exec serve 80'"
     )
     manager.docker("config create haproxy -", stdin=HAPROXY_CONFIG)
