@@ -184,7 +184,8 @@ class Machine:
         return ["unshare", "--mount", "sh", "-ec", script]
 
     def _qemu(self) -> list[str]:
-        arguments = f"console=ttyS0 quiet panic=-1 mitigations=off {self._options}"
+        # With ASLR, QEMU translates each process's code again, and Python starts much slower.
+        arguments = f"console=ttyS0 quiet panic=-1 mitigations=off norandmaps {self._options}"
         arguments += f" machine={self._number}"
         network = f"mcast=239.77.0.1:{self._lan_port},localaddr=127.0.0.1"
         return [
