@@ -21,6 +21,8 @@ scripts:
   postinstall: deploy/package/after-install
   preremove: deploy/package/before-remove
   postremove: deploy/package/after-remove
+rpm:
+  buildhost: reproducible  # instead of the name of the host
 overrides:
   deb:
     depends: ["python3 (>= $PYTHON)", "python3 (<< $PYTHON_NEXT)", libnftables1, libseccomp2, iproute2, util-linux]
