@@ -8,6 +8,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH):/usr/sbin:/sbin
 # Without cached bytecode, every test process and daemon would compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 PAGE := cluster/api/dashboard/page
+AUDIT_VENV := $(VENV)/audit
 NAME ?=
 SECONDS ?= 600
 MINUTES ?= 30
@@ -19,7 +20,7 @@ MARKERS ?= not slow
 
 .PHONY: help setup demo test test-host check format lint types unit sim netns e2e coverage docs reference fresh
 .PHONY: applications guests examples tutorial postgres smoke machines machines-all life-cycle
-.PHONY: rootless release-check formats
+.PHONY: rootless release release-files release-check audit formats
 .PHONY: vm vm-quick vm-clusters vm-package vm-reboot vm-rules
 .PHONY: chaos chaos-seeds chaos-examples chaos-daemons chaos-status injected-faults
 .PHONY: fuzz mutations bench ui browser package lock clean
@@ -44,6 +45,9 @@ help:
 	@echo "make vm            Test clusters of virtual machines with Debian's kernels (root)"
 	@echo "make bench         Run the benchmarks (some of them: NAME='idle cli') and save the results"
 	@echo "make package       Build a deb and an rpm for each of PYTHONS (3.11 3.12 3.13) in dist/"
+	@echo "make release       Build the wheel, packages, SBOM and checksums of a commit (SIGNING_KEY=FILE)"
+	@echo "make release-files Build the release twice, and compare, verify and install its files (root)"
+	@echo "make audit         Check the locked dependencies for security advisories (needs the network)"
 	@echo "make ui            Build the dashboard; make browser tests it in Chromium"
 	@echo "make chaos         Run SEEDS (300) simulations, and MINUTES (30) of random faults on real daemons"
 	@echo "make injected-faults  Check what doctor prints for each of a list of faults (root)"
@@ -52,11 +56,11 @@ help:
 	@echo "make release-check Run every suite and record the results (root; some: STAGES='fuzz guests')"
 
 # setup-GROUP also installs the system packages of a group in deploy/setup.
-SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser bench docs fresh applications guests examples tutorial vm)
+SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser bench docs fresh applications guests examples tutorial vm release release-files)
 .PHONY: $(SETUP_GROUPS)
 .NOTPARALLEL:
 setup $(SETUP_GROUPS):
-	@env $(PYTHON) -u deploy/setup $(word 2,$(subst -, ,$@))
+	@env $(PYTHON) -u deploy/setup $(patsubst setup-%,%,$(filter setup-%,$@))
 	@$(BIN)/python -m compileall -q cluster gossip dataplane
 
 demo: setup-demo
@@ -227,6 +231,21 @@ package: setup
 	@$(BIN)/pip install -q --disable-pip-version-check --require-hashes -r deploy/requirements-package.txt
 	@deploy/package/build $(PYTHONS)
 
+release: setup-release
+	@deploy/release/build $(PYTHONS)
+
+release-files: setup-release-files $(AUDIT_VENV)/installed
+	$(BIN)/python -m pytest tests/release --timeout 900
+
+audit: setup-nodejs $(AUDIT_VENV)/installed
+	@$(AUDIT_VENV)/bin/python deploy/release/audit.py
+
+$(AUDIT_VENV)/installed: deploy/requirements-audit.txt
+	@$(BIN)/python -m venv --clear --without-pip $(AUDIT_VENV)
+	@$(BIN)/pip --python $(AUDIT_VENV)/bin/python install -q --disable-pip-version-check \
+		--require-hashes -r $< || { echo "NOT CHECKED: failed to install pip-audit. Check the network."; exit 2; }
+	@touch $@
+
 # The lock names no index: it resolves from whatever index pip is configured with.
 lock:
 	uv pip compile -q --universal --python-version 3.11 --generate-hashes --no-emit-index-url \
@@ -239,6 +258,11 @@ lock:
 	printf 'click-man\nnfpm\npackaging\nsetuptools\n' | uv pip compile -q --universal \
 		--python-version 3.11 --generate-hashes --constraint deploy/requirements-dev.txt \
 		--no-emit-index-url --no-emit-find-links --no-header --no-annotate - -o deploy/requirements-package.txt
+	printf 'cyclonedx-bom\nhatchling\npip\n' | uv pip compile -q --universal --python-version 3.11 \
+		--generate-hashes --constraint deploy/requirements-dev.txt --constraint deploy/requirements-package.txt \
+		--no-emit-index-url --no-emit-find-links --no-header --no-annotate - -o deploy/requirements-release.txt
+	echo pip-audit | uv pip compile -q --universal --python-version 3.11 --generate-hashes \
+		--no-emit-index-url --no-emit-find-links --no-header --no-annotate - -o deploy/requirements-audit.txt
 
 clean:
 	rm -rf $(VENV) $(PAGE)/node_modules dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

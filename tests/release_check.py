@@ -25,6 +25,7 @@ STAGES = (
     "fuzz",
     "coverage",
     "browser",
+    "release-files",
     "tutorial",
     "examples",
     "guests",

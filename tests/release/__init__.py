@@ -1,0 +1,1 @@
+"""Tests of `make release` and `make audit`. Run them with `make release-files`."""
