@@ -42,6 +42,8 @@ class Event(IntEnum):
     """The egress policy kept them from leaving the cluster."""
     UNRESOLVED = 4
     """They were DNS queries for a name that the egress policy does not list."""
+    RESOLVED = 5
+    """They were DNS queries for a name that no `OPENED` record has. Their number is not known."""
 
 
 class Record(Struct, frozen=True, array_like=True):
@@ -49,7 +51,7 @@ class Record(Struct, frozen=True, array_like=True):
 
     event: Event
     peer: _Host
-    """An address, or a name if `UNRESOLVED`. It is IPv4 on overlay networks, and empty for the
+    """An address, or the name in a DNS query. It is IPv4 on overlay networks, and empty for the
     clients of published ports and HTTPS hostnames.
     """
     protocol: Annotated[int, Meta(ge=0, le=255)]

@@ -84,6 +84,9 @@ class FlowReader:
             self.records.append(
                 Record(Event.UNRESOLVED, _safe(name), 0, 0, min(count, COUNT_MAX), at)
             )
+        used = (it.names for it in self.records if it.event is Event.OPENED)
+        for name in sorted(set[str]().union(*self._names.values()).difference(*used)):
+            self.records.append(Record(Event.RESOLVED, name, 0, 0, 1, started_at))
         return SandboxFlows(started_at, tuple(self.records), self._is_full)
 
     def add_elements(

@@ -60,8 +60,9 @@ async def read(made: Lab, it: Replica, plan: NodePlan, *, with_open: bool = True
 def counts(flows: SandboxFlows) -> Counts:
     found: Counts = {}
     for it in flows.records:
-        key = it.event, it.peer, it.protocol, it.port
-        found[key] = found.get(key, 0) + it.count
+        if it.event is not Event.RESOLVED:
+            key = it.event, it.peer, it.protocol, it.port
+            found[key] = found.get(key, 0) + it.count
     return found
 
 
@@ -115,9 +116,9 @@ async def test_connections_are_counted_once_and_survive_updates(tmp_path: Path) 
         flows = await read(made, DB, plans[1])
         assert counts(flows) == expected
         assert not flows.is_full
-        assert all(
-            begun_at < flows.started_at < it.last_at < time.monotonic() for it in flows.records
-        )
+        *calls, lookup = flows.records
+        assert all(begun_at < flows.started_at < it.last_at < time.monotonic() for it in calls)
+        assert (lookup.event, lookup.peer) == (Event.RESOLVED, "outside.example")
         outbound = await read(made, API, plans[2])
         assert counts(outbound) == {
             (Event.OPENED, str(OUTSIDE), TCP, TCP_PORT): 1,
@@ -149,7 +150,7 @@ async def test_full_sets_change_no_verdict_and_are_reported(tmp_path: Path) -> N
             await asyncio.to_thread(scan, made.sandbox(scanner), DB.address)
         flows = await read(made, DB, plans[1])
         assert flows.is_full
-        assert len(flows.records) == 2 * ELEMENTS_MAX
+        assert len(counts(flows)) == 2 * ELEMENTS_MAX
         assert await is_refused(made.sandbox(OTHER), VIP)
         assert not await is_refused(made.sandbox(API), VIP)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
@@ -11,9 +11,10 @@ from ipaddress import ip_address, ip_network
 from msgspec import Struct
 
 from cluster.api.flows.parties import Kind, Party
+from cluster.api.swarm.egress_checks import bypasses
 from cluster.model.access import service_names
 from cluster.model.labels import ALLOWED_NAMES_MAX, STACK_LABEL
-from cluster.model.service import Service
+from cluster.model.service import Service, ServiceSpec
 from cluster.model.task import TaskState, is_ended
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
@@ -22,6 +23,7 @@ from dataplane.flows import TIMEOUT_S, Event, Record
 
 _TCP_AND_UDP, _ICMP = (6, 17), (1, 58)
 _DISCARD_PORT = 9
+_DNS_PORTS = (53, 853)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,10 +46,11 @@ class Suggestion(Struct, frozen=True, rename="pascal"):
     is_scheduled: bool
     allow: list[str] | None
     """The items of `hivewire.allow`, or None if the service has no overlay network."""
-    egress: list[str]
+    egress: list[str] | None
+    """The entries of `hivewire.egress`, or None if the API would reject the label."""
     observed_seconds: float
     warnings: list[str]
-    """The reasons why the labels may refuse connections that the service needs."""
+    """The reasons why the labels may admit more or less than the service needs."""
 
 
 def suggest(
@@ -57,7 +60,7 @@ def suggest(
 
     Args:
         snapshot: The cluster state.
-        allowed: The connections that the labels must admit.
+        allowed: The connections and lookups that no policy has denied.
         started_at: The Unix time at which the records of each observed task begin.
         now: The current Unix time.
     """
@@ -74,13 +77,17 @@ def suggest(
         stack, own = spec.labels.get(STACK_LABEL, ""), calls[Party(spec.name, Kind.SERVICE)]
         networks = {it.target for it in spec.task.networks}
         allow, warnings = _allow(own, stack, existing)
-        egress = sorted({e for it in own if it.record.event is Event.OPENED for e in _egress(it)})
+        egress, doubts = _egress(spec, [it.record for it in own])
+        warnings += doubts
+        current = {*(spec.settings.allowed_names or ()), *(spec.settings.egress or ())}
+        if dropped := ", ".join(sorted(current.difference(allow, egress or ()))):
+            warnings.append(f"these entries of the current labels are left out: {dropped}")
         warnings += (
             f"{other.name} has not been observed running, so its connections may be missing"
             for other in idle
             if other.identity == spec.name or networks & {it.target for it in other.task.networks}
         )
-        if len(allow) > ALLOWED_NAMES_MAX or len(egress) > DESTINATIONS_MAX:
+        if len(allow) > ALLOWED_NAMES_MAX or len(egress or ()) > DESTINATIONS_MAX:
             warnings.append("a label has too many entries: shorten it before you apply it")
         labels, age_s = (allow if networks else None, egress), min(max(0, now - first), TIMEOUT_S)
         found.append(Suggestion(spec.name, stack, spec.is_scheduled, *labels, age_s, warnings))
@@ -121,15 +128,44 @@ def _allow_item(caller: Party, stack: str, existing: Mapping[str, str]) -> str:
     return "" if prefix + name in existing else name  # it would mean the stack's own service
 
 
-def _egress(call: Call) -> list[str]:
-    """Return the entries of `hivewire.egress` that admit an outbound call."""
-    record, entries = call.record, list[str]()
+def _egress(spec: ServiceSpec, records: Sequence[Record]) -> tuple[list[str] | None, list[str]]:
+    """Return the entries of `hivewire.egress` for a service's records, and warnings about them."""
+    if reason := next(bypasses(spec), None):
+        return None, [f"egress stays open: a policy cannot be enforced together with {reason}"]
+    opened = [it for it in records if it.event is Event.OPENED]
+    fixed = {address for address, _ in spec.task.hosts}
+    admitted = [(it, entries) for it in opened if (entries := _destinations(it, fixed))]
+    warnings = {text for it, entries in admitted for text in _doubts(it, entries)}
+    resolved = {it.peer for it in records if it.event is Event.RESOLVED}
+    if unused := ", ".join(sorted(resolved.difference(*(it.names for it in opened)))):
+        warnings.add(f"these names had lookups but no connection, and would not resolve: {unused}")
+    return sorted({str(it) for _, entries in admitted for it in entries}), sorted(warnings)
+
+
+def _destinations(record: Record, fixed: Container[str]) -> list[Destination]:
+    """Return the entries that admit an outbound call. Addresses in `fixed` need no lookup."""
+    entries = list[Destination]()
     with suppress(ValueError):
         address = ip_address(record.peer)
         port = record.port if record.protocol in _TCP_AND_UDP else 0
         for name in record.names:
             with suppress(ValueError):  # without a port of its own, a name needs one to resolve
-                entries.append(str(parse_destination(f"{name}:{port or _DISCARD_PORT}")))
-        if not (entries and port and is_public(address)):
-            entries.append(str(Destination(ip_network(address), port)))
+                entries.append(parse_destination(f"{name}:{port or _DISCARD_PORT}"))
+        if record.peer in fixed or not (entries and port and is_public(address)):
+            entries.append(Destination(ip_network(address), port))
     return entries
+
+
+def _doubts(record: Record, entries: Sequence[Destination]) -> Iterator[str]:
+    """Yield the ways in which the entries for a call may admit too much or too little."""
+    names = sorted(it.host for it in entries if isinstance(it.host, str))
+    if not entries[-1].port:
+        yield f"the label admits all ports of {record.peer}, because of a protocol such as ICMP"
+    if record.port in _DNS_PORTS:
+        yield f"{record.peer} is a name server, through which queries can carry data anywhere"
+    if len(names) > 1:
+        yield f"{', '.join(names)} share an address, so the service may not need all of them"
+    if not is_public(ip_address(record.peer)):
+        yield from (f"{it} has a private address: if it has others, add them too" for it in names)
+    elif not names:
+        yield f"no name is known for {record.peer}: if the service looks one up, add it"

@@ -80,12 +80,15 @@ def summarize(snapshot: Snapshot, reports: Mapping[NodeId, Report | None], now: 
     started_at = {str(task.id): report.local_time(it.started_at) for task, it, report in observed}
     holders = Holders(snapshot.tasks.values(), started_at)
     pairs = defaultdict[tuple[Party, Party, Verdict], list[Call]](list)
+    flows, allowed = list[Flow](), list[Call]()
     for task, sandbox, report in observed:
         for call in _calls(task, sandbox, report, holders):
+            if call.record.event is Event.RESOLVED:
+                allowed.append(call)
+                continue
             is_allowed = call.record.event in (Event.ACCEPTED, Event.OPENED)
             verdict = Verdict.ALLOWED if is_allowed else Verdict.DENIED
             pairs[call.source, call.destination, verdict].append(call)
-    flows, allowed = list[Flow](), list[Call]()
     warnings = list(_gaps(snapshot, reports, {task.id: it for task, it, _ in observed}))
     for (source, destination, verdict), calls in pairs.items():
         by_port = defaultdict[str, list[Call]](list)

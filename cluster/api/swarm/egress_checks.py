@@ -20,13 +20,14 @@ def check_egress(spec: ServiceSpec) -> None:
     Raises:
         InvalidArgumentError: If another setting gives the tasks a path around it.
     """
-    if spec.settings.egress is not None and (reason := next(_bypasses(spec), None)):
+    if spec.settings.egress is not None and (reason := next(bypasses(spec), None)):
         raise InvalidArgumentError(
             f"label {EGRESS_LABEL} cannot be enforced together with {reason}: remove one of them"
         )
 
 
-def _bypasses(spec: ServiceSpec) -> Iterator[str]:
+def bypasses(spec: ServiceSpec) -> Iterator[str]:
+    """Describe the settings of a service that rule out an egress policy."""
     options = spec.task.options
     if options.network is NodeNetwork.HOST:
         yield "the host network, on which tasks are not distinct from their node"

@@ -10,8 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.api.flows.suggestions import Suggestion
 from cluster.api.flows.summary import Report, Summary, summarize
 from cluster.api.http.node_client import RESPONSE_BYTES_MAX
+from cluster.api.swarm.egress_checks import check_egress
+from cluster.model.container import ContainerOptions, Mount, MountKind
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL, STACK_LABEL, read_settings
 from cluster.model.node import Node, NodeDescription, NodeSpec, Role
@@ -49,7 +53,7 @@ def task(name: str, address: str = ADDRESS, ago_s: float = 1000, ended_ago_s: fl
     )  # fmt: skip
 
 
-DB = task("shop_db", "10.0.0.2")
+API, DB = task("shop_api"), task("shop_db", "10.0.0.2")
 
 
 def call(ago_s: float = 1, count: int = 5, event: Event = Event.ACCEPTED, port: int = 80) -> Record:
@@ -59,9 +63,8 @@ def call(ago_s: float = 1, count: int = 5, event: Event = Event.ACCEPTED, port: 
 def state(*tasks: Task) -> Snapshot:
     def service(it: Task) -> Service:
         labels = {STACK_LABEL: "shop"} if it.service_name.startswith("shop_") else {}
-        return Service(
-            it.service, with_labels(ServiceSpec(it.service_name, SPEC), labels | it.service_labels)
-        )
+        spec = ServiceSpec(it.service_name, it.spec)
+        return Service(it.service, with_labels(spec, labels | it.service_labels))
 
     return Snapshot(
         nodes={it: Node(it, NodeSpec(Role.WORKER), NodeDescription(it), 1, "") for it in (N1, N2)},
@@ -144,10 +147,83 @@ def test_egress_lists_names_and_the_addresses_that_names_do_not_admit() -> None:
         Record(Event.OPENED, "8.8.8.8", 1, 0, 1, NOW),
         Record(Event.BLOCKED, "9.9.9.9", 6, 25, 1, NOW),
     ]
-    assert set(summary({DB.id: records}).suggestions[0].egress) == {
+    assert set(summary({DB.id: records}).suggestions[0].egress or ()) == {
         "a.example:443", "b.example:443", "lan.example:5432", "192.168.0.9:5432",
         "[2606:4700::1]:53", "8.8.8.8",
     }  # fmt: skip
+
+
+def suggestion(caller: Task, *records: Record) -> Suggestion:
+    return summary({caller.id: list(records)}, caller).suggestions[0]
+
+
+def opened(peer: str, *names: str, protocol: int = 6, port: int = 443) -> Record:
+    return Record(Event.OPENED, peer, protocol, port, 1, NOW, names)
+
+
+@pytest.mark.parametrize(
+    "caller",
+    [
+        replace(API, spec=replace(SPEC, options=ContainerOptions(capabilities_added=("ALL",)))),
+        replace(API, spec=replace(SPEC, mounts=(Mount(MountKind.BIND, "/s", "/run/docker.sock"),))),
+        replace(API, service_labels={"hivewire.anti-spoofing": "false"}),
+    ],
+    ids=["capability", "socket", "spoofing"],
+)
+def test_egress_label_that_the_api_would_reject_is_left_out(caller: Task) -> None:
+    spec = state(caller).services[caller.service].spec
+    with pytest.raises(InvalidArgumentError):
+        check_egress(with_labels(spec, {**spec.labels, EGRESS_LABEL: ""}))
+    found = suggestion(caller, opened("1.1.1.1", "a.example"))
+    assert (found.allow, found.egress) == ([], None)
+    assert "cannot be enforced" in found.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("record", "warning"),
+    [
+        (opened("192.168.0.9", protocol=1, port=0), "admits all ports of 192.168.0.9"),
+        (opened("8.8.8.8", "dns.example", protocol=17, port=53), "8.8.8.8 is a name server"),
+        (opened("1.1.1.1", "a.example", "b.example"), "a.example, b.example share an address"),
+        (opened("1.1.1.1"), "no name is known for 1.1.1.1"),
+        (opened("1.1.1.1", "?"), "no name is known for 1.1.1.1"),
+        (opened("192.168.0.9", "lan.example"), "lan.example has a private address"),
+    ],
+)
+def test_entry_that_may_admit_too_much_or_too_little_has_a_warning(
+    record: Record, warning: str
+) -> None:
+    (found,) = suggestion(API, record, record).warnings
+    assert warning in found
+
+
+def test_exact_entries_have_no_warning() -> None:
+    assert not suggestion(API, opened("1.1.1.1", "a.example"), opened("192.168.0.9")).warnings
+
+
+def test_address_in_extra_hosts_is_listed_although_a_name_has_it_too() -> None:
+    caller = replace(API, spec=replace(SPEC, hosts=(("1.1.1.1", "b.example"),)))
+    found = suggestion(caller, opened("1.1.1.1", "a.example"))
+    assert found.egress == ["1.1.1.1:443", "a.example:443"]
+
+
+def test_name_that_was_only_resolved_has_a_warning_but_no_row() -> None:
+    """Some programs, such as nginx, do not start if a name in their settings does not resolve."""
+    lookups = [Record(Event.RESOLVED, it, 0, 0, 1, NOW) for it in ("a.example", "idle.example")]
+    found = summary({API.id: [opened("1.1.1.1", "a.example"), *lookups]}, API)
+    assert [it.port for it in found.flows] == ["443/tcp"]
+    assert found.suggestions[0].egress == ["a.example:443"]
+    assert found.suggestions[0].warnings == [
+        "these names had lookups but no connection, and would not resolve: idle.example"
+    ]
+
+
+def test_current_entries_are_not_dropped_unnoticed() -> None:
+    labels = {ALLOW_LABEL: "restore", EGRESS_LABEL: "a.example:443,rare.example:25"}
+    found = suggestion(replace(API, service_labels=labels), opened("1.1.1.1", "a.example"))
+    assert found.warnings == [
+        "these entries of the current labels are left out: rare.example:25, restore"
+    ]
 
 
 def test_node_cannot_report_the_tasks_of_another_node() -> None:
@@ -211,7 +287,7 @@ def test_forged_elements_give_a_valid_report(
 @given(
     st.lists(
         st.tuples(
-            st.integers(0, 4), _TEXT, st.sampled_from([1, 6, 17, 255]), st.integers(0, 65_536),
+            st.integers(0, 5), _TEXT, st.sampled_from([1, 6, 17, 255]), st.integers(0, 65_536),
             st.integers(0, 2**41), st.floats(0, 2**41), st.lists(_TEXT, max_size=2),
         ),
         max_size=3,
@@ -227,5 +303,7 @@ def test_forged_report_is_rejected_or_gives_safe_output(raw: list[object]) -> No
         assert (flow.source.name + flow.destination.name).isprintable()
         assert 0 <= flow.last_used_at <= NOW
     for it in found.suggestions:
+        assert it.egress is not None
+        assert "".join(it.warnings).isprintable()
         assert not set("*/ \"'$,") & set("".join(it.egress))
         read_settings({ALLOW_LABEL: ",".join(it.allow or ()), EGRESS_LABEL: ",".join(it.egress)})

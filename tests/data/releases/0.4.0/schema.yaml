@@ -1826,6 +1826,7 @@ dataplane.flows.Event:
   BLOCKED: ['3', false, null]
   OPENED: ['2', false, null]
   REFUSED: ['1', false, null]
+  RESOLVED: ['5', false, null]
   UNRESOLVED: ['4', false, null]
 dataplane.flows.NodeFlows:
   now: [float(ge=0 le=1099511627776), false, null]
