@@ -18,7 +18,9 @@ from cluster.api.http.request import json_response, query_flag
 from cluster.api.http.routes import RouteTable
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId
+from cluster.model.labels import STACK_LABEL
 from cluster.model.node import Node, NodeState
+from cluster.state.snapshot import Snapshot
 from dataplane.flows import RECORDS_MAX, NodeFlows
 
 FLOWS_PATH = "/hivewire/flows"
@@ -35,21 +37,27 @@ routes = RouteTable()
 async def list_flows(backend: StoreAndRemote, request: web.Request) -> web.Response:
     """List the connections of all tasks, and the labels that would admit them.
 
-    `service` selects one service. With `open`, nodes also look for long-lived connections.
+    `service` selects a service or a stack. With `open`, nodes also look for long-lived connections.
 
     Raises:
-        NotFoundError: If the service does not exist.
+        NotFoundError: If there is no such service or stack.
     """
     name = request.query.get("service")
-    selected = find_service(backend.snapshot(), name).spec.identity if name else None
+    selected = _selected(backend.snapshot(), name) if name else None
     with SCANS.of(request).held(request):
         summary = await collect(backend, with_open=query_flag(request, "open"))
     if selected is None:
         return json_response(summary)
-    party = Party(selected, Kind.SERVICE)
-    flows = [it for it in summary.flows if party in (it.source, it.destination)]
-    suggestions = [it for it in summary.suggestions if it.service == selected]
+    parties = {Party(it, Kind.SERVICE) for it in selected}
+    flows = [it for it in summary.flows if parties & {it.source, it.destination}]
+    suggestions = [it for it in summary.suggestions if it.service in selected]
     return json_response(Summary(flows, summary.warnings, suggestions))
+
+
+def _selected(snapshot: Snapshot, name: str) -> set[str]:
+    """Return the names of a stack's services, or else that of the service with this name or ID."""
+    found = [it for it in snapshot.services.values() if it.spec.labels.get(STACK_LABEL) == name]
+    return {it.spec.identity for it in found or [find_service(snapshot, name)]}
 
 
 @routes.get(RECORDS_PATH)

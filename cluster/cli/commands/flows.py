@@ -24,7 +24,9 @@ _HEADERS = {
 
 
 @click.command()
-@click.argument("service", default="", help="Show only connections from or to this service.")
+@click.argument(
+    "service", default="", help="Show only connections from or to this service or stack."
+)
 @click.option("--denied", is_flag=True, help="Show only connections that a policy has denied.")
 @click.option(
     "--suggest",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 import yaml
 
@@ -12,6 +14,7 @@ from cluster.api.flows.summary import Flow, Summary, Verdict
 from tests.unit.cli.conftest import Shell
 
 WEB, DB = Party("shop_web", Kind.SERVICE), Party("shop_db", Kind.SERVICE)
+BLOG = Party("blog_db", Kind.SERVICE)
 
 
 def respond(monkeypatch: pytest.MonkeyPatch, summary: Summary) -> None:
@@ -54,6 +57,28 @@ async def test_suggestion_has_a_document_for_each_stack_and_a_section_for_jobs(
             "jobs": {"backup": {"labels": {allow: "", egress: "[::2]:22,s3.example:443"}}},
         },
     ]
+
+
+async def test_stack_name_selects_one_document(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """`stack deploy` accepts only one."""
+    stack, labels = tmp_path / "stack.yml", tmp_path / "labels.yml"
+    stack.write_text("services: {db: {image: db, deploy: {labels: [team=data]}}}")
+    deploy = ("stack", "deploy", "--detach", "--resolve-image=never", f"-c{stack}")
+    await shell.run(*deploy, "shop")
+    suggestions = [
+        Suggestion("blog_db", "blog", False, [], [], 5, []),
+        Suggestion("shop_db", "shop", False, ["web"], None, 5, []),
+    ]
+    flows = [Flow(INGRESS, it, "80/tcp", Verdict.ALLOWED, 9, 1e9) for it in (DB, BLOG)]
+    respond(monkeypatch, Summary(flows, [], suggestions))
+    assert await shell.run("network", "flows", "--format={{.Destination}}", "shop") == "shop_db\n"
+    labels.write_text(await shell.run("network", "flows", "--suggest", "shop"))
+    await shell.run(*deploy, f"-c{labels}", "shop")
+    (service,) = shell.backend.snapshot().services.values()
+    assert (service.spec.labels["team"], service.spec.labels["hivewire.allow"]) == ("data", "web")
+    assert service.spec.settings.egress is None
 
 
 async def test_suggest_fails_without_observations_or_with_other_options(shell: Shell) -> None:
