@@ -119,6 +119,12 @@ class World:
         command = "hivewire service ps --quiet --filter desired-state=running"
         return {it for name in services for it in self.laptop.run(f"{command} {name}").split()}
 
+    def reachable_from_web(self, *hosts: str) -> list[str]:
+        """Return the hosts whose SSH port accepts a connection from a task of `web`."""
+        script = "for it; do if (: </dev/tcp/$it/22) 2>/dev/null; then echo $it; fi; done"
+        command = f"hivewire exec notes_web -- bash -c '{script}' - {' '.join(hosts)}"
+        return [it for it in self.laptop.run(command).split() if it in hosts]
+
     def latest_backup(self) -> int:
         """Return the time of the latest snapshot on the backup host, in Unix seconds."""
         times = self.vault.run("find ~backups -path '*/snapshots/*' -printf '%Ts\\n' || :")
@@ -171,6 +177,7 @@ def test_tutorial_works_from_fresh_servers_to_a_restored_database(world: World) 
     with walkthrough(page, Path("/srv"), _ENVIRONMENT, host_pid=world.laptop.pid) as reader:
         reader.configure_curl("cacert = /root/root.pem")
         _deploy(world, reader)
+        _restrict(world, reader)
         _release(world, reader)
         rows = _back_up(world, reader)
         _recover(world, reader)
@@ -179,6 +186,7 @@ def test_tutorial_works_from_fresh_servers_to_a_restored_database(world: World) 
         for address in world.visitor.addresses:
             world.visitor.visit(address)
         wait_until("no problem is left", lambda: _is_healthy(world.laptop), seconds=180)
+        assert not world.reachable_from_web(world.vault.address)
         reader.run("stack rm")
 
 
@@ -196,6 +204,23 @@ def _deploy(world: World, reader: Walkthrough) -> None:
     wait_until("the application responds", reader.poll("curl"), seconds=90)
     reader.run("list.txt")
     wait_until("the worker has counted", reader.poll("curl"))
+
+
+def _restrict(world: World, reader: Walkthrough) -> None:
+    services = ("notes_db", "notes_web", "notes_worker")
+    hosts = [*world.visitor.addresses, world.vault.address, "vault.example.com"]
+    tasks = world.tasks(*services)
+    with world.visitor.without_failures("policies"):
+        reader.run("job run notes_backup")
+        reader.run("--suggest")
+        assert world.reachable_from_web(*hosts) == hosts  # too late to be suggested
+        reader.run("restore,")
+        wait_until("the policy is enforced", lambda: not world.reachable_from_web(*hosts))
+        reader.run("hivewire exec")
+        denied = reader.run("--denied")
+    assert {row.split()[0] for row in denied.splitlines()} == {"SOURCE", "notes_web"}
+    assert "notes_db" not in denied
+    assert world.tasks(*services) == tasks
 
 
 def _release(world: World, reader: Walkthrough) -> None:
