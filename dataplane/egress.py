@@ -55,9 +55,10 @@ class Destination:
 
     def has_name(self, name: str) -> bool:
         """Return whether this entry lists a lowercase name. A wildcard matches at any depth."""
-        if not isinstance(self.host, str) or not _NAME.fullmatch(name):
+        if not isinstance(self.host, str):
             return False
-        return name.endswith(self.host[1:]) if self.host.startswith("*") else name == self.host
+        matches = name.endswith(self.host[1:]) if self.host.startswith("*") else name == self.host
+        return matches and bool(_NAME.fullmatch(name))  # last, because it takes the longest
 
     def has_address(self, address: Address, port: int) -> bool:
         """Return whether this entry is a range that admits an address and port."""

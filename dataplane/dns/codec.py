@@ -240,16 +240,21 @@ def decode_addresses_untrusted(response: bytes, query: Query) -> tuple[tuple[Add
     if rcode_of_untrusted(response) != Rcode.NOERROR or not is_answer:
         return (), 0
     _, flags, _, answers, _, _ = HEADER.unpack_from(response)
-    name, found, ttls = _read_name(response, HEADER_BYTES), list[Address](), list[int]()
+    by_name: dict[tuple[bytes, ...], list[_Record]] = {}
+    owners: dict[bytes, tuple[bytes, ...]] = {}  # most records repeat one pointer to a long name
     for it in _read_records(response, start, 0 if flags & TC else min(answers, ANSWERS_MAX)):
-        if _read_name(response, it.name_at) != name:
-            continue
-        ttls.append(it.ttl)
-        if it.type == Type.CNAME and not found:
-            name = _read_name(response, it.data_at)
-        elif it.type == query.type and it.is_address:
-            found.append(ip_address(it.data))
-    return tuple(found), min(ttls, default=0)
+        encoded = response[it.name_at : it.data_at - _RECORD_TAIL.size]
+        if encoded not in owners:
+            owners[encoded] = _read_name(response, it.name_at)
+        by_name.setdefault(owners[encoded], []).append(it)
+    # Records may come in any order. Each name is visited once, which ends a loop of aliases.
+    records, aliases = by_name.pop(_read_name(response, HEADER_BYTES), []), list[_Record]()
+    while alias := next((it for it in records if it.type == Type.CNAME), None):
+        aliases.append(alias)
+        records = by_name.pop(_read_name(response, alias.data_at), [])
+    found = [it for it in records if it.type == query.type and it.is_address]
+    ttl_s = min((it.ttl for it in (*aliases, *found)), default=0)
+    return tuple(ip_address(it.data) for it in found), ttl_s
 
 
 def without_extras(query: Query) -> bytes:
@@ -325,7 +330,7 @@ def _read_records(data: bytes, at: int, count: int) -> Iterator[_Record]:
         yield _Record(name_at, type_, class_, ttl, at - length, data[at - length : at])
 
 
-def _read_name(data: bytes, at: int) -> list[bytes]:
+def _read_name(data: bytes, at: int) -> tuple[bytes, ...]:
     """Return the lowercase labels of the name at offset `at`, following compression pointers."""
     labels: list[bytes] = []
     for _ in range(_NAME_BYTES_MAX):  # pointers may form a loop
@@ -333,7 +338,7 @@ def _read_name(data: bytes, at: int) -> list[bytes]:
             break
         length = data[at]
         if length == 0:
-            return labels
+            return tuple(labels)
         if length >= _POINTER:
             at = int.from_bytes(data[at : at + 2]) & _POINTER_OFFSET
         else:

@@ -78,6 +78,13 @@ def test_only_public_addresses_of_the_cname_chain_are_granted(guard: EgressGuard
     assert not guard.history.is_full
 
 
+def test_cname_chain_is_followed_in_any_order(guard: EgressGuard) -> None:
+    kernel = Kernel(guard)
+    data = response(f"c.test A {PUBLIC}", "b.test CNAME c.test.", f"{NAME} CNAME b.test.")
+    guard.inbound(decode_query_untrusted(QUERY), data, 512)
+    assert kernel.granted == {(PUBLIC, 443)}
+
+
 @pytest.mark.parametrize(
     "data",
     [
@@ -85,8 +92,9 @@ def test_only_public_addresses_of_the_cname_chain_are_granted(guard: EgressGuard
         response(f"{NAME} A {PUBLIC}")[:-1],
         response(f"b.test A {PUBLIC}", query=dns.message.make_query("b.test", "A").to_wire()),
         response(f"{NAME} A {PUBLIC}").replace(b"\xc0\x0c", b"\xc0" + bytes([len(QUERY)])),
+        response(f"{NAME} CNAME b.test.", f"b.test CNAME {NAME}."),
     ],
-    ids=["truncated", "malformed", "other question", "pointer loop"],
+    ids=["truncated", "malformed", "other question", "pointer loop", "alias loop"],
 )
 def test_unusable_response_is_passed_on_and_grants_nothing(guard: EgressGuard, data: bytes) -> None:
     kernel = Kernel(guard)
