@@ -22,6 +22,7 @@ SMOKE = (
     "vip_balances or vip_and_large or every_node or kill_under_load or empty_plan or pasta"
     " or user_namespace and sticky or revoking or cannot_forge"
     " or balance_ipv6 or guest_uses_the_vip or administer_only and container or from_the_helper"
+    " or grant_opens"
 )
 _TIMEOUT_S = 600
 
