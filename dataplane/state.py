@@ -121,6 +121,8 @@ class EgressState:
     policy: EgressPolicy
     uplink: int
     """The number of that interface."""
+    address: Address
+    """The task's IPv4 address on the uplink."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -420,7 +422,7 @@ def _sandbox(sandbox: Sandbox, networks: Mapping[str, Network], base: Base) -> S
 def _egress(sandbox: Sandbox) -> EgressState | None:
     if sandbox.egress is None or sandbox.gateway_address is None:
         return None
-    return EgressState(sandbox.egress, sandbox.interface_numbers[-1])
+    return EgressState(sandbox.egress, sandbox.interface_numbers[-1], sandbox.gateway_address)
 
 
 def _with_services(state: SandboxState, services: tuple[VirtualService, ...]) -> SandboxState:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import socket
 from collections.abc import Collection
+from ipaddress import IPv4Address
 from pathlib import Path
 
 from dataplane.diff import SetEgress
@@ -20,7 +21,7 @@ from dataplane.kernel.rules.nft import delete_table
 from dataplane.kernel.rules.nftables import Nft, NftError
 from dataplane.state import EgressState
 
-_UNKNOWN = EgressState(EgressPolicy(), -1)
+_UNKNOWN = EgressState(EgressPolicy(), -1, IPv4Address(0))
 """Stands for rules that were found in the kernel and are not the expected ones."""
 
 

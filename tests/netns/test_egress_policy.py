@@ -12,17 +12,18 @@ import socket
 import struct
 from collections.abc import AsyncGenerator, Generator
 from dataclasses import dataclass, replace
-from ipaddress import ip_address
+from ipaddress import IPv4Address, ip_address
 from pathlib import Path
 
 import pytest
 
-from dataplane.addressing import Address
+from dataplane.addressing import Address, endpoint_mac
 from dataplane.diff import SetEgress
 from dataplane.dns.egress import GRANT_ADDRESS, EgressGuard
 from dataplane.egress import EgressPolicy
+from dataplane.guests import Guest
 from dataplane.kernel import egress, names, netns
-from dataplane.kernel.netlink.rtnetlink import family_of
+from dataplane.kernel.netlink.rtnetlink import family_of, mac_bytes
 from dataplane.kernel.rules import egress_rules
 from dataplane.kernel.rules.nftables import LibraryNft, NftError
 from dataplane.plan import NodePlan
@@ -30,9 +31,19 @@ from dataplane.sidecar.privileges import TLS_PROXY, user_id_of
 from dataplane.state import EgressState
 from tests.netns.lab import Lab, lab, ping
 from tests.netns.test_dual_stack import add_lan6, shell
-from tests.netns.test_forwarding import QUIET_S, TIMEOUT_S, Source, ip, listening, open_socket
+from tests.netns.test_forwarding import (
+    QUIET_S,
+    TIMEOUT_S,
+    Source,
+    ip,
+    listening,
+    open_socket,
+    sysctl,
+)
+from tests.netns.test_guests import guest, in_namespace
 from tests.netns.world import CLIENT, Replica, World, lan6, underlay
 
+__all__ = ["guest"]
 pytestmark = pytest.mark.slow
 TASK, PEER = Replica("task", 1, 11), Replica("peer", 1, 12)
 WORLD = World(1, (TASK, PEER), is_dual_stack=True)
@@ -40,12 +51,21 @@ NAME, PORT = "api.example.com", 443
 API = EgressPolicy((f"{NAME}:{PORT}",))
 PUBLIC = (ip_address("93.184.216.34"), ip_address("2606:2800::34"))
 """Addresses of the lab's client, which also has the next address after each."""
+SECRET = b"secret"
+ETH_P_IP = 0x0800
 BOTH_FAMILIES = pytest.mark.parametrize("address", PUBLIC, ids=["ipv4", "ipv6"])
 
 
 def plan(policy: EgressPolicy | None) -> NodePlan:
     made = WORLD.plan(1)
     return replace(made, sandboxes=tuple(replace(it, egress=policy) for it in made.sandboxes))
+
+
+def only_task_restricted(behind_peer: Guest | None = None) -> NodePlan:
+    made = WORLD.plan(1)
+    task, peer = sorted(made.sandboxes, key=lambda it: it.id != TASK.name)
+    sandboxes = replace(task, egress=EgressPolicy()), replace(peer, guest=behind_peer)
+    return replace(made, sandboxes=sandboxes)
 
 
 @dataclass
@@ -197,7 +217,7 @@ async def test_task_is_disconnected_if_its_rules_are_rejected(site: Site) -> Non
     await site.lab.nodes[1].kill()
     directory, operation = (
         site.lab.sandbox(TASK).parent,
-        SetEgress(TASK.name, None, EgressState(API, 1)),
+        SetEgress(TASK.name, None, EgressState(API, 1, TASK.gateway_address)),
     )
     with pytest.raises(NftError):
         netns.run_in_namespace(
@@ -240,3 +260,73 @@ async def test_raw_packets_leave_only_for_a_range_without_a_port(site: Site) -> 
             assert not select.select([tap], [], [], QUIET_S)[0], message
     await site.apply(EgressPolicy((str(outside),)))
     await ping(sandbox, outside)
+
+
+def packet(source: Address, destination: Address, protocol: int, payload: bytes) -> bytes:
+    start = struct.pack("!BxH4xBB", 0x45, 20 + len(payload), 64, protocol)
+    addresses = source.packed + destination.packed
+    return start + checksum(start + addresses) + addresses + payload
+
+
+def datagram(source: Address, destination: Address, ports: tuple[int, int] = (7, 7)) -> bytes:
+    return packet(
+        source, destination, socket.IPPROTO_UDP, struct.pack("!4H", *ports, 14, 0) + SECRET
+    )
+
+
+def icmp_error(source: Address, destination: Address, quoted: bytes) -> bytes:
+    kind, rest = b"\x03\x03", bytes(4) + quoted
+    return packet(source, destination, socket.IPPROTO_ICMP, kind + checksum(kind + rest) + rest)
+
+
+def send_frame(site: Site, data: bytes, *, via: Replica | None = None) -> None:
+    """Send a packet from the task to its node, or through the overlay network to `via`."""
+    device, mac = ("eth1", names.UPLINK_MAC) if via is None else ("eth0", endpoint_mac(via.address))
+    with netns.open_socket_in(site.lab.sandbox(TASK), socket.AF_PACKET, socket.SOCK_DGRAM) as raw:
+        raw.sendto(data, (device, ETH_P_IP, 0, 0, mac_bytes(mac)))
+
+
+@contextlib.contextmanager
+def nothing_leaks(site: Site) -> Generator[None]:
+    """Fail if the outside host receives `SECRET` in any IPv4 packet."""
+    arguments = socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ETH_P_IP)
+    with netns.open_socket_in(site.lab.client, *arguments) as tap:
+        yield
+        while select.select([tap], [], [], QUIET_S)[0]:
+            assert SECRET not in tap.recv(2000)
+
+
+def call_outside(site: Site, caller: Path) -> None:
+    """Start a UDP flow from port 7 to port 7 of the outside host, which replies."""
+    with (
+        listening(site.lab.client, socket.SOCK_DGRAM, 7) as server,
+        listening(caller, socket.SOCK_DGRAM, 7) as client,
+    ):
+        client.sendto(b"", (str(underlay(CLIENT)), 7))
+        server.sendto(b"", server.recvfrom(1)[1])
+        client.recv(1)
+
+
+async def test_refusal_does_not_quote_a_packet_to_its_forged_source(site: Site) -> None:
+    await site.apply(EgressPolicy())
+    with nothing_leaks(site):
+        send_frame(site, datagram(underlay(CLIENT), PUBLIC[0]))
+
+
+async def test_router_of_a_guest_forwards_nothing_to_the_outside(site: Site, guest: Path) -> None:
+    outside = underlay(CLIENT)
+    await site.lab.nodes[1].apply(only_task_restricted(in_namespace(guest)))
+    call_outside(site, guest)
+    with nothing_leaks(site):
+        send_frame(
+            site, icmp_error(TASK.address, outside, datagram(outside, PEER.address)), via=PEER
+        )
+
+
+async def test_resolver_of_a_peer_is_unreachable(site: Site) -> None:
+    await site.lab.nodes[1].apply(only_task_restricted())
+    peer, (address, port) = site.lab.sandbox(PEER), names.RESOLVER_LISTENER
+    sysctl(peer, "conf/all/route_localnet", 1)  # inherited from a host that runs kube-proxy
+    with listening(peer, socket.SOCK_DGRAM, port) as resolver:
+        send_frame(site, datagram(TASK.address, IPv4Address(address), (7, port)), via=PEER)
+        assert not select.select([resolver], [], [], QUIET_S)[0]

@@ -120,6 +120,8 @@ def _forward(state: GuestState) -> list[str]:
         "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu",
         f"iifname {_GUEST} oifname {_OVERLAY} accept",
         f"iifname {_OVERLAY} oifname {_GUEST} accept",
+        # NAT would give a task's forged ICMP error the sandbox's address, and so evade its policy.
+        f"iifname {_OVERLAY} drop",
         "ct state established,related accept",
         f"iifname {_UPLINK} oifname {_GUEST} ct status dnat accept",
         *(egress if state.has_egress else ()),

@@ -40,6 +40,8 @@ _TO_RESOLVER = [
     f"ip daddr {RESOLVER[0]} {protocol} dport {RESOLVER[1]} dnat to {_LISTENER}"
     for protocol in ("udp", "tcp")
 ]
+_PROTECT_RESOLVER = f'ip daddr {RESOLVER_LISTENER[0]} iifname "eth*" drop'
+"""Keeps other tasks from the resolver if `route_localnet` is on, which the host may pass down."""
 
 
 def _balancer(family: Family) -> nft.Balancer:
@@ -82,6 +84,7 @@ def _hooks(family: Family, *, has_timeouts: bool) -> list[str]:
         *nft.chain_block(
             "input",
             [
+                *(() if family.is_ipv6 else (_PROTECT_RESOLVER,)),
                 f"{is_unserved} meta l4proto tcp reject with tcp reset",
                 f"{is_unserved} reject with {family.icmp} type port-unreachable",
             ],
