@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import select
 import socket
 import struct
@@ -330,3 +331,18 @@ async def test_resolver_of_a_peer_is_unreachable(site: Site) -> None:
     with listening(peer, socket.SOCK_DGRAM, port) as resolver:
         send_frame(site, datagram(TASK.address, IPv4Address(address), (7, port)), via=PEER)
         assert not select.select([resolver], [], [], QUIET_S)[0]
+
+
+async def test_pings_count_as_one_destination_and_icmp_errors_as_none(site: Site) -> None:
+    outside, own = underlay(CLIENT), TASK.gateway_address
+    await site.apply(EgressPolicy((f"{outside}:7",)))
+    call_outside(site, site.lab.sandbox(TASK))
+    send_frame(site, icmp_error(own, outside, datagram(outside, own)))  # as for a late reply
+    for number in range(3):
+        kind, rest = b"\x08\x00", number.to_bytes(4)
+        echo = kind + checksum(kind + rest) + rest
+        send_frame(site, packet(own, PUBLIC[0], socket.IPPROTO_ICMP, echo))
+    denied = shell(site.node, f"nft list set inet {names.egress_table(TASK.name)} denied_ip")
+    assert re.findall(r"(\S+) \. icmp \. \d+ counter packets (\d+)", denied) == [
+        (str(PUBLIC[0]), "3")
+    ]

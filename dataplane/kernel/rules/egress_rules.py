@@ -46,6 +46,7 @@ _ADDRESS = {IPV4: (128, 32), IPV6: (192, 128)}
 _GRANT_HEADER_BYTES = 16
 """The UDP header and the key."""
 _HAS_PORTS = "meta l4proto { tcp, udp }"
+_HAS_NO_PORTS = "meta l4proto != { tcp, udp }"
 
 
 def denied_set(family: Family) -> str:
@@ -151,9 +152,12 @@ def _restrict(state: EgressState) -> Iterator[str]:
             f"update @{name} {{ {key} timeout {USED_TIMEOUT_S}s }} accept"
         )
     yield "meta l4proto @settling drop"
+    yield "ct state related drop"  # an ICMP error, such as the kernel sends for a late reply
     yield "tcp flags & (syn | ack) != syn reject with tcp reset"  # not an attempt to connect
     for family in _FAMILIES:
-        attempt = f"{family.ip} daddr . meta l4proto . th dport"
-        yield f"update @{denied_set(family)} {{ {attempt} counter }}"
+        # In other protocols those bytes vary, so that each ping would take an element.
+        for match, port in ((_HAS_PORTS, "th dport"), (_HAS_NO_PORTS, "th dport & 0")):
+            attempt = f"{family.ip} daddr . meta l4proto . {port}"
+            yield f"{match} update @{denied_set(family)} {{ {attempt} counter }}"
     yield "meta l4proto tcp reject with tcp reset"
     yield "reject"
