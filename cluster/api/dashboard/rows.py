@@ -129,6 +129,8 @@ class ServiceRow(Struct, frozen=True):
     can_roll_back: bool
     allow: tuple[str, ...] | None = None
     """The names in the label `hivewire.allow`, or None if the service admits all callers."""
+    egress: tuple[str, ...] | None = None
+    """The entries of the label `hivewire.egress`, or None if egress is not restricted."""
     anti_spoofing: bool | None = None
     """The value of the label `hivewire.anti-spoofing`, or None if it is not set."""
     balance: str = "round-robin"

@@ -320,6 +320,7 @@ def _service_row(
         update=update,
         can_roll_back=service.previous_spec is not None,
         allow=spec.settings.allowed_names,
+        egress=spec.settings.egress,
         balance=spec.settings.traffic.balance.value,
         anti_spoofing=spec.settings.anti_spoofing,
         vips6=_addresses6(vips, snapshot.networks),

@@ -151,7 +151,7 @@ DASHBOARD = _tree(
     "", "viewer source nodes networks ingress floating loads links traffic balancers expiries logs",
     services=MapOf(_tree(
         "name image mode version ready desired level aliases ports hostnames certificate allow "
-        "can_roll_back anti_spoofing balance counts_responses stack", "networks vips6",
+        "egress can_roll_back anti_spoofing balance counts_responses stack", "networks vips6",
         problem=HEADLINE, update=_tree("state started_at done", message=HEADLINE),
     )),
     tasks=MapOf(_tree(

@@ -55,6 +55,7 @@ export interface Service extends StatusRow {
   update: { state: string; message: string; started_at: number; done: number } | null;
   can_roll_back: boolean;
   allow: string[] | null;
+  egress: string[] | null;
   anti_spoofing: boolean | null;
   balance: string;
   vips6: Record<string, string>;

@@ -317,6 +317,7 @@ function Addresses({ service, detail }: { service: Service; detail: Detail }) {
     ),
     Balancing: networks.length || service.ports.length ? [service.balance] : [],
     "Allowed callers": service.allow ? [[...service.allow, "its own replicas"].join(", ")] : [],
+    "Allowed egress": service.egress ? [service.egress.join(", ") || "none"] : [],
     "Anti-spoofing": service.anti_spoofing === null ? [] : [service.anti_spoofing ? "on" : "off"],
     Calls: peers((other) => calls(service, other)),
     "Called by": peers((other) => calls(other, service)),

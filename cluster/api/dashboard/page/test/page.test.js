@@ -201,7 +201,7 @@ test("networks, ports and policies are shown, however long their settings are", 
     "service create --detach --name vault --network dual --network shop_back " +
       "--constraint node.hostname==m1 --publish 18421:80 --publish target=80,mode=host " +
       `--label hivewire.port.18421.from=${sources} --label hivewire.balance=client-ip ` +
-      "--label hivewire.allow=shop_auth host busybox httpd -f",
+      "--label hivewire.allow=shop_auth --label hivewire.egress= host busybox httpd -f",
   );
   await follow("nav a", "Networks");
   await see(".panel", /^dual10\.[\d./]+, fd[\w:]+\/64VNI.* MTU 1350/);
@@ -211,6 +211,7 @@ test("networks, ports and policies are shown, however long their settings are", 
   await see("tr", /^10\.[\d.]+fd[\w:]+vault\.1m1running/);
   await follow("tr a", "vault");
   await see(".facts", /dual 10\.[\d.]+ fd.*client-ipAllowed callersshop_auth, its own replicas/);
+  await see(".facts", /Allowed egressnone/);
   await see("tr", /^vault\.1runningm1\d+:80\/tcp/);
   writeFileSync(`${shared}/call`, "while :; do busybox wget http://vault; sleep 0.2; done");
   await hivewire(
