@@ -8,15 +8,18 @@ from __future__ import annotations
 import contextlib
 import socket
 from collections.abc import Collection
+from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
 
 from dataplane.diff import SetEgress
 from dataplane.egress import EgressPolicy
-from dataplane.kernel import names, sandboxes
+from dataplane.kernel import flow_reader, names, sandboxes
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
-from dataplane.kernel.rules import egress_rules
+from dataplane.kernel.netns import run_in_namespace
+from dataplane.kernel.rules import egress_rules, flow_rules
+from dataplane.kernel.rules.family import IPV4, IPV6
 from dataplane.kernel.rules.nft import delete_table
 from dataplane.kernel.rules.nftables import Nft, NftError
 from dataplane.state import EgressState
@@ -33,6 +36,8 @@ def set_egress(directory: Path, nft: Nft, operation: SetEgress) -> None:
         OSError: If that fails too.
     """
     sandbox, before, after = operation.sandbox, operation.before, operation.after
+    if before is not None:
+        _forget_denied(directory, nft, sandbox)
     if after is None:
         nft.run(delete_table(f"inet {names.egress_table(sandbox)}"))
         return
@@ -45,6 +50,18 @@ def set_egress(directory: Path, nft: Nft, operation: SetEgress) -> None:
     except NftError:
         sandboxes.disconnect(directory, {sandbox: {}})
         raise
+
+
+def _forget_denied(directory: Path, nft: Nft, sandbox: str) -> None:
+    """Delete the flow records of the datagrams that the installed policy has denied.
+
+    A sandbox counts a datagram before the node decides, so a later policy would show it as allowed.
+    """
+    for family in (IPV4, IPV6):
+        with contextlib.suppress(OSError, NftError):  # the records must not hold up a policy
+            if denied := flow_reader.denied_datagrams(sandbox, family):
+                delete = partial(nft.run, flow_rules.forget_opened(family, denied))
+                run_in_namespace(names.sandbox_path(directory, sandbox), delete)
 
 
 def observed(

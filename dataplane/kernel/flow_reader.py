@@ -31,7 +31,7 @@ from dataplane.kernel.netlink import conntrack, dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.rules import egress_rules, flow_rules
-from dataplane.kernel.rules.family import IPV4, IPV6
+from dataplane.kernel.rules.family import IPV4, IPV6, Family
 from dataplane.plan import NodePlan, Sandbox
 
 CONNTRACK_ENTRIES_MAX = 65_536
@@ -97,11 +97,8 @@ class FlowReader:
         now = self._clock()
         for it in elements[:size]:
             if len(it.key) in _KEY_SIZES_BYTES:
-                peer, protocol, port = it.key[:-8], it.key[-8], int.from_bytes(it.key[-4:-2])
                 at = now - max(0, timeout_s - it.expires_ms / 1e3)
-                self.records += self._record(
-                    event, ip_address(peer), protocol, port, it.packets, at
-                )
+                self.records += self._record(event, *_decode_key(it.key), it.packets, at)
 
     def _read_sandbox(self, *, with_open: bool) -> float:
         """Add the records in the current namespace, and return when their table was created."""
@@ -125,8 +122,7 @@ class FlowReader:
     def _read_blocked(self) -> None:
         size, timeout_s = egress_rules.DENIED_MAX, egress_rules.DENIED_TIMEOUT_S
         for family in (IPV4, IPV6):
-            found = _elements(names.egress_table(self._sandbox.id), egress_rules.denied_set(family))
-            self.add_elements(Event.BLOCKED, found, size, timeout_s)
+            self.add_elements(Event.BLOCKED, _denied(self._sandbox.id, family), size, timeout_s)
 
     def _open_connections(self) -> Iterator[tuple[Event, Address, int, int]]:
         with Channel(NETLINK_NETFILTER) as channel:
@@ -166,6 +162,23 @@ class FlowReader:
 
     def _to_ipv4(self, address: Address) -> Address:
         return next(filter(None, (it.to_ipv4(address) for it in self._pairs)), address)
+
+
+def denied_datagrams(sandbox: str, family: Family) -> list[tuple[Address, int, int]]:
+    """Return the address, protocol and port of each denied attempt other than TCP.
+
+    Call this on the node. It raises OSError if the sandbox has no egress policy.
+    """
+    attempts = (_decode_key(it.key) for it in _denied(sandbox, family))
+    return [it for it in attempts if it[1] != socket.IPPROTO_TCP]
+
+
+def _denied(sandbox: str, family: Family) -> list[dumps.SetElement]:
+    return _elements(names.egress_table(sandbox), egress_rules.denied_set(family))
+
+
+def _decode_key(key: bytes) -> tuple[Address, int, int]:
+    return ip_address(key[:-8]), key[-8], int.from_bytes(key[-4:-2])
 
 
 def _elements(table: str, name: str) -> list[dumps.SetElement]:

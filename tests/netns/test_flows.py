@@ -186,12 +186,19 @@ async def test_attempt_that_an_egress_policy_denies_is_not_also_opened(tmp_path:
         await made.nodes[1].apply(plan)
         with listener(made.client):
             assert await is_refused(made.sandbox(DB), OUTSIDE)
+        with pytest.raises(ConnectionRefusedError):
+            await ping(made.sandbox(DB), OUTSIDE)
         for port in (UDP_PORT, 53):
             send(made.sandbox(DB), b"", OUTSIDE, port)
         assert counts(await read(made, DB, plan)) == {
             (Event.BLOCKED, str(OUTSIDE), TCP, TCP_PORT): 1,
             (Event.BLOCKED, str(OUTSIDE), UDP, 53): 1,
+            (Event.BLOCKED, str(OUTSIDE), ICMP, 0): 1,
             (Event.OPENED, str(OUTSIDE), UDP, UDP_PORT): 1,
+        }
+        await made.nodes[1].apply(WORLD.plan(1))
+        assert counts(await read(made, DB, WORLD.plan(1), with_open=False)) == {
+            (Event.OPENED, str(OUTSIDE), UDP, UDP_PORT): 1
         }
 
 

@@ -46,7 +46,11 @@ _ADDRESS = {IPV4: (128, 32), IPV6: (192, 128)}
 _GRANT_HEADER_BYTES = 16
 """The UDP header and the key."""
 _HAS_PORTS = "meta l4proto { tcp, udp }"
-_HAS_NO_PORTS = "meta l4proto != { tcp, udp }"
+_COUNTED_PORTS = (
+    ("meta l4proto { tcp, udp, sctp }", "th dport"),
+    # In other protocols those bytes vary, so that each ping would take an element.
+    ("meta l4proto != { tcp, udp, sctp }", "th dport & 0"),
+)
 
 
 def denied_set(family: Family) -> str:
@@ -155,8 +159,7 @@ def _restrict(state: EgressState) -> Iterator[str]:
     yield "ct state related drop"  # an ICMP error, such as the kernel sends for a late reply
     yield "tcp flags & (syn | ack) != syn reject with tcp reset"  # not an attempt to connect
     for family in _FAMILIES:
-        # In other protocols those bytes vary, so that each ping would take an element.
-        for match, port in ((_HAS_PORTS, "th dport"), (_HAS_NO_PORTS, "th dport & 0")):
+        for match, port in _COUNTED_PORTS:
             attempt = f"{family.ip} daddr . meta l4proto . {port}"
             yield f"{match} update @{denied_set(family)} {{ {attempt} counter }}"
     yield "meta l4proto tcp reject with tcp reset"

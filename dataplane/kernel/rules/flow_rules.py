@@ -10,6 +10,9 @@ Source: nft(8); decision 0070.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from dataplane.addressing import Address
 from dataplane.flows import TIMEOUT_S
 from dataplane.kernel.names import FLOW_TABLE, GUEST_DEVICE, UPLINK_MAC
 from dataplane.kernel.rules import nft
@@ -73,6 +76,13 @@ def table() -> str:
         *nft.chain_block("postrouting", postrouting, "type filter hook postrouting priority 10"),
     ]
     return nft.replace_table(f"inet {FLOW_TABLE}", body)
+
+
+def forget_opened(family: Family, keys: Iterable[tuple[Address, int, int]]) -> str:
+    """Return commands that delete outbound records, each by address, protocol and port."""
+    listed = ", ".join(f"{address} . {protocol} . {port}" for address, protocol, port in keys)
+    elements = f"element inet {FLOW_TABLE} {set_name(OPENED, family)} {{ {listed} }}"
+    return f"add {elements}\ndelete {elements}\n"  # deleting a missing element would fail
 
 
 def _sets(name: str) -> list[str]:
