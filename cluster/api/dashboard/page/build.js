@@ -3,9 +3,13 @@ import { readFileSync } from "node:fs";
 import { build } from "esbuild";
 
 const isCheck = process.argv.includes("--check");
-const licenses = ["preact", "@preact/signals", "@dagrejs/dagre", "@dagrejs/graphlib"].map(
-  (name) => `${name}\n${readFileSync(`node_modules/${name}/LICENSE`, "utf8")}`,
-);
+const licenses = [
+  "preact",
+  "@preact/signals",
+  "@preact/signals-core",
+  "@dagrejs/dagre",
+  "@dagrejs/graphlib",
+].map((name) => `${name}\n${readFileSync(`node_modules/${name}/LICENSE`, "utf8")}`);
 const { outputFiles = [] } = await build({
   entryPoints: ["src/app.tsx", "src/app.css", "src/index.html", "src/icon.svg"],
   loader: { ".html": "copy", ".svg": "copy" },
