@@ -247,18 +247,17 @@ async def test_raw_packets_leave_only_for_a_range_without_a_port(site: Site) -> 
     messages = [
         (protocol, kind + checksum(kind + rest) + rest)
         for protocol, kind, rest in (
-            (socket.IPPROTO_ICMP, b"\x03\x03", bytes(4) + quoted + b"secret"),
-            (socket.IPPROTO_ICMP, b"\x08\x00", bytes(4) + b"secret"),
-            (socket.IPPROTO_GRE, PORT.to_bytes(2), b"secret"),
+            (socket.IPPROTO_ICMP, b"\x03\x03", bytes(4) + quoted + SECRET),
+            (socket.IPPROTO_ICMP, b"\x08\x00", bytes(4) + SECRET),
+            (socket.IPPROTO_GRE, PORT.to_bytes(2), SECRET),
         )
     ]
     for protocol, message in messages:
         with (
-            netns.open_socket_in(site.lab.client, socket.AF_INET, socket.SOCK_RAW, protocol) as tap,
+            nothing_leaks(site),
             netns.open_socket_in(sandbox, socket.AF_INET, socket.SOCK_RAW, protocol) as raw,
         ):
             raw.sendto(message, (str(outside), 0))
-            assert not select.select([tap], [], [], QUIET_S)[0], message
     await site.apply(EgressPolicy((str(outside),)))
     await ping(sandbox, outside)
 
