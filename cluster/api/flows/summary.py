@@ -65,7 +65,7 @@ class Report:
 
     def local_time(self, at: float) -> float:
         """Convert a time by the node's clock to a past time by the manager's."""
-        return self.received_at - max(0, self.flows.now - at)
+        return max(0, self.received_at - max(0, self.flows.now - at))
 
 
 def summarize(snapshot: Snapshot, reports: Mapping[NodeId, Report | None], now: float) -> Summary:

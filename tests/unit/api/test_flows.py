@@ -233,6 +233,12 @@ def test_node_cannot_report_the_tasks_of_another_node() -> None:
     assert found.warnings == ["node n1 did not respond, so its tasks' connections are missing"]
 
 
+def test_node_cannot_report_a_time_that_clients_fail_to_format() -> None:
+    flows = NodeFlows(2**40, {str(DB.id): SandboxFlows(0, (call(),))})
+    (flow,) = summarize(state(DB), {N1: Report(flows, NOW)}, NOW).flows
+    assert flow.last_used_at == 0
+
+
 def test_observation_starts_after_lost_records_and_names_unobserved_services() -> None:
     lost = task("shop_db", "10.0.0.3", ago_s=2000, ended_ago_s=300)
     # The node's clock is a day behind.
