@@ -523,6 +523,12 @@ def test_backend_port_stays_guarded_while_the_task_of_a_removed_service_stops() 
     assert planned(replace(view(), assignment=after)).sandboxes[0].backend_ports
 
 
+def test_egress_stays_restricted_while_the_task_of_a_removed_service_stops() -> None:
+    before = assignment(ONE, services=(replace(service(), settings=ServiceSettings(egress=())),))
+    after = with_retained_policies(replace(before, services={}), before)
+    assert planned(replace(view(), assignment=after)).sandboxes[0].egress is not None
+
+
 @pytest.mark.parametrize("is_allowed", [False, True])
 def test_link_local_access_follows_the_service(*, is_allowed: bool) -> None:
     web = replace(service(), settings=ServiceSettings(allows_link_local=is_allowed))
