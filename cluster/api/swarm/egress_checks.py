@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
+import msgspec
+
+from cluster.control.slots import is_live
 from cluster.model.container import NodeNetwork, is_engine_socket
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.labels import ANTI_SPOOFING_LABEL, EGRESS_LABEL, SOCKETCALL_LABEL
 from cluster.model.service import ServiceSpec
+from cluster.model.task import Task
 from cluster.runtime.capabilities import ALL, NET_ADMIN, granted_capabilities, host_capabilities
 
 _HARMLESS = frozenset({"CAP_IPC_LOCK", "CAP_MKNOD", "CAP_SYS_NICE", "CAP_SYS_RESOURCE"})
@@ -24,6 +29,27 @@ def check_egress(spec: ServiceSpec) -> None:
         raise InvalidArgumentError(
             f"label {EGRESS_LABEL} cannot be enforced together with {reason}: remove one of them"
         )
+
+
+def check_running_tasks(old: ServiceSpec, new: ServiceSpec, tasks: Iterable[Task]) -> None:
+    """Check that a policy that an update adds can be enforced for the service's current tasks.
+
+    They keep their settings until they are replaced, which a failed update or a change of labels
+    never does.
+
+    Raises:
+        InvalidArgumentError: If a task has a path around the policy.
+    """
+    if old.settings.egress is not None or new.settings.egress is None:
+        return
+    for task in filter(is_live, tasks):
+        has_socketcall = task.service_settings.allows_socketcall  # fixed when the task is created
+        settings = msgspec.structs.replace(new.settings, allows_socketcall=has_socketcall)
+        if reason := next(bypasses(replace(new, task=task.spec, settings=settings)), None):
+            raise InvalidArgumentError(
+                f"label {EGRESS_LABEL} cannot be enforced while a task still runs with {reason}: "
+                "remove that setting and replace the tasks first (`service update --force`)"
+            )
 
 
 def bypasses(spec: ServiceSpec) -> Iterator[str]:

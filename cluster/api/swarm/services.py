@@ -36,7 +36,7 @@ from cluster.api.http.request import (
 )
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.local_images.pinning import local_image_warnings, with_local_image
-from cluster.api.swarm.egress_checks import check_egress
+from cluster.api.swarm.egress_checks import check_egress, check_running_tasks
 from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
 from cluster.api.swarm.http_routing import routing_warnings
 from cluster.api.swarm.https_commit import commit_service
@@ -84,6 +84,7 @@ from cluster.model.service import (
 )
 from cluster.state.changes import ABSENT, DeleteService, PutService
 from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
 
 _FILTERS = frozenset({"id", "label", "mode", "name", "runtime"})
 
@@ -242,6 +243,9 @@ def update_change(
         spec = _with_auth(spec, auth or _kept_auth(service, auth_from, spec.task.image))
     _check_unchangeable(service.spec, spec)
     _check(spec, service.id, snapshot, now, is_dry_run=is_dry_run)
+    if body is not None:  # a rollback to a stricter spec must remain possible
+        tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS)
+        check_running_tasks(service.spec, spec, tasks.values())
     # Promoting a canary changes only the update settings, and must not lose the rollback target.
     keeps_target = body is not None and differs_only_in_update_settings(service.spec, spec)
     has_rollout = body is None and not spec.mode.is_job  # nothing would complete a job's status

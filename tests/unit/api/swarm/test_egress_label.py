@@ -53,3 +53,27 @@ async def test_removing_the_policy_causes_a_warning(api: Caller) -> None:
     assert not (await update(api, service_spec(Labels={"hivewire.egress": ""})))["Warnings"]
     (warning,) = (await update(api, service_spec()))["Warnings"]
     assert warning.startswith("the egress policy (hivewire.egress) now allows connections")
+
+
+@pytest.mark.parametrize(
+    ("before", "message"),
+    [
+        (service_spec(Labels={"hivewire.allow-socketcall": "true"}), "hypervisor"),
+        (service_spec(Networks=[{"Target": "host"}]), "the host network"),
+    ],
+)
+async def test_policy_is_rejected_until_the_tasks_that_bypass_it_are_replaced(
+    api: Caller, before: object, message: str
+) -> None:
+    await api.post("/services/create", before, 201)
+    version = str((await api.get("/services/web"))["Version"]["Index"])
+    path, after = "/services/web/update", service_spec(Labels=LABEL)
+    assert message in await api.refused("POST", path, 400, after, version=version)
+    await update(api, container())
+    await update(api, restricted())
+
+
+async def test_rollback_restores_the_policy_despite_tasks_that_bypass_it(api: Caller) -> None:
+    await api.post("/services/create", restricted(), 201)
+    await update(api, container(CapabilityAdd=["SYS_ADMIN"]))
+    await update(api, restricted(), rollback="previous")
