@@ -33,6 +33,7 @@ _SHARED_SOURCES = (
     "addressing.py",
     "affinity.py",
     "dual_stack.py",
+    "egress.py",
     "http_traffic.py",
     "libseccomp.py",
     "memfd.py",
