@@ -446,9 +446,9 @@ def _policies(found: NodeState, desired: NodeState) -> list[Operation]:
 
 def _egress(found: NodeState, desired: NodeState) -> list[Operation]:
     return [
-        SetEgress(name, current.egress, sandbox.egress)
+        SetEgress(name, found.sandboxes[name].egress, sandbox.egress)
         for name, sandbox in desired.sandboxes.items()
-        if (current := found.sandboxes.get(name)) is not None and current.egress != sandbox.egress
+        if name in found.sandboxes and found.sandboxes[name].egress != sandbox.egress
     ]
 
 
