@@ -95,5 +95,11 @@ def fair_shares(sandboxes: Mapping[str, SandboxFlows], records_max: int) -> dict
     return shares
 
 
+def is_oversized(flows: NodeFlows) -> bool:
+    """Return whether a report has more than `fair_shares` leaves of `RECORDS_MAX`."""
+    weights = (_weight(record) for it in flows.sandboxes.values() for record in it.records)
+    return sum(weights) > RECORDS_MAX
+
+
 def _weight(record: Record) -> int:
     return 1 + sum(map(len, record.names), len(record.peer)) // _CHARS_PER_RECORD

@@ -21,7 +21,7 @@ from cluster.model.ids import NodeId
 from cluster.model.labels import STACK_LABEL
 from cluster.model.node import Node, NodeState
 from cluster.state.snapshot import Snapshot
-from dataplane.flows import RECORDS_MAX, NodeFlows
+from dataplane.flows import NodeFlows, is_oversized
 
 FLOWS_PATH = "/hivewire/flows"
 RECORDS_PATH = "/hivewire/flow-records"
@@ -77,7 +77,7 @@ async def collect(backend: StoreAndRemote, *, with_open: bool = False) -> Summar
             async with slots, asyncio.timeout(NODE_TIMEOUT_S):
                 path = f"{RECORDS_PATH}?open={with_open:d}"
                 flows = await NodeApi(backend, node).get(path, NodeFlows)
-            if sum(len(it.records) for it in flows.sandboxes.values()) <= RECORDS_MAX:
+            if not is_oversized(flows):
                 reports[node.id] = Report(flows, backend.now())
         except* (ClusterError, OSError):
             pass  # the summary names the node

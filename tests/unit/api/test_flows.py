@@ -33,6 +33,7 @@ from dataplane.flows import (
     Record,
     SandboxFlows,
     fair_shares,
+    is_oversized,
 )
 from dataplane.kernel.flow_reader import FlowReader
 from dataplane.kernel.netlink.dumps import SetElement
@@ -262,7 +263,10 @@ def test_fair_shares_keep_the_limit_and_spare_small_holders(sizes: list[int], li
 
 def test_long_names_cannot_make_a_report_oversized() -> None:
     record = Record(Event.OPENED, "1.1.1.1", 17, 1, 1, NOW, ("a" * 253,) * NAMES_MAX)
-    shares = fair_shares({"a": SandboxFlows(0, (record,) * 3000)}, RECORDS_MAX)
+    whole = {"a": SandboxFlows(0, (record,) * 3000)}
+    shares = fair_shares(whole, RECORDS_MAX)
+    assert is_oversized(NodeFlows(NOW, whole))
+    assert not is_oversized(NodeFlows(NOW, shares))
     assert len(msgspec.json.encode(shares)) < RESPONSE_BYTES_MAX
 
 
