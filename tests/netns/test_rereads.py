@@ -47,6 +47,8 @@ async def read_by_next_apply(driver: KernelDriver, plan: NodePlan = PLAN) -> lis
 async def test_deleted_interface_makes_the_driver_read_only_its_sandbox(
     driver: KernelDriver,
 ) -> None:
+    # This waits for the background repair, which reads everything if it sees half of a deletion.
+    assert await read_by_next_apply(driver) == []
     for name, device in (*((it, "eth0") for it in NAMES), ("a", "eth1")):
         shell(driver.sandbox_path(name), f"ip link delete {device}")
 
