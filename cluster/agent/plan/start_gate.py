@@ -63,6 +63,8 @@ class StartGate:
 
         Gossip records received before the monotonic time `planned_at` are in the applied plan.
         """
+        if task.service not in self._assignment.services:
+            return False  # it was removed, so the sandbox may lack its policies
         if self._stack_start.is_delayed(task.id, asyncio.get_running_loop().time()):
             return False
         return (

@@ -1097,6 +1097,22 @@ async def test_task_starts_after_a_timeout_without_remote_records(tmp_path: Path
         assert await wait_until(lambda: S.RUNNING in bench.states(ONE.id)) < JOIN_S + 0.1
 
 
+@virtual
+async def test_task_never_starts_if_its_service_was_removed_before_it_arrived(
+    tmp_path: Path,
+) -> None:
+    """The node cannot know the policies of that service."""
+    bench = Bench(tmp_path)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(replace(assignment(ONE), services={}, allocations={}))
+        await asyncio.sleep(60)
+        assert bench.states(ONE.id)[-1] is S.STARTING
+        task_manager.set_assignment(assignment())
+        await wait_until(lambda: not task_manager.statuses())
+        assert S.RUNNING not in bench.states(ONE.id)
+
+
 class PullingRuntime(MemoryRuntime):
     """A runtime that reports progress every 0.1 s during a 5 s pull."""
 
