@@ -143,7 +143,13 @@ def is_outdated(service: Service, task: Task) -> bool:
     A change to a host-mode port makes a task outdated, because those ports are fixed when the task
     is created. A change to an ingress port does not, because ingress ports forward to whichever
     tasks exist. (Docker Swarm replaces tasks after any port change; see IsTaskDirty.)
+
+    A task is also outdated if a label lets it bypass an egress policy that a rollback has restored.
+    Jobs are exempt, because they would run again.
     """
+    has_policy = service.spec.settings.egress is not None
+    if has_policy and task.service_settings.allows_socketcall and not service.spec.mode.is_job:
+        return True
     if task.spec_version < service.spec_version and not _is_equivalent(
         task.spec, service.spec.task
     ):

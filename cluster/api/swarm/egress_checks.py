@@ -40,16 +40,27 @@ def check_running_tasks(old: ServiceSpec, new: ServiceSpec, tasks: Iterable[Task
     Raises:
         InvalidArgumentError: If a task has a path around the policy.
     """
+    if reason := next(_running_bypasses(old, new, tasks), None):
+        raise InvalidArgumentError(
+            f"label {EGRESS_LABEL} cannot be enforced while a task still runs with {reason}: "
+            "remove that setting and replace the tasks first (`service update --force`)"
+        )
+
+
+def running_task_warnings(old: ServiceSpec, new: ServiceSpec, tasks: Iterable[Task]) -> list[str]:
+    """Return the finding of `check_running_tasks` as a warning, for a rollback."""
+    reason = next(_running_bypasses(old, new, tasks), None)
+    warning = f"tasks can bypass {EGRESS_LABEL} until they are replaced: they run with {reason}"
+    return [warning] if reason else []
+
+
+def _running_bypasses(old: ServiceSpec, new: ServiceSpec, tasks: Iterable[Task]) -> Iterator[str]:
     if old.settings.egress is not None or new.settings.egress is None:
         return
     for task in filter(is_live, tasks):
         has_socketcall = task.service_settings.allows_socketcall  # fixed when the task is created
         settings = msgspec.structs.replace(new.settings, allows_socketcall=has_socketcall)
-        if reason := next(bypasses(replace(new, task=task.spec, settings=settings)), None):
-            raise InvalidArgumentError(
-                f"label {EGRESS_LABEL} cannot be enforced while a task still runs with {reason}: "
-                "remove that setting and replace the tasks first (`service update --force`)"
-            )
+        yield from bypasses(replace(new, task=task.spec, settings=settings))
 
 
 def bypasses(spec: ServiceSpec) -> Iterator[str]:

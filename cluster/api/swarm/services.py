@@ -36,7 +36,7 @@ from cluster.api.http.request import (
 )
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.local_images.pinning import local_image_warnings, with_local_image
-from cluster.api.swarm.egress_checks import check_egress, check_running_tasks
+from cluster.api.swarm.egress_checks import check_egress, check_running_tasks, running_task_warnings
 from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
 from cluster.api.swarm.http_routing import routing_warnings
 from cluster.api.swarm.https_commit import commit_service
@@ -170,7 +170,9 @@ async def update(backend: StoreAndLocal, request: web.Request) -> web.Response:
     spec = change.service.spec
     warnings = spec_warnings(spec, snapshot, backend.engine_info())
     if rollback == "previous":
+        tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
         warnings += rollback_warnings(service.spec, spec)
+        warnings += running_task_warnings(service.spec, spec, tasks)
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if is_dry_run:
         return _dry_run_response(spec, warnings)

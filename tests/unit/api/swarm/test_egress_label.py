@@ -73,7 +73,8 @@ async def test_policy_is_rejected_until_the_tasks_that_bypass_it_are_replaced(
     await update(api, restricted())
 
 
-async def test_rollback_restores_the_policy_despite_tasks_that_bypass_it(api: Caller) -> None:
+async def test_rollback_restores_the_policy_and_warns_of_tasks_that_bypass_it(api: Caller) -> None:
     await api.post("/services/create", restricted(), 201)
     await update(api, container(CapabilityAdd=["SYS_ADMIN"]))
-    await update(api, restricted(), rollback="previous")
+    (warning,) = (await update(api, restricted(), rollback="previous"))["Warnings"]
+    assert "until they are replaced: they run with the capability SYS_ADMIN" in warning
