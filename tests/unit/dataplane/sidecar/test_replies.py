@@ -172,11 +172,13 @@ async def hostile_dns(
     controller = DnsController(directory, no_sockets, version="v")
     with listen(directory / "dns-v.sock") as listener:
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(serve(listener)), group.create_task(controller.run())]
+            sidecar, checks = map(group.create_task, (serve(listener), controller.run()))
             await controller.apply(PLAN)
             yield controller, times
-            for task in tasks:
-                task.cancel()
+            checks.cancel()
+            # A check that outlived the listener in its thread would start a real sidecar.
+            await asyncio.get_running_loop().shutdown_default_executor()
+            sidecar.cancel()
 
 
 async def test_unknown_dns_counter_is_ignored(tmp_path: Path) -> None:
