@@ -81,7 +81,7 @@ def audit(url: str, cache: Path, **variables: str) -> tuple[bool, str]:
         "no_proxy": "127.0.0.1",
         **variables,
     }
-    command = ["make", "--silent", "audit"]
+    command = ["make", "--silent", "--no-print-directory", "audit"]
     done = subprocess.run(
         command, cwd=CHECKOUT, env=environment, stdout=subprocess.PIPE, text=True, check=False
     )
