@@ -24,7 +24,8 @@ SMOKE = (
     " or balance_ipv6 or guest_uses_the_vip or administer_only and container or from_the_helper"
     " or grant_opens"
 )
-_TIMEOUT_S = 600
+_TIMEOUT_S = 1500
+"""The whole suite takes about 7 minutes on an idle host, and other tests run beside it."""
 
 
 @pytest.mark.slow
