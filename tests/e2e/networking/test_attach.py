@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Generator
 
 import pytest
@@ -38,6 +39,21 @@ def layout() -> Generator[Layout]:
 def state_of(layout: Layout, name: str) -> str:
     listed = json.loads(lab.api_of(layout, MANAGER).call("GET", "/hivewire/attachments"))
     return next((it["State"] for it in listed if it["Name"] == name), "")
+
+
+def wait_for_kernel_read(layout: Layout, before: int) -> int:
+    """Wait until the worker has completed more reads than `before`, and return their number.
+
+    A routing change during a read is taken for the driver's own, and waits for the periodic read.
+    """
+
+    def reads() -> int:
+        text = lab.api_of(layout, WORKER).call("GET", "/metrics").decode()
+        found = re.search(r"^hivewire_driver_observations_total (\d+)", text, re.MULTILINE)
+        return int(found[1]) if found else 0
+
+    lab.wait_until("the driver has read the kernel's state", lambda: reads() > before)
+    return reads()
 
 
 def responders(client: Place, vip: str) -> set[str]:
@@ -90,7 +106,9 @@ def test_guest_keeps_its_address_through_restart_drift_and_new_namespace(layout:
     assert guest.run("ip -o link show eth0") == device
 
     router = Place(layout, WORKER, sandbox["Sandbox"])
+    reads = 0
     for damage in ("ip link delete guest", "nft flush ruleset", "ip link set eth0 down"):
+        reads = wait_for_kernel_read(layout, reads)
         router.run(damage)
         assert lab.wait_until(f"repair of {damage}", lambda: guest.fetch(vip))["client"] == address
     assert "hivewire_guest" in router.run("nft list tables")
