@@ -67,6 +67,7 @@ const setHidden = (value) =>
   page.evaluate((value) => {
     Object.defineProperty(document, "hidden", { value, configurable: true });
     document.dispatchEvent(new Event("visibilitychange"));
+    return new Promise(requestAnimationFrame); // effects run in the next frame
   }, value);
 
 /** Checks the current view with axe: light on a desktop, dark on a phone. */
@@ -241,7 +242,7 @@ test("observed calls are drawn, and denied ones are marked", async () => {
   await hivewire("service rm intruder");
 });
 
-test("hostile flows are drawn as text and within limits, and only while visible", async () => {
+test("hostile flows are drawn as text and within limits, and only while visible", async (t) => {
   const flow = (from, Kind, Name, Port = "80/tcp", Verdict = "allowed") => ({
     Source: { Kind: "service", Name: from },
     Destination: { Kind, Name },
@@ -257,6 +258,7 @@ test("hostile flows are drawn as text and within limits, and only while visible"
     flow("__proto__", "external", "<img src=x>", "dns", "denied"),
   ];
   await page.route("**/flows", (route) => route.fulfill({ json: { Flows, Warnings: ["<hr>"] } }));
+  t.after(() => page.unroute("**/flows"));
   await setHidden(true);
   await page.clock.install();
   await setHidden(false);
@@ -275,7 +277,6 @@ test("hostile flows are drawn as text and within limits, and only while visible"
   await setHidden(false);
   await see("[role=status]", "live from");
   assert.equal(flowRequests, before + 1);
-  await page.unroute("**/flows");
 });
 
 test("guests and floating addresses are shown", ROOT_ONLY, async () => {
