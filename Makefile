@@ -200,6 +200,12 @@ chaos-status: setup-applications
 injected-faults: setup-applications
 	$(BIN)/python -m pytest tests/status -k test_table --log-cli-level INFO --timeout 600
 
+# Each shard, such as vm-rules.1, runs a third of a target's tests, which fits a stage on a slow host.
+SHARDS := $(foreach target,vm-rules chaos-seeds chaos-examples,$(target).1 $(target).2 $(target).3)
+.PHONY: $(SHARDS)
+$(SHARDS):
+	@$(MAKE) --no-print-directory $(basename $@) HIVEWIRE_SHARD=$(subst .,,$(suffix $@))/3
+
 # atheris has no wheel for every platform, so it is not among the development requirements.
 fuzz: setup
 	@$(BIN)/python -c 'import atheris' 2>/dev/null || \

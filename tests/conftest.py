@@ -32,6 +32,13 @@ os.environ["HIVEWIRE_CONTEXT"] = "default"  # no test may reach the developer's 
 gc.set_threshold(10_000)  # as in the daemon; the default of 700 slows down imports and simulations
 
 
+@pytest.hookimpl(trylast=True)  # after the selection by marker
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Keep every third test, from the second one, if `HIVEWIRE_SHARD` is `2/3`."""
+    shard, shards = map(int, os.environ.get("HIVEWIRE_SHARD", "1/1").split("/"))
+    items[:] = items[shard - 1 :: shards]
+
+
 def pytest_collection_finish() -> None:
     gc.freeze()  # modules and test items stay alive, so later collections need not scan them
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -37,8 +39,22 @@ def test_every_suite_is_in_a_stage() -> None:
     assert suites <= set(re.findall(r"tests/(\w+)(?:\s|$)", commands))
 
 
+def test_shards_run_each_test_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    stages = [stage for stage in STAGES if stage.startswith("vm-rules")]
+    commands = subprocess.check_output(["make", "--dry-run", *stages], cwd=CHECKOUT, text=True)
+
+    def collect(shard: str) -> list[str]:
+        monkeypatch.setenv("HIVEWIRE_SHARD", shard)
+        command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", __file__]
+        return re.findall(r"::(\w+)", subprocess.check_output(command, cwd=CHECKOUT, text=True))
+
+    shards = [collect(shard) for shard in re.findall(r"HIVEWIRE_SHARD=(\S+)", commands)]
+    assert all(shards)
+    assert sorted(chain(*shards)) == sorted(collect("1/1"))
+
+
 def test_record_has_a_row_for_every_stage() -> None:
-    rows = re.findall(r"^\| `([\w-]+)` \|", (CHECKOUT / RECORD).read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| `([\w.-]+)` \|", (CHECKOUT / RECORD).read_text(), re.MULTILINE)
     assert rows == list(STAGES)
 
 
