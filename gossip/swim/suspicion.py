@@ -62,7 +62,7 @@ class Suspicion:
     """Running time at which the timeout started."""
     timer: int
     ends_at: float
-    """Monotonic time at which the timer fires."""
+    """Monotonic time at which the timeout ends, as last computed."""
     expected_confirmations: int
     shortest_s: float
     longest_s: float
@@ -173,8 +173,13 @@ class Suspicions:
     def _arm(self, node_id: str, suspicion: Suspicion, *, now: float) -> None:
         self._core.timers.cancel(suspicion.timer)
         suspicion.ends_at = max(now, self._ends_at(suspicion, now=now))
-        expire = partial(self._expire, node_id)
-        suspicion.timer = self._core.timers.at(suspicion.ends_at, expire)
+        self._set_timer(node_id, suspicion, now=now)
+
+    def _set_timer(self, node_id: str, suspicion: Suspicion, *, now: float) -> None:
+        fires_at = suspicion.ends_at
+        if self._core.lag.score:  # the deadline moves closer as the score decays
+            fires_at = min(fires_at, now + self._core.config.probe_interval_s)
+        suspicion.timer = self._core.timers.at(fires_at, partial(self._expire, node_id))
 
     def _ends_at(self, suspicion: Suspicion, *, now: float) -> float:
         lag = self._core.lag
@@ -189,7 +194,7 @@ class Suspicions:
         ends_at = self._ends_at(held, now=now)
         if ends_at > now:  # ongoing isolation or lag may extend the timeout further
             held.ends_at = max(ends_at, now + self._core.config.probe_interval_s)
-            held.timer = self._core.timers.at(held.ends_at, partial(self._expire, node_id))
+            self._set_timer(node_id, held, now=now)
             return
         del self._held[node_id]
         self._on_death(node_id, now)

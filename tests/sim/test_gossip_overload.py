@@ -165,3 +165,17 @@ def test_starved_nodes_still_detect_a_power_cut() -> None:
 
     assert net.run(1800, lambda: net.all_report("n1", MemberState.DEAD), every_s=10)
     assert set(net.deaths) == {"n1"}
+
+
+@pytest.mark.parametrize("nodes", [2, 5])
+def test_suspicion_timeout_shrinks_again_after_a_stall(nodes: int) -> None:
+    """The timer fires when `n0` resumes, which is when its lag score is highest."""
+    net = cluster(nodes, seed=1, config=GossipConfig.lan())
+    net.kill("n1")
+    assert net.run(10, lambda: unresponsive(net, "n0") == {"n1"}, every_s=0.1)
+    net.run(1)
+    net.pause("n0")
+    net.run(30)
+    net.resume("n0")
+
+    assert net.run(10, lambda: net.all_report("n1", MemberState.DEAD), every_s=0.1)
