@@ -125,10 +125,18 @@ async def _current(
         await controller.apply([_port(port, pair)], {pair.digest: pair}, None)
         async with asyncio.TaskGroup() as group:
             supervision = group.create_task(controller.run())
-            yield _Subject(port, lambda: list(map(process_id, directory.glob("*.sock"))))
+            yield _Subject(port, partial(_proxy_pids, directory))
             supervision.cancel()
     finally:
         await controller.apply((), {}, None)
+
+
+def _proxy_pids(directory: Path) -> list[int]:
+    pids: list[int] = []
+    for path in directory.glob("*.sock"):
+        with contextlib.suppress(ConnectionRefusedError):  # a starting worker does not listen yet
+            pids.append(process_id(path))
+    return pids
 
 
 @contextlib.asynccontextmanager
