@@ -496,7 +496,7 @@ class RaftCore:
         """Return a random election timeout, in seconds.
 
         While there is no leader, it grows with the lag, so that slow managers can finish one
-        election before they begin the next. A leader's failure is detected equally fast at any lag.
+        election before they begin the next. A dead leader is detected equally fast at any lag.
 
         The lag may stem from a stall that has ended, so the growth is also limited by the time
         without a leader. That includes a PreVote round, which takes as long as an election.
