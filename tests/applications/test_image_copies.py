@@ -142,7 +142,7 @@ def test_stack_by_tag_and_service_by_id_with_other_clients(lab: Lab) -> None:
     lab.registry.requests.clear()
     for version in ("one", "two"):
         load(m1, "acme/web:1", text_layer(version))
-        m1.docker("stack deploy --detach --compose-file - shop", stdin=stack)
+        m1.docker("stack deploy --compose-file - shop", stdin=stack)
         wait_for_content(w2, "shop_web", version)
 
     with closing(docker.DockerClient(f"unix://{m1.socket}", version="auto")) as client:
@@ -156,7 +156,7 @@ def test_stack_by_tag_and_service_by_id_with_other_clients(lab: Lab) -> None:
     assert lab.registry.requests == []
 
     m1.docker("pull acme/web:1")
-    m1.docker("stack deploy --detach --compose-file - shop", stdin=stack)
+    m1.docker("stack deploy --compose-file - shop", stdin=stack)
     copies = json.loads(m1.api.call("GET", "/services/shop_web"))["ImageCopies"]
     assert len(copies) == 1
     assert digest_of(m1, "shop_web") not in copies[0]["Image"]

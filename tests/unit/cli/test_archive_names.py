@@ -63,7 +63,9 @@ class Client:
     async def deploy(self, code: int = 0) -> str:
         path = self.shell.socket.with_name("stack.yml")
         path.write_text(json.dumps({"version": "3.8", "services": {"db": {"image": NAME}}}))
-        return await self.run(f"stack deploy --detach -c {path} shop", code)
+        # Docker detaches by default, and Debian 12's version does not have the flag.
+        detach = "--detach" if self.program == "hivewire" else ""
+        return await self.run(f"stack deploy {detach} -c {path} shop", code)
 
     def specs(self) -> list[TaskSpec]:
         return [it.spec.task for it in self.shell.backend.snapshot().services.values()]
