@@ -181,6 +181,7 @@ class Election:
             now: The current time.
         """
         if now - self._stepped_at > STALL_S:
+            self._note_stall(received, now)
             received, self._offered_since = (), None
             self._note_answer(now)
         self._stepped_at = now
@@ -199,6 +200,13 @@ class Election:
             self._claimant, self._probed_at = None, -math.inf
             self._announcements = [now + delay_s for delay_s in ANNOUNCE_AFTER_S]
         return self._hold(fitness, now) if self.holds else self._stand_by(fitness, now)
+
+    def _note_stall(self, queued: Iterable[tuple[bytes, Beacon | Claim]], now: float) -> None:
+        """Keep a stall from counting as the standbys' silence, which would lengthen the lease."""
+        if any(isinstance(it, Beacon) and it.role is Role.STANDBY for _, it in queued):
+            self._standby_heard_at = now
+        else:
+            self._standby_heard_at += now - self._stepped_at
 
     def _on_beacon(self, mac: bytes, beacon: Beacon, now: float) -> None:
         self._peers.pop(mac, None)

@@ -178,6 +178,41 @@ def test_hung_holder_loses_address_and_does_not_take_it_back(
     assert segment.settle() is successor is not holder
 
 
+def stall_then_hang(segment: Segment, host: Host, *, keeps_packets: bool = True) -> None:
+    """Suspend a daemon for half a lease, give it one step, and suspend it for good."""
+    host.is_hung = True
+    segment.run(LEASE_S / 2)
+    if not keeps_packets:  # the step that stalled has read them
+        host.inbox.clear()
+    host.is_hung, expires_at = False, host.expires_at
+    while host.expires_at == expires_at:
+        segment.run(STEP_S / 100)
+    host.is_hung = True
+
+
+@pytest.mark.parametrize("keeps_packets", [False, True])
+def test_holder_that_stalls_before_it_hangs_loses_address(
+    segment: Segment, keeps_packets: bool
+) -> None:
+    holder = segment.settle()
+    stall_then_hang(segment, holder, keeps_packets=keeps_packets)
+    segment.run(LEASE_S + FAILOVER_S)
+    assert segment.target is not holder
+
+
+@pytest.mark.parametrize("gains_standby", [False, True])
+def test_stalled_holder_keeps_address_only_without_standby(gains_standby: bool) -> None:
+    segment = Segment(0, 2)
+    holder, late = segment.hosts
+    late.election = None
+    segment.settle()
+    if gains_standby:
+        segment.start(late)
+    stall_then_hang(segment, holder)
+    segment.run(LEASE_S + FAILOVER_S)
+    assert segment.holders() == [late if gains_standby else holder]
+
+
 def test_two_holders_resolve_after_partition(segment: Segment) -> None:
     segment.settle()
     cut = segment.rng.choice(segment.hosts)
