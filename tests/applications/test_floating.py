@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from dataplane.floating.election import LEASE_S
 from tests.applications.floating import ADDRESS, has_address, responds, wait_for_holder
 from tests.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, run, running_lab
 from tests.applications.paths import ServicePath, deploy, wait_until_balanced
@@ -64,6 +65,11 @@ def settled(lab: Lab, address: str = ADDRESS) -> tuple[Node, Node]:
     wait_until("both workers are fit", lambda: expected <= set(states(lab, address).values()))
     holder = wait_for_holder(lab, address)
     return holder, lab["w2" if holder.name == "w1" else "w1"]
+
+
+def lifetime_s(holder: Node) -> int:
+    listing = holder.run(f"ip -oneline address show to {ADDRESS}")
+    return int(listing.partition("valid_lft ")[2].partition("sec")[0])
 
 
 def ready(node: Node, path: str = "") -> int:
@@ -173,6 +179,8 @@ def test_address_outlasts_daemon_crash(lab: Lab) -> None:
 
 def test_hung_holder_loses_address(lab: Lab) -> None:
     holder, standby = settled(lab)
+    # A standby that has just started reports itself a moment before the holder hears it.
+    wait_until("the holder has heard the standby", lambda: lifetime_s(holder) <= LEASE_S, seconds=5)
     with holder.daemon_hung():
         assert wait_for_holder(lab, ADDRESS, other_than=holder) is standby
     assert settled(lab)[0] is standby
