@@ -7,16 +7,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cluster.compose.job_policies import POLICY_LABELS, policies_in
 from cluster.compose.merge import as_mapping
 from cluster.compose.project import Project
 from cluster.compose.tree import Problems, YamlNode
-from cluster.model.labels import (
-    ALLOW_LABEL,
-    EGRESS_LABEL,
-    MISSED_RUNS_LABEL,
-    SCHEDULE_LABEL,
-    TIMEZONE_LABEL,
-)
+from cluster.model.labels import MISSED_RUNS_LABEL, SCHEDULE_LABEL, TIMEZONE_LABEL
 from cluster.model.schedule import MANUAL
 
 _LABELS = {"cron": SCHEDULE_LABEL, "timezone": TIMEZONE_LABEL, "missed_fires": MISSED_RUNS_LABEL}
@@ -27,8 +22,6 @@ _SERVICE_KEYS = (
 """The keys that only a service has, and that a job therefore drops if it extends a service."""
 _INHERITED = ("placement", "resources")
 """The keys of `deploy` that such a job keeps."""
-_POLICIES = (ALLOW_LABEL, EGRESS_LABEL)
-"""The service labels that such a job keeps. Any job can set them in its own `labels`."""
 
 
 def with_jobs_as_services(project: Project, problems: Problems) -> Project:
@@ -51,12 +44,11 @@ def _as_service(job: YamlNode) -> YamlNode:
     triggers, dropped = job.at("triggers"), ("triggers", *_SERVICE_KEYS.split())
     deploy = {key: node for key, node in job.at("deploy").entries().items() if key in _INHERITED}
     deploy["mode"] = triggers.with_value("replicated-job")
-    inherited, own = (as_mapping(it.at("labels"), "=").entries() for it in (job.at("deploy"), job))
-    policies = {key: node for key, node in {**inherited, **own}.items() if key in _POLICIES}
+    policies = policies_in(job.at("deploy")) | policies_in(job)
     deploy["labels"] = triggers.with_value(policies | _schedule_labels(triggers))
     kept = {key: node for key, node in job.entries().items() if key not in dropped}
-    if own:
-        others = {key: node for key, node in own.items() if key not in _POLICIES}
+    if own := as_mapping(job.at("labels"), "=").entries():
+        others = {key: node for key, node in own.items() if key not in POLICY_LABELS}
         kept["labels"] = job.at("labels").with_value(others)
     return job.with_value({**kept, "deploy": triggers.with_value(deploy)})
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from cluster.compose.environment import read_env
 from cluster.compose.interpolation import interpolate
+from cluster.compose.job_policies import with_inherited_policies
 from cluster.compose.merge import merge
 from cluster.compose.mounts import with_volumes_from
 from cluster.compose.reader import read_yaml
@@ -75,6 +76,7 @@ def load(
     problems.check()
     profiles = [*profiles, *map(str.strip, variables.get("COMPOSE_PROFILES", "").split(","))]
     found = {section: root.at(section).entries() for section in SECTIONS}
+    found["jobs"] = {k: with_inherited_policies(k, root, loader.job_bases) for k in found["jobs"]}
     services = found["services"]
     for section in _WORKLOADS:
         enabled = {k: it for k, it in found[section].items() if _is_enabled(it, profiles)}
@@ -99,6 +101,8 @@ class _Loader:
     def __init__(self, read: ReadFile, problems: Problems) -> None:
         self._read = read
         self._problems = problems
+        self.job_bases: dict[str, str] = {}
+        """For each job that extends a service or job in its own file, the name of that base."""
 
     def variables(self, directory: str, known: Mapping[str, str]) -> Mapping[str, str]:
         """Return the variables in a directory's `.env` file, if it can be read."""
@@ -202,6 +206,9 @@ class _Loader:
                 with self._problems.collect():
                     extended[name] = self._service(tree, node, variables, depth)
             sections[section] = tree.at(section).with_value(extended)
+        for name, job in tree.at("jobs").entries().items():
+            if job.has("extends") and not job.at("extends").has("file"):
+                self.job_bases[name] = _base_name(job.at("extends")).text()
         return tree.with_value(sections)
 
     def _service(
@@ -212,7 +219,7 @@ class _Loader:
         if extends.is_null:
             return service
         _check_depth(extends, depth)
-        requested = extends if isinstance(extends.value, str) else extends.at("service")
+        requested = _base_name(extends)
         if extends.has("file"):
             path = _joined(service.location.directory, extends.at("file"))
             tree = self._file(path, posixpath.dirname(path), variables, extends.location)
@@ -226,6 +233,10 @@ class _Loader:
         base = base.with_value({key: it for key, it in base.entries().items() if key != "triggers"})
         own = {key: node for key, node in service.entries().items() if key != "extends"}
         return replace(merge(base, service.with_value(own), "services.*"), path=service.path)
+
+
+def _base_name(extends: YamlNode) -> YamlNode:
+    return extends if isinstance(extends.value, str) else extends.at("service")
 
 
 def _check_depth(node: YamlNode, depth: int) -> None:

@@ -86,6 +86,40 @@ def test_job_has_the_egress_policy_of_its_service_unless_it_sets_its_own() -> No
     assert found["backup"].settings.egress == ("s3.test:443",)
 
 
+@pytest.mark.parametrize("labels", ["{}", "{hivewire.egress: 'old.test:443'}"])
+def test_job_gets_the_policies_that_a_later_file_gives_its_base(labels: str) -> None:
+    first = """
+        x-own: &own ["hivewire.egress=own.test:443"]
+        services:
+          web: {image: app, deploy: {labels: LABELS}}
+        jobs:
+          summary: {extends: report, triggers: {manual: true}}
+          report: {extends: {service: web}, triggers: {manual: true}}
+          backup: {extends: web, triggers: {manual: true}, labels: LABELS}
+          restore: {extends: backup, triggers: {manual: true}}
+          upload: {extends: web, triggers: {manual: true}, labels: *own}
+    """
+    later = """
+        services:
+          web: {deploy: {labels: {hivewire.egress: "", hivewire.allow: web}}}
+        jobs:
+          backup: {labels: {hivewire.egress: "s3.test:443"}}
+    """
+    found = specs(first.replace("LABELS", labels), later)
+    assert found["report"].settings.egress == found["summary"].settings.egress == ()
+    assert found["backup"].settings.egress == found["restore"].settings.egress == ("s3.test:443",)
+    assert found["upload"].settings.egress == ("own.test:443",)
+    assert {it.labels["hivewire.allow"] for it in found.values()} == {"web"}
+
+
+def test_jobs_can_extend_each_other_in_different_files() -> None:
+    found = specs(
+        "jobs: {a: {image: a, triggers: {manual: true}}, b: {extends: a}}",
+        "jobs: {a: {extends: b}, b: {triggers: {manual: true}, labels: [hivewire.egress=]}}",
+    )
+    assert found["a"].settings.egress == found["b"].settings.egress == ()
+
+
 @pytest.mark.parametrize(
     ("job", "services", "error"),
     [
