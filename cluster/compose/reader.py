@@ -92,7 +92,8 @@ class _Reader:
         self._count = 0
         self._characters = 0
 
-    def node(self, node: yaml.Node, path: str, depth: int) -> YamlNode:
+    def node(self, node: yaml.Node, path: str, depth: int, *, is_merged: bool = False) -> YamlNode:
+        """Convert a node. The mappings of a `<<` key (`is_merged`) get the path of their target."""
         location = Location(self._file, node.start_mark.line + 1, self._directory)
         self._count += 1
         if depth > DEPTH_MAX or self._count > NODES_MAX:
@@ -105,7 +106,10 @@ class _Reader:
             self._count_characters(node.value, location, path)
             return YamlNode(_scalar(node), location, path, tag)
         if isinstance(node, yaml.SequenceNode):
-            items = [self.node(n, f"{path}[{i}]", depth + 1) for i, n in enumerate(node.value)]
+            items = [
+                self.node(item, path if is_merged else f"{path}[{index}]", depth + 1)
+                for index, item in enumerate(node.value)
+            ]
             return YamlNode(items, location, path, tag)
         return YamlNode(self._mapping(node, path, depth), location, path, tag)
 
@@ -125,7 +129,10 @@ class _Reader:
                 raise ComposeError([Problem(line, path, "mapping keys must be strings")])
             where = f"{path}.{name}" if path else name
             if name == "<<" and key.style is None:
-                merged = {**self._merged(self.node(value, path, depth + 1)), **merged}
+                merged = {
+                    **self._merged(self.node(value, path, depth + 1, is_merged=True)),
+                    **merged,
+                }
                 continue
             if name in entries:
                 first = entries[name].location.line
