@@ -209,6 +209,8 @@ class _Loader:
         for name, job in tree.at("jobs").entries().items():
             if job.has("extends") and not job.at("extends").has("file"):
                 self.job_bases[name] = _base_name(job.at("extends")).text()
+            elif job.has("extends") or job.tag:  # it replaces the base of an earlier file
+                self.job_bases.pop(name, None)
         return tree.with_value(sections)
 
     def _service(

@@ -89,7 +89,7 @@ def test_job_has_the_egress_policy_of_its_service_unless_it_sets_its_own() -> No
 @pytest.mark.parametrize("labels", ["{}", "{hivewire.egress: 'old.test:443'}"])
 def test_job_gets_the_policies_that_a_later_file_gives_its_base(labels: str) -> None:
     first = """
-        x-own: &own ["hivewire.egress=own.test:443"]
+        x-own: &own {labels: ["hivewire.egress=own.test:443"]}
         services:
           web: {image: app, deploy: {labels: LABELS}}
         jobs:
@@ -97,7 +97,7 @@ def test_job_gets_the_policies_that_a_later_file_gives_its_base(labels: str) -> 
           report: {extends: {service: web}, triggers: {manual: true}}
           backup: {extends: web, triggers: {manual: true}, labels: LABELS}
           restore: {extends: backup, triggers: {manual: true}}
-          upload: {extends: web, triggers: {manual: true}, labels: *own}
+          upload: {extends: web, triggers: {manual: true}, <<: [*own]}
     """
     later = """
         services:
@@ -110,6 +110,15 @@ def test_job_gets_the_policies_that_a_later_file_gives_its_base(labels: str) -> 
     assert found["backup"].settings.egress == found["restore"].settings.egress == ("s3.test:443",)
     assert found["upload"].settings.egress == ("own.test:443",)
     assert {it.labels["hivewire.allow"] for it in found.values()} == {"web"}
+
+
+def test_replaced_job_inherits_nothing_from_its_former_base() -> None:
+    first = """
+        services: {web: {image: app, deploy: {labels: [hivewire.egress=]}}}
+        jobs: {report: {extends: web, triggers: {manual: true}}}
+    """
+    found = specs(first, "jobs: {report: !override {image: b, triggers: {manual: true}}}")
+    assert "hivewire.egress" not in found["report"].labels
 
 
 def test_jobs_can_extend_each_other_in_different_files() -> None:
