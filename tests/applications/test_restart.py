@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
@@ -106,3 +107,10 @@ def test_stack_sets_shm_size(lab: Lab, tmp_path: Path) -> None:
 def test_daemon_logs_its_stacks_on_sigusr1_and_keeps_running(lab: Lab) -> None:
     assert " in run_daemon\n" in lab["m1"].describe_daemon()
     assert lab["m1"].api.call("GET", "/_ping") == b"OK"
+
+
+def test_daemon_logs_its_stacks_when_it_crashes(lab: Lab) -> None:
+    node = lab["m1"]
+    node.stop_daemon(signal.SIGSEGV)
+    node.start_daemon()
+    assert " in run_daemon\n" in node.log.read_text().partition("Segmentation fault")[2]

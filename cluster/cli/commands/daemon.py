@@ -335,6 +335,7 @@ def daemon(
     environment variables override it.
     """
     log_format.configure(log_level, LogFormat(log_format_name))
+    faulthandler.enable(_STDERR)  # a crash in native code would otherwise log nothing
     faulthandler.register(signal.SIGUSR1, _STDERR)  # works even if the event loop is blocked
     if config_path != NO_FILE and node_namespace is None:  # a rootless daemon has logged this
         logger.info("configuration file loaded: path=%s", config_path)
