@@ -146,10 +146,12 @@ async def test_interrupted_client_leaves_nothing_behind(
         yield archive([Entry("big", bytes(2**21))])[: 2**20]
         await asyncio.Event().wait()
 
+    # Starting an upload also writes a partial file, which must not trigger the interruption.
+    upload = await start_upload(outside, BASE) if is_upload else None
+
     async def send() -> None:
-        if is_upload:
-            path = f"{await start_upload(outside, BASE)}/blobs/{BASE.diff_id}"
-            await outside.client.put(path, data=body())
+        if upload:
+            await outside.client.put(f"{upload}/blobs/{BASE.diff_id}", data=body())
         else:
             await outside.client.post("/images/load", data=body())
 
