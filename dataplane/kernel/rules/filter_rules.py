@@ -36,6 +36,7 @@ from dataplane.kernel.names import (
     MARK,
     MARK_MASK,
     PROBE_PORT,
+    PROXY_MARK,
 )
 from dataplane.kernel.rules import nft
 from dataplane.kernel.rules.family import Family
@@ -230,6 +231,8 @@ def _forward(base: Base, family: Family) -> list[str]:
         _REFUSE_UNASSIGNED,
         f"{TO_OUTSIDE} {FROM_OUTSIDE} goto transit",
         f"iifname {TUNNEL} ct mark @excluded_marks {to_backend} goto refuse",
+        # Without its routing rule, a reply to the HTTPS proxy would go to the client in plaintext.
+        f"meta mark {PROXY_MARK:#x} {TO_OUTSIDE} drop",
         "ct state established,related accept",
         "ct state invalid,untracked drop",
         f"iifname {TUNNEL} goto from_tunnel",
