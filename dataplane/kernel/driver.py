@@ -69,6 +69,7 @@ from dataplane.kernel.listeners import changed_listeners, open_ports, own_listen
 from dataplane.kernel.netns import run_in_namespace, run_in_turn
 from dataplane.kernel.observe import observe
 from dataplane.kernel.repairs import SandboxRepairs
+from dataplane.kernel.rules.flush_guard import FlushGuard
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import NftError, find_nft
 from dataplane.kernel.watch import Drift, DriftWatcher
@@ -146,6 +147,7 @@ class KernelDriver:
         self._waiting: list[str] = []
         """The sandboxes that the last periodic read left out, in the order of their turns."""
         self._memo = Memo()
+        self._guard = FlushGuard()
         self._repairs = SandboxRepairs()
         self._shares = SandboxShares(NodeState(), (), self.sandbox_path)
         self._reading_s = 0.0
@@ -419,7 +421,7 @@ class KernelDriver:
         return self._executor.guests.status(sandbox_id)
 
     async def close(self) -> None:
-        """Discard the cached state, leaving the node's networking in place.
+        """Discard the cached state and the flush guard, leaving the node's networking in place.
 
         This waits for a cancelled `apply` to finish, so that it cannot race with a new driver.
         """
@@ -429,6 +431,7 @@ class KernelDriver:
     def _drop_state(self) -> None:
         with self._running:
             self._state = None
+            self._guard.remove()
 
     async def invalidate(self, *, is_partial: bool = False) -> None:
         """Make the next `apply` read the state from the kernel and repair any external changes.
@@ -604,6 +607,9 @@ class KernelDriver:
         if desired.rules is None:
             self._enforced = None
             self._forwarding(forwarding.restore)
+            self._guard.remove()
+        else:
+            self._guard.install()
         if not has_ipv6:
             self._forwarding(forwarding6.restore)
         failures = self._prepare().execute(todo)

@@ -18,6 +18,8 @@ TABLE = "hivewire"
 """Name of hivewire's nftables tables, in the node's namespace and in every sandbox."""
 SHARES_TABLE = f"inet {TABLE}_shares"
 """Family and name of the table that blocks the sources that fill the conntrack table."""
+GUARD_TABLE = f"inet {TABLE}_guard"
+"""Family and name of the table that outlasts `nft flush ruleset`, but not the daemon."""
 FILTER_TABLE = "hivewire_filter"
 """Name of the nftables table with a sandbox's access policy or a network's anti-spoofing rules."""
 EGRESS_TABLE = f"{TABLE}_egress_"
@@ -78,7 +80,7 @@ Each other node has one table, whose ID is this value plus that node's index. Th
 only if the kernel lacks the netfilter egress hook.
 """
 PROXY_MARK = 0x48571000
-"""Firewall mark of connections that the HTTPS proxy opens with a client's source address."""
+"""Firewall mark of connections that the HTTPS proxy opens, often from a client's address."""
 GRANT_MARK = 0x48572000
 """Firewall mark of the datagrams with which the DNS sidecar opens addresses for a task."""
 PROXY_ROUTE_TABLE = 0x4858

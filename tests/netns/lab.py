@@ -14,9 +14,10 @@ import contextlib
 import fcntl
 import multiprocessing
 import os
+import signal
 import socket
 import struct
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from multiprocessing.context import ForkServerProcess, SpawnProcess
 from multiprocessing.process import BaseProcess
@@ -88,6 +89,18 @@ class Node:
         self.tunnel_key = answer.tunnel_key
         made, self.operations = answer.operations - self.operations, answer.operations
         return made
+
+    @contextlib.contextmanager
+    def paused(self) -> Generator[None]:
+        """Suspend the driver process, so that it repairs nothing until the block ends."""
+        assert self._running is not None
+        pid = self._running[0].pid
+        assert pid is not None
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(pid, signal.SIGCONT)
 
     async def kill(self) -> None:
         """Kill the driver process with SIGKILL, so that it cannot clean up."""

@@ -345,3 +345,20 @@ async def test_pings_count_as_one_destination_and_icmp_errors_as_none(site: Site
     assert re.findall(r"(\S+) \. icmp \. \d+ counter packets (\d+)", denied) == [
         (str(PUBLIC[0]), "3")
     ]
+
+
+@BOTH_FAMILIES
+async def test_firewall_reload_keeps_connections_and_opens_nothing(
+    site: Site, address: Address
+) -> None:
+    """The host's own masquerading would give the task's packets a valid source."""
+    nat = "table inet nat { chain out { type nat hook postrouting priority 100; masquerade; }; }"
+    await site.apply(API)
+    assert site.grant(address)
+    with site.connection(address) as (client, server), site.lab.nodes[1].paused():
+        shell(site.node, f"nft 'flush ruleset; {nat}'")
+        client.sendall(SECRET)
+        assert server.recv(100) == SECRET
+        with site.client(address) as denied:
+            denied.settimeout(QUIET_S)
+            assert denied.connect_ex((str(address + 1), PORT)) != 0

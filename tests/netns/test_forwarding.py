@@ -31,9 +31,7 @@ from dataplane.diff import Flow
 from dataplane.egress import EgressPolicy
 from dataplane.kernel import netns
 from dataplane.kernel.host import firewalls
-from dataplane.kernel.names import PROXY_MARK, PROXY_ROUTE_TABLE
 from dataplane.kernel.netlink.rtnetlink import family_of, mac_bytes
-from dataplane.kernel.node import prepare_for_proxy
 from dataplane.kernel.resets import reset_flows
 from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import VXLAN_PORT, IngressBackend, NodePlan, Protocol, PublishedPort
@@ -595,33 +593,3 @@ async def test_firewall_commands_of_doctor_do_not_open_tasks_to_the_lan(
     remove_filter = "flush chain ip hivewire forward\ndelete chain ip hivewire forward"
     netns.run_in_namespace(node.namespace, lambda: LibraryNft().run(remove_filter))
     check(site, DESTINATIONS, Source.LAN_HOST)
-
-
-@pytest.mark.parametrize("backend", [WEB, REMOTE_WEB], ids=["local", "remote"])
-async def test_reply_to_the_proxy_stays_off_the_lan_without_its_routing_rule(
-    site: Lab, backend: Replica
-) -> None:
-    """Such a reply is the plaintext of an HTTPS response, and is addressed to the client."""
-    await join(site)
-    await site.nodes[1].kill()  # its driver must not restore the rule
-    node, secret = site.nodes[1].namespace, b"plaintext"
-    netns.run_in_namespace(node, prepare_for_proxy)
-    rule = f"fwmark {PROXY_MARK} table {PROXY_ROUTE_TABLE} priority {PROXY_ROUTE_TABLE}"
-    with (
-        listening(site.sandbox(backend), socket.SOCK_STREAM, BACKEND) as server,
-        open_socket(node, Source.PROXY, socket.AF_INET, socket.SOCK_STREAM) as proxy,
-        netns.open_socket_in(
-            site.client, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP
-        ) as capture,
-    ):
-        proxy.settimeout(TIMEOUT_S)
-        proxy.bind((str(underlay(CLIENT)), 0))
-        proxy.connect((str(backend.gateway_address), BACKEND))
-        with server.accept()[0] as connection:
-            ip(node, f"rule del {rule}")
-            connection.sendall(secret)
-            while select.select([capture], [], [], QUIET_S)[0]:
-                assert secret not in capture.recv(1500)
-
-            ip(node, f"rule add {rule}")
-            assert proxy.recv(100) == secret

@@ -11,7 +11,9 @@ A new connection is forwarded only in these cases:
 
 "Outside" is every interface that hivewire did not create. Packets of a task's established
 connections are accepted before any set lookup, so they also outlast a change of the policy. The
-exception is a connection from one of `NodePlan.excluded_nodes` to a backend port.
+exceptions are a connection from one of `NodePlan.excluded_nodes` to a backend port, and an inside
+connection whose packets are routed outside because a route or a routing rule is missing. Those may
+hold the plaintext of an HTTPS request or response.
 
 A backend port and the proxy's port in the tunnel trust what their callers say about a client. Of
 the node's own processes, only the HTTPS proxy and HAProxy may therefore connect to them. The same
@@ -168,7 +170,16 @@ def blocks(rules: IngressRules, family: Family, proxy_matches: Iterable[str]) ->
         ),
         *nft.chain_block("input", _input(family), "type filter hook input priority 0"),
         *nft.chain_block("output", _output(family), "type filter hook output priority 0"),
+        *misrouted_block(),
     ]
+
+
+def misrouted_block() -> list[str]:
+    """Return the chain that keeps the connections of the proxies and of the tunnel inside."""
+    marks = (f"{PROXY_MARK:#x}", IS_MARKED)
+    rules = [f'ct mark {mark} {TO_OUTSIDE} oifname != "lo" drop' for mark in marks]
+    # The output hook would see the interface from before the packet was rerouted by its mark.
+    return nft.chain_block("misrouted", rules, "type filter hook postrouting priority 0")
 
 
 def _refuse(family: Family) -> list[str]:
@@ -231,8 +242,6 @@ def _forward(base: Base, family: Family) -> list[str]:
         _REFUSE_UNASSIGNED,
         f"{TO_OUTSIDE} {FROM_OUTSIDE} goto transit",
         f"iifname {TUNNEL} ct mark @excluded_marks {to_backend} goto refuse",
-        # Without its routing rule, a reply to the HTTPS proxy would go to the client in plaintext.
-        f"meta mark {PROXY_MARK:#x} {TO_OUTSIDE} drop",
         "ct state established,related accept",
         "ct state invalid,untracked drop",
         f"iifname {TUNNEL} goto from_tunnel",

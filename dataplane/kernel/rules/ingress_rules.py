@@ -72,6 +72,8 @@ from dataplane.plan import Peer, Protocol, PublishedPort
 from dataplane.state import Base, IngressRules
 
 EGRESS_TABLE_NAME = f"netdev {TABLE}"
+SNAT_PRIORITY = 98
+"""It leaves room for `flush_guard` before the host's own source NAT, which usually has 100."""
 _ZONE = 0x4000
 """Base of the conntrack zone IDs. The entry node's index is added to it."""
 _VNI = "@th,96,24"
@@ -312,7 +314,8 @@ def remove() -> str:
 
 def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[str]:
     # The HTTPS proxy and the VXLAN devices use only IPv4.
-    from_proxy, to_proxy = ((), ()) if family.is_ipv6 else ((_FROM_A_CLIENT,), (_TO_PROXY,))
+    from_proxy = () if family.is_ipv6 else _from_proxy(rules.base, kernel)
+    to_proxy = () if family.is_ipv6 else (_TO_PROXY,)
     untracked = [f"udp dport {rules.base.port} notrack"]
     output_raw = nft.chain_block("output_raw", untracked, "type filter hook output priority -300")
     blocks = [
@@ -344,7 +347,7 @@ def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[
         *nft.chain_block(
             "postrouting_nat",
             [*_COUNTING, *_sources(rules.base, family)],
-            "type nat hook postrouting priority 100",
+            f"type nat hook postrouting priority {SNAT_PRIORITY}",
         ),
     ]
     if family.is_ipv6:
@@ -364,7 +367,14 @@ def _balance(family: Family) -> list[str]:
     return [*(unroutable if family.is_ipv6 else ()), _BALANCE]
 
 
-_FROM_A_CLIENT = f"{TO_INSIDE} ct state new fib saddr type != local ct mark set {PROXY_MARK:#x}"
+def _from_proxy(base: Base, kernel: KernelFeatures) -> list[str]:
+    as_client = f"{TO_INSIDE} ct state new fib saddr type != local"
+    # This also matches from the node's own address, and if the route to the task is missing.
+    opens = f"ip daddr {base.pool} tcp flags & (syn | ack) == syn"
+    matches = (as_client, *(f"{opens} {proxy}" for proxy in kernel.proxy_matches))
+    return [f"{match} ct mark set {PROXY_MARK:#x}" for match in matches]
+
+
 _TO_PROXY = f"{FROM_INSIDE} ct direction reply ct mark {PROXY_MARK:#x} meta mark set ct mark"
 _MARKING = [
     f"iifname {TUNNEL} ct state new ct mark set ether saddr map @marks",

@@ -14,13 +14,18 @@ Source: libnftables(3), select(2), close_range(2).
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import shutil
 import signal
+import socket
 import subprocess
+import threading
+from concurrent.futures import Future
 from typing import Protocol
 
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER
 from dataplane.kernel.netns import run_in_thread
 
 _LIBRARY = "libnftables.so.1"
@@ -95,18 +100,51 @@ class LibraryNft:
 
     def run_in_this_thread(self, commands: str, *, is_check: bool) -> None:
         """Like `run`, for a process that has few open descriptors."""
+        with contextlib.ExitStack() as cleanup:
+            self._run(commands, cleanup, is_check=is_check)
+
+    def hold(self, commands: str) -> contextlib.ExitStack:
+        """Like `run`, but keep the socket, and the tables that it owns, until the result is closed.
+
+        Raises:
+            NftError: If the transaction is rejected.
+            OSError: If another thread has a netfilter socket open. A later call may succeed.
+        """
+        created, is_released = Future[None](), threading.Event()
+
+        def own() -> None:
+            with contextlib.ExitStack() as cleanup:
+                try:
+                    _take_own_descriptors()
+                    self._run(commands, cleanup, is_check=False)
+                except Exception as error:  # noqa: BLE001 - re-raised in the calling thread
+                    created.set_exception(error)
+                else:
+                    created.set_result(None)
+                    is_released.wait()
+
+        thread = threading.Thread(target=own, name="nft-owner", daemon=True)
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as placeholder:
+            # The held socket must not take this port ID, by which `watch` recognizes our changes.
+            placeholder.bind((os.getpid(), 0))
+            thread.start()
+            created.result()
+        held = contextlib.ExitStack()
+        held.callback(thread.join)
+        held.callback(is_released.set)
+        return held
+
+    def _run(self, commands: str, cleanup: contextlib.ExitStack, *, is_check: bool) -> None:
         library = self._library
         # A context's socket is tied to the namespace it was created in, so contexts are not reused.
         context = library.nft_ctx_new(0)
-        try:
-            library.nft_ctx_buffer_output(context)
-            library.nft_ctx_buffer_error(context)
-            library.nft_ctx_set_dry_run(context, is_check)
-            if library.nft_run_cmd_from_buffer(context, commands.encode()) != 0:
-                error: bytes = library.nft_ctx_get_error_buffer(context) or b""
-                raise NftError(shortened(error.decode(errors="replace")))
-        finally:
-            library.nft_ctx_free(context)
+        cleanup.callback(library.nft_ctx_free, context)
+        library.nft_ctx_buffer_output(context)
+        library.nft_ctx_buffer_error(context)
+        library.nft_ctx_set_dry_run(context, is_check)
+        if library.nft_run_cmd_from_buffer(context, commands.encode()) != 0:
+            error: bytes = library.nft_ctx_get_error_buffer(context) or b""
+            raise NftError(shortened(error.decode(errors="replace")))
 
 
 class CommandNft:
@@ -139,7 +177,7 @@ class CommandNft:
 def _take_own_descriptors() -> None:
     """Give the calling thread a private file descriptor table with only the standard streams.
 
-    This cannot be undone, so the thread must be short-lived.
+    This cannot be undone, so the thread must not be reused.
     """
     # A signal handler in this thread would miss the descriptor that wakes the event loop.
     signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)

@@ -1944,6 +1944,7 @@ dataplane.kernel.names:
   GATEWAY_DEVICE: [hw-gw, true, null]
   GENERATION: [generation_, true, null]
   GRANT_MARK: ['1213669376', true, null]
+  GUARD_TABLE: [inet hivewire_guard, true, null]
   GUEST_DEVICE: [guest, true, null]
   GUEST_TABLE: [hivewire_guest, true, null]
   GUEST_TABLE_PATTERN: ['hivewire_guest(_[A-Za-z0-9_-]+)?', true, null]

@@ -1,0 +1,173 @@
+"""Nothing leaks between a reload of the host's network or firewall and the driver's repair."""
+
+from __future__ import annotations
+
+import contextlib
+import select
+import socket
+from collections.abc import Generator
+from dataclasses import replace
+
+import pytest
+
+from dataplane.kernel import netns
+from dataplane.kernel.node import prepare_for_proxy
+from dataplane.plan import IngressBackend, NodePlan, Protocol, PublishedPort
+from tests.netns.lab import Lab
+from tests.netns.test_dual_stack import shell
+from tests.netns.test_forwarding import (
+    BACKEND,
+    DESTINATIONS,
+    INGRESS,
+    NOBODY,
+    PROXY_PORT,
+    QUIET_S,
+    REMOTE_WEB,
+    TIMEOUT_S,
+    WEB,
+    Source,
+    check,
+    join,
+    listening,
+    open_socket,
+    plan,
+    site,
+)
+from tests.netns.world import CLIENT, Replica, underlay
+
+__all__ = ["site"]
+SECRET = b"plaintext"
+ETH_P_IP = 0x0800
+CLIENT_ADDRESS = str(underlay(CLIENT))
+UNROUTE_TASK = f"ip route add unreachable {REMOTE_WEB.gateway_address} table local"
+"""A change after which the node quotes each request in an ICMP error to the client."""
+FLUSH_RULES = "ip rule flush; ip rule add priority 32766 table main"
+FLUSH_FIREWALL = "nft flush ruleset"
+FLUSH_ROUTES = "ip route flush dev vx-ing"
+
+
+@contextlib.contextmanager
+def proxy_connection(site: Lab, backend: Replica, source: str) -> Generator[list[socket.socket]]:
+    """Yield both ends of a connection from node 1's HTTPS proxy to a task."""
+    node = site.nodes[1].namespace
+    netns.run_in_namespace(node, prepare_for_proxy)
+    shell(node, f"ip route replace default via {CLIENT_ADDRESS}")
+    with (
+        listening(site.sandbox(backend), socket.SOCK_STREAM, BACKEND) as server,
+        open_socket(node, Source.PROXY, socket.AF_INET, socket.SOCK_STREAM) as proxy,
+    ):
+        proxy.settimeout(TIMEOUT_S)
+        proxy.bind((source, 0))
+        proxy.connect((str(backend.gateway_address), BACKEND))
+        with server.accept()[0] as task:
+            task.settimeout(TIMEOUT_S)
+            yield [task, proxy]
+
+
+def send_unseen(site: Lab, ends: list[socket.socket]) -> None:
+    """Send `SECRET` from each socket, and assert that it does not reach the host on the LAN."""
+    kind = socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ETH_P_IP)
+    with netns.open_socket_in(site.client, *kind) as capture:
+        for end in ends:
+            end.sendall(SECRET)
+        while select.select([capture], [], [], QUIET_S)[0]:
+            assert SECRET not in capture.recv(1500)
+
+
+@pytest.mark.parametrize(
+    ("backend", "source", "number", "damage"),
+    [
+        pytest.param(WEB, CLIENT_ADDRESS, 1, FLUSH_RULES, id="rules, local task"),
+        pytest.param(REMOTE_WEB, CLIENT_ADDRESS, 1, FLUSH_RULES, id="rules of the proxy's node"),
+        pytest.param(REMOTE_WEB, CLIENT_ADDRESS, 2, FLUSH_RULES, id="rules of the task's node"),
+        pytest.param(REMOTE_WEB, CLIENT_ADDRESS, 1, FLUSH_ROUTES, id="routes"),
+        pytest.param(REMOTE_WEB, "", 1, FLUSH_ROUTES, id="routes, from the node's address"),
+        pytest.param(REMOTE_WEB, CLIENT_ADDRESS, 2, f"{FLUSH_RULES}; {UNROUTE_TASK}", id="ICMP"),
+    ],
+)
+async def test_plaintext_stays_inside_without_routing(
+    site: Lab, backend: Replica, source: str, number: int, damage: str
+) -> None:
+    for index, node in site.nodes.items():
+        await node.apply(plan(index))
+    node = site.nodes[number]
+    with proxy_connection(site, backend, source) as ends:
+        await node.kill()
+        shell(node.namespace, damage)
+        send_unseen(site, ends)
+
+        shell(node.namespace, "ip route flush table local type unreachable")
+        await node.start()
+        await node.apply(plan(number))
+        assert [it.recv(100) for it in ends] == [SECRET, SECRET]
+
+
+@pytest.mark.parametrize(
+    ("backend", "number", "damage"),
+    [
+        pytest.param(WEB, 1, FLUSH_FIREWALL, id="local task"),
+        pytest.param(REMOTE_WEB, 1, FLUSH_FIREWALL, id="proxy's node"),
+        pytest.param(REMOTE_WEB, 2, FLUSH_FIREWALL, id="task's node"),
+        pytest.param(REMOTE_WEB, 1, f"{FLUSH_FIREWALL}; {FLUSH_ROUTES}", id="routes too"),
+        pytest.param(REMOTE_WEB, 2, f"{FLUSH_FIREWALL}; {UNROUTE_TASK}", id="ICMP"),
+    ],
+)
+@pytest.mark.parametrize("source", [CLIENT_ADDRESS, ""], ids=["as the client", "as the node"])
+async def test_plaintext_stays_inside_without_the_firewall(
+    site: Lab, backend: Replica, source: str, number: int, damage: str
+) -> None:
+    for index, node in site.nodes.items():
+        await node.apply(plan(index))
+    node = site.nodes[number]
+    with proxy_connection(site, backend, source) as ends:
+        with node.paused():
+            shell(node.namespace, damage)
+            send_unseen(site, ends)
+            shell(node.namespace, "ip route flush table local type unreachable")
+
+        assert [it.recv(100) for it in ends] == [SECRET, SECRET]
+
+
+async def test_no_new_connection_of_a_task_is_forwarded_without_the_firewall(site: Lab) -> None:
+    await join(site)
+    node = site.nodes[1]
+    private, outside = (
+        {name: replace(DESTINATIONS[name], allowed=NOBODY) for name in names}
+        for names in (("unpublished port", "backend port"), ("LAN", "link-local"))
+    )
+    with node.paused():
+        shell(node.namespace, FLUSH_FIREWALL)
+        check(site, private, Source.LAN_HOST | Source.OTHER_NODE | Source.TASK)
+        check(site, outside, Source.TASK | Source.RESTRICTED_TASK)
+
+    await node.apply(plan(1))
+    check(site, DESTINATIONS)
+    await node.apply(NodePlan())
+    assert shell(node.namespace, "nft list tables") == ""
+
+
+async def test_proxy_does_not_connect_through_the_default_route(site: Lab) -> None:
+    node, impostor = site.nodes[1], site.directory / "private"
+    await node.apply(plan(1))
+    await node.kill()
+    shell(node.namespace, FLUSH_ROUTES)
+    shell(impostor, f"ip address add {REMOTE_WEB.gateway_address}/32 dev eth0")
+    with (
+        listening(impostor, socket.SOCK_STREAM, BACKEND),
+        open_socket(node.namespace, Source.PROXY, socket.AF_INET, socket.SOCK_STREAM) as proxy,
+    ):
+        proxy.settimeout(QUIET_S)
+        assert proxy.connect_ex((str(REMOTE_WEB.gateway_address), BACKEND)) != 0
+
+
+async def test_proxy_answers_a_client_that_another_node_forwards(site: Lab) -> None:
+    """The reply is first routed to the LAN, and then into the tunnel because of its mark."""
+    port = PublishedPort(Protocol.TCP, PROXY_PORT, (IngressBackend(1, INGRESS, PROXY_PORT),))
+    await site.nodes[1].apply(plan(1))
+    await site.nodes[2].apply(replace(plan(2), ports=(port,)))
+    with (
+        listening(site.nodes[1].namespace, socket.SOCK_STREAM, PROXY_PORT),
+        netns.open_socket_in(site.client, socket.AF_INET, socket.SOCK_STREAM) as client,
+    ):
+        client.settimeout(TIMEOUT_S)
+        assert client.connect_ex((str(underlay(2)), PROXY_PORT)) == 0
