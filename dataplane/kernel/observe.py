@@ -291,6 +291,7 @@ def _base(node: _View, desired: Base | None, *, has_egress_hook: bool) -> Base |
             for family in node_families(desired)
         )
         and (IPV4.number, names.PROXY_MARK, names.PROXY_ROUTE_TABLE) in rules
+        and any(it.table == names.PROXY_ROUTE_TABLE and _is_default(it) for it in node.routes)
         and (desired.pool6 is not None or not node.has_ipv6_table)
     )
     return desired if is_complete else _BROKEN_BASE

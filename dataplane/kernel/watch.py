@@ -3,8 +3,9 @@
 Two netlink sockets in each namespace receive routing and nftables notifications, so a flood in one
 sandbox cannot displace those of another. An nftables notification identifies its sender, so a
 socket filter drops those that this process caused. Routing notifications do not always identify the
-sender (links do since Linux 6.2, FDB entries never), so those that arrive while a plan is being
-applied are attributed to the driver, except in sandboxes whose interfaces it left alone (`skip`).
+sender (links do since Linux 6.2, FDB entries never). Those that arrive while a plan is being
+applied are attributed to the driver, unless they show otherwise or come from a sandbox whose
+interfaces it left alone (`skip`).
 
 Source: netlink(7).
 """
@@ -17,7 +18,7 @@ import errno
 import os
 import select
 import socket
-from collections.abc import Container
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -91,6 +92,10 @@ class DriftWatcher:
         """Each socket with its namespace, by file descriptor."""
         self._inodes: dict[str, int] = {}
         """The inode of each watched namespace, by file name."""
+        self._has_missed = False
+        """Whether `skip` has consumed an external routing change that is not yet reported."""
+        self._wake: Callable[[], object] = lambda: None
+        """Ends the current `wait`, from any thread."""
         self._subscribe(None)
 
     def close(self) -> None:
@@ -104,9 +109,12 @@ class DriftWatcher:
         loop = asyncio.get_running_loop()
         is_readable = asyncio.Event()
         loop.add_reader(self._poller, is_readable.set)
+        self._wake = lambda: loop.call_soon_threadsafe(is_readable.set)
         try:
-            await is_readable.wait()
+            if not self._has_missed:
+                await is_readable.wait()
         finally:
+            self._wake = lambda: None
             loop.remove_reader(self._poller)
 
     def follow(self, *, may_be_replaced: bool = True) -> None:
@@ -146,16 +154,19 @@ class DriftWatcher:
                 notifications then come from other programs, and are kept.
         """
         for path, listener in self._readable():
-            if listener.proto == NETLINK_ROUTE:
-                is_own = (sandbox := sandbox_of(path)) is None or sandbox in rewired
-            else:
-                is_own = path in written or not is_nft_in_process
-            if is_own:
-                _receive(listener)
+            if listener.proto == NETLINK_NETFILTER:
+                if path in written or not is_nft_in_process:
+                    _receive(listener)
+            elif (sandbox := sandbox_of(path)) is not None:
+                if sandbox in rewired:
+                    _receive(listener)
+            elif _has_external_change(listener, path):
+                self._has_missed = True
+                self._wake()
 
     def read_drift(self) -> Drift:
         """Consume the pending notifications, and return a summary of the external changes."""
-        drift = Drift()
+        drift, self._has_missed = Drift(is_routing=self._has_missed), False
         for path, listener in self._readable():
             is_firewall = listener.proto == NETLINK_NETFILTER
             if not _has_change(listener, drift, path):
@@ -198,6 +209,19 @@ def _has_change(listener: socket.socket, drift: Drift, path: Path | None) -> boo
                 return True
             drift.has_foreign_links |= names is not None and events.is_foreign_link(received, names)
         return next(messages, None) is not None
+    except MalformedNetlinkError:
+        return True
+
+
+def _has_external_change(listener: socket.socket, path: Path | None) -> bool:
+    """Consume routing notifications, and return whether one is evidently not the driver's."""
+    names, port = _device_name if path is None else None, os.getpid()
+    try:
+        # A large plan overflows the socket by itself, so lost notifications prove nothing.
+        batch = [it for data in _receive(listener) or () for it in unpack_messages(data)]
+        batch, _ = events.without_deleted_ports(batch)
+        external = (it for it in batch if events.is_external(it, port))
+        return any(events.is_routing_change(it, names) for it in external)
     except MalformedNetlinkError:
         return True
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncGenerator
 from pathlib import Path
 from unittest.mock import patch
@@ -10,8 +11,9 @@ from unittest.mock import patch
 import pytest
 
 from dataplane.kernel import observe
-from dataplane.kernel.driver import KernelDriver
+from dataplane.kernel.driver import REREAD_S, KernelDriver
 from dataplane.kernel.executor import Executor
+from dataplane.kernel.host.uplink import address_changes
 from dataplane.kernel.names import sandbox_of
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.rules import ingress_rules, vip_rules
@@ -22,6 +24,7 @@ from tests.netns.world import Replica, World, with_service
 
 NAMES = ("a", "b", "c", "d")
 REPLICAS = tuple(Replica(name, 1, 11 + number) for number, name in enumerate(NAMES))
+FORWARDING = "/proc/sys/net/ipv4/conf/eth0/forwarding"
 PLAN = World(1, REPLICAS).plan(1)
 
 
@@ -65,6 +68,49 @@ async def test_change_during_an_apply_is_noticed(driver: KernelDriver) -> None:
         await driver.apply(PLAN)
 
     assert await read_by_next_apply(driver) == ["b"]
+
+
+@pytest.mark.parametrize(
+    ("damage", "show"),
+    [
+        ("ip rule delete priority 18520", "ip rule"),
+        ("ip route flush table 18520", "ip -4 route show table all"),
+        ("ip link set vx-ing down", "ip -4 route show table all"),
+        (f"echo 0 >{FORWARDING}", f"cat {FORWARDING}"),
+    ],
+    ids=["rule", "route", "link", "forwarding"],
+)
+async def test_change_of_the_node_during_an_apply_is_repaired(
+    driver: KernelDriver, tmp_path: Path, damage: str, show: str
+) -> None:
+    def interfere(*_: object) -> list[object]:
+        shell(node, damage)
+        return []
+
+    node = tmp_path / "node1"
+    before = shell(node, show)
+    with patch.object(Executor, "needless", interfere):
+        await driver.apply(PLAN)
+
+    async with asyncio.timeout(REREAD_S / 2):
+        while shell(node, show) != before:
+            await asyncio.sleep(0.05)
+
+
+async def test_own_changes_cause_no_read(driver: KernelDriver, tmp_path: Path) -> None:
+    def subscribe() -> None:
+        with contextlib.suppress(StopIteration):
+            anext(changes).send(None)
+
+    changes = address_changes()  # the daemon keeps this netlink socket open
+    run_in_namespace(tmp_path / "node1", subscribe)
+    remote = Replica("remote", 2, 21)
+    before = driver.stats().observations
+    for world in (World(2, (*REPLICAS, remote)), World(2, (REPLICAS[0], remote)), World(1)) * 2:
+        await driver.apply(world.plan(1))
+    await changes.aclose()
+
+    assert driver.stats().observations == before
 
 
 async def test_change_that_coincides_with_a_read_replaces_no_table(driver: KernelDriver) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import socket
 from collections import defaultdict
 from collections.abc import AsyncGenerator
@@ -23,6 +24,7 @@ _RTMGRP_IPV4_IFADDR, _RTMGRP_IPV6_IFADDR = 0x10, 0x100
 """Netlink multicast groups for address changes (see rtnetlink(7))."""
 _IPV6_ADDRESSES = Path("/proc/thread-self/net/if_inet6")
 _IFA_F_TEMPORARY, _IFA_F_DADFAILED, _IFA_F_DEPRECATED, _IFA_F_PERMANENT = 0x01, 0x08, 0x20, 0x80
+_PORT_BASE = 1 << 29
 _NOTIFICATION_BYTES_MAX = 1 << 16
 _LOOPBACK = "lo"
 _PREFIX_LENGTH_MIN = 8
@@ -114,7 +116,9 @@ async def address_changes() -> AsyncGenerator[None]:
     """
     kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
     with socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE) as notifications:
-        notifications.bind((0, _RTMGRP_IPV4_IFADDR | _RTMGRP_IPV6_IFADDR))
+        # The default port ID is the PID, by which `watch` recognizes the driver's own changes.
+        port = _PORT_BASE + os.fstat(notifications.fileno()).st_ino % _PORT_BASE
+        notifications.bind((port, _RTMGRP_IPV4_IFADDR | _RTMGRP_IPV6_IFADDR))
         while True:
             yield
             try:

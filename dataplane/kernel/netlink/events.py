@@ -16,6 +16,7 @@ from dataplane.kernel.names import (
     GATEWAY_DEVICE,
     GUEST_TABLE,
     INGRESS_DEVICE,
+    PROXY_ROUTE_TABLE,
     ROUTE_TABLE,
     TABLE,
     is_port_name,
@@ -34,6 +35,10 @@ _NETCONFA_IFINDEX, _NETCONFA_FORWARDING = 1, 2
 _NETCONFA_IFINDEX_ALL = struct.pack("=i", -1)
 _INDEXED = (rt.RTM_NEWLINK, rt.RTM_DELLINK, rt.RTM_NEWNEIGH, rt.RTM_DELNEIGH)
 """Notifications whose second word is an interface index."""
+_TABLES = (ROUTE_TABLE, PROXY_ROUTE_TABLE)
+_IFI_CHANGE = slice(12, 16)
+"""The mask of a link's changed flags. All its bits are set if the link is new."""
+_ALL_FLAGS = 0xFFFFFFFF
 
 DeviceNames = Callable[[int], str]
 """A function that returns the name for an interface index, or "" if the interface is gone."""
@@ -66,15 +71,30 @@ def is_routing_change(received: Received, names: DeviceNames | None) -> bool:
             return any(_is_on_ours(a.index, names) for a in dumps.read_addresses([received]))
         case rt.RTM_NEWROUTE | rt.RTM_DELROUTE:
             (route,) = dumps.read_routes([received])
-            is_ours = route.table == ROUTE_TABLE or _is_on_ours(route.index, names)
+            is_ours = route.table in _TABLES or _is_on_ours(route.index, names)
             # The kernel maintains this table, and adds its IPv6 routes after an `apply` has ended.
             return is_ours and route.table != rt.RT_TABLE_LOCAL
         case rt.RTM_DELRULE:
-            return any(rule.priority == ROUTE_TABLE for rule in dumps.read_rules([received]))
+            return any(rule.priority in _TABLES for rule in dumps.read_rules([received]))
         case rt.RTM_NEWNEIGH | rt.RTM_DELNEIGH:
             return _is_entry_change(received, names)
         case _:
             return received.type == _RTM_NEWNETCONF and _is_forwarding_off(received, names)
+
+
+def is_external(received: Received, own_port: int) -> bool:
+    """Return whether a change is unlikely to be the driver's, whose netlink port ID is `own_port`.
+
+    The kernel names no sender when a link goes down or a sysctl changes. The driver disables
+    neither a link nor forwarding, unless it removes them.
+    """
+    if received.type == rt.RTM_NEWLINK:
+        changed = number(received.body[_IFI_CHANGE])
+        return changed != _ALL_FLAGS and bool(changed & rt.IFF_UP)
+    if received.type == _RTM_NEWNETCONF:  # that of a new link has all attributes
+        attributes = unpack_attributes(received.body[_NETCONFMSG_BYTES:])
+        return attributes.keys() == {_NETCONFA_IFINDEX, _NETCONFA_FORWARDING}
+    return received.port not in (0, own_port)
 
 
 def without_deleted_ports(batch: Sequence[Received]) -> tuple[list[Received], set[str]]:
