@@ -37,6 +37,8 @@ from tests.netns.world import CLIENT, Replica, underlay
 
 __all__ = ["site"]
 SECRET = b"plaintext"
+RETRANSMISSION_S = 60.0
+"""TCP backs off exponentially, so its next attempt can take as long as the outage has lasted."""
 ETH_P_IP = 0x0800
 CLIENT_ADDRESS = str(underlay(CLIENT))
 UNROUTE_TASK = f"ip route add unreachable {REMOTE_WEB.gateway_address} table local"
@@ -56,11 +58,11 @@ def proxy_connection(site: Lab, backend: Replica, source: str) -> Generator[list
         listening(site.sandbox(backend), socket.SOCK_STREAM, BACKEND) as server,
         open_socket(node, Source.PROXY, socket.AF_INET, socket.SOCK_STREAM) as proxy,
     ):
-        proxy.settimeout(TIMEOUT_S)
+        proxy.settimeout(RETRANSMISSION_S)
         proxy.bind((source, 0))
         proxy.connect((str(backend.gateway_address), BACKEND))
         with server.accept()[0] as task:
-            task.settimeout(TIMEOUT_S)
+            task.settimeout(RETRANSMISSION_S)
             yield [task, proxy]
 
 
