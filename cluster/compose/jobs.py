@@ -40,6 +40,15 @@ def with_jobs_as_services(project: Project, problems: Problems) -> Project:
     return replace(project, services=services, jobs={})
 
 
+def printable(project: Project) -> Project:
+    """Return the project with its jobs as services if one inherits a key that `jobs` rejects."""
+    problems = Problems()
+    if any(key in job.entries() for job in project.jobs.values() for key in _SERVICE_KEYS.split()):
+        project = with_jobs_as_services(project, problems)
+    problems.check()
+    return project
+
+
 def _as_service(job: YamlNode) -> YamlNode:
     triggers, dropped = job.at("triggers"), ("triggers", *_SERVICE_KEYS.split())
     deploy = {key: node for key, node in job.at("deploy").entries().items() if key in _INHERITED}

@@ -251,11 +251,12 @@ def rollback(
 @_file_options
 def config(*, files: tuple[str, ...], profiles: tuple[str, ...]) -> None:
     """Print the final Compose file, after merging and variable interpolation."""
+    from cluster.compose.jobs import printable  # noqa: PLC0415
     from cluster.compose.project import SECTIONS  # noqa: PLC0415
     from cluster.compose.reader import write_yaml  # noqa: PLC0415
     from cluster.compose.tree import plain  # noqa: PLC0415
 
-    project = _load(files, profiles)
+    project = _checked(printable, _load(files, profiles))
     found: dict[str, object] = {"name": project.name} if project.name else {}
     for section in SECTIONS:
         nodes: Mapping[str, Any] = getattr(project, section)
