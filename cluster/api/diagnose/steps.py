@@ -16,8 +16,9 @@ from cluster.api.diagnose.messages import DnsResult, Step, StepResult
 from cluster.model.access import guest_caller, may_call
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId
-from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL, Balance
+from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL, STACK_LABEL, Balance
 from cluster.model.node import NodeState
+from cluster.model.service import ServiceSpec
 from cluster.model.task import Task, TaskState, can_use_ipv6, is_standalone
 from cluster.model.text import loggable
 from dataplane import egress
@@ -259,7 +260,7 @@ def _check_policy(case: Case, destination: Destination) -> Step:
         remedy = "A policy cannot allow a standalone container. Run the caller as a service."
     else:
         label = f"{ALLOW_LABEL}={','.join((*allowed, caller))}"
-        remedy = f"Run `hivewire service update --label-add {label} {name}`."
+        remedy = _label_remedy(service.spec, label)
     return Step("policy", _FAILED, text, remedy)
 
 
@@ -284,8 +285,15 @@ def _check_egress(case: Case, policy: EgressPolicy, answer: DnsResult | None) ->
     else:
         return Step("egress", _OK, f"{text} lists {name}")  # the next step finds the cause
     label = f"{EGRESS_LABEL}={','.join((*policy.entries, entry))}"
-    remedy = f"Run `hivewire service update --label-add '{label}' {service}`."
+    remedy = _label_remedy(case.snapshot.services[case.source.service].spec, f"'{label}'")
     return Step("egress", _FAILED, text, remedy)
+
+
+def _label_remedy(spec: ServiceSpec, label: str) -> str:
+    if STACK_LABEL not in spec.labels:
+        return f"Run `hivewire service update --label-add {label} {spec.name}`."
+    key = "`deploy.labels`" + (" (under `jobs`: `labels`)" if spec.is_scheduled else "")
+    return f"In the Compose file, set {label} in {key} of {spec.name}, and deploy the stack again."
 
 
 def _attach_command(task: Task, network: str) -> str:

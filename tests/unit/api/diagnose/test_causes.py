@@ -12,6 +12,7 @@ from cluster.api.diagnose.evidence import Evidence
 from cluster.api.diagnose.messages import DnsResult, DoctorFinding, ProbeResult, Step, StepResult
 from cluster.api.diagnose.steps import explain
 from cluster.model.ids import ServiceId, TaskId
+from cluster.model.labels import STACK_LABEL
 from cluster.model.node import Severity
 from cluster.model.service import NetworkAttachmentSpec
 from cluster.model.task import Attachment
@@ -107,3 +108,25 @@ def test_egress_step_names_the_missing_entry(destination: str, answer: str, entr
     step = explain(case, Evidence(ProbeResult(dns)))[1]
     assert (step.check, step.result) == ("egress", StepResult.FAILED if entry else StepResult.OK)
     assert (f"'hivewire.egress={label},{entry}'" in step.remedy) is bool(entry)
+
+
+@pytest.mark.parametrize("stack", ["", "shop"])
+@pytest.mark.parametrize(
+    ("name", "label", "target"),
+    [("shop_db", "hivewire.allow", "db"), ("shop_web", "hivewire.egress", "192.0.2.7")],
+)
+def test_policy_remedy_names_the_compose_file_only_for_a_stack(
+    stack: str, name: str, label: str, target: str
+) -> None:
+    snapshot = cluster()
+    service = snapshot.services[ServiceId(name)]
+    labels = {label: ""} | ({STACK_LABEL: stack} if stack else {})
+    service = replace(service, spec=with_labels(service.spec, labels))
+    snapshot = replace(snapshot, services={**snapshot.services, service.id: service})
+    remedy = explain(resolve_case(snapshot, "shop_web", Target(target)), Evidence(WORKING))[
+        -1
+    ].remedy
+    assert f"{label}=" in remedy
+    assert name in remedy
+    assert ("Compose file" in remedy) is bool(stack)
+    assert ("service update --label-add" in remedy) is not bool(stack)
