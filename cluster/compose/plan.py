@@ -100,7 +100,7 @@ def _text(value: object) -> str:
         case None:
             text = "(none)"
         case str():
-            text = value
+            text = value or '""'
         case {"ConfigName": str(name)} | {"SecretName": str(name)}:
             # The name comes first, because it is the difference between two shipped files.
             return f"{name} {_text(cast('Json', value).get('File'))}"

@@ -218,6 +218,13 @@ def test_zero_duration_differs_from_default() -> None:
     )
 
 
+def test_difference_shows_an_empty_string() -> None:
+    denied = {"Labels": {"hivewire.egress": ""}}
+    assert differences({}, denied) == ('Labels.hivewire.egress: (none) -> ""',)
+    assert differences(denied, {}) == ('Labels.hivewire.egress: "" -> (none)',)
+    assert differences({"Args": ["a"]}, {"Args": ["a", ""]}) == ('Args: + ""',)
+
+
 def test_difference_names_both_versions_of_a_file() -> None:
     file = {"Name": "/etc/nginx/conf.d/default.conf", "UID": "0", "GID": "0", "Mode": 0o444}
     old, new = ({"Configs": [{"File": file, "ConfigName": it}]} for it in ("s_a-01", "s_a-02"))
