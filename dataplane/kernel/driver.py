@@ -609,10 +609,11 @@ class KernelDriver:
             self._forwarding(forwarding.restore)
             self._guard.remove()
         else:
-            self._guard.install()
+            self._guard.prepare(desired)
         if not has_ipv6:
             self._forwarding(forwarding6.restore)
         failures = self._prepare().execute(todo)
+        self._guard.update()
         if desired.rules is not None and not failures.node:
             failures.node += (
                 self._prepare().execute(forbidden_flows(self._enforced, desired.rules)).node

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import re
 import select
 import socket
 import struct
 from collections.abc import AsyncGenerator, Generator
 from dataclasses import dataclass, replace
-from ipaddress import IPv4Address, ip_address
+from ipaddress import IPv4Address, ip_address, ip_network
 from pathlib import Path
 
 import pytest
@@ -21,7 +22,7 @@ import pytest
 from dataplane.addressing import Address, endpoint_mac
 from dataplane.diff import SetEgress
 from dataplane.dns.egress import GRANT_ADDRESS, EgressGuard
-from dataplane.egress import EgressPolicy
+from dataplane.egress import Destination, EgressPolicy
 from dataplane.guests import Guest
 from dataplane.kernel import egress, names, netns
 from dataplane.kernel.netlink.rtnetlink import family_of, mac_bytes
@@ -42,6 +43,7 @@ from tests.netns.test_forwarding import (
     sysctl,
 )
 from tests.netns.test_guests import guest, in_namespace
+from tests.netns.test_host_reloads import RETRANSMISSION_S
 from tests.netns.world import CLIENT, Replica, World, lan6, underlay
 
 __all__ = ["guest"]
@@ -49,7 +51,7 @@ pytestmark = pytest.mark.slow
 TASK, PEER = Replica("task", 1, 11), Replica("peer", 1, 12)
 WORLD = World(1, (TASK, PEER), is_dual_stack=True)
 NAME, PORT = "api.example.com", 443
-API = EgressPolicy((f"{NAME}:{PORT}",))
+API, NOTHING = EgressPolicy((f"{NAME}:{PORT}",)), EgressPolicy()
 PUBLIC = (ip_address("93.184.216.34"), ip_address("2606:2800::34"))
 """Addresses of the lab's client, which also has the next address after each."""
 SECRET = b"secret"
@@ -62,10 +64,16 @@ def plan(policy: EgressPolicy | None) -> NodePlan:
     return replace(made, sandboxes=tuple(replace(it, egress=policy) for it in made.sandboxes))
 
 
-def only_task_restricted(behind_peer: Guest | None = None) -> NodePlan:
+def only(*addresses: Address) -> EgressPolicy:
+    return EgressPolicy(tuple(str(Destination(ip_network(it))) for it in addresses))
+
+
+def only_task_restricted(
+    behind_peer: Guest | None = None, policy: EgressPolicy = NOTHING
+) -> NodePlan:
     made = WORLD.plan(1)
     task, peer = sorted(made.sandboxes, key=lambda it: it.id != TASK.name)
-    sandboxes = replace(task, egress=EgressPolicy()), replace(peer, guest=behind_peer)
+    sandboxes = replace(task, egress=policy), replace(peer, guest=behind_peer)
     return replace(made, sandboxes=sandboxes)
 
 
@@ -97,8 +105,10 @@ class Site:
         return made
 
     @contextlib.contextmanager
-    def connection(self, address: Address) -> Generator[tuple[socket.socket, socket.socket]]:
-        with self.client(address) as client:
+    def connection(
+        self, address: Address, task: Replica = TASK
+    ) -> Generator[tuple[socket.socket, socket.socket]]:
+        with self.client(address, task) as client:
             client.connect((str(address), PORT))
             with self.listener.accept()[0] as server:
                 server.settimeout(TIMEOUT_S)
@@ -347,18 +357,82 @@ async def test_pings_count_as_one_destination_and_icmp_errors_as_none(site: Site
     ]
 
 
+def reload_firewall(site: Site, nat_priority: int = 100) -> None:
+    """Flush the ruleset, and load masquerading that gives a task's packets a valid source."""
+    chain = f"chain out {{ type nat hook postrouting priority {nat_priority}; masquerade; }}"
+    shell(site.node, f"nft 'flush ruleset; table inet nat {{ {chain}; }}'")
+
+
+def is_dropped(site: Site, address: Address, task: Replica = TASK) -> bool:
+    with site.client(address, task) as client:
+        client.settimeout(QUIET_S)
+        return client.connect_ex((str(address), PORT)) == errno.EAGAIN
+
+
 @BOTH_FAMILIES
+@pytest.mark.parametrize("nat_priority", [50, 100])
 async def test_firewall_reload_keeps_connections_and_opens_nothing(
-    site: Site, address: Address
+    site: Site, address: Address, nat_priority: int
 ) -> None:
-    """The host's own masquerading would give the task's packets a valid source."""
-    nat = "table inet nat { chain out { type nat hook postrouting priority 100; masquerade; }; }"
-    await site.apply(API)
-    assert site.grant(address)
-    with site.connection(address) as (client, server), site.lab.nodes[1].paused():
-        shell(site.node, f"nft 'flush ruleset; {nat}'")
-        client.sendall(SECRET)
+    await site.lab.nodes[1].apply(only_task_restricted(policy=only(address)))
+    with (
+        site.connection(address) as (client, server),
+        site.connection(address, PEER) as (peer, peers_server),
+    ):
+        with site.lab.nodes[1].paused():
+            reload_firewall(site, nat_priority)
+            client.sendall(SECRET)
+            peer.sendall(SECRET)
+            assert peers_server.recv(100) == SECRET
+            assert is_dropped(site, address + 1)
+            assert is_dropped(site, address + 1, PEER)  # it could be a metadata service
+        server.settimeout(RETRANSMISSION_S)
         assert server.recv(100) == SECRET
-        with site.client(address) as denied:
-            denied.settimeout(QUIET_S)
-            assert denied.connect_ex((str(address + 1), PORT)) != 0
+
+
+@BOTH_FAMILIES
+async def test_firewall_reload_does_not_revive_a_denied_flow(site: Site, address: Address) -> None:
+    await site.apply(None)
+    family = family_of(address)
+    with (
+        netns.open_socket_in(site.lab.client, family, socket.SOCK_DGRAM) as server,
+        netns.open_socket_in(site.lab.sandbox(TASK), family, socket.SOCK_DGRAM) as client,
+    ):
+        server.settimeout(TIMEOUT_S)
+        server.bind((str(address), PORT))
+        client.sendto(b"", (str(address), PORT))
+        server.sendto(*server.recvfrom(1))
+        await site.apply(EgressPolicy())
+        with site.lab.nodes[1].paused():
+            reload_firewall(site)
+            client.sendto(SECRET, (str(address), PORT))
+            assert not select.select([server], [], [], QUIET_S)[0]
+
+
+@pytest.mark.parametrize("is_restarted", [False, True], ids=["new policy", "new driver"])
+async def test_task_reaches_nothing_while_only_its_table_is_missing(
+    site: Site, *, is_restarted: bool
+) -> None:
+    """A flush during an `apply` has this result, if the driver then restores the node's table."""
+    node = site.lab.nodes[1]
+    await site.apply(None)
+    await node.apply(only_task_restricted())
+    if is_restarted:
+        await node.kill()
+        await node.start()
+        await node.apply(only_task_restricted())
+    with node.paused(), listening(site.node, socket.SOCK_STREAM, PORT):
+        shell(site.node, f"nft delete table inet {names.egress_table(TASK.name)}")
+        for address in (*PUBLIC, underlay(1)):
+            assert is_dropped(site, address)
+        assert all(site.is_open(it, task=PEER) for it in PUBLIC)
+
+    await site.apply(None)
+    assert all(site.is_open(it) for it in PUBLIC)
+
+
+async def test_guard_leaves_no_mark_on_packets(site: Site) -> None:
+    await site.lab.nodes[1].apply(only_task_restricted(policy=only(*PUBLIC)))
+    chain = "chain in { type filter hook prerouting priority mangle; meta mark != 0 drop; }"
+    shell(site.node, f"nft 'table inet host {{ {chain}; }}'")
+    assert all(site.is_open(it, task=task) for it in PUBLIC for task in (TASK, PEER))

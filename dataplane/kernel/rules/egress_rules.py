@@ -25,6 +25,7 @@ from dataplane.egress import GRANT_TIMEOUT_S
 from dataplane.kernel import names
 from dataplane.kernel.rules import nft
 from dataplane.kernel.rules.family import IPV4, IPV6, Family
+from dataplane.kernel.rules.filter_rules import CHECK_PRIORITY, clear_mark
 from dataplane.state import EgressState
 
 GRANTS_MAX = 12_000
@@ -56,6 +57,11 @@ _COUNTED_PORTS = (
 def denied_set(family: Family) -> str:
     """Return the name of the set that counts denied attempts by address, protocol and port."""
     return f"denied_{family.ip}"
+
+
+def uplink(sandbox: str, state: EgressState) -> str:
+    """Return the quoted name of the node's interface from which the task's packets arrive."""
+    return f'"{names.port_name(sandbox, state.uplink)}"'
 
 
 def generation(sandbox: str, state: EgressState) -> str:
@@ -104,7 +110,7 @@ def _body(sandbox: str, state: EgressState) -> list[str]:
         lines += nft.set_block(
             denied_set(family), f"{denied}; {_dynamic(DENIED_TIMEOUT_S, DENIED_MAX)}", ()
         )
-    uplink = f'iifname "{names.port_name(sandbox, state.uplink)}" goto restrict'
+    enter = f"iifname {uplink(sandbox, state)} {clear_mark(names.NEEDS_EGRESS_BIT)} goto restrict"
     key = state.policy.grant_key(sandbox).hex()
     # Only root's sockets: a process with CAP_NET_RAW, such as the HTTPS proxy, may set marks.
     grant = f"meta mark {names.GRANT_MARK:#x} meta skuid 0 meta l4proto udp @th,64,64 0x{key}"
@@ -112,7 +118,9 @@ def _body(sandbox: str, state: EgressState) -> list[str]:
         *lines,
         *nft.chain_block("restrict", list(_restrict(state))),
         *nft.chain_block("grant", list(map(_grant, _FAMILIES))),
-        *nft.chain_block("prerouting", [uplink], "type filter hook prerouting priority -160"),
+        *nft.chain_block(
+            "prerouting", [enter], f"type filter hook prerouting priority {CHECK_PRIORITY}"
+        ),
         *nft.chain_block(
             "output", [f"{grant} goto grant"], "type filter hook output priority -310"
         ),

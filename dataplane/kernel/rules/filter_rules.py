@@ -37,6 +37,7 @@ from dataplane.kernel.names import (
     INSIDE_GROUP,
     MARK,
     MARK_MASK,
+    NEEDS_FILTER_BIT,
     PROBE_PORT,
     PROXY_MARK,
 )
@@ -53,6 +54,9 @@ FROM_SANDBOX = f"{FROM_INSIDE} iifname != {TUNNEL}"
 TO_INSIDE = f"oifgroup {INSIDE_GROUP}"
 TO_OUTSIDE = f"oifgroup != {INSIDE_GROUP}"
 TO_SANDBOX = f"{TO_INSIDE} oifname != {TUNNEL}"
+CHECK_PRIORITY = -160
+"""Priority of the prerouting chains between those of `flush_guard`: after conntrack, before mangle.
+"""
 
 _BRIDGES_MAX = 65_535
 # Reset connections to a sandbox that no longer exists, so that they do not hang.
@@ -171,7 +175,17 @@ def blocks(rules: IngressRules, family: Family, proxy_matches: Iterable[str]) ->
         *nft.chain_block("input", _input(family), "type filter hook input priority 0"),
         *nft.chain_block("output", _output(family), "type filter hook output priority 0"),
         *misrouted_block(),
+        *nft.chain_block(
+            "prerouting_guard",
+            [f"{FROM_SANDBOX} {clear_mark(NEEDS_FILTER_BIT)}"],
+            f"type filter hook prerouting priority {CHECK_PRIORITY}",
+        ),
     ]
+
+
+def clear_mark(bit: int) -> str:
+    """Return the statement with which a table shows `flush_guard` that it exists."""
+    return f"meta mark set meta mark & {~bit & 0xFFFFFFFF:#x}"
 
 
 def misrouted_block() -> list[str]:

@@ -4,17 +4,23 @@ The kernel exempts a table with the `owner` flag from a flush, and deletes it wh
 created it is closed. The guard is such a table. It forwards only the connections that the node's
 regular tables have translated or marked, so it has no effect while those exist.
 
+The host's own rules may translate a connection too, and the tables return one at a time. The guard
+therefore also sets a bit in a task's packet for each table that must see it. That table clears the
+bit, and the guard drops the packet if a bit remains. No other chain sees the bits.
+
 Source: nft(8); decision 0073.
 """
 
 from __future__ import annotations
 
-import contextlib
 import logging
+import time
+from collections.abc import Iterable
 
-from dataplane.kernel.names import GUARD_TABLE
-from dataplane.kernel.rules import nft
+from dataplane.kernel.names import GUARD_TABLE, NEEDS_EGRESS_BIT, NEEDS_FILTER_BIT
+from dataplane.kernel.rules import egress_rules, nft
 from dataplane.kernel.rules.filter_rules import (
+    CHECK_PRIORITY,
     FROM_INSIDE,
     FROM_OUTSIDE,
     FROM_SANDBOX,
@@ -25,13 +31,32 @@ from dataplane.kernel.rules.filter_rules import (
     misrouted_block,
 )
 from dataplane.kernel.rules.ingress_rules import SNAT_PRIORITY
-from dataplane.kernel.rules.nftables import LibraryNft, NftError
+from dataplane.kernel.rules.nftables import NftError, OwnerNft
+from dataplane.state import NodeState
 
 logger = logging.getLogger(__name__)
+_RETRY_S = 60.0
+"""Delay before a rejected table is tried again. The usual cause, an old kernel, is permanent."""
 
 
-def render() -> str:
-    """Return the nftables commands that create the guard's table."""
+def render(restricted: Iterable[str]) -> str:
+    """Return the nftables commands that create the guard's table.
+
+    Args:
+        restricted: The quoted names of the uplinks that have an egress policy.
+    """
+    require = [
+        f"{FROM_OUTSIDE} accept",
+        "ct direction reply ct state established accept",
+        f"iifname @restricted meta mark set meta mark | {NEEDS_EGRESS_BIT:#x}",
+        "ct state established,related accept",
+        f"{FROM_SANDBOX} meta mark set meta mark | {NEEDS_FILTER_BIT:#x}",
+    ]
+    verify = [
+        f"{FROM_SANDBOX} meta mark & {NEEDS_FILTER_BIT:#x} != 0 drop",
+        f"meta mark & {NEEDS_EGRESS_BIT:#x} != 0 iifname @restricted drop",
+    ]
+    hook = "type filter hook prerouting priority"
     # Without its conntrack zone, a connection from the tunnel continues as a new, unmarked one.
     prerouting = [f"iifname {TUNNEL} meta l4proto tcp ct state new ct mark 0 drop"]
     forward = [
@@ -47,7 +72,10 @@ def render() -> str:
     lines = [
         f"table {GUARD_TABLE} {{",
         "flags owner",
-        *nft.chain_block("prerouting", prerouting, "type filter hook prerouting priority 0"),
+        *nft.set_block("restricted", "type ifname", sorted(restricted)),
+        *nft.chain_block("require", require, f"{hook} {CHECK_PRIORITY - 1}"),
+        *nft.chain_block("verify", verify, f"{hook} {CHECK_PRIORITY + 1}"),
+        *nft.chain_block("prerouting", prerouting, f"{hook} 0"),
         *nft.chain_block("forward", forward, "type filter hook forward priority 1"),
         *misrouted_block(),
         *nft.chain_block("postrouting", [unmasqueraded], after_snat),
@@ -57,28 +85,67 @@ def render() -> str:
 
 
 class FlushGuard:
-    """Owns the guard's table. It is not thread-safe."""
+    """Owns the guard's table. It is not thread-safe.
+
+    Failures are only logged, because the table needs Linux 5.12 and libnftables 0.9.9.
+    """
 
     def __init__(self) -> None:
-        self._held: contextlib.ExitStack | None = None
+        self._owner: OwnerNft | None = None
+        self._installed: set[str] = set()
+        """The elements of the set of restricted uplinks."""
+        self._desired: set[str] = set()
+        self._retry_at = 0.0
         self._has_warned = False
 
-    def install(self) -> None:
-        """Create the table in the calling thread's namespace, unless that has been done.
+    def prepare(self, desired: NodeState) -> None:
+        """Create the table in the calling thread's namespace, and release lifted restrictions.
 
-        A failure is only logged, because the table needs Linux 5.12 and libnftables 0.9.9.
+        Call this before changing the node, and `update` afterward. A new egress policy's table thus
+        exists before the guard requires it, and an old one until the guard no longer does.
         """
-        if self._held is not None:
-            return
-        try:
-            self._held = LibraryNft().hold(render())
-        except (OSError, NftError) as error:
-            if not self._has_warned:
-                logger.warning("failed to guard against a flush of the firewall: error=%s", error)
-            self._has_warned = True
+        self._desired = {
+            egress_rules.uplink(name, it.egress)
+            for name, it in desired.sandboxes.items()
+            if it.egress is not None
+        }
+        if self._owner is not None:
+            self._change("delete", self._installed - self._desired)
+        elif time.monotonic() >= self._retry_at:
+            self._create()
+
+    def update(self) -> None:
+        """Require the egress policies of the state that `prepare` was last given."""
+        self._change("add", self._desired - self._installed)
 
     def remove(self) -> None:
         """Delete the table, if it exists."""
-        held, self._held = self._held, None
-        if held is not None:
-            held.close()
+        owner, self._owner = self._owner, None
+        if owner is not None:
+            owner.close()
+
+    def _create(self) -> None:
+        try:
+            self._owner, self._installed = OwnerNft(render(self._desired)), set(self._desired)
+        except OSError as error:
+            self._warn(error)
+        except NftError as error:
+            self._retry_at = time.monotonic() + _RETRY_S
+            self._warn(error)
+
+    def _change(self, verb: str, uplinks: set[str]) -> None:
+        if self._owner is None or not uplinks:
+            return
+        try:
+            self._owner.run(f"{verb} element {GUARD_TABLE} restricted {{ {', '.join(uplinks)} }}")
+        except NftError as error:
+            logger.warning("failed to update the flush guard, recreating it: error=%s", error)
+            self.remove()
+            self._create()
+        else:
+            self._installed ^= uplinks
+
+    def _warn(self, error: Exception) -> None:
+        if not self._has_warned:
+            logger.warning("failed to guard against a flush of the firewall: error=%s", error)
+        self._has_warned = True

@@ -21,8 +21,7 @@ import shutil
 import signal
 import socket
 import subprocess
-import threading
-from concurrent.futures import Future
+from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol
 
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER
@@ -100,51 +99,63 @@ class LibraryNft:
 
     def run_in_this_thread(self, commands: str, *, is_check: bool) -> None:
         """Like `run`, for a process that has few open descriptors."""
-        with contextlib.ExitStack() as cleanup:
-            self._run(commands, cleanup, is_check=is_check)
-
-    def hold(self, commands: str) -> contextlib.ExitStack:
-        """Like `run`, but keep the socket, and the tables that it owns, until the result is closed.
-
-        Raises:
-            NftError: If the transaction is rejected.
-            OSError: If another thread has a netfilter socket open. A later call may succeed.
-        """
-        created, is_released = Future[None](), threading.Event()
-
-        def own() -> None:
-            with contextlib.ExitStack() as cleanup:
-                try:
-                    _take_own_descriptors()
-                    self._run(commands, cleanup, is_check=False)
-                except Exception as error:  # noqa: BLE001 - re-raised in the calling thread
-                    created.set_exception(error)
-                else:
-                    created.set_result(None)
-                    is_released.wait()
-
-        thread = threading.Thread(target=own, name="nft-owner", daemon=True)
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as placeholder:
-            # The held socket must not take this port ID, by which `watch` recognizes our changes.
-            placeholder.bind((os.getpid(), 0))
-            thread.start()
-            created.result()
-        held = contextlib.ExitStack()
-        held.callback(thread.join)
-        held.callback(is_released.set)
-        return held
-
-    def _run(self, commands: str, cleanup: contextlib.ExitStack, *, is_check: bool) -> None:
-        library = self._library
         # A context's socket is tied to the namespace it was created in, so contexts are not reused.
-        context = library.nft_ctx_new(0)
-        cleanup.callback(library.nft_ctx_free, context)
-        library.nft_ctx_buffer_output(context)
-        library.nft_ctx_buffer_error(context)
+        context = self._new_context()
+        try:
+            self._run(context, commands, is_check=is_check)
+        finally:
+            self._library.nft_ctx_free(context)
+
+    def _new_context(self) -> int:
+        context: int = self._library.nft_ctx_new(0)
+        self._library.nft_ctx_buffer_output(context)
+        self._library.nft_ctx_buffer_error(context)
+        return context
+
+    def _run(self, context: int, commands: str, *, is_check: bool) -> None:
+        library = self._library
         library.nft_ctx_set_dry_run(context, is_check)
         if library.nft_run_cmd_from_buffer(context, commands.encode()) != 0:
             error: bytes = library.nft_ctx_get_error_buffer(context) or b""
             raise NftError(shortened(error.decode(errors="replace")))
+
+
+class OwnerNft(LibraryNft):
+    """Runs all commands on one socket, as tables with the `owner` flag require.
+
+    The socket stays in the network namespace of the thread that has created this object.
+    """
+
+    def __init__(self, commands: str) -> None:
+        """Open the socket, and run the first transaction.
+
+        Raises:
+            NftError: If the transaction is rejected.
+            OSError: If the library is not installed, or another thread has a netfilter socket open.
+        """
+        super().__init__()
+        with contextlib.ExitStack() as cleanup:
+            self._thread = cleanup.enter_context(ThreadPoolExecutor(1, "nft-owner"))
+            self._thread.submit(_take_own_descriptors).result()
+            self._context = self._thread.submit(self._new_context).result()
+            cleanup.callback(self._thread.submit, self._library.nft_ctx_free, self._context)
+            with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as reserved:
+                # The socket must not take this port ID, by which `watch` recognizes our changes.
+                reserved.bind((os.getpid(), 0))
+                self.run(commands)
+            self._cleanup = cleanup.pop_all()
+
+    def run(self, commands: str, *, is_check: bool = False) -> None:
+        """Run `commands` as one nftables transaction, or only validate them if `is_check` is set.
+
+        Raises:
+            NftError: If the transaction is rejected.
+        """
+        self._thread.submit(self._run, self._context, commands, is_check=is_check).result()
+
+    def close(self) -> None:
+        """Close the socket, which deletes the tables that it owns."""
+        self._cleanup.close()
 
 
 class CommandNft:
@@ -177,7 +188,7 @@ class CommandNft:
 def _take_own_descriptors() -> None:
     """Give the calling thread a private file descriptor table with only the standard streams.
 
-    This cannot be undone, so the thread must not be reused.
+    This cannot be undone, so the thread must not be used for anything else.
     """
     # A signal handler in this thread would miss the descriptor that wakes the event loop.
     signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)

@@ -1952,6 +1952,8 @@ dataplane.kernel.names:
   INSIDE_GROUP: ['18519', true, null]
   MARK: ['1213661184', true, null]
   MARK_MASK: ['4294963200', true, null]
+  NEEDS_EGRESS_BIT: ['536870912', true, null]
+  NEEDS_FILTER_BIT: ['2147483648', true, null]
   NETNS_DIRECTORY: [netns, true, null]
   NETWORK_BRIDGE: [br0, true, null]
   NETWORK_TUNNEL: [vx0, true, null]
