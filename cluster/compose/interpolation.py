@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from typing import cast
 
 from cluster.compose.tree import Problems, YamlNode
 
@@ -40,6 +41,15 @@ def interpolate(tree: YamlNode, variables: Mapping[str, str], problems: Problems
     except ValueError as error:
         problems.add(tree.problem(str(error)))
         return tree
+
+
+def escaped(value: object) -> object:
+    """Escape `$` in all string values, so that Compose does not interpolate them."""
+    if isinstance(value, dict):
+        return {key: escaped(item) for key, item in cast("dict[str, object]", value).items()}
+    if isinstance(value, list):
+        return list(map(escaped, cast("list[object]", value)))
+    return value.replace("$", "$$") if isinstance(value, str) else value
 
 
 def substitute(text: str, variables: Mapping[str, str], depth: int = 0) -> str:

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import re
 
-from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
+from cluster.api.docker_json.fields import Fields, Json
 from cluster.compose.fields import non_empty, scoped
+from cluster.compose.interpolation import escaped
 from cluster.compose.reader import write_yaml
 from cluster.migration.service import renamed, user_labels, write_service
 from cluster.migration.source import SourceSwarm, attachments, is_overlay, stack_label, supported
@@ -65,7 +66,7 @@ class StackFile:
 
     def text(self) -> str:
         """Return the Compose file as YAML, with `$` escaped in all values."""
-        text = write_yaml(_escaped(non_empty(**self._sections)))
+        text = write_yaml(escaped(non_empty(**self._sections)))
         return write_yaml({"version": "3.13" if _NEWER_KEYS.search(text) else "3.9"}) + text
 
     def _declare(self, section: str, name: str, definition: Json | None) -> str:
@@ -151,12 +152,3 @@ def _file(key: str, reference: Fields) -> Json:
     values = {"uid": file.text("UID"), "gid": file.text("GID"), "mode": file.integer("Mode")}
     chosen = {name: value for name, value in values.items() if value not in ("0", 0o444)}
     return {"source": key, "target": file.text("Name"), **chosen}
-
-
-def _escaped(value: object) -> object:
-    """Escape `$` in all string values, so that Compose does not interpolate them."""
-    if (fields := as_object(value)) is not None:
-        return {key: _escaped(item) for key, item in fields.items()}
-    if (items := as_list(value)) is not None:
-        return list(map(_escaped, items))
-    return value.replace("$", "$$") if isinstance(value, str) else value

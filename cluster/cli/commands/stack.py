@@ -250,7 +250,11 @@ def rollback(
 @stack.command()
 @_file_options
 def config(*, files: tuple[str, ...], profiles: tuple[str, ...]) -> None:
-    """Print the final Compose file, after merging and variable interpolation."""
+    """Print the final Compose file, after merging and variable interpolation.
+
+    A literal $ is printed as $$, so the output can be deployed.
+    """
+    from cluster.compose.interpolation import escaped  # noqa: PLC0415
     from cluster.compose.jobs import printable  # noqa: PLC0415
     from cluster.compose.project import SECTIONS  # noqa: PLC0415
     from cluster.compose.reader import write_yaml  # noqa: PLC0415
@@ -262,7 +266,7 @@ def config(*, files: tuple[str, ...], profiles: tuple[str, ...]) -> None:
         nodes: Mapping[str, Any] = getattr(project, section)
         if nodes:
             found[section] = {name: plain(node) for name, node in nodes.items()}
-    click.echo(write_yaml(found), nl=False)
+    click.echo(write_yaml(escaped(found)), nl=False)
 
 
 def _load(files: tuple[str, ...], profiles: tuple[str, ...]) -> Project:

@@ -61,3 +61,8 @@ async def test_jobs_stay_jobs_without_service_keys(shell: Shell, tmp_path: Path)
 async def test_invalid_job_is_reported_instead_of_omitted(shell: Shell, tmp_path: Path) -> None:
     text = "services: {web: {image: app, restart: always}}\njobs: {j: {extends: web}}"
     assert "missing trigger" in await config(shell, tmp_path, text, code=1)
+
+
+async def test_dollar_signs_stay_escaped(shell: Shell, tmp_path: Path) -> None:
+    text = "services: {web: {image: app, command: [echo, $$(date)], environment: {A: pa$$word}}}"
+    assert specs(await config(shell, tmp_path, text)) == specs(text)
