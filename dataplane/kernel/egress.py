@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -26,6 +26,29 @@ from dataplane.state import EgressState
 
 _UNKNOWN = EgressState(EgressPolicy(), -1, IPv4Address(0))
 """Stands for rules that were found in the kernel and are not the expected ones."""
+_TABLES_PER_TRANSACTION = 12
+"""About as many as fit the socket buffer, which limits a transaction in a user namespace."""
+
+
+def install_missing(nft: Nft, operations: Sequence[SetEgress]) -> set[str]:
+    """Create the tables that are missing, as after a flush, in few transactions.
+
+    Returns:
+        The IDs of the sandboxes that are done. The others need `set_egress`.
+    """
+    missing = [
+        (it.sandbox, it.after, it.is_new) for it in operations if it.after and it.before is None
+    ]
+    done: set[str] = set()
+    for start in range(0, len(missing), _TABLES_PER_TRANSACTION):
+        with contextlib.suppress(NftError, OSError, ValueError):
+            tables = {
+                sandbox: egress_rules.replace(sandbox, state, is_running=not is_new)
+                for sandbox, state, is_new in missing[start : start + _TABLES_PER_TRANSACTION]
+            }
+            nft.run("".join(tables.values()))
+            done.update(tables)
+    return done
 
 
 def set_egress(directory: Path, nft: Nft, operation: SetEgress) -> None:

@@ -185,10 +185,12 @@ class Executor:
         failures = OperationFailures()
         for kind, group in groupby(operations, type):
             # A generator, so that each check sees the failures of the preceding operations.
-            todo = (operation for operation in group if not failures.concerns(operation))
+            todo: Iterable[diff.Operation] = (it for it in group if not failures.concerns(it))
             if kind in (diff.SetServices, diff.SetPolicy):
                 self._set_concurrently(list(todo), failures)
                 continue
+            if kind is diff.SetEgress:
+                todo = self._install_missing([it for it in todo if isinstance(it, diff.SetEgress)])
             if kind is diff.FlushFlows:
                 flushes = list(todo)
                 needless = set(map(id, self.needless(flushes)))
@@ -228,6 +230,12 @@ class Executor:
         paths = {path for path, _ in todo}.difference(self.nft.writable)
         with channels_in(paths, NETLINK_NETFILTER) as opened:
             return [it for path, it in todo if path in opened and _is_needless(opened[path], it)]
+
+    def _install_missing(self, operations: list[diff.SetEgress]) -> list[diff.SetEgress]:
+        """Create missing egress tables together, and return the operations that remain."""
+        done = egress.install_missing(self.nft, operations)
+        self.egress_revisions.update(done)
+        return [it for it in operations if it.sandbox not in done]
 
     def _set_concurrently(
         self, operations: list[diff.Operation], failures: OperationFailures
