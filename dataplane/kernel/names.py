@@ -84,7 +84,7 @@ PROXY_MARK = 0x48571000
 GRANT_MARK = 0x48572000
 """Firewall mark of the datagrams with which the DNS sidecar opens addresses for a task."""
 NEEDS_FILTER_BIT = 0x80000000
-"""Firewall mark bit that the flush guard sets in a task's packet, and the node's table clears."""
+"""Firewall mark bit that the flush guard sets in a packet, and the node's table clears."""
 NEEDS_EGRESS_BIT = 0x20000000
 """Like `NEEDS_FILTER_BIT`, for the table with the task's egress policy."""
 PROXY_ROUTE_TABLE = 0x4858

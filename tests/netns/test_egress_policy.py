@@ -25,12 +25,15 @@ from dataplane.dns.egress import GRANT_ADDRESS, EgressGuard
 from dataplane.egress import Destination, EgressPolicy
 from dataplane.guests import Guest
 from dataplane.kernel import egress, names, netns
+from dataplane.kernel.executor import Executor
 from dataplane.kernel.netlink.rtnetlink import family_of, mac_bytes
 from dataplane.kernel.rules import egress_rules
+from dataplane.kernel.rules.flush_guard import FlushGuard
+from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import LibraryNft, NftError
 from dataplane.plan import NodePlan
 from dataplane.sidecar.privileges import TLS_PROXY, user_id_of
-from dataplane.state import EgressState
+from dataplane.state import EgressState, NodeState, SandboxState
 from tests.netns.lab import Lab, lab, ping
 from tests.netns.test_dual_stack import add_lan6, shell
 from tests.netns.test_forwarding import (
@@ -44,7 +47,7 @@ from tests.netns.test_forwarding import (
 )
 from tests.netns.test_guests import guest, in_namespace
 from tests.netns.test_host_reloads import RETRANSMISSION_S
-from tests.netns.world import CLIENT, Replica, World, lan6, underlay
+from tests.netns.world import CLIENT, PUBLISHED, UDP_PORT, Replica, World, lan6, underlay
 
 __all__ = ["guest"]
 pytestmark = pytest.mark.slow
@@ -55,7 +58,7 @@ API, NOTHING = EgressPolicy((f"{NAME}:{PORT}",)), EgressPolicy()
 PUBLIC = (ip_address("93.184.216.34"), ip_address("2606:2800::34"))
 """Addresses of the lab's client, which also has the next address after each."""
 SECRET = b"secret"
-ETH_P_IP = 0x0800
+ETH_P_IP, IPV6_FREEBIND = 0x0800, 78
 BOTH_FAMILIES = pytest.mark.parametrize("address", PUBLIC, ids=["ipv4", "ipv6"])
 
 
@@ -436,3 +439,80 @@ async def test_guard_leaves_no_mark_on_packets(site: Site) -> None:
     chain = "chain in { type filter hook prerouting priority mangle; meta mark != 0 drop; }"
     shell(site.node, f"nft 'table inet host {{ {chain}; }}'")
     assert all(site.is_open(it, task=task) for it in PUBLIC for task in (TASK, PEER))
+
+
+async def test_new_connection_is_dropped_while_only_the_forward_chain_is_missing(
+    site: Site,
+) -> None:
+    """A flush has this result for a moment, because it unregisters one chain after another."""
+    await site.apply(None)
+    with site.lab.nodes[1].paused():
+        for family in ("ip", "ip6"):
+            shell(site.node, f"nft delete chain {family} {names.TABLE} forward")
+        assert all(is_dropped(site, it) for it in PUBLIC)
+
+
+async def test_forged_reply_is_dropped_during_a_firewall_reload(site: Site) -> None:
+    """IPv6 has no `rp_filter`, so only the node's table checks a task's source address."""
+    made, kind = replace(WORLD, backends=(PEER,)).plan(1), (socket.AF_INET6, socket.SOCK_DGRAM)
+    sandboxes = tuple(replace(it, egress=NOTHING) for it in made.sandboxes)
+    await site.lab.nodes[1].apply(replace(made, sandboxes=sandboxes))
+    with (
+        listening(site.lab.sandbox(PEER), socket.SOCK_DGRAM, UDP_PORT, socket.AF_INET6) as server,
+        netns.open_socket_in(site.lab.client, *kind) as client,
+        netns.open_socket_in(site.lab.sandbox(TASK), *kind) as forger,
+    ):
+        client.sendto(b"", (str(lan6(1)), PUBLISHED))
+        server.connect(server.recvfrom(1)[1])
+        forger.setsockopt(socket.IPPROTO_IPV6, IPV6_FREEBIND, 1)
+        forger.bind(server.getsockname())
+        with site.lab.nodes[1].paused():
+            reload_firewall(site)
+            forger.sendto(SECRET, server.getpeername())
+            assert not select.select([client], [], [], QUIET_S)[0]
+
+
+async def test_guard_restricts_an_uplink_until_its_sandbox_is_removed(site: Site) -> None:
+    await site.lab.nodes[1].kill()
+    state = EgressState(NOTHING, 1, TASK.gateway_address)
+    both = NodeState(sandboxes=dict.fromkeys((TASK.name, PEER.name), SandboxState(egress=state)))
+
+    def restricted() -> list[str]:
+        return re.findall(
+            r"hv\w+", shell(site.node, f"nft list set {names.GUARD_TABLE} restricted")
+        )
+
+    guard = FlushGuard()
+    netns.run_in_namespace(site.node, lambda: guard.prepare(both))
+    try:
+        guard.prepare(NodeState(sandboxes={PEER.name: SandboxState()}))
+        assert restricted() == [names.port_name(TASK.name, 1)]
+        guard.update()
+        assert not restricted()
+    finally:
+        guard.remove()
+
+
+@pytest.mark.parametrize("is_too_large", [False, True])
+async def test_missing_tables_are_restored_together(site: Site, *, is_too_large: bool) -> None:
+    """Each transaction takes tens of milliseconds, and a node can have hundreds of tables."""
+    accepted: list[str] = []
+
+    class Counting(LibraryNft):
+        def run(self, commands: str, *, is_check: bool = False) -> None:
+            if is_too_large and commands.count("delete table") > 1:
+                raise NftError("Message too long")
+            super().run(commands, is_check=is_check)
+            accepted.append(commands)
+
+    await site.apply(NOTHING)
+    await site.lab.nodes[1].kill()
+    tasks = (TASK, PEER)
+    for task in tasks:
+        shell(site.node, f"nft delete table inet {names.egress_table(task.name)}")
+    todo = [SetEgress(it.name, None, EgressState(NOTHING, 1, it.gateway_address)) for it in tasks]
+    executor = Executor(site.lab.sandbox(TASK).parent, Counting(), KernelFeatures())
+    assert not netns.run_in_namespace(site.node, lambda: executor.execute(todo))
+    assert len(accepted) == (2 if is_too_large else 1)
+    assert executor.egress_revisions == {TASK.name: 1, PEER.name: 1}
+    assert not any(site.is_open(PUBLIC[0], task=it) for it in tasks)

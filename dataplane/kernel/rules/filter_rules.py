@@ -57,6 +57,8 @@ TO_SANDBOX = f"{TO_INSIDE} oifname != {TUNNEL}"
 CHECK_PRIORITY = -160
 """Priority of the prerouting chains between those of `flush_guard`: after conntrack, before mangle.
 """
+FORWARD_PRIORITY = -5
+"""Priority of the forward chain. Hosts use 0, where their chains would see the guard's mark."""
 
 _BRIDGES_MAX = 65_535
 # Reset connections to a sandbox that no longer exists, so that they do not hang.
@@ -162,6 +164,7 @@ def blocks(rules: IngressRules, family: Family, proxy_matches: Iterable[str]) ->
     """
     base = rules.base
     pairs = f"type iface_index . iface_index; flags dynamic; size {_BRIDGES_MAX}"
+    forward_hook = f"type filter hook forward priority {FORWARD_PRIORITY}; policy drop"
     return [
         *nft.set_block("bridges", pairs, ()),
         *nft.chain_block("refuse", _refuse(family)),
@@ -169,22 +172,25 @@ def blocks(rules: IngressRules, family: Family, proxy_matches: Iterable[str]) ->
         *nft.chain_block("transit", transit(rules, family)),
         *nft.chain_block("from_tunnel", _from_tunnel(base, family)),
         *nft.chain_block("input_new", _input_new(base, family)),
-        *nft.chain_block(
-            "forward", _forward(base, family), "type filter hook forward priority 0; policy drop"
-        ),
+        *nft.chain_block("forward", _forward(base, family), forward_hook),
         *nft.chain_block("input", _input(family), "type filter hook input priority 0"),
         *nft.chain_block("output", _output(family), "type filter hook output priority 0"),
         *misrouted_block(),
-        *nft.chain_block(
-            "prerouting_guard",
-            [f"{FROM_SANDBOX} {clear_mark(NEEDS_FILTER_BIT)}"],
-            f"type filter hook prerouting priority {CHECK_PRIORITY}",
-        ),
     ]
 
 
+def presence_block() -> list[str]:
+    """Return the chain that shows `flush_guard` that the node's table exists.
+
+    It must be the table's first base chain, because a flush unregisters them one at a time.
+    """
+    rule = f"{FROM_SANDBOX} {clear_mark(NEEDS_FILTER_BIT)}"
+    hook = f"type filter hook prerouting priority {CHECK_PRIORITY}"
+    return nft.chain_block("prerouting_guard", [rule], hook)
+
+
 def clear_mark(bit: int) -> str:
-    """Return the statement with which a table shows `flush_guard` that it exists."""
+    """Return the statement with which a chain shows `flush_guard` that it has seen a packet."""
     return f"meta mark set meta mark & {~bit & 0xFFFFFFFF:#x}"
 
 
@@ -258,6 +264,7 @@ def _forward(base: Base, family: Family) -> list[str]:
         f"iifname {TUNNEL} ct mark @excluded_marks {to_backend} goto refuse",
         "ct state established,related accept",
         "ct state invalid,untracked drop",
+        clear_mark(NEEDS_FILTER_BIT),
         f"iifname {TUNNEL} goto from_tunnel",
         # The reply to a forged gateway address would reach any port of the task that has it.
         f"{FROM_OUTSIDE} {family.ip} saddr {own_subnet(base, family)} drop",

@@ -5,8 +5,8 @@ created it is closed. The guard is such a table. It forwards only the connection
 regular tables have translated or marked, so it has no effect while those exist.
 
 The host's own rules may translate a connection too, and the tables return one at a time. The guard
-therefore also sets a bit in a task's packet for each table that must see it. That table clears the
-bit, and the guard drops the packet if a bit remains. No other chain sees the bits.
+therefore also sets a bit in a packet's mark just before each chain that must see it. That chain
+clears the bit, and the guard drops the packet if the bit remains.
 
 Source: nft(8); decision 0073.
 """
@@ -15,12 +15,13 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from dataplane.kernel.names import GUARD_TABLE, NEEDS_EGRESS_BIT, NEEDS_FILTER_BIT
 from dataplane.kernel.rules import egress_rules, nft
 from dataplane.kernel.rules.filter_rules import (
     CHECK_PRIORITY,
+    FORWARD_PRIORITY,
     FROM_INSIDE,
     FROM_OUTSIDE,
     FROM_SANDBOX,
@@ -37,6 +38,19 @@ from dataplane.state import NodeState
 logger = logging.getLogger(__name__)
 _RETRY_S = 60.0
 """Delay before a rejected table is tried again. The usual cause, an old kernel, is permanent."""
+_TRANSIT = f"{FROM_OUTSIDE} {TO_OUTSIDE} accept"
+_MARK_PREROUTING = (
+    f"{FROM_OUTSIDE} accept",
+    # Replies too: only the missing tables would notice a forged IPv6 source.
+    f"iifname @restricted meta mark set meta mark | {NEEDS_EGRESS_BIT:#x}",
+    "ct state established,related accept",
+    f"{FROM_SANDBOX} meta mark set meta mark | {NEEDS_FILTER_BIT:#x}",
+)
+_CHECK_PREROUTING = (
+    f"meta mark & {NEEDS_FILTER_BIT:#x} != 0 {FROM_SANDBOX} drop",
+    f"meta mark & {NEEDS_EGRESS_BIT:#x} != 0 iifname @restricted drop",
+)
+_MARK_FORWARD = (_TRANSIT, f"ct state new meta mark set meta mark | {NEEDS_FILTER_BIT:#x}")
 
 
 def render(restricted: Iterable[str]) -> str:
@@ -45,22 +59,11 @@ def render(restricted: Iterable[str]) -> str:
     Args:
         restricted: The quoted names of the uplinks that have an egress policy.
     """
-    require = [
-        f"{FROM_OUTSIDE} accept",
-        "ct direction reply ct state established accept",
-        f"iifname @restricted meta mark set meta mark | {NEEDS_EGRESS_BIT:#x}",
-        "ct state established,related accept",
-        f"{FROM_SANDBOX} meta mark set meta mark | {NEEDS_FILTER_BIT:#x}",
-    ]
-    verify = [
-        f"{FROM_SANDBOX} meta mark & {NEEDS_FILTER_BIT:#x} != 0 drop",
-        f"meta mark & {NEEDS_EGRESS_BIT:#x} != 0 iifname @restricted drop",
-    ]
-    hook = "type filter hook prerouting priority"
     # Without its conntrack zone, a connection from the tunnel continues as a new, unmarked one.
     prerouting = [f"iifname {TUNNEL} meta l4proto tcp ct state new ct mark 0 drop"]
     forward = [
-        f"{FROM_OUTSIDE} {TO_OUTSIDE} accept",
+        _TRANSIT,
+        f"ct state new meta mark & {NEEDS_FILTER_BIT:#x} != 0 drop",
         "ct status snat,dnat accept",
         f"{FROM_INSIDE} {TO_INSIDE} ct mark {IS_MARKED} accept",
         f"{FROM_SANDBOX} {TO_OUTSIDE} ct state new accept",  # decided in postrouting
@@ -73,15 +76,20 @@ def render(restricted: Iterable[str]) -> str:
         f"table {GUARD_TABLE} {{",
         "flags owner",
         *nft.set_block("restricted", "type ifname", sorted(restricted)),
-        *nft.chain_block("require", require, f"{hook} {CHECK_PRIORITY - 1}"),
-        *nft.chain_block("verify", verify, f"{hook} {CHECK_PRIORITY + 1}"),
-        *nft.chain_block("prerouting", prerouting, f"{hook} 0"),
-        *nft.chain_block("forward", forward, "type filter hook forward priority 1"),
+        *_filter("prerouting_mark", _MARK_PREROUTING, "prerouting", CHECK_PRIORITY - 1),
+        *_filter("prerouting_check", _CHECK_PREROUTING, "prerouting", CHECK_PRIORITY + 1),
+        *_filter("prerouting", prerouting, "prerouting", 0),
+        *_filter("forward_mark", _MARK_FORWARD, "forward", FORWARD_PRIORITY - 1),
+        *_filter("forward", forward, "forward", FORWARD_PRIORITY + 1),
         *misrouted_block(),
         *nft.chain_block("postrouting", [unmasqueraded], after_snat),
         "}\n",
     ]
     return "\n".join(lines)
+
+
+def _filter(name: str, rules: Sequence[str], hook: str, priority: int) -> list[str]:
+    return nft.chain_block(name, rules, f"type filter hook {hook} priority {priority}")
 
 
 class FlushGuard:
@@ -92,9 +100,9 @@ class FlushGuard:
 
     def __init__(self) -> None:
         self._owner: OwnerNft | None = None
-        self._installed: set[str] = set()
-        """The elements of the set of restricted uplinks."""
-        self._desired: set[str] = set()
+        self._installed: dict[str, str] = {}
+        """The elements of the set of restricted uplinks, by sandbox ID."""
+        self._desired: dict[str, str] = {}
         self._retry_at = 0.0
         self._has_warned = False
 
@@ -102,21 +110,23 @@ class FlushGuard:
         """Create the table in the calling thread's namespace, and release lifted restrictions.
 
         Call this before changing the node, and `update` afterward. A new egress policy's table thus
-        exists before the guard requires it, and an old one until the guard no longer does.
+        exists before the guard requires it, and an old one until the guard no longer does. A
+        sandbox that is to be removed stays restricted until then.
         """
         self._desired = {
-            egress_rules.uplink(name, it.egress)
+            name: egress_rules.uplink(name, it.egress)
             for name, it in desired.sandboxes.items()
             if it.egress is not None
         }
         if self._owner is not None:
-            self._change("delete", self._installed - self._desired)
+            lifted = desired.sandboxes.keys() - self._desired.keys()
+            self._restrict({name: it for name, it in self._installed.items() if name not in lifted})
         elif time.monotonic() >= self._retry_at:
             self._create()
 
     def update(self) -> None:
         """Require the egress policies of the state that `prepare` was last given."""
-        self._change("add", self._desired - self._installed)
+        self._restrict(self._desired)
 
     def remove(self) -> None:
         """Delete the table, if it exists."""
@@ -126,24 +136,29 @@ class FlushGuard:
 
     def _create(self) -> None:
         try:
-            self._owner, self._installed = OwnerNft(render(self._desired)), set(self._desired)
+            self._owner, self._installed = OwnerNft(render(self._desired.values())), self._desired
         except OSError as error:
             self._warn(error)
         except NftError as error:
             self._retry_at = time.monotonic() + _RETRY_S
             self._warn(error)
 
-    def _change(self, verb: str, uplinks: set[str]) -> None:
-        if self._owner is None or not uplinks:
+    def _restrict(self, uplinks: dict[str, str]) -> None:
+        if self._owner is None or uplinks == self._installed:
             return
+        old, new = set(self._installed.values()), set(uplinks.values())
+        commands = [
+            f"{verb} element {GUARD_TABLE} restricted {{ {', '.join(elements)} }}\n"
+            for verb, elements in (("delete", old - new), ("add", new - old))
+            if elements
+        ]
         try:
-            self._owner.run(f"{verb} element {GUARD_TABLE} restricted {{ {', '.join(uplinks)} }}")
+            self._owner.run("".join(commands))
+            self._installed = uplinks
         except NftError as error:
             logger.warning("failed to update the flush guard, recreating it: error=%s", error)
             self.remove()
             self._create()
-        else:
-            self._installed ^= uplinks
 
     def _warn(self, error: Exception) -> None:
         if not self._has_warned:

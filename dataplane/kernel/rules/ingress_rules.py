@@ -319,6 +319,7 @@ def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[
     untracked = [f"udp dport {rules.base.port} notrack"]
     output_raw = nft.chain_block("output_raw", untracked, "type filter hook output priority -300")
     blocks = [
+        *filter_rules.presence_block(),
         *nft.chain_block(
             "prerouting_raw", _raw(rules, family), "type filter hook prerouting priority -300"
         ),

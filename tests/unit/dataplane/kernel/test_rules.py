@@ -77,6 +77,12 @@ def test_node_tables_match_golden_file() -> None:
     check_golden("node.nft", ingress_rules.full(rules(WORLD, kernel), 0))
 
 
+def test_flush_removes_the_chain_for_the_guard_first() -> None:
+    """The kernel unregisters a table's chains in order, and the later ones run until their turn."""
+    text = ingress_rules.full(rules(WORLD, ALL_FEATURES), 0)
+    assert text.partition(" hook ")[0].rpartition(" chain ")[2].startswith("prerouting_guard ")
+
+
 def test_node_tables_omit_optional_features_on_minimal_kernel() -> None:
     text = ingress_rules.full(rules(WORLD, MINIMAL_FEATURES), 0)
 
