@@ -58,7 +58,7 @@ API, NOTHING = EgressPolicy((f"{NAME}:{PORT}",)), EgressPolicy()
 PUBLIC = (ip_address("93.184.216.34"), ip_address("2606:2800::34"))
 """Addresses of the lab's client, which also has the next address after each."""
 SECRET = b"secret"
-ETH_P_IP, IPV6_FREEBIND = 0x0800, 78
+ETH_P_IP = 0x0800
 BOTH_FAMILIES = pytest.mark.parametrize("address", PUBLIC, ids=["ipv4", "ipv6"])
 
 
@@ -452,24 +452,66 @@ async def test_new_connection_is_dropped_while_only_the_forward_chain_is_missing
         assert all(is_dropped(site, it) for it in PUBLIC)
 
 
-async def test_forged_reply_is_dropped_during_a_firewall_reload(site: Site) -> None:
-    """IPv6 has no `rp_filter`, so only the node's table checks a task's source address."""
-    made, kind = replace(WORLD, backends=(PEER,)).plan(1), (socket.AF_INET6, socket.SOCK_DGRAM)
-    sandboxes = tuple(replace(it, egress=NOTHING) for it in made.sandboxes)
-    await site.lab.nodes[1].apply(replace(made, sandboxes=sandboxes))
+def forger(site: Site, source: tuple[str, int]) -> socket.socket:
+    """Return a UDP socket of the task that sends from another host's address."""
+    family = family_of(ip_address(source[0]))
+    made = netns.open_socket_in(site.lab.sandbox(TASK), family, socket.SOCK_DGRAM)
+    made.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+    made.bind(source)
+    return made
+
+
+@pytest.mark.parametrize("address", [underlay(1), lan6(1)], ids=["ipv4", "ipv6"])
+@pytest.mark.parametrize("policy", [None, NOTHING], ids=["unrestricted", "restricted"])
+@pytest.mark.parametrize("missing", ["nothing", "all tables", "node's table"])
+async def test_forged_reply_is_dropped(
+    site: Site, address: Address, policy: EgressPolicy | None, missing: str
+) -> None:
+    """The repair after a flush restores the egress tables first, and then the node's."""
+    node, family = site.lab.nodes[1], family_of(address)
+    sysctl(site.node, "conf/all/rp_filter", 2)  # loose, as on Ubuntu
+    made = replace(WORLD, backends=(PEER,)).plan(1)
+    await node.apply(
+        replace(made, sandboxes=tuple(replace(it, egress=policy) for it in made.sandboxes))
+    )
     with (
-        listening(site.lab.sandbox(PEER), socket.SOCK_DGRAM, UDP_PORT, socket.AF_INET6) as server,
-        netns.open_socket_in(site.lab.client, *kind) as client,
-        netns.open_socket_in(site.lab.sandbox(TASK), *kind) as forger,
+        listening(site.lab.sandbox(PEER), socket.SOCK_DGRAM, UDP_PORT, family) as server,
+        netns.open_socket_in(site.lab.client, family, socket.SOCK_DGRAM) as client,
     ):
-        client.sendto(b"", (str(lan6(1)), PUBLISHED))
+        client.sendto(b"", (str(address), PUBLISHED))
         server.connect(server.recvfrom(1)[1])
-        forger.setsockopt(socket.IPPROTO_IPV6, IPV6_FREEBIND, 1)
-        forger.bind(server.getsockname())
-        with site.lab.nodes[1].paused():
-            reload_firewall(site)
-            forger.sendto(SECRET, server.getpeername())
+        if missing == "nothing":
+            await node.kill()  # the check must not depend on the guard
+        with node.paused() if missing != "nothing" else contextlib.nullcontext():
+            if missing == "all tables":
+                reload_firewall(site)
+            elif missing == "node's table":
+                delete_node_tables(site)
+            with forger(site, server.getsockname()) as sender:
+                sender.sendto(SECRET, server.getpeername())
             assert not select.select([client], [], [], QUIET_S)[0]
+
+
+def delete_node_tables(site: Site) -> None:
+    """Leave only the egress tables, and masquerading that keeps translated connections working."""
+    chain = "chain out { type nat hook postrouting priority 100; masquerade; }"
+    shell(site.node, f"nft 'table inet nat {{ {chain}; }}'")
+    for family in ("ip", "ip6"):
+        shell(site.node, f"nft delete table {family} {names.TABLE}")
+
+
+async def test_refusal_does_not_quote_a_forged_ipv6_packet_during_a_repair(site: Site) -> None:
+    await site.apply(NOTHING)
+    raw = socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6
+    with (
+        netns.open_socket_in(site.lab.client, *raw) as tap,
+        forger(site, (str(lan6(CLIENT)), PORT)) as sender,
+        site.lab.nodes[1].paused(),
+    ):
+        delete_node_tables(site)
+        sender.sendto(SECRET, (str(PUBLIC[1]), PORT))
+        while select.select([tap], [], [], QUIET_S)[0]:
+            assert SECRET not in tap.recv(2000)
 
 
 async def test_guard_restricts_an_uplink_until_its_sandbox_is_removed(site: Site) -> None:

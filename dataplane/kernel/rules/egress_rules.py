@@ -145,7 +145,7 @@ def _grant(family: Family) -> str:
 
 def _restrict(state: EgressState) -> Iterator[str]:
     # `rp_filter` comes too late: a refusal would quote the packet to its forged source. The node's
-    # table has already checked IPv6 sources.
+    # table, or `flush_guard` in its absence, has already checked IPv6 sources.
     yield f"ip saddr != {state.address} drop"
     # Not `related`: a task could forge ICMP errors, with any payload, for the node's connections.
     yield "ct direction reply ct state established accept"

@@ -21,6 +21,7 @@ from dataplane.kernel.names import GUARD_TABLE, NEEDS_EGRESS_BIT, NEEDS_FILTER_B
 from dataplane.kernel.rules import egress_rules, nft
 from dataplane.kernel.rules.filter_rules import (
     CHECK_PRIORITY,
+    DROP_FORGED_BY_SANDBOX,
     FORWARD_PRIORITY,
     FROM_INSIDE,
     FROM_OUTSIDE,
@@ -41,7 +42,9 @@ _RETRY_S = 60.0
 _TRANSIT = f"{FROM_OUTSIDE} {TO_OUTSIDE} accept"
 _MARK_PREROUTING = (
     f"{FROM_OUTSIDE} accept",
-    # Replies too: only the missing tables would notice a forged IPv6 source.
+    # IPv6 has no `rp_filter`. An egress table would accept a forged reply, or quote the packet in a
+    # refusal to its forged source.
+    f"meta nfproto ipv6 {DROP_FORGED_BY_SANDBOX}",
     f"iifname @restricted meta mark set meta mark | {NEEDS_EGRESS_BIT:#x}",
     "ct state established,related accept",
     f"{FROM_SANDBOX} meta mark set meta mark | {NEEDS_FILTER_BIT:#x}",
