@@ -176,6 +176,13 @@ async def test_host_ipv6_forwarding_is_unchanged_by_join_restart_and_leave(
     assert forwarding_sysctls(node.namespace) == before
 
 
+async def test_ipv6_transit_stays_closed_without_the_firewall(site6: Lab) -> None:
+    await join(site6)
+    with site6.nodes[1].paused():
+        shell(site6.nodes[1].namespace, "nft flush ruleset")
+        check_transit(site6, is_routed=False)
+
+
 async def test_ipv6_transit_opens_when_another_program_enables_forwarding(site6: Lab) -> None:
     await join(site6)
     node = site6.nodes[1]

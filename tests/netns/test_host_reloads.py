@@ -27,10 +27,12 @@ from tests.netns.test_forwarding import (
     WEB,
     Source,
     check,
+    check_transit,
     join,
     listening,
     open_socket,
     plan,
+    set_ip_forward,
     site,
 )
 from tests.netns.world import CLIENT, Replica, underlay
@@ -146,6 +148,17 @@ async def test_no_new_connection_of_a_task_is_forwarded_without_the_firewall(sit
     check(site, DESTINATIONS)
     await node.apply(NodePlan())
     assert shell(node.namespace, "nft list tables") == ""
+
+
+@pytest.mark.parametrize("is_router", [False, True])
+async def test_transit_is_unchanged_without_the_firewall(site: Lab, *, is_router: bool) -> None:
+    await join(site)
+    if is_router:
+        await set_ip_forward(site, 1)
+        await site.nodes[1].apply(plan(1))  # waits for the repair to end
+    with site.nodes[1].paused():
+        shell(site.nodes[1].namespace, FLUSH_FIREWALL)
+        check_transit(site, is_routed=is_router)
 
 
 async def test_proxy_does_not_connect_through_the_default_route(site: Lab) -> None:

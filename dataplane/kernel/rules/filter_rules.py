@@ -163,10 +163,9 @@ def blocks(rules: IngressRules, family: Family, proxy_matches: Iterable[str]) ->
     those definitions earlier in the table.
     """
     base = rules.base
-    pairs = f"type iface_index . iface_index; flags dynamic; size {_BRIDGES_MAX}"
     forward_hook = f"type filter hook forward priority {FORWARD_PRIORITY}; policy drop"
     return [
-        *nft.set_block("bridges", pairs, ()),
+        *bridges_block(),
         *nft.chain_block("refuse", _refuse(family)),
         *nft.chain_block("proxies_only", _proxies_only(family, proxy_matches)),
         *nft.chain_block("transit", transit(rules, family)),
@@ -177,6 +176,12 @@ def blocks(rules: IngressRules, family: Family, proxy_matches: Iterable[str]) ->
         *nft.chain_block("output", _output(family), "type filter hook output priority 0"),
         *misrouted_block(),
     ]
+
+
+def bridges_block() -> list[str]:
+    """Return the set that the rules of `transit` need."""
+    pairs = f"type iface_index . iface_index; flags dynamic; size {_BRIDGES_MAX}"
+    return nft.set_block("bridges", pairs, ())
 
 
 def presence_block() -> list[str]:

@@ -8,6 +8,9 @@ The host's own rules may translate a connection too, and the tables return one a
 therefore also sets a bit in a packet's mark just before each chain that must see it. That chain
 clears the bit, and the guard drops the packet if the bit remains.
 
+Traffic between the host's own interfaces must not depend on the node's table, so the guard has a
+copy of the rules for it.
+
 Source: nft(8); decision 0073.
 """
 
@@ -19,6 +22,7 @@ from collections.abc import Iterable, Sequence
 
 from dataplane.kernel.names import GUARD_TABLE, NEEDS_EGRESS_BIT, NEEDS_FILTER_BIT
 from dataplane.kernel.rules import egress_rules, nft
+from dataplane.kernel.rules.family import node_families
 from dataplane.kernel.rules.filter_rules import (
     CHECK_PRIORITY,
     DROP_FORGED_BY_SANDBOX,
@@ -30,16 +34,18 @@ from dataplane.kernel.rules.filter_rules import (
     TO_INSIDE,
     TO_OUTSIDE,
     TUNNEL,
+    bridges_block,
     misrouted_block,
+    transit,
 )
 from dataplane.kernel.rules.ingress_rules import SNAT_PRIORITY
 from dataplane.kernel.rules.nftables import NftError, OwnerNft
-from dataplane.state import NodeState
+from dataplane.state import IngressRules, NodeState
 
 logger = logging.getLogger(__name__)
 _RETRY_S = 60.0
 """Delay before a rejected table is tried again. The usual cause, an old kernel, is permanent."""
-_TRANSIT = f"{FROM_OUTSIDE} {TO_OUTSIDE} accept"
+_IS_TRANSIT = f"{FROM_OUTSIDE} {TO_OUTSIDE}"
 _MARK_PREROUTING = (
     f"{FROM_OUTSIDE} accept",
     # IPv6 has no `rp_filter`. An egress table would accept a forged reply, or quote the packet in a
@@ -53,19 +59,23 @@ _CHECK_PREROUTING = (
     f"meta mark & {NEEDS_FILTER_BIT:#x} != 0 {FROM_SANDBOX} drop",
     f"meta mark & {NEEDS_EGRESS_BIT:#x} != 0 iifname @restricted drop",
 )
-_MARK_FORWARD = (_TRANSIT, f"ct state new meta mark set meta mark | {NEEDS_FILTER_BIT:#x}")
+_MARK_FORWARD = (
+    f"{_IS_TRANSIT} accept",
+    f"ct state new meta mark set meta mark | {NEEDS_FILTER_BIT:#x}",
+)
 
 
-def render(restricted: Iterable[str]) -> str:
+def render(restricted: Iterable[str], transit_rules: Sequence[str]) -> str:
     """Return the nftables commands that create the guard's table.
 
     Args:
         restricted: The quoted names of the uplinks that have an egress policy.
+        transit_rules: The rules for packets that neither come from nor go to hivewire's devices.
     """
     # Without its conntrack zone, a connection from the tunnel continues as a new, unmarked one.
     prerouting = [f"iifname {TUNNEL} meta l4proto tcp ct state new ct mark 0 drop"]
     forward = [
-        _TRANSIT,
+        f"{_IS_TRANSIT} goto transit",
         f"ct state new meta mark & {NEEDS_FILTER_BIT:#x} != 0 drop",
         "ct status snat,dnat accept",
         f"{FROM_INSIDE} {TO_INSIDE} ct mark {IS_MARKED} accept",
@@ -79,6 +89,8 @@ def render(restricted: Iterable[str]) -> str:
         f"table {GUARD_TABLE} {{",
         "flags owner",
         *nft.set_block("restricted", "type ifname", sorted(restricted)),
+        *bridges_block(),
+        *nft.chain_block("transit", transit_rules),
         *_filter("prerouting_mark", _MARK_PREROUTING, "prerouting", CHECK_PRIORITY - 1),
         *_filter("prerouting_check", _CHECK_PREROUTING, "prerouting", CHECK_PRIORITY + 1),
         *_filter("prerouting", prerouting, "prerouting", 0),
@@ -95,6 +107,16 @@ def _filter(name: str, rules: Sequence[str], hook: str, priority: int) -> list[s
     return nft.chain_block(name, rules, f"type filter hook {hook} priority {priority}")
 
 
+def _transit_rules(rules: IngressRules | None) -> list[str]:
+    if rules is None:
+        return []
+    return [
+        f"meta nfproto ipv{family.version} {rule}"
+        for family in node_families(rules.base)
+        for rule in transit(rules, family)
+    ]
+
+
 class FlushGuard:
     """Owns the guard's table. It is not thread-safe.
 
@@ -106,6 +128,8 @@ class FlushGuard:
         self._installed: dict[str, str] = {}
         """The elements of the set of restricted uplinks, by sandbox ID."""
         self._desired: dict[str, str] = {}
+        self._installed_transit: list[str] = []
+        self._desired_transit: list[str] = []
         self._retry_at = 0.0
         self._has_warned = False
 
@@ -121,6 +145,7 @@ class FlushGuard:
             for name, it in desired.sandboxes.items()
             if it.egress is not None
         }
+        self._desired_transit = _transit_rules(desired.rules)
         if self._owner is not None:
             lifted = desired.sandboxes.keys() - self._desired.keys()
             self._restrict({name: it for name, it in self._installed.items() if name not in lifted})
@@ -128,8 +153,12 @@ class FlushGuard:
             self._create()
 
     def update(self) -> None:
-        """Require the egress policies of the state that `prepare` was last given."""
+        """Enforce the egress policies and transit rules that `prepare` was last given."""
         self._restrict(self._desired)
+        if self._desired_transit != self._installed_transit:
+            chain, self._installed_transit = f"{GUARD_TABLE} transit", self._desired_transit
+            additions = (f"add rule {chain} {it}\n" for it in self._desired_transit)
+            self._run([f"flush chain {chain}\n", *additions])
 
     def remove(self) -> None:
         """Delete the table, if it exists."""
@@ -138,8 +167,9 @@ class FlushGuard:
             owner.close()
 
     def _create(self) -> None:
+        self._installed, self._installed_transit = self._desired, self._desired_transit
         try:
-            self._owner, self._installed = OwnerNft(render(self._desired.values())), self._desired
+            self._owner = OwnerNft(render(self._desired.values(), self._desired_transit))
         except OSError as error:
             self._warn(error)
         except NftError as error:
@@ -147,7 +177,7 @@ class FlushGuard:
             self._warn(error)
 
     def _restrict(self, uplinks: dict[str, str]) -> None:
-        if self._owner is None or uplinks == self._installed:
+        if uplinks == self._installed:
             return
         old, new = set(self._installed.values()), set(uplinks.values())
         commands = [
@@ -155,9 +185,14 @@ class FlushGuard:
             for verb, elements in (("delete", old - new), ("add", new - old))
             if elements
         ]
+        self._installed = uplinks
+        self._run(commands)
+
+    def _run(self, commands: Iterable[str]) -> None:
+        if self._owner is None:
+            return
         try:
             self._owner.run("".join(commands))
-            self._installed = uplinks
         except NftError as error:
             logger.warning("failed to update the flush guard, recreating it: error=%s", error)
             self.remove()
