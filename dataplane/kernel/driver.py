@@ -131,8 +131,9 @@ class KernelDriver:
         self._run_directory = run_directory
         self._directory = run_directory / names.NETNS_DIRECTORY
         self._node = node
-        open_socket = None if node is None else _HostThread().open_udp_socket
-        self._underlay_config = encryption.UnderlayConfig(open_socket, keepalive_s)
+        self._underlay_config = encryption.UnderlayConfig(
+            None if node is None else _HostThread().open_udp_socket, keepalive_s
+        )
         self._usable = kernel
         self._lock = asyncio.Lock()
         # A cancelled `apply` keeps running in its thread. This lock makes the next one wait for it.
@@ -159,7 +160,8 @@ class KernelDriver:
         """Sandboxes in which the previous daemon may not have completed its deferred cleanup."""
         self._is_due = asyncio.Event()
         self._plan: NodePlan | None = None
-        """The latest plan, or None if anything but sandboxes failed to be applied."""
+        """The latest plan, even if parts of it failed. A repair must still restore the rest."""
+        self._is_applied = False  # whether it failed at most in sandboxes
         self._watch: DriftWatcher | None = None
         """The watcher for external changes, or None while they are not being monitored."""
         self._tunnel_key: bytes | None = None
@@ -498,7 +500,7 @@ class KernelDriver:
             self._skip_own_changes(todo, is_observed=is_observed)
             # Guests are verified after every observation, whether or not they have changed.
             todo = tuple(o for o in todo if not (is_observed and isinstance(o, ConnectGuest)))
-            if is_observed and plan == self._plan:
+            if is_observed and self._is_applied and plan == self._plan:
                 _log_repairs(tuple(o for o in todo if not failures.concerns(o)), corrected)
             if any(isinstance(operation, SetEncryption | RemoveEncryption) for operation in todo):
                 self._tunnel_key = self._read_tunnel_key()
@@ -524,8 +526,8 @@ class KernelDriver:
         """
         self._repairs.fail(failures.sandboxes)
         self._sandboxes = desired.sandboxes
-        self._plan = plan if len(failures) == len(failures.sandboxes) else None
-        if self._plan is not None and failures.sandboxes.keys() <= suspects:
+        self._plan, self._is_applied = plan, len(failures) == len(failures.sandboxes)
+        if self._is_applied and failures.sandboxes.keys() <= suspects:
             self._state = desired
 
     def _skip_own_changes(self, todo: tuple[Operation, ...], *, is_observed: bool) -> None:

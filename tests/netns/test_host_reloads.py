@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import select
 import socket
@@ -10,9 +11,9 @@ from dataclasses import replace
 
 import pytest
 
-from dataplane.kernel import netns
+from dataplane.kernel import names, netns
 from dataplane.kernel.node import prepare_for_proxy
-from dataplane.plan import IngressBackend, NodePlan, Protocol, PublishedPort
+from dataplane.plan import VXLAN_PORT, IngressBackend, NodePlan, Protocol, PublishedPort
 from tests.netns.lab import Lab
 from tests.netns.test_dual_stack import shell
 from tests.netns.test_forwarding import (
@@ -35,7 +36,7 @@ from tests.netns.test_forwarding import (
     set_ip_forward,
     site,
 )
-from tests.netns.world import CLIENT, Replica, underlay
+from tests.netns.world import CLIENT, VNI, Replica, underlay
 
 __all__ = ["site"]
 SECRET = b"plaintext"
@@ -159,6 +160,17 @@ async def test_transit_is_unchanged_without_the_firewall(site: Lab, *, is_router
     with site.nodes[1].paused():
         shell(site.nodes[1].namespace, FLUSH_FIREWALL)
         check_transit(site, is_routed=is_router)
+
+
+async def test_firewall_is_restored_although_a_network_has_failed(site: Lab) -> None:
+    node = site.nodes[1]
+    shell(node.namespace, f"ip link add taken type vxlan id {VNI} dstport {VXLAN_PORT}")
+    with pytest.raises(AssertionError, match=f"VNI {VNI}"):
+        await node.apply(plan(1))
+    shell(node.namespace, FLUSH_FIREWALL)
+    async with asyncio.timeout(TIMEOUT_S):
+        while f"table ip {names.TABLE}\n" not in shell(node.namespace, "nft list tables"):
+            await asyncio.sleep(0.05)
 
 
 async def test_proxy_does_not_connect_through_the_default_route(site: Lab) -> None:
