@@ -76,9 +76,9 @@ def _not_shared(case: Case, destination: Destination) -> Step:
         f"{destination.name} to {listed(theirs) or 'none'}"
     )
     if theirs:
-        remedy = f"Run `{_attach_command(source, theirs[0])}`."
+        remedy = _attach_remedy(case, source, theirs[0])
     elif own and destination.tasks:
-        remedy = f"Run `{_attach_command(destination.tasks[0], own[0])}`."
+        remedy = _attach_remedy(case, destination.tasks[0], own[0])
     else:
         remedy = "Create a network with `hivewire network create NAME`, and attach both to it."
     return Step("network", _FAILED, text, remedy)
@@ -296,12 +296,16 @@ def _label_remedy(spec: ServiceSpec, label: str) -> str:
     return f"In the Compose file, set {label} in {key} of {spec.name}, and deploy the stack again."
 
 
-def _attach_command(task: Task, network: str) -> str:
+def _attach_remedy(case: Case, task: Task, network: str) -> str:
+    name = task.service_name
     if task.guest is not None:
-        return f"hivewire network attach {network} --name NAME"
+        return f"Run `hivewire network attach {network} --name NAME`."
     if is_standalone(task):
-        return f"hivewire network connect {network} {task.service_name}"
-    return f"hivewire service update --network-add {network} {task.service_name}"
+        return f"Run `hivewire network connect {network} {name}`."
+    service = case.snapshot.services.get(task.service)
+    if service is None or STACK_LABEL not in service.spec.labels:
+        return f"Run `hivewire service update --network-add {network} {name}`."
+    return f"In the Compose file, attach {name} to {network}, and deploy the stack again."
 
 
 def _network_names(case: Case, ids: Iterable[NetworkId]) -> list[str]:

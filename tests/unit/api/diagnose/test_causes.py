@@ -130,3 +130,17 @@ def test_policy_remedy_names_the_compose_file_only_for_a_stack(
     assert name in remedy
     assert ("Compose file" in remedy) is bool(stack)
     assert ("service update --label-add" in remedy) is not bool(stack)
+
+
+@pytest.mark.parametrize("stack", ["", "shop"])
+def test_network_remedy_names_the_compose_file_only_for_a_stack(stack: str) -> None:
+    snapshot = cluster()
+    service = snapshot.services[ServiceId("shop_web")]
+    service = replace(
+        service, spec=with_labels(service.spec, {STACK_LABEL: stack} if stack else {})
+    )
+    snapshot = replace(snapshot, services={**snapshot.services, service.id: service})
+    (step,) = explain(resolve_case(snapshot, "shop_web", Target("blog_db")), Evidence(WORKING))
+    assert BLOG in step.remedy
+    assert ("Compose file" in step.remedy) is bool(stack)
+    assert ("service update --network-add" in step.remedy) is not bool(stack)
