@@ -4,7 +4,8 @@
 
 1. Remove old objects that hold an address or VNI that a new object needs.
 2. Create missing objects. Policies and source filters precede the interfaces that they cover.
-3. Update the load-balancing and firewall rules.
+3. Update the load-balancing and firewall rules. If the node's firewall is missing and no sandbox
+   is, the firewall precedes the networks, which can take seconds to fail.
 4. Flush the conntrack entries of removed backends. The driver may defer `FlushRemovedBackends` and
    `FlushUnbalanced`.
 5. Remove the remaining old objects.
@@ -331,16 +332,19 @@ def operations(found: NodeState, desired: NodeState) -> tuple[Operation, ...]:
     """Return the operations that turn the state `found` into `desired`, in execution order."""
     changed = _without_shared(desired, found)
     early, late = _removals(found, desired, changed)
+    sandboxes, rules = _sandboxes(found, changed), _rules(found, desired)
+    is_urgent = found.rules is None and not sandboxes
     return (
         *early,
         *_policies(found, changed),
         *_egress(found, changed),
         *_encryption(found, desired),
         *_base(found, desired),
+        *(rules if is_urgent else ()),
         *_networks(found, changed),
-        *_sandboxes(found, changed),
+        *sandboxes,
         *_services(found, changed),
-        *_rules(found, desired),
+        *(() if is_urgent else rules),
         *_guests(found, changed),
         *_flows(found, desired),
         *late,

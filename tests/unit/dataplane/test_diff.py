@@ -379,3 +379,10 @@ def test_own_index_is_ignored_among_peers() -> None:
     own = Peer(1, IPv4Address("198.18.0.1"))
 
     assert desired_state(replace(plan, peers=(*plan.peers, own))) == desired_state(plan)
+
+
+def test_missing_firewall_is_restored_before_a_network_that_may_be_slow_to_fail() -> None:
+    desired = desired_state(World(1, REPLICAS[:1]).plan(1))
+    networks = {name: replace(it, segment=None) for name, it in desired.networks.items()}
+    kinds = map(type, diff.operations(replace(desired, rules=None, networks=networks), desired))
+    assert list(kinds)[:2] == [diff.SetRules, diff.SetSegment]
