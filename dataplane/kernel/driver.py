@@ -97,6 +97,9 @@ REREAD_SANDBOXES = 32
 Those of guests are always read as well, because a guest's own namespace is not watched.
 """
 _PENDING_POLL_S = 1.0
+_RETRY_S = 60 / REPAIRS_PER_MINUTE_MAX
+"""Delay after a failed repair."""
+_REPAIR_FAILED = "failed to repair network configuration, retrying: error=%s"
 _PAUSE_FACTOR = 10
 """Ratio of the pause after reading notifications to the CPU time that it took."""
 _ALL = KernelFeatures()
@@ -161,7 +164,7 @@ class KernelDriver:
         self._is_due = asyncio.Event()
         self._plan: NodePlan | None = None
         """The latest plan, even if parts of it failed. A repair must still restore the rest."""
-        self._is_applied = False  # whether it failed at most in sandboxes
+        self._applied: NodePlan | None = None  # the same, if at most sandboxes have failed
         self._watch: DriftWatcher | None = None
         """The watcher for external changes, or None while they are not being monitored."""
         self._tunnel_key: bytes | None = None
@@ -268,34 +271,39 @@ class KernelDriver:
     async def _repair_forever(self, watch: DriftWatcher) -> None:
         clock = asyncio.get_running_loop().time
         repairs = deque[float](maxlen=REPAIRS_PER_MINUTE_MAX)
+        is_retry = False
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_PENDING_POLL_S if self._repairs.pending else None):
-                    await watch.wait()
+            if is_retry:
+                await asyncio.sleep(_RETRY_S)
+            else:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_PENDING_POLL_S if self._repairs.pending else None):
+                        await watch.wait()
             await asyncio.sleep(SETTLE_S + _PAUSE_FACTOR * self._reading_s)
             if len(repairs) == REPAIRS_PER_MINUTE_MAX:
                 # Another program keeps undoing the repairs. Limit their rate to save CPU time.
                 await asyncio.sleep(repairs[0] + 60 - clock())
-            if await self._repair(watch):
+            try:
+                is_counted, is_retry = await self._repair(watch, is_retry=is_retry), False
+            except DriverError as error:
+                if not is_retry:
+                    logger.warning(_REPAIR_FAILED, error)
+                is_counted = is_retry = True
+            if is_counted:
                 repairs.append(clock())
 
-    async def _repair(self, watch: DriftWatcher) -> bool:
+    async def _repair(self, watch: DriftWatcher, *, is_retry: bool) -> bool:
         """Reapply the last plan if needed. Return whether that counts against the node's limit."""
         async with self._lock:
             drift = await asyncio.to_thread(self._on_node, lambda: self._read_drift(watch))
             plan, is_due = self._plan, self._repairs.is_due(time.monotonic())
-            if not (drift or is_due) or plan is None or plan.underlay is None:
+            if not (drift or is_due or is_retry) or plan is None or plan.underlay is None:
                 return False
             known = dict(self._repairs.errors)
-            try:
-                errors = (await self._apply_in_thread(plan, drift)).broken
-            except DriverError as error:
-                errors = {"": str(error)}
+            errors = (await self._apply_in_thread(plan, drift)).broken
             if errors.items() - known.items():
-                logger.warning(
-                    "failed to repair network configuration, retrying: error=%s",
-                    "; ".join(f"{key} {it}".strip() for key, it in errors.items()),
-                )
+                details = "; ".join(f"{key} {it}" for key, it in errors.items())
+                logger.warning(_REPAIR_FAILED, details)
         # A task's change may have side effects outside its sandbox. Its own limit covers those.
         return bool(drift.tables) or (drift.is_routing and not drift.sandboxes)
 
@@ -469,6 +477,7 @@ class KernelDriver:
     def _apply(self, plan: NodePlan, drift: Drift | None = None) -> ApplyResult:
         with self._running:
             started = time.perf_counter()
+            self._plan, applied, self._applied = plan, self._applied, None
             executor, watch = self._prepare(), self._watch
             writable = self._confine(plan)
             if drift or (watch is not None and (drift := self._read_drift(watch))):
@@ -500,7 +509,7 @@ class KernelDriver:
             self._skip_own_changes(todo, is_observed=is_observed)
             # Guests are verified after every observation, whether or not they have changed.
             todo = tuple(o for o in todo if not (is_observed and isinstance(o, ConnectGuest)))
-            if is_observed and self._is_applied and plan == self._plan:
+            if is_observed and plan == applied:
                 _log_repairs(tuple(o for o in todo if not failures.concerns(o)), corrected)
             if any(isinstance(operation, SetEncryption | RemoveEncryption) for operation in todo):
                 self._tunnel_key = self._read_tunnel_key()
@@ -526,8 +535,8 @@ class KernelDriver:
         """
         self._repairs.fail(failures.sandboxes)
         self._sandboxes = desired.sandboxes
-        self._plan, self._is_applied = plan, len(failures) == len(failures.sandboxes)
-        if self._is_applied and failures.sandboxes.keys() <= suspects:
+        self._applied = plan if len(failures) == len(failures.sandboxes) else None
+        if self._applied is not None and failures.sandboxes.keys() <= suspects:
             self._state = desired
 
     def _skip_own_changes(self, todo: tuple[Operation, ...], *, is_observed: bool) -> None:
@@ -606,14 +615,14 @@ class KernelDriver:
         The names of the sysctls that had to be enabled are appended to `corrected`.
         """
         has_ipv6 = desired.base is not None and desired.base.pool6 is not None
+        if not has_ipv6:
+            self._forwarding(forwarding6.restore)
         if desired.rules is None:
             self._enforced = None
             self._forwarding(forwarding.restore)
             self._guard.remove()
         else:
             self._guard.prepare(desired)
-        if not has_ipv6:
-            self._forwarding(forwarding6.restore)
         failures = self._prepare().execute(todo)
         self._guard.update()
         if desired.rules is not None and not failures.node:
@@ -685,17 +694,17 @@ class KernelDriver:
             if drift.deleted_ports & names.port_names(name, sandbox.interfaces):
                 drift.sandboxes.setdefault(name, False)
         self._repairs.add(drift.sandboxes)
-        base = None if self._state is None else self._state.base
-        if drift.has_foreign_links and base is not None:
-            drift.is_routing |= _vxlan_mtu(base.address) != base.mtu
-        if self._state is not None and self._state.rules is not None:
-            with contextlib.suppress(OSError):  # the next `apply` reports it
-                host = forwarding.host_settings(self._run_directory)
-                drift.is_routing |= host != self._state.rules.host_forwarding
-                if self._state.rules.base.pool6 is not None:
-                    host = forwarding6.host_settings(self._run_directory)
-                    drift.is_routing |= host != self._state.rules.host_forwarding6
-                    drift.is_routing |= not forwarding6.is_enabled()
+        if (rules := self._enforced) is None:
+            return drift
+        if drift.has_foreign_links:
+            drift.is_routing |= _vxlan_mtu(rules.base.address) != rules.base.mtu
+        with contextlib.suppress(OSError):  # the next `apply` reports it
+            host = forwarding.host_settings(self._run_directory)
+            drift.is_routing |= host != rules.host_forwarding
+            if rules.base.pool6 is not None:
+                host = forwarding6.host_settings(self._run_directory)
+                drift.is_routing |= host != rules.host_forwarding6
+                drift.is_routing |= not forwarding6.is_enabled()
         return drift
 
     def _uplink_mtu(self, plan: NodePlan) -> int:

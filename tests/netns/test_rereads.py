@@ -5,16 +5,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
+from dataclasses import replace
+from itertools import chain, repeat
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import DEFAULT, patch
 
 import pytest
 
+from dataplane.driver import DriverError
+from dataplane.egress import EgressPolicy
 from dataplane.kernel import observe
 from dataplane.kernel.driver import REREAD_S, KernelDriver
 from dataplane.kernel.executor import Executor
+from dataplane.kernel.host import forwarding
 from dataplane.kernel.host.uplink import address_changes
-from dataplane.kernel.names import sandbox_of
+from dataplane.kernel.names import TABLE, egress_table, sandbox_of
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.rules import ingress_rules, vip_rules
 from dataplane.plan import NodePlan
@@ -39,6 +44,12 @@ async def driver(tmp_path: Path) -> AsyncGenerator[KernelDriver]:
         yield started
         running.cancel()
         await started.close()
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Path:
+    """Return the namespace of the driver's node."""
+    return tmp_path / "node1"
 
 
 async def read_by_next_apply(driver: KernelDriver, plan: NodePlan = PLAN) -> list[str]:
@@ -81,13 +92,12 @@ async def test_change_during_an_apply_is_noticed(driver: KernelDriver) -> None:
     ids=["rule", "route", "link", "forwarding"],
 )
 async def test_change_of_the_node_during_an_apply_is_repaired(
-    driver: KernelDriver, tmp_path: Path, damage: str, show: str
+    driver: KernelDriver, node: Path, damage: str, show: str
 ) -> None:
     def interfere(*_: object) -> list[object]:
         shell(node, damage)
         return []
 
-    node = tmp_path / "node1"
     before = shell(node, show)
     with patch.object(Executor, "needless", interfere):
         await driver.apply(PLAN)
@@ -155,3 +165,41 @@ async def test_sandboxes_take_turns_in_the_periodic_read(
     await driver.invalidate(is_partial=True)
     await driver.invalidate()
     assert await read_by_next_apply(driver) == list(NAMES)
+
+
+async def wait_for_text(place: Path, command: str, text: str) -> str:
+    async with asyncio.timeout(REREAD_S / 2):
+        while text not in (shown := shell(place, command)):
+            await asyncio.sleep(0.05)
+    return shown
+
+
+async def flush_and_wait(node: Path) -> str:
+    shell(node, "nft flush ruleset")
+    return await wait_for_text(node, "nft list tables", f"table ip {TABLE}\n")
+
+
+async def test_repair_does_not_return_to_the_plan_before_a_failed_one(
+    driver: KernelDriver, node: Path
+) -> None:
+    restricted = tuple(replace(it, egress=EgressPolicy()) for it in PLAN.sandboxes)
+    await driver.invalidate()
+    with patch.object(forwarding, "enable", side_effect=OSError), pytest.raises(DriverError):
+        await driver.apply(replace(PLAN, sandboxes=restricted))
+
+    assert egress_table("a") in await flush_and_wait(node)
+
+
+@pytest.mark.usefixtures("driver")
+async def test_failed_repair_is_retried(node: Path) -> None:
+    outcomes = chain([OSError], repeat(DEFAULT))
+    with patch("dataplane.kernel.driver.observe", wraps=observe.observe, side_effect=outcomes):
+        await flush_and_wait(node)
+
+
+async def test_forwarding_is_watched_while_the_state_is_not_cached(
+    driver: KernelDriver, node: Path
+) -> None:
+    await driver.invalidate()
+    shell(node, "echo 1 >/proc/sys/net/ipv4/ip_forward")
+    await wait_for_text(node, f"nft list chain ip {TABLE} transit", "\taccept\n")
