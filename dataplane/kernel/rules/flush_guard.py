@@ -156,9 +156,8 @@ class FlushGuard:
         """Enforce the egress policies and transit rules that `prepare` was last given."""
         self._restrict(self._desired)
         if self._desired_transit != self._installed_transit:
-            chain, self._installed_transit = f"{GUARD_TABLE} transit", self._desired_transit
-            additions = (f"add rule {chain} {it}\n" for it in self._desired_transit)
-            self._run([f"flush chain {chain}\n", *additions])
+            self._installed_transit = self._desired_transit
+            self._run(nft.replace_rules(GUARD_TABLE, "transit", self._desired_transit))
 
     def remove(self) -> None:
         """Delete the table, if it exists."""
@@ -181,7 +180,7 @@ class FlushGuard:
             return
         old, new = set(self._installed.values()), set(uplinks.values())
         commands = [
-            f"{verb} element {GUARD_TABLE} restricted {{ {', '.join(elements)} }}\n"
+            f"{verb} element {GUARD_TABLE} restricted {{ {', '.join(elements)} }}"
             for verb, elements in (("delete", old - new), ("add", new - old))
             if elements
         ]
@@ -192,7 +191,7 @@ class FlushGuard:
         if self._owner is None:
             return
         try:
-            self._owner.run("".join(commands))
+            self._owner.run("".join(f"{it}\n" for it in commands))
         except NftError as error:
             logger.warning("failed to update the flush guard, recreating it: error=%s", error)
             self.remove()

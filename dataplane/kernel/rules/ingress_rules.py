@@ -299,7 +299,7 @@ def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
 def _frame_changes(old: IngressRules, new: IngressRules, family: Family) -> Iterator[str]:
     for name, rules_of in (("prerouting_raw", _raw), ("transit", filter_rules.transit)):
         if (wanted := rules_of(new, family)) != rules_of(old, family):
-            yield from _rewritten(family, name, wanted)
+            yield from nft.replace_rules(family.table, name, wanted)
     if old.peers != new.peers:
         was, will_be = _peer_elements(old, family), _peer_elements(new, family)
         yield from _changed_sets(family.table, was, will_be)
@@ -447,11 +447,6 @@ def _raw(rules: IngressRules, family: Family) -> list[str]:
         *(forged if family.is_ipv6 else vxlan),
         f"iifname {TUNNEL} ct original zone set ether saddr map @zones",
     ]
-
-
-def _rewritten(family: Family, name: str, rules: Sequence[str]) -> Iterator[str]:
-    yield f"flush chain {family.table} {name}"
-    yield from (f"add rule {family.table} {name} {rule}" for rule in rules)
 
 
 def _changed_sets(table: str, was: _Elements, will_be: _Elements) -> Iterator[str]:

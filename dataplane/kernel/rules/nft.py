@@ -205,6 +205,11 @@ def delete_table(table: str) -> str:
     return f"table {table} {{}}\ndelete table {table}\n"
 
 
+def replace_rules(table: str, chain: str, rules: Iterable[str]) -> list[str]:
+    """Return nftables commands, one per line, that replace the rules of an existing chain."""
+    return [f"flush chain {table} {chain}", *(f"add rule {table} {chain} {it}" for it in rules)]
+
+
 def set_block(name: str, kind: str, elements: Sequence[str], keyword: str = "set") -> list[str]:
     """Return the lines that define a set or map inside an nftables table.
 
