@@ -65,10 +65,14 @@ RECALL_SILENT_S = 3.0
 The time counts from a restart of either this node's daemon or that node's daemon.
 """
 JOIN_S = 0.7
-"""Maximum wait for other nodes' records after this node subscribes to a network's gossip.
+"""How long to wait for the first records of a network in which no other node is known to have any.
 
-Nodes compare their records within one gossip probe interval. A node that has sent nothing after
-this time therefore has no records for that network.
+Another node may have subscribed to the network's gossip at the same time as this one.
+"""
+JOIN_S_MAX = 5.0
+"""Maximum wait for the records of a responsive node that has subscribed to a network's gossip.
+
+This covers the three retries of an unanswered anti-entropy round.
 """
 RECALL_FIRST_S = 2.0
 """Maximum wait after a daemon start for the first records from other nodes."""
@@ -108,7 +112,7 @@ class GossipWatcher:
         self._joined_at: dict[str, float] = {}
         """Monotonic time at which each scope was attached."""
         self._synced_at: dict[str, float] = {}
-        """Monotonic time at which another node's records were first read, by scope."""
+        """Monotonic time at which the wait for the other nodes' records ended, by scope."""
         self._due = asyncio.Event()
         """Set when a refresh is needed."""
         self._restarts = RestartCache(RECALL_SILENT_S)
@@ -158,32 +162,29 @@ class GossipWatcher:
         The caller must already have subscribed to them with `Gossip.attach`.
         """
         loop = asyncio.get_running_loop()
+        self._joined_at = {scope: self._joined_at.get(scope, loop.time()) for scope in scopes}
         if scopes - self._scopes:
             self._due.set()
-            loop.call_later(JOIN_S, self._on_refresh)
+            for wait_s in (JOIN_S, JOIN_S_MAX):
+                loop.call_later(wait_s + COALESCE_S, self._request_refresh)
         self._scopes = scopes
-        self._joined_at = {scope: self._joined_at.get(scope, loop.time()) for scope in scopes}
         self._synced_at = {scope: at for scope, at in self._synced_at.items() if scope in scopes}
 
     def has_synced_since(self, moment: float) -> bool:
-        """Return whether other nodes' records first arrived for some network after `moment`.
+        """Return whether the wait for some network's records ended after `moment`.
 
         `moment` is a monotonic time in seconds.
         """
         return any(at > moment for at in self._synced_at.values())
 
     def is_synced(self, scope: str, before: float) -> bool:
-        """Return whether all nodes' records for a network had arrived by monotonic time `before`.
+        """Return whether all nodes' records for a network had been read by monotonic time `before`.
 
         The records supply the network's DNS names, so a task that starts without them could fail to
-        resolve other tasks. The result is also true if there is no other live node, or if this node
-        has already waited `JOIN_S` for them.
+        resolve other tasks. The result is also true if there is no other live node, or if the wait
+        for them had timed out by then (`JOIN_S`, `JOIN_S_MAX`).
         """
-        now = asyncio.get_running_loop().time()
-        if self._is_alone:
-            return True
-        is_late = now >= self._joined_at.get(scope, now) + JOIN_S
-        return is_late or self._synced_at.get(scope, math.inf) <= before
+        return self._is_alone or self._synced_at.get(scope, math.inf) <= before
 
     async def run(self) -> None:
         """Refresh the view on every gossip change, until canceled."""
@@ -229,7 +230,7 @@ class GossipWatcher:
             asyncio.get_running_loop().call_later(RECALL_SILENT_S, self._request_refresh)
         cached = self._remembered if is_recent else self._restarts.cached_view
         current = _gossip_view(members, self._records(cached))
-        arrived = {it for it in scopes - self._synced_at.keys() if not self._gossip.awaited(it)}
+        arrived = [it for it in scopes - self._synced_at.keys() if self._has_arrived(it, current)]
         is_confirmed = self.is_up_to_date or (
             bool(scopes) and is_cache_confirmed(current, self._remembered, scopes, self._node)
         )
@@ -266,13 +267,21 @@ class GossipWatcher:
         )
         self.reading = only_lost(self._with_dead, self._hosts.living)
         self._read_scopes = scopes
-        for scope in arrived:
-            if any(record.owner != self._node for record in current.records[scope]):
-                self._synced_at[scope] = asyncio.get_running_loop().time()
+        for scope in self._scopes.intersection(arrived):
+            self._synced_at[scope] = asyncio.get_running_loop().time()
         is_late = now - self._started_at >= RECALL_FIRST_S
         self.is_up_to_date = is_confirmed or is_late
         self._warn(now)
         self._on_refresh()
+
+    def _has_arrived(self, scope: str, current: GossipView) -> bool:
+        """Return whether `current` has all records of a new scope that are worth waiting for."""
+        waited_s = asyncio.get_running_loop().time() - self._joined_at[scope]
+        awaited = set(self._gossip.awaited(scope))
+        if awaited - current.suspects:  # a failover must not wait for the failed node
+            return waited_s >= JOIN_S_MAX
+        has_records = any(record.owner != self._node for record in current.records[scope])
+        return (has_records and not awaited) or waited_s >= JOIN_S
 
     def _records(self, cached: GossipView) -> dict[str, tuple[RawRecord, ...]]:
         """Return the current records, omitting incomplete record sets of nodes that are cached.

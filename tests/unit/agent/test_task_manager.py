@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from cluster.agent.endpoints.drain_acks import APPLIED_KEY
-from cluster.agent.endpoints.gossip_watcher import JOIN_S
+from cluster.agent.endpoints.gossip_watcher import JOIN_S, JOIN_S_MAX
 from cluster.agent.plan.port_conflicts import FREE_AFTER_S, POLL_INTERVAL_S
 from cluster.agent.state_file import AgentState, StateFile
 from cluster.agent.tasks.runner import AWAITS_FILES
@@ -1073,28 +1073,61 @@ async def test_task_starts_once_remote_records_have_arrived(tmp_path: Path) -> N
         assert await wait_until(lambda: S.RUNNING in bench.states(ONE.id)) < 0.2
 
 
+@pytest.mark.parametrize("delay_s", [0.3, JOIN_S_MAX - 1])
 @virtual
-async def test_task_waits_for_the_records_of_every_node_in_its_network(tmp_path: Path) -> None:
+async def test_task_waits_for_the_records_of_every_node_in_its_network(
+    tmp_path: Path, delay_s: float
+) -> None:
     bench, late = Bench(tmp_path, B), NodeId("late")
     bench.ether.awaited.add(late)
     async with bench.task_manager() as task_manager:
         task_manager.set_cluster_info(info())
         task_manager.set_assignment(assignment(ONE))
         bench.ether.say(B, NET, APPLIED_KEY, b"")
-        await asyncio.sleep(0.3)
+        await asyncio.sleep(delay_s)
         assert bench.states(ONE.id)[-1] is S.STARTING
         bench.ether.awaited.clear()
         bench.ether.say(late, NET, APPLIED_KEY, b"")
         assert await wait_until(lambda: S.RUNNING in bench.states(ONE.id)) < 0.2
 
 
+@pytest.mark.parametrize("apply_s", [JOIN_S, JOIN_S_MAX])
 @virtual
-async def test_task_starts_after_a_timeout_without_remote_records(tmp_path: Path) -> None:
+async def test_task_waits_until_a_slow_driver_has_applied_the_remote_records(
+    tmp_path: Path, apply_s: float
+) -> None:
+    bench, remote = Bench(tmp_path, B), record(2)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        await asyncio.sleep(10)
+        bench.driver.delay_s = apply_s
+        task_manager.set_assignment(assignment(ONE))
+        await asyncio.sleep(0.2)
+        bench.ether.say(B, NET, remote.task, signed(B, remote))
+        await wait_until(lambda: S.RUNNING in bench.states(ONE.id))
+        assert backends(bench) == [IPv4Address("10.0.1.12")]
+
+
+@pytest.mark.parametrize(
+    ("awaited", "state", "wait_s"),
+    [
+        pytest.param(set[NodeId](), MemberState.ALIVE, JOIN_S, id="alone"),
+        pytest.param({B}, MemberState.SUSPECT, JOIN_S, id="failed"),
+        pytest.param({B}, MemberState.ALIVE, JOIN_S_MAX, id="silent"),
+    ],
+)
+@virtual
+async def test_task_starts_after_a_timeout_without_remote_records(
+    tmp_path: Path, awaited: set[NodeId], state: MemberState, wait_s: float
+) -> None:
     bench = Bench(tmp_path, B)
+    bench.ether.awaited = awaited
+    bench.ether.set_state(B, state)
     async with bench.task_manager() as task_manager:
         task_manager.set_cluster_info(info())
         task_manager.set_assignment(assignment(ONE))
-        assert await wait_until(lambda: S.RUNNING in bench.states(ONE.id)) < JOIN_S + 0.1
+        took_s = await wait_until(lambda: S.RUNNING in bench.states(ONE.id))
+        assert wait_s <= took_s < wait_s + 0.1
 
 
 @virtual
