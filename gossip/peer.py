@@ -237,7 +237,7 @@ class Peer:
         return self._protocol.records(scope)
 
     def awaited(self, scope: str) -> Sequence[str]:
-        """Return the live members of a scope whose records have not arrived here yet."""
+        """Return the live members of a scope whose records have not all arrived here yet."""
         return self._protocol.awaited(scope)
 
     def logs(self) -> Sequence[LogView]:

@@ -358,8 +358,16 @@ class GossipProtocol:
         return self._scopes.records(scope)
 
     def awaited(self, scope: str) -> list[str]:
-        """Return the live members of a scope whose records have not arrived here yet."""
-        return [it for it in self._scopes.peers(scope) if not self._scopes.is_current(scope, it)]
+        """Return the live members of a scope whose records have not all arrived here yet.
+
+        Only a member's signed checksum shows that none of its earlier records are missing.
+        """
+        logs = self._scopes.table.logs(scope)
+        return [
+            owner
+            for owner in self._scopes.peers(scope)
+            if not self._scopes.is_current(scope, owner) or logs[owner].head is None
+        ]
 
     def logs(self) -> list[LogView]:
         """Return a summary of the stored records for each scope and publishing node, sorted."""

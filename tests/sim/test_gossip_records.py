@@ -371,6 +371,21 @@ def test_deleted_record_is_not_visible_to_late_joiner(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+def test_member_is_awaited_until_all_its_records_have_arrived(seed: int) -> None:
+    net = _cluster(2, seed=seed, scope="other")
+    net.attach("n1", "net")
+    for number in range(10):
+        net.publish("n1", "net", f"k{number}", b"x" * 300)
+    net.run(3)
+    net.faults.loss = 0.1
+    for _ in range(10):
+        net.attach("n0", "net")
+        assert net.run(30, lambda: not net.protocol("n0").awaited("net"))
+        assert len(net.seen("n0", "net")) == 10
+        net.detach("n0", "net")
+
+
+@pytest.mark.parametrize("seed", SEEDS)
 def test_reattach_replaces_old_records_within_one_tick(seed: int) -> None:
     net = _cluster(6, seed=seed)
     net.publish("n2", "net", "old", b"1")

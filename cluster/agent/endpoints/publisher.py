@@ -77,7 +77,7 @@ class Gossip(Protocol):
         ...
 
     def awaited(self, scope: str) -> Sequence[str]:
-        """Return the live members of a scope whose records have not arrived here yet."""
+        """Return the live members of a scope whose records have not all arrived here yet."""
         ...
 
     def logs(self) -> Sequence[LogView]:
