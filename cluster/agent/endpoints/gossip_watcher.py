@@ -33,10 +33,11 @@ from cluster.agent.endpoints.gossip_view import (
 from cluster.agent.endpoints.host_probe import DeadHosts, DeadMember, HostProbe
 from cluster.agent.endpoints.publisher import Gossip
 from cluster.aio.task_group import TaskGroup
+from cluster.aio.waiting import wait_for_event
 from cluster.allocation.tokens import Verifier
 from cluster.model.assignment import ClusterInfo
 from cluster.model.ids import ClusterId, NodeId
-from cluster.model.node import RESTART_GRACE_S
+from cluster.model.node import RESTART_GRACE_S, NodeState
 from dataplane.memo import Memo
 from gossip.messages import MemberState
 from gossip.views import MemberView, RecordView
@@ -74,6 +75,8 @@ JOIN_S_MAX = 5.0
 
 This covers the three retries of an unanswered anti-entropy round.
 """
+JOIN_POLL_S = 0.1
+"""Refresh interval during these waits. A signed checksum or a suspicion causes no gossip event."""
 RECALL_FIRST_S = 2.0
 """Maximum wait after a daemon start for the first records from other nodes."""
 
@@ -113,6 +116,8 @@ class GossipWatcher:
         """Monotonic time at which each scope was attached."""
         self._synced_at: dict[str, float] = {}
         """Monotonic time at which the wait for the other nodes' records ended, by scope."""
+        self._expects_peers = False
+        """Whether the managers list another node as ready. Gossip may not have met it yet."""
         self._due = asyncio.Event()
         """Set when a refresh is needed."""
         self._restarts = RestartCache(RECALL_SILENT_S)
@@ -144,6 +149,11 @@ class GossipWatcher:
         """Whether no other member is live."""
         return not self.gossip_view.live.keys() - {self._node}
 
+    @property
+    def _joining(self) -> frozenset[str]:
+        """The scopes whose first records are awaited."""
+        return self._scopes.difference(self._synced_at)
+
     def trust(self, info: ClusterInfo) -> None:
         """Take the managers' public keys from `info`, to verify the signatures of gossip records.
 
@@ -151,6 +161,9 @@ class GossipWatcher:
         traffic.
         """
         self._note_restarts(info.restarting_nodes)
+        self._expects_peers = any(
+            it.id != self._node and it.state is NodeState.READY for it in info.nodes
+        )
         verifier = Verifier(info.cluster, info.allocation_keys)
         if verifier != self._reader.verifier:
             self._reader = RecordReader(self._node, verifier)
@@ -165,8 +178,7 @@ class GossipWatcher:
         self._joined_at = {scope: self._joined_at.get(scope, loop.time()) for scope in scopes}
         if scopes - self._scopes:
             self._due.set()
-            for wait_s in (JOIN_S, JOIN_S_MAX):
-                loop.call_later(wait_s + COALESCE_S, self._request_refresh)
+            loop.call_later(JOIN_S, self._request_refresh)
         self._scopes = scopes
         self._synced_at = {scope: at for scope, at in self._synced_at.items() if scope in scopes}
 
@@ -184,7 +196,9 @@ class GossipWatcher:
         resolve other tasks. The result is also true if there is no other live node, or if the wait
         for them had timed out by then (`JOIN_S`, `JOIN_S_MAX`).
         """
-        return self._is_alone or self._synced_at.get(scope, math.inf) <= before
+        if self._is_alone and not self._expects_peers:
+            return True
+        return self._synced_at.get(scope, math.inf) <= before
 
     async def run(self) -> None:
         """Refresh the view on every gossip change, until canceled."""
@@ -196,7 +210,7 @@ class GossipWatcher:
                 while True:
                     self._due.clear()
                     await self._refresh()
-                    await self._due.wait()
+                    await wait_for_event(self._due, JOIN_POLL_S if self._joining else None)
                     await asyncio.sleep(COALESCE_S)
 
     def _note_restarts(self, nodes: frozenset[NodeId]) -> None:
@@ -230,7 +244,6 @@ class GossipWatcher:
             asyncio.get_running_loop().call_later(RECALL_SILENT_S, self._request_refresh)
         cached = self._remembered if is_recent else self._restarts.cached_view
         current = _gossip_view(members, self._records(cached))
-        arrived = [it for it in scopes - self._synced_at.keys() if self._has_arrived(it, current)]
         is_confirmed = self.is_up_to_date or (
             bool(scopes) and is_cache_confirmed(current, self._remembered, scopes, self._node)
         )
@@ -248,13 +261,17 @@ class GossipWatcher:
             # Gossip works, but these remembered nodes have been silent since the start.
             unresponsive |= self.gossip_view.live.keys() - current.live.keys()
         unread = reader.unread(self.gossip_view, scopes)
+        has_backlog = len(unread) > VERIFIED_PER_REFRESH_MAX
+        synced = [
+            it for it in self._joining if self._ends_wait(it, current, has_backlog=has_backlog)
+        ]
         for start in range(0, min(len(unread), VERIFIED_PER_REFRESH_MAX), VERIFY_BATCH_SIZE):
             for pending in unread[start : start + VERIFY_BATCH_SIZE]:
                 reader.examine(pending)
             await asyncio.sleep(0)
         if reader is not self._reader:
             return  # the trusted keys changed, which triggered another refresh
-        if len(unread) > VERIFIED_PER_REFRESH_MAX:
+        if has_backlog:
             self._due.set()
         reading = replace(
             reader.reading(self.gossip_view, scopes),
@@ -267,18 +284,24 @@ class GossipWatcher:
         )
         self.reading = only_lost(self._with_dead, self._hosts.living)
         self._read_scopes = scopes
-        for scope in self._scopes.intersection(arrived):
+        for scope in self._scopes.intersection(synced):
             self._synced_at[scope] = asyncio.get_running_loop().time()
         is_late = now - self._started_at >= RECALL_FIRST_S
         self.is_up_to_date = is_confirmed or is_late
         self._warn(now)
         self._on_refresh()
 
-    def _has_arrived(self, scope: str, current: GossipView) -> bool:
-        """Return whether `current` has all records of a new scope that are worth waiting for."""
+    def _ends_wait(self, scope: str, current: GossipView, *, has_backlog: bool) -> bool:
+        """Return whether a refresh ends the wait for the first records of a scope.
+
+        Args:
+            scope: The scope that this node has joined.
+            current: The view that the refresh reads.
+            has_backlog: Whether the refresh leaves records unverified.
+        """
         waited_s = asyncio.get_running_loop().time() - self._joined_at[scope]
         awaited = set(self._gossip.awaited(scope))
-        if awaited - current.suspects:  # a failover must not wait for the failed node
+        if has_backlog or awaited - current.suspects:  # a failover does not wait for a failed node
             return waited_s >= JOIN_S_MAX
         has_records = any(record.owner != self._node for record in current.records[scope])
         return (has_records and not awaited) or waited_s >= JOIN_S

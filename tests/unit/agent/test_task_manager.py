@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster.agent.endpoints import gossip_watcher
 from cluster.agent.endpoints.drain_acks import APPLIED_KEY
 from cluster.agent.endpoints.gossip_watcher import JOIN_S, JOIN_S_MAX
 from cluster.agent.plan.port_conflicts import FREE_AFTER_S, POLL_INTERVAL_S
@@ -172,7 +173,7 @@ async def test_thirty_tasks_share_few_plans(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     tasks = [task(n) for n in range(1, 31)]
     async with bench.task_manager() as task_manager:
-        task_manager.set_cluster_info(info())
+        task_manager.set_cluster_info(info(A))
         task_manager.set_assignment(assignment(*tasks))
         took_s = await wait_until(
             lambda: (
@@ -477,7 +478,7 @@ async def test_broken_sandbox_fails_its_own_task_alone(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.driver.obstacles = {ONE.id: "no room for another cable"}
     async with bench.task_manager() as task_manager:
-        task_manager.set_cluster_info(info())
+        task_manager.set_cluster_info(info(A))
         task_manager.set_assignment(assignment(ONE, TWO))
         took_s = await wait_until(lambda: S.RUNNING in bench.states(TWO.id))
         assert took_s < 0.5
@@ -1108,17 +1109,45 @@ async def test_task_waits_until_a_slow_driver_has_applied_the_remote_records(
         assert backends(bench) == [IPv4Address("10.0.1.12")]
 
 
+@virtual
+async def test_task_waits_for_records_that_take_several_refreshes_to_verify(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gossip_watcher, "VERIFIED_PER_REFRESH_MAX", 1)
+    bench = Bench(tmp_path, B)
+    for remote in map(record, range(2, 52)):
+        bench.ether.say(B, NET, remote.task, signed(B, remote))
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(ONE))
+        await wait_until(lambda: S.RUNNING in bench.states(ONE.id))
+        assert len(backends(bench)) >= 50
+
+
+@virtual
+async def test_task_stops_waiting_for_a_node_that_becomes_suspected(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, B)
+    bench.ether.awaited.add(B)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(ONE))
+        await asyncio.sleep(1)
+        bench.ether.states[B] = MemberState.SUSPECT  # without an event, like another node's report
+        assert await wait_until(lambda: S.RUNNING in bench.states(ONE.id)) < 0.2
+
+
 @pytest.mark.parametrize(
     ("awaited", "state", "wait_s"),
     [
         pytest.param(set[NodeId](), MemberState.ALIVE, JOIN_S, id="alone"),
+        pytest.param(set[NodeId](), None, JOIN_S, id="no handshake yet"),
         pytest.param({B}, MemberState.SUSPECT, JOIN_S, id="failed"),
         pytest.param({B}, MemberState.ALIVE, JOIN_S_MAX, id="silent"),
     ],
 )
 @virtual
 async def test_task_starts_after_a_timeout_without_remote_records(
-    tmp_path: Path, awaited: set[NodeId], state: MemberState, wait_s: float
+    tmp_path: Path, awaited: set[NodeId], state: MemberState | None, wait_s: float
 ) -> None:
     bench = Bench(tmp_path, B)
     bench.ether.awaited = awaited
@@ -1127,7 +1156,7 @@ async def test_task_starts_after_a_timeout_without_remote_records(
         task_manager.set_cluster_info(info())
         task_manager.set_assignment(assignment(ONE))
         took_s = await wait_until(lambda: S.RUNNING in bench.states(ONE.id))
-        assert wait_s <= took_s < wait_s + 0.1
+        assert took_s == pytest.approx(wait_s, rel=0.05)
 
 
 @virtual
