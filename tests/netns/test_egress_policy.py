@@ -265,12 +265,15 @@ async def test_raw_packets_leave_only_for_a_range_without_a_port(site: Site) -> 
             (socket.IPPROTO_GRE, PORT.to_bytes(2), SECRET),
         )
     ]
+    # The flush guard would drop the ICMP error too, but it ends with the daemon.
+    await site.lab.nodes[1].kill()
     for protocol, message in messages:
         with (
             nothing_leaks(site),
             netns.open_socket_in(sandbox, socket.AF_INET, socket.SOCK_RAW, protocol) as raw,
         ):
             raw.sendto(message, (str(outside), 0))
+    await site.lab.nodes[1].start()
     await site.apply(EgressPolicy((str(outside),)))
     await ping(sandbox, outside)
 
