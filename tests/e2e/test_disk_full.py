@@ -78,7 +78,7 @@ def test_manager_stops_and_recovers_when_disk_reserve_is_exhausted(layout: Layou
     # The daemon also starts on a full disk. Its manager waits for free space.
     send_request(layout.control_socket, ControlRequest(command="kill", node="m1"))
     send_request(layout.control_socket, ControlRequest(command="start", node="m1"))
-    assert "No space left on device" in lab.wait_until("m1 reports the cause", swarm_error)
+    lab.wait_until("m1 reports the cause", lambda: "No space left on device" in swarm_error())
     write(m2, "while-it-is-full")
 
     ballast.unlink()
