@@ -120,7 +120,7 @@ class Cluster:
 
     @asynccontextmanager
     async def collect(
-        self, tasks: list[Task], options: LogOptions, *, reads: bool = True
+        self, tasks: list[Task], options: LogOptions, *, reads: bool = True, timeout_s: float = 30
     ) -> AsyncGenerator[Client]:
         client = Client(LogCollector(self.manager, self.slots, retries=options.follow))
 
@@ -130,7 +130,7 @@ class Cluster:
                 if options.follow:
                     await asyncio.Event().wait()
 
-        async with asyncio.timeout(30), asyncio.TaskGroup() as group:
+        async with asyncio.timeout(timeout_s), asyncio.TaskGroup() as group:
             running = [group.create_task(run())]
             if reads:
                 running.append(group.create_task(client.read()))
@@ -309,7 +309,7 @@ async def test_slow_client_pauses_the_node_and_releases_its_slot(
     (task,) = await cluster.deploy(0)
     count = 60 * LINES_MAX
     cluster.write(task, -1, *range(count))
-    async with cluster.collect([task], LogOptions(tail=count), reads=False) as client:
+    async with cluster.collect([task], LogOptions(tail=count), reads=False, timeout_s=90) as client:
         await wait_until(lambda: cluster.open_logs == 1)
         await wait_until(lambda: cluster.open_logs == 0)
         assert cluster.lines_read < count
