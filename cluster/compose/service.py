@@ -96,6 +96,11 @@ def read_service(
     return {"Labels": own, **spec, "TaskTemplate": {"ContainerSpec": container, **task}}
 
 
+def is_written_for_compose(node: YamlNode) -> bool:
+    """Return whether a service has no `deploy` section, and so expects Compose's defaults."""
+    return not node.has("deploy")
+
+
 def _endpoint(node: YamlNode, own: Mapping[str, str]) -> Json:
     """Return `EndpointSpec`, and the service's labels `own` with the ports' host addresses."""
     mode, ports = node.at("deploy").at("endpoint_mode").text().lower(), node.at("ports")
