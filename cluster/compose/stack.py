@@ -28,6 +28,8 @@ from cluster.compose.project import Project, ReadFile
 from cluster.compose.service import DEFAULT_NETWORK, network_name, read_service
 from cluster.compose.tree import Location, Problems, YamlNode
 
+_Definitions = dict[str, dict[str, YamlNode]]
+
 
 @dataclass(frozen=True, slots=True)
 class ExternalObject:
@@ -52,10 +54,10 @@ class Stack:
     externals: list[ExternalObject] = field(default_factory=list[ExternalObject])
     notes: list[str] = field(default_factory=list[str])
     """Messages for the user about keys that are ignored."""
-    definitions: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
+    definitions: _Definitions = field(default_factory=_Definitions)
     """The YAML definition of each service, network, secret and config of the stack.
 
-    The key is the object's name in the cluster, such as `shop_web`.
+    The keys are the kind and the name in the cluster, as in `definitions["service"]["shop_web"]`.
     """
     builds: list[Build] = field(default_factory=list[Build])
     """The images to build. No two have the same name."""
@@ -77,8 +79,8 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
     """
     problems = Problems()
     project = with_jobs_as_services(project, problems)
-    stack = Stack(name, definitions={})
-    definitions: dict[str, YamlNode] = {}
+    stack = Stack(name)
+    definitions: _Definitions = {"service": {}, "network": {}, "secret": {}, "config": {}}
     for key, node in _in_order(project.services, problems).items():
         environment: list[str] = []
         with problems.collect():
@@ -86,12 +88,12 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
             environment = service_environment(node, files, project.variables)
         spec = read_service(key, node, project, name, environment=environment, problems=problems)
         stack.services.append(spec)
-        definitions[str(spec["Name"])] = node
+        definitions["service"][str(spec["Name"])] = node
         if node.has("build"):
             with problems.collect():
                 _add_build(stack.builds, read_build(node, _image(spec), project))
-    _add_networks(stack, project, problems, definitions)
-    pre_start = _pre_start_steps(project, name, read, problems, definitions)
+    _add_networks(stack, project, problems, definitions["network"])
+    pre_start = _pre_start_steps(project, name, read, problems, definitions["service"])
     private = build_only_secrets(project)
     secrets = {key: node for key, node in project.secrets.items() if key not in private}
     for kind, known, made in (
@@ -103,7 +105,7 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
                 continue
             with problems.collect():
                 made.append(read_file_object(key, node, name, project.variables, read))
-                definitions[str(made[-1]["Name"])] = node
+                definitions[kind][str(made[-1]["Name"])] = node
     problems.check()
     dependencies = read_dependencies(project.services, name)
     jobs = awaited_jobs(dependencies)

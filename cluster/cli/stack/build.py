@@ -153,7 +153,7 @@ def images_to_keep(daemon: Client, stack: Stack) -> list[str]:
     """
     built = {build.image for build in stack.builds}
     kept: list[str] = []
-    for name, node in stack.definitions.items():
+    for name, node in stack.definitions["service"].items():
         image = f"{name.lower()}:latest"
         if image not in built or node.has("image") or daemon.find(f"/images/{image}/json"):
             continue

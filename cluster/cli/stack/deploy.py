@@ -82,7 +82,7 @@ class Deployment:
         self._ids: dict[tuple[str, str], str] = {}
         """IDs of existing secrets and configs, keyed by (kind, name)."""
         self._planned: set[str] = set()
-        """Names of objects that do not exist yet, which dry runs must omit."""
+        """Names of networks that do not exist yet, which dry runs must omit."""
 
     def plan(self) -> Deployment:
         """Compute the required changes, validate each one, and predict their combined result.
@@ -203,7 +203,7 @@ class Deployment:
 
     def _reject(self, kind: str, name: str, reason: str) -> None:
         """Record a problem, prefixed with its location in the Compose file."""
-        node = self._stack.definitions.get(name)
+        node = self._stack.definitions[kind].get(name)
         place = (
             f"{relative_location(node.location)}: "
             if node is not None and node.location.line
@@ -224,7 +224,8 @@ class Deployment:
             return
         found = self._find(kind, name)
         if found is None:
-            self._planned.add(name)  # its services are checked without it
+            if kind == "network":
+                self._planned.add(name)  # its services are checked without it
             example = f"hivewire {kind} create {name}" + ("" if kind == "network" else " FILE")
             self._problems.append(
                 f"{relative_location(external.reference.location)}: external {kind} {name} "

@@ -32,7 +32,7 @@ def with_local_sources(daemon: Client, stack: Stack, project: Project) -> Stack:
     Raises:
         ComposeError: If a mount is rejected.
     """
-    if not any(client_paths(it, project.directory) for it in stack.definitions.values()):
+    if not any(client_paths(it, project.directory) for it in stack.definitions["service"].values()):
         return stack
     query = {"filters": {"label": [f"{STACK_LABEL}={stack.name}"]}}
     services = {

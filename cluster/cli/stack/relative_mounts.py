@@ -137,7 +137,7 @@ def resolve_mounts(
 def _uses_by_path(stack: Stack, project: Project) -> dict[str, list[_Use]]:
     groups = defaultdict[str, list[_Use]](list)
     for spec in stack.services:
-        paths = client_paths(stack.definitions[str(spec["Name"])], project.directory)
+        paths = client_paths(stack.definitions["service"][str(spec["Name"])], project.directory)
         for mount in container_of(spec, "Mounts"):
             if found := paths.get(str(mount["Target"])):
                 path = posixpath.normpath(str(mount["Source"]))
@@ -171,7 +171,7 @@ def _earlier_storage(
     for binding in deployed.bindings:
         if binding.text("Name") == volume.source:
             return volume
-        if binding.text("Name") == path and _owner(binding) in stack.definitions:
+        if binding.text("Name") == path and _owner(binding) in stack.definitions["service"]:
             return _Storage("bind", path, binding.text("NodeID"))
     return next(filter(None, (_deployed_storage(use, deployed) for use in uses)), None)
 
@@ -261,7 +261,7 @@ def _check_no_data_is_hidden(use: _Use, stack: Stack, deployed: Deployed) -> Non
     """
     service = str(use.spec["Name"])
     mounted = {it.get("Source") for spec in stack.services for it in container_of(spec, "Mounts")}
-    renamed = deployed.services.keys() - stack.definitions.keys()
+    renamed = deployed.services.keys() - stack.definitions["service"].keys()
     for binding in deployed.bindings:
         name, owner = binding.text("Name"), _owner(binding)
         if name not in mounted and (owner == service or (owner in renamed and "/" in name)):

@@ -106,6 +106,18 @@ async def test_missing_or_empty_source_becomes_a_volume(
     assert f"note: ./pg (s_db) is the {mounts['/pg']}\n" in output
 
 
+@pytest.mark.parametrize("section", ["networks", "secrets", "configs"])
+async def test_source_is_resolved_when_another_object_has_the_name_of_the_service(
+    client: Client, section: str
+) -> None:
+    service = {"image": "host", "command": "true", "volumes": ["./pg:/pg"], section: ["db"]}
+    other = None if section == "networks" else {"file": "compose.yaml"}
+    document = {"services": {"db": service}, section: {"db": other}}
+    client.write({"compose.yaml": json.dumps(document).encode()})
+    await client.shell.run("stack", "deploy", "--detach", "s")
+    assert (await client.mounts("db"))["/pg"].startswith("volume s_pg-")
+
+
 @pytest.mark.parametrize(("user", "owner"), [("1000:100", "1000:100"), ("www-data", None)])
 async def test_new_volume_belongs_to_a_numeric_user(
     client: Client, user: str, owner: str | None
