@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -25,7 +26,7 @@ from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 
 if TYPE_CHECKING:
-    from cluster.compose.project import Project
+    from cluster.compose.project import Project, ReadFile
 
 STACK_LABEL = "com.docker.stack.namespace"
 _FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml",
@@ -150,7 +151,8 @@ def deploy(
     from cluster.compose.stack import translate  # noqa: PLC0415
 
     project = _load(files, profiles)
-    desired = _checked(translate, project, _stack_name(name, project), _read)
+    name = _stack_name(name, project)
+    desired = _checked(translate, project, name, _reader(project.directory))
     desired = _checked(with_local_sources, client(), desired, project)
     for note in desired.notes if not quiet else ():
         echo(f"note: {note}", err=True)
@@ -166,9 +168,7 @@ def deploy(
         images.built = dict.fromkeys(images_to_keep(client(), desired), "")
         recorder.reject_rolled_back_images()
     elif desired.builds:
-        builds = StackBuild(
-            client(), desired, project.variables, builder, may_replace_pulled=bool(build)
-        )
+        builds = StackBuild(client(), desired, project, builder, may_replace_pulled=bool(build))
         images.built = {it.image: "" for it in desired.builds}
     deployment = Deployment(client(), desired, images, is_pruned=prune, is_detached=detach).plan()
     if dry_run:
@@ -280,7 +280,9 @@ def _load(files: tuple[str, ...], profiles: tuple[str, ...]) -> Project:
         echo(f"note: {override} is merged: to omit it, use -c {paths[0]}", err=True)
         paths = (*paths, override)
     paths = tuple(str(Path(path).absolute()) for path in paths)
-    return _checked(load, paths, dict(os.environ), _read, profiles)
+    return _checked(
+        load, paths, dict(os.environ), _reader(str(Path(paths[0]).parent), files), profiles
+    )
 
 
 def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:
@@ -294,8 +296,10 @@ def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:
         raise CliError("\n".join(map(relative_location, error.problems))) from None
 
 
-def _read(path: str) -> bytes:
-    return Path("/dev/stdin" if Path(path).name == "-" else path).read_bytes()
+def _reader(directory: str, named: tuple[str, ...] = ()) -> ReadFile:
+    from cluster.cli.stack.project_files import read_project_file  # noqa: PLC0415
+
+    return partial(read_project_file, directory, named)
 
 
 def _stack_name(name: str, project: Project) -> str:

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import tempfile
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from pathlib import Path
 
 from cluster.cli.stack.builders import find_builder
 from cluster.cli.stack.deploy import relative_location
 from cluster.cli.stack.images import ImageUse, image_uses, stable_digest
+from cluster.cli.stack.project_files import build_link_problems
 from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.progress import POLL_PERIOD_S
 from cluster.cli.upload import Uploaded, upload_images
@@ -22,6 +23,7 @@ from cluster.client.json_object import JsonObject
 from cluster.client.termination import unwind_on_termination
 from cluster.compose.build import Build
 from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL
+from cluster.compose.project import Project
 from cluster.compose.stack import Stack
 from cluster.compose.tree import ComposeError, Problems
 from cluster.images.reference import parse_reference
@@ -40,7 +42,7 @@ class StackBuild:
         self,
         daemon: Client,
         stack: Stack,
-        variables: Mapping[str, str],
+        project: Project,
         builder: str,
         *,
         may_replace_pulled: bool,
@@ -50,17 +52,20 @@ class StackBuild:
         Args:
             daemon: Client for a manager.
             stack: A stack with at least one build.
-            variables: The project's variables.
+            project: The project that defines the stack.
             builder: Value of `--builder`.
             may_replace_pulled: Allow a build to take the name of a registry's image that is in use.
 
         Raises:
             CliError: If there is no builder, or a build cannot start. It lists all problems.
         """
+        links = [it for one in stack.builds for it in build_link_problems(one, project.directory)]
+        if links:
+            raise CliError("\n".join(map(relative_location, links)))
         self._daemon = daemon
         self._stack = stack.name
         self._builds = stack.builds
-        self._variables = variables
+        self._variables = project.variables
         nodes = {
             node.text("ID"): _platform(node.text("Description.Platform.Architecture"))
             for node in daemon.get("/nodes").items()
@@ -73,7 +78,7 @@ class StackBuild:
         services = daemon.get("/services").items()
         problems = Problems()
         for build in self._builds:
-            problems.add(*self._builder.problems(build, variables))
+            problems.add(*self._builder.problems(build, project.variables))
             with problems.collect():
                 _check_names(build)
                 for use in image_uses(services, build):

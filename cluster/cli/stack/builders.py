@@ -26,6 +26,10 @@ ENGINE_TIMEOUT_S = 60.0
 _OUTPUT_LINES_MAX = 40
 _SECRET_VARIABLE = "HIVEWIRE_BUILD_SECRET_{}"  # noqa: S105
 _DOCKER_ENDPOINT = ("DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
+_BUILDX_SETTINGS = {
+    "BUILDX_NO_DEFAULT_ATTESTATIONS": "1",  # their timestamp would give every build a new ID
+    "BUILDX_GIT_INFO": "0",  # Git would run with the configuration of the project
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +66,10 @@ class Builder:
     def _docker_only_keys(self, build: Build) -> Iterator[Problem]:
         at = build.definition.at
         needs_docker = f"is not supported by {self.program}: use `--builder docker`"
+        if build.dockerfile.endswith(".in"):  # `#include` reads any file of the client
+            yield at("dockerfile").problem(
+                f"{self.program} would run the C preprocessor on a file named *.in: rename it"
+            )
         if build.no_cache_filter:
             yield at("no_cache_filter").problem(f"this key {needs_docker}")
         for key, caches in (("cache_from", build.cache_from), ("cache_to", build.cache_to)):
@@ -187,8 +195,7 @@ def find_builder(name: str, cluster_host: str) -> Builder:
         return Builder(installed[0], dict(os.environ))
     for environment in _docker_environments(cluster_host) if installed else ():
         if _reaches_docker_engine(environment):
-            # An attestation has a timestamp, so it would give every build a new ID.
-            return Builder("docker", {**environment, "BUILDX_NO_DEFAULT_ATTESTATIONS": "1"})
+            return Builder("docker", {**environment, **_BUILDX_SETTINGS})
     reason = "docker cannot reach a Docker Engine" if installed else "no builder is installed"
     raise CliError(
         f"failed to build images: {reason} (tried {', '.join(candidates)}). Install buildah, "

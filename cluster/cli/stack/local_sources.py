@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from cluster.cli.stack.project_files import link_error
 from cluster.cli.stack.relative_mounts import Deployed, resolve_mounts
 from cluster.cli.stack.shipping import LocalFile, LocalSource, Shipper
 from cluster.client.api import Client
@@ -41,10 +42,13 @@ def with_local_sources(daemon: Client, stack: Stack, project: Project) -> Stack:
     deployed = Deployed(services, daemon.get("/hivewire/volume-bindings").items())
     configs = [it.at("Spec") for it in daemon.get("/configs", query).items()]
     shipper = Shipper(stack.name, configs, secrets.token_bytes())
-    return resolve_mounts(stack, project, deployed, shipper, partial(_inspect, daemon))
+    inspect = partial(_inspect, daemon, project.directory)
+    return resolve_mounts(stack, project, deployed, shipper, inspect)
 
 
-def _inspect(daemon: Client, path: str) -> LocalSource:
+def _inspect(daemon: Client, directory: str, path: str) -> LocalSource:
+    if error := link_error(path, directory):
+        return LocalSource(obstacle=error)
     source = read_source(Path(path))
     # A Unix socket alone proves nothing: it may be forwarded, or mounted into a container.
     identity = file_identity(path) if daemon.host.startswith("unix://") else ""
@@ -73,7 +77,7 @@ def _read_tree(root: Path) -> LocalSource:
     for path in paths:
         name = "/".join(path.relative_to(root).parts)
         mode = path.stat().st_mode
-        if not path.resolve().is_relative_to(root):
+        if not path.resolve(strict=True).is_relative_to(root):
             raise ValueError(f"{path} is a symbolic link that leaves the directory")
         if not name.isprintable() or not (stat.S_ISDIR(mode) or stat.S_ISREG(mode)):
             raise ValueError(f"{str(path)!r} is not a regular file or directory with a plain name")

@@ -141,8 +141,9 @@ def _user() -> str:
 
 
 def _commit(directory: Path) -> str:
-    """Return a directory's Git commit, such as `1a2b3c4` or `1a2b3c4-dirty`, if it has one."""
-    command = ["git", "-C", str(directory), "describe", "--always", "--dirty", "--exclude=*"]
+    """Return a directory's Git commit, such as `1a2b3c4`, if it has one."""
+    # A command that reads the index or an object would run programs that the project configures.
+    command = ["git", "-C", str(directory), "rev-parse", "--short", "HEAD"]
     with suppress(OSError, subprocess.SubprocessError):
         output = subprocess.check_output(command, stderr=subprocess.DEVNULL, timeout=GIT_TIMEOUT_S)
         return output.decode().strip()

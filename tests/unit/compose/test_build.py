@@ -57,6 +57,11 @@ def test_every_key_becomes_an_option() -> None:
     assert [it.path.rpartition(".")[2] for it in problems] == ["context", "no_cache_filter"]
 
 
+def test_dockerfile_that_would_be_preprocessed_on_the_client_is_rejected() -> None:
+    problems = Builder("buildah", {}).problems(build_of("{dockerfile: a.in}"), VARIABLES)
+    assert "C preprocessor" in " ".join(map(str, problems))
+
+
 def test_context_cannot_be_an_option() -> None:
     assert options("buildah", build_of("--help"))[-1] == "/s/--help"
 

@@ -248,7 +248,8 @@ async def test_config_name_does_not_reveal_the_content(client: Client) -> None:
 async def test_other_sources_are_rejected_before_any_change(client: Client) -> None:
     client.write({**DATABASE, "links/a": b"a", "pipes/a": b"a", "key": b"key"})
     (client.root / "links/out").symlink_to("../key")
-    (client.root / "disk").symlink_to("/missing/disk")
+    (client.root / "disk").symlink_to("missing/disk")
+    (client.root / "away").symlink_to("/missing/disk")
     os.mkfifo(client.root / "pipes/pipe")
     causes = {
         "./pg:/pg": "base/1 is not a text file",
@@ -256,10 +257,11 @@ async def test_other_sources_are_rejected_before_any_change(client: Client) -> N
         "./app.conf:/etc/app.conf": "it seems to be a file",
         "./links:/links:ro": "leaves the directory",
         "./pipes:/pipes": "not a regular file",
+        "./away:/away": "leaves the project",
         "./disk:/disk": "No such file",
     }
     lines = (await client.deploy(web=" ".join(causes), code=1)).splitlines()
-    assert [it in line for it, line in zip(causes.values(), lines, strict=True)] == [True] * 6
+    assert [it in line for it, line in zip(causes.values(), lines, strict=True)] == [True] * 7
     assert await client.shell.run("service", "ls", "-q") == ""
     await client.deploy(web="./pg:/pg:ro")
 
