@@ -3,11 +3,14 @@
 Only one change is in progress at a time. A manager is added only after the leader has connected to
 it, because its vote may be needed immediately. A member is removed only if the remaining members
 still have a quorum.
+
+A request can arrive again while it is being served (see `requests`). All its copies get one result.
 """
 
 from __future__ import annotations
 
 import asyncio
+from typing import NamedTuple
 
 import msgspec
 
@@ -35,6 +38,13 @@ _CHANGE_S = 8.0
 _decode_member = msgspec.msgpack.Decoder(Member).decode
 
 
+class _Request(NamedTuple):
+    term: int
+    """The Raft term in which it arrived. A change from an earlier term may never complete."""
+    kind: RequestKind
+    payload: bytes
+
+
 class Membership:
     """Serves requests to add or remove members and to transfer leadership, on the leader."""
 
@@ -45,6 +55,7 @@ class Membership:
         self._driver = driver
         self._group: TaskGroup | None = None
         self._session_waiters: set[asyncio.Event] = set()
+        self._in_progress: dict[_Request, list[Reply]] = {}
 
     def start(self, group: TaskGroup) -> None:
         """Start accepting requests, and run each one as a task in `group`."""
@@ -63,10 +74,22 @@ class Membership:
             payload: Encoded argument, as described in `RequestKind`.
             reply: Callback that receives the result.
         """
-        if self._group is not None:
-            self._group.create_task(self._serve(kind, payload, reply))
+        request = _Request(self._core.term, kind, payload)
+        if request in self._in_progress:
+            self._in_progress[request].append(reply)
+        elif self._group is not None:
+            self._in_progress[request] = [reply]
+            self._group.create_task(self._serve(request))
 
-    async def _serve(self, kind: RequestKind, payload: bytes, reply: Reply) -> None:
+    async def _serve(self, request: _Request) -> None:
+        response = await self._perform(request.kind, request.payload)
+        for reply in self._in_progress.pop(request):
+            reply(*response)
+        self._driver.kick()
+
+    async def _perform(
+        self, kind: RequestKind, payload: bytes
+    ) -> tuple[ResponseStatus, int, bytes]:
         try:
             match kind:
                 case RequestKind.ADD_MEMBER:
@@ -76,14 +99,12 @@ class Membership:
                 case _:
                     index = self._transfer(payload.decode())
         except UnavailableError:
-            reply(ResponseStatus.RETRY, 0, b"")
+            return ResponseStatus.RETRY, 0, b""
         except FailedPreconditionError as error:
-            reply(ResponseStatus.DENIED, 0, str(error).encode())
+            return ResponseStatus.DENIED, 0, str(error).encode()
         except (ClusterError, msgspec.MsgspecError, UnicodeError) as error:
-            reply(ResponseStatus.INVALID, 0, str(error).encode())
-        else:
-            reply(ResponseStatus.DONE, index, b"")
-        self._driver.kick()
+            return ResponseStatus.INVALID, 0, str(error).encode()
+        return ResponseStatus.DONE, index, b""
 
     async def _add(self, member: Member) -> int:
         known = self._core.voters.members.get(member.node_id)

@@ -363,6 +363,19 @@ async def test_add_member_is_idempotent_only_for_same_address(tmp_path: Path) ->
             await node.add_member("n1", ("127.0.0.1", 9))
 
 
+async def test_concurrent_copies_of_a_membership_request_all_succeed(tmp_path: Path) -> None:
+    async with running(tmp_path, 2) as (cluster, group):
+        node = cluster.running["n0"].node
+        joiner = await cluster.start(group, "n2", Join(dict(cluster.addresses)))
+
+        adding = [node.add_member("n2", joiner.address) for _ in range(3)]
+        assert await asyncio.gather(*adding, return_exceptions=True) == [None] * 3
+        await wait_until(lambda: joiner.node.is_member)
+
+        removing = [node.remove_member("n2") for _ in range(3)]
+        assert await asyncio.gather(*removing, return_exceptions=True) == [None] * 3
+
+
 async def test_wiped_manager_can_rejoin_only_after_removal(
     tmp_path: Path,
 ) -> None:
