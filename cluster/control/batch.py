@@ -58,6 +58,7 @@ def decide_all(
     """
     loops: tuple[Callable[[Snapshot], list[Change]], ...] = (
         lambda view: reaper.orphan_tasks(view, now),
+        lambda view: reaper.end_unassigned_tasks(view, now),
         lambda view: standalone.enforce_constraints(view, now),
         lambda view: stateful.adopt(view, services),
         lambda view: volume_moves.stop_users(view, now, rng),

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from cluster.control.restart import history_needed
-from cluster.control.slots import Slot, all_services, should_run, slots_of
+from cluster.control.slots import Slot, all_services, should_run, slots_of, stop
 from cluster.model.cluster import TASK_HISTORY_LIMIT
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.node import Node, NodeState
@@ -62,6 +62,20 @@ def orphan_tasks(snapshot: Snapshot, now: float) -> list[Change]:
         and not needs_confirmed_stop(snapshot, task)
         and not is_attached(task)
         and not _has_restart_policy(task)
+    ]
+
+
+def end_unassigned_tasks(snapshot: Snapshot, now: float) -> list[Change]:
+    """Return the changes that end the tasks which should stop, but have no node to report it.
+
+    Stopping such a task takes two changes, and a truncated transaction may hold only the first.
+    `now` is the Unix time in seconds.
+    """
+    return [
+        change
+        for task in snapshot.tasks.by_node.get(None, NO_TASKS).values()
+        if not should_run(task)
+        for change in stop(task, task.desired_state, now)
     ]
 
 

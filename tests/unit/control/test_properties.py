@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from ipaddress import IPv4Network
-from itertools import combinations
+from itertools import combinations, product
 from random import Random
 
 import pytest
@@ -208,6 +208,19 @@ def test_any_prefix_of_a_decision_may_be_committed_alone(script: list[str], rng:
         check_state(world.snapshot)
     heal(world)
     check_converged(world.snapshot)
+
+
+@pytest.mark.parametrize("last", ["service api replicas=0 networks=app", "delete service api"])
+def test_unassigned_task_ends_wherever_its_stop_is_truncated(last: str) -> None:
+    script = ("service api replicas=1 networks=app", "node a state=down", last)
+    for lengths in product([None], range(5), range(5)):
+        world = World()
+        world.handle(SETUP)
+        for step, length in zip(script, lengths, strict=True):
+            perform(world, step)
+            world.apply(decide_all(world.snapshot, world.now, world.rng)[:length])
+        heal(world)
+        check_converged(world.snapshot)
 
 
 @settings(max_examples=30, deadline=None)
