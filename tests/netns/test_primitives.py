@@ -140,6 +140,20 @@ def test_preflight_only_warns_about_a_kernel_without_an_optional_module(
     assert any(module in warning for warning in preflight.degraded())
 
 
+def test_preflight_blames_no_kernel_module_when_nft_cannot_run(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    program = tmp_path / "nft"
+    program.write_text("#!/bin/sh\necho 'libjansson.so.4: cannot open' >&2\nexit 127\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    monkeypatch.setattr(preflight, "find_nft", CommandNft)
+
+    (message,) = preflight.missing()
+
+    assert message.startswith("failed to use nftables: libjansson.so.4: cannot open")
+
+
 FORWARD = "chain {name} {{ type filter hook forward priority 0; policy {policy}; }}"
 OTHERS = {
     "Docker": ("ip filter", FORWARD.format(name="FORWARD", policy="drop"), "DOCKER-USER"),
