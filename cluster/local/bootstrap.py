@@ -11,7 +11,7 @@ import msgspec
 
 from cluster.client.objects import Node, Port, Service, Swarm, Task
 from cluster.local.daemons import LocalCluster
-from cluster.local.layout import LocalNode, fatal_error
+from cluster.local.layout import LocalNode, fatal_error, last_log_line
 from cluster.local.smoke_test import run_smoke_test
 from cluster.model import https
 from cluster.model.errors import ClusterError
@@ -87,8 +87,8 @@ async def _form(cluster: LocalCluster) -> None:
 async def _wait_for_api(cluster: LocalCluster, node: LocalNode) -> None:
     while True:
         if node.name not in cluster.pids:
-            why = fatal_error(cluster.layout, node) or f"see {cluster.layout.log(node)}"
-            raise ClusterError(f"the daemon of {node.name} exited: {why}")
+            why = fatal_error(cluster.layout, node) or last_log_line(cluster.layout, node)
+            raise ClusterError(f"the daemon of {node.name} exited: {why or 'its log is empty'}")
         with contextlib.suppress(ClusterError):
             await cluster.call(node, lambda api: api.get("/version"))
             return

@@ -173,14 +173,19 @@ def fatal_error(layout: Layout, node: LocalNode) -> str:
 
     The error is the message in the last line of the daemon's log, if that line has level CRITICAL.
     """
+    record = last_log_line(layout, node).partition(" CRITICAL ")[2]
+    return record.partition(" ")[2]  # skips the logger name
+
+
+def last_log_line(layout: Layout, node: LocalNode) -> str:
+    """Return the last line of a daemon's log, or an empty string if there is none."""
     try:
         with layout.log(node).open("rb") as log:
             log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES_MAX))
             lines = log.read().decode(errors="replace").splitlines()
     except OSError:
         return ""
-    record = lines[-1].partition(" CRITICAL ")[2] if lines else ""
-    return record.partition(" ")[2]  # skips the logger name
+    return lines[-1] if lines else ""
 
 
 class _File(msgspec.Struct):

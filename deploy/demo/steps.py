@@ -19,7 +19,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -307,6 +307,7 @@ def run() -> int:
     """Run the demo and return its exit code."""
     directory = Path(tempfile.mkdtemp(prefix="hivewire-demo-"))
     layout: Layout | None = None
+    has_failed = False
     try:
         report("starting 3 managers and 2 workers, each a daemon in its own network namespace")
         layout = start(directory, managers=3, workers=2, progress=report)
@@ -316,16 +317,16 @@ def run() -> int:
             step()
     except (DemoError, ClusterError, OSError) as error:
         report(f"FAILED: {error}")
-        if layout is not None:
-            keep = Path(tempfile.mkdtemp(prefix="hivewire-demo-logs-"))
-            for log in directory.glob("*.log"):
-                shutil.copy(log, keep)
-            report(f"the daemons' logs are in {keep}")
-        return 1
+        has_failed = True
     finally:
         if layout is not None:
-            stop(layout)
-        shutil.rmtree(directory, ignore_errors=True)
-        report("cleaned up")
+            stop(layout, keep_logs=has_failed)
+        with suppress(OSError):  # it stays if it has logs
+            directory.rmdir()
+    if directory.exists():
+        report(f"the daemons' logs are in {directory}")
+    if has_failed:
+        return 1
+    report("cleaned up")
     report("all checks passed")
     return 0

@@ -1,0 +1,39 @@
+"""A demo that fails names the cause, and keeps the logs to which it refers."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.e2e.lab import short_directory
+from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.previous_release import copy_checkout
+
+
+@requires(LOCAL_CLUSTER)
+def test_demo_names_the_cause_and_keeps_the_logs_when_a_daemon_cannot_start(tmp_path: Path) -> None:
+    code = copy_checkout(tmp_path)
+    (code / "cluster/node/daemon.py").write_text("import socket\nsocket.MISSING\n")
+    directory = short_directory()
+    directory.mkdir()
+    try:
+        done = subprocess.run(
+            [sys.executable, "-c", "from deploy.demo.steps import run; exit(run())"],
+            cwd=code,
+            env=os.environ | {"TMPDIR": str(directory)},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+
+        assert done.returncode == 1, done.stdout + done.stderr
+        assert "exited: AttributeError: module 'socket' has no attribute" in done.stdout
+        (logs,) = directory.glob("hivewire-demo-*")
+        assert f"logs are in {logs}" in done.stdout
+        assert {path.suffix for path in logs.iterdir()} == {".log"}
+        assert any("Traceback" in path.read_text() for path in logs.iterdir())
+    finally:
+        shutil.rmtree(directory)
