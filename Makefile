@@ -33,7 +33,7 @@ help:
 	@echo "make reference     Regenerate the pages in docs/reference that are derived from the code"
 	@echo "make formats       Record the wire and disk formats of this version in tests/data/releases"
 	@echo "make coverage      Measure the coverage of the unit, simulation and network tests"
-	@echo "make fresh         Run demo and test on a minimal Debian 12 (root; MODE=root|user|container)"
+	@echo "make fresh         Run demo and test on a minimal Debian 13 (root; MODE=root|user|container)"
 	@echo "make applications  Test PostgreSQL, nginx and HAProxy under faults (root)"
 	@echo "make guests        Attach podman containers, a VM and a WireGuard client to a network (root)"
 	@echo "make examples      Deploy the stacks in deploy/examples and check that they serve (root)"
