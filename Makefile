@@ -189,7 +189,8 @@ chaos-seeds: setup-test
 	HIVEWIRE_SEEDS=$(SEEDS) $(BIN)/python -m pytest tests/sim -n auto --timeout 3600
 
 chaos-examples: setup-test
-	HIVEWIRE_EXAMPLES=2000 $(BIN)/python -m pytest tests/unit -m hypothesis -n auto --timeout 3600
+	HIVEWIRE_EXPLORE=1 HIVEWIRE_EXAMPLES=2000 \
+		$(BIN)/python -m pytest tests/unit -m hypothesis -n auto --timeout 3600
 
 chaos-daemons: setup-test
 	HIVEWIRE_MINUTES=$(MINUTES) $(BIN)/python -m pytest tests/chaos --log-cli-level INFO

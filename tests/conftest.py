@@ -21,6 +21,7 @@ settings.register_profile(
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
     max_examples=int(os.environ.get("HIVEWIRE_EXAMPLES", "40")),
+    derandomize=not os.environ.get("HIVEWIRE_EXPLORE"),
 )
 settings.load_profile("hivewire")
 
