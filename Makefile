@@ -20,7 +20,7 @@ MARKERS ?= not slow
 
 .PHONY: help setup demo test test-host check format lint types unit sim netns e2e coverage docs reference fresh
 .PHONY: applications guests examples tutorial postgres smoke machines machines-all life-cycle
-.PHONY: rootless release release-files release-check audit formats
+.PHONY: rootless pythons release release-files release-check audit formats
 .PHONY: vm vm-quick vm-clusters vm-package vm-reboot vm-rules
 .PHONY: chaos chaos-seeds chaos-examples chaos-daemons chaos-status injected-faults
 .PHONY: fuzz mutations bench ui browser package lock clean
@@ -133,6 +133,10 @@ formats: setup-test
 # Run this whenever a dependency changes. It tests the last commit, not the working tree.
 fresh: setup-fresh
 	tests/fresh $(MODE) demo test MARKERS=
+
+# It tests the last commit, and needs micromamba on PATH.
+pythons: setup-test
+	$(BIN)/python -m pytest tests/pythons --timeout 900
 
 # The slow tests too, as CI's unprivileged user. It tests the last commit, and needs root.
 rootless: setup-test

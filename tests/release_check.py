@@ -33,6 +33,7 @@ STAGES = (
     "machines-all",
     "life-cycle",
     "fresh",
+    "pythons",
     "rootless",
     "vm-clusters",
     "vm-package",

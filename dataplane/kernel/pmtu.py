@@ -33,6 +33,8 @@ SIZES = (1500, 1492, 1480, 1460, 1450, 1440, 1420, 1400, 1380, 1340, 1280, 1200,
 _ROUND_S = 1.0
 _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _IP_PMTUDISC_PROBE = 10, 23, 3
 """Socket options and the value that sets Don't Fragment and ignores the cached path MTU (ip(7))."""
+_IPV6_DONTFRAG = 62
+"""From RFC 3542. A Python that was built with old kernel headers lacks this constant."""
 _ECHO = struct.Struct("!BBHHH")
 """ICMP echo header: type, code, checksum, identifier and sequence number. The sequence number
 carries the probe's size.
@@ -76,7 +78,7 @@ _ICMP = {
         header_bytes=40,
         no_fragments=(
             (socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _IP_PMTUDISC_PROBE),
-            (socket.IPPROTO_IPV6, socket.IPV6_DONTFRAG, 1),
+            (socket.IPPROTO_IPV6, _IPV6_DONTFRAG, 1),
         ),
     ),
 }

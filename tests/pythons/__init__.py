@@ -1,0 +1,1 @@
+"""Tests on each supported version of Python: `make pythons`."""
