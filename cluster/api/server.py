@@ -69,6 +69,7 @@ from cluster.api.engine.system import OS_TYPE
 from cluster.api.flows import routes as flows
 from cluster.api.http.access import USER_HEADER, admitted, authorized, is_read_only
 from cluster.api.http.errors import PAGE_NOT_FOUND, message_of, status_of
+from cluster.api.http.fencing import fenced
 from cluster.api.http.forwarding import Forwarder, worker_readable_routes
 from cluster.api.http.request import (
     API_VERSION,
@@ -154,7 +155,7 @@ def make_app(backend: Backend, history: EventHistory, requests: RequestStats) ->
     app[dashboard.OVERVIEW] = Overview(backend, history)
     app[networks.SHOWS_CONTAINERS] = True
     forwarder, proxy = Forwarder(backend), NodeProxy(backend)
-    routes = [route for module in ROUTE_MODULES for route in module.routes.bind(backend)]
+    routes = [fenced(backend, it) for module in ROUTE_MODULES for it in module.routes.bind(backend)]
     routed = (proxy.routed(forwarder.forwarded(admitted(backend, it))) for it in routes)
     _add_routes(app, (authorized(proxy.limited(it)) for it in routed))
     return app

@@ -12,7 +12,7 @@ import io
 import json
 import socket
 import ssl
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import cast
@@ -74,6 +74,13 @@ class Client:
         self._prefix = prefix
         self._endpoint = Endpoint(host, certificates, ssh_options, login_timeout_s)
         self._timeout_s = timeout_s
+        self._headers: Callable[[], Mapping[str, str]] = dict
+
+    def with_headers(self, headers: Callable[[], Mapping[str, str]]) -> Client:
+        """Return a client that calls `headers` before each request, and sends the result too."""
+        other = copy.copy(self)
+        other._headers = headers  # noqa: SLF001
+        return other
 
     def with_timeout(self, timeout_s: float) -> Client:
         """Return a client for the same daemon with another timeout for each socket operation."""
@@ -224,7 +231,7 @@ class Client:
         body: object = None,
         headers: Mapping[str, str] | None = None,
     ) -> http.client.HTTPResponse:
-        sent = {"User-Agent": "hivewire", **(headers or {})}
+        sent = {"User-Agent": "hivewire", **self._headers(), **(headers or {})}
         payload: bytes | Iterator[bytes] | None = None
         if isinstance(body, bytes):
             payload, sent["Content-Type"] = body, "application/octet-stream"

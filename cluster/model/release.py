@@ -1,8 +1,13 @@
-"""The labels of the configs in which `stack deploy` stores the releases of a stack (pure)."""
+"""The labels of the configs in which `stack deploy` stores a stack's releases and lock (pure)."""
 
 from __future__ import annotations
 
 RELEASE_LABEL = "com.docker.stack.release"
-"""Marks such a config. Its value is the release's number."""
+"""Marks a release. Its value is the release's number."""
 RELEASE_KEEPS_LABEL = f"{RELEASE_LABEL}.keeps"
 """The image digests and config IDs that a release needs, separated by spaces."""
+LOCK_LABEL = "com.docker.stack.lock"
+"""Marks the config that exists while a client changes a stack. Its value is the stack's name."""
+LOCK_HEADER = "Hivewire-Lock"
+"""The request header in which that client sends the config's ID."""
+LOCK_LOST = "lost the stack's lock: check `hivewire stack history` before you try again"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextvars import ContextVar
 from typing import Protocol
 
 from cluster.model.errors import InvalidArgumentError
@@ -13,6 +14,8 @@ from cluster.store.replica import Replica, read_outcome
 
 COMMAND_BYTES_MAX = 1280 * 1024
 """Maximum size of an encoded transaction that Raft accepts (see `consensus.config`)."""
+FENCE = ContextVar[tuple[Change, ...]]("fence", default=())
+"""Changes that precede each transaction of the current API request, and that may reject it."""
 
 
 class Consensus(Protocol):
@@ -44,6 +47,7 @@ class Proposer:
             ClusterError: If the transaction is rejected, is too large, or uses a feature that
                 some node lacks. Nothing was changed.
         """
+        changes = [*FENCE.get(), *changes]
         # The level never decreases, so an outdated replica can only reject too much.
         check_features(changes, self._replica.level)
         command = encode_changes(changes)

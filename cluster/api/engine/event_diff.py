@@ -16,6 +16,7 @@ from cluster.api.http.allowlist import EVENT_ATTRIBUTES, visible
 from cluster.api.http.filters import Filters
 from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.node import Node, node_name
+from cluster.model.release import LOCK_LABEL
 from cluster.model.service import Service, ServiceMode
 from cluster.state.https import https_services
 from cluster.state.snapshot import Snapshot
@@ -71,6 +72,8 @@ def events_between(old: Snapshot, new: Snapshot, now: float) -> list[Event]:
         attributes = {"name": network.subject.spec.name}
         events.append(_event("network", network, attributes, network.subject.spec.labels, time_ns))
     for file in _changed(old.files, new.files):
+        if LOCK_LABEL in file.subject.labels:  # its renewals would displace the other events
+            continue
         attributes = {"name": file.subject.name}
         events.append(_event(file.subject.kind, file, attributes, file.subject.labels, time_ns))
     for service in _changed(old.services, new.services):

@@ -15,7 +15,7 @@ from cluster.cli.terminal.values import key_values
 from cluster.client.api import segment
 from cluster.client.errors import for_each
 from cluster.client.json_object import JsonObject
-from cluster.model.release import RELEASE_LABEL
+from cluster.model.release import LOCK_LABEL, RELEASE_LABEL
 
 _HEADERS = {"ID": "ID", "Name": "NAME", "Created": "CREATED", "Updated": "UPDATED"}
 
@@ -32,11 +32,12 @@ def _path(*names: str) -> str:
 def list_files(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
     """List secrets or configs.
 
-    An entry such as NAME@1 is an earlier version of NAME. The configs that store the releases of
-    stacks are listed only with --filter.
+    An entry such as NAME@1 is an earlier version of NAME. The configs that store the releases and
+    locks of stacks are listed only with --filter.
     """
     found = client().get(_path(), {"filters": parse_filters(filters)}).items()
-    found = [it for it in found if filters or RELEASE_LABEL not in it.fields("Spec.Labels")]
+    hidden = {RELEASE_LABEL, LOCK_LABEL}
+    found = [it for it in found if filters or hidden.isdisjoint(it.fields("Spec.Labels"))]
     show(Table(_HEADERS, [_row(item, full=no_trunc) for item in found]), style, quiet=quiet)
 
 

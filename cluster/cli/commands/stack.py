@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -18,6 +18,7 @@ import click
 from cluster.cli.commands.service import show_services
 from cluster.cli.commands.stack_logs import logs
 from cluster.cli.commands.task import show_tasks
+from cluster.cli.stack.lock import locked
 from cluster.cli.terminal.options import client, detach_options, format_option, list_options
 from cluster.cli.terminal.output import Table, echo, image_name, show, time_fields
 from cluster.cli.terminal.values import filters as parse_filters
@@ -153,7 +154,8 @@ def deploy(
     project = _load(files, profiles)
     name = _stack_name(name, project)
     desired = _checked(translate, project, name, _reader(project.directory))
-    desired = _checked(with_local_sources, client(), desired, project)
+    daemon = client() if dry_run else _locked_client(name)
+    desired = _checked(with_local_sources, daemon, desired, project)
     for note in desired.notes if not quiet else ():
         echo(f"note: {note}", err=True)
     if not desired.services and not prune:
@@ -161,34 +163,32 @@ def deploy(
             "nothing to deploy: the Compose file has no services, or all of them belong to "
             "inactive profiles. To activate a profile, use --profile"
         )
-    images = ImageResolver(client(), resolve_image, has_login=with_registry_auth)
-    recorder = Recorder(client(), desired, images, Path(files[0]).parent if files else Path())
+    images = ImageResolver(daemon, resolve_image, has_login=with_registry_auth)
+    recorder = Recorder(daemon, desired, images, Path(files[0]).parent if files else Path())
     builds = None
     if build is False:
-        images.built = dict.fromkeys(images_to_keep(client(), desired), "")
+        images.built = dict.fromkeys(images_to_keep(daemon, desired), "")
         recorder.reject_rolled_back_images()
     elif desired.builds:
-        builds = StackBuild(client(), desired, project, builder, may_replace_pulled=bool(build))
+        builds = StackBuild(daemon, desired, project, builder, may_replace_pulled=bool(build))
         images.built = {it.image: "" for it in desired.builds}
-    deployment = Deployment(client(), desired, images, is_pruned=prune, is_detached=detach).plan()
+    deployment = Deployment(daemon, desired, images, is_pruned=prune, is_detached=detach).plan()
     if dry_run:
         echo("\n".join([*(builds.lines() if builds else ()), *deployment.lines()]))
         deployment.print_warnings(is_dry_run=True)
         return
     if builds:  # plan again, with the new digests and the cluster's current state
         images.built = builds.run(quiet=quiet)
-        deployment = Deployment(
-            client(), desired, images, is_pruned=prune, is_detached=detach
-        ).plan()
+        deployment = Deployment(daemon, desired, images, is_pruned=prune, is_detached=detach).plan()
     if not quiet:
         echo("\n".join(deployment.lines()))
-    past = past_failures(client(), desired.name)
+    past = past_failures(daemon, desired.name)
     with recorder.recording(deployment, detach=detach, quiet=quiet):
         deployment.perform(past, quiet=quiet)
         if not detach:
-            wait_until_up(client(), desired.name, past, quiet=quiet)
+            wait_until_up(daemon, desired.name, past, quiet=quiet)
     if not detach:
-        wait_for_copies(client(), desired.name, quiet=quiet)
+        wait_for_copies(daemon, desired.name, quiet=quiet)
 
 
 @stack.command()
@@ -243,7 +243,7 @@ def rollback(
     from cluster.cli.stack.history import History  # noqa: PLC0415
     from cluster.cli.stack.rollback import roll_back  # noqa: PLC0415
 
-    found = History(client(), name)
+    found = History(_locked_client(name), name)
     roll_back(found, release, yes=yes, has_login=with_registry_auth, detach=detach, quiet=quiet)
 
 
@@ -283,6 +283,11 @@ def _load(files: tuple[str, ...], profiles: tuple[str, ...]) -> Project:
     return _checked(
         load, paths, dict(os.environ), _reader(str(Path(paths[0]).parent), files), profiles
     )
+
+
+def _locked_client(name: str) -> Client:
+    """Return a client that holds the lock of a stack until the command ends."""
+    return click.get_current_context().with_resource(locked(client(), name))
 
 
 def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:
@@ -354,26 +359,31 @@ def remove(*, names: tuple[str, ...]) -> None:
 
     Removes the services, secrets, configs and networks of each stack. Volumes are kept.
     """
-    daemon = client()
     failures: list[str] = []
     for name in names:
-        found = [
-            (kind, item)
-            for kind in ("service", "secret", "config", "network")
-            for item in _members(daemon, f"/{kind}s", name)
-        ]
-        if not found:
-            failures.append(f"nothing found in stack: {name}")
-        for kind, item in found:
-            identifier = item.text("ID") or item.text("Id")
-            title = item.text("Spec.Name") or item.text("Name")
-            try:
-                daemon.delete(f"/{kind}s/{segment(identifier)}")
-                echo(f"Removed {kind} {title}")
-            except ApiError as error:
-                failures.append(f"{kind} {title}: {error.reason}")
+        with locked(client(), name) as daemon:
+            failures += _remove_members(daemon, name)
     if failures:
         raise CliError("\n".join(failures))
+
+
+def _remove_members(daemon: Client, name: str) -> Iterator[str]:
+    """Remove the objects of a stack, and yield a message for each failure."""
+    found = [
+        (kind, item)
+        for kind in ("service", "secret", "config", "network")
+        for item in _members(daemon, f"/{kind}s", name)
+    ]
+    if not found:
+        yield f"nothing found in stack: {name}"
+    for kind, item in found:
+        identifier = item.text("ID") or item.text("Id")
+        title = item.text("Spec.Name") or item.text("Name")
+        try:
+            daemon.delete(f"/{kind}s/{segment(identifier)}")
+            echo(f"Removed {kind} {title}")
+        except ApiError as error:
+            yield f"{kind} {title}: {error.reason}"
 
 
 def _members(

@@ -44,9 +44,10 @@ async def rejection(shell: Shell) -> str:
     """Return the error of a deployment, after checking that it is predicted and changes nothing."""
     before = shell.backend.snapshot()
     predicted = await shell.run("stack", "deploy", "--dry-run", code=1)
+    assert shell.backend.snapshot() is before
     real = await shell.run("stack", "deploy", code=1)
     assert ID.sub("", real) == ID.sub("", predicted)
-    assert shell.backend.snapshot() is before
+    assert replace(shell.backend.snapshot(), index=before.index) == before  # the lock is gone
     return predicted
 
 

@@ -1,0 +1,165 @@
+"""Lets one client at a time change a stack.
+
+The lock is a config: its name is unique, and its ID identifies one holder. The holder keeps raising
+its version. A waiting client deletes a lock whose version stands still, so no clocks are compared.
+
+Invariant: each request of the holder names the lock, and the manager commits it only if that config
+still exists (`cluster.api.http.fencing`).
+
+Source: decision 0077.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+import threading
+import time
+from base64 import b64decode, b64encode
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from http import HTTPStatus
+
+from cluster.cli.terminal.output import echo
+from cluster.client.api import Client
+from cluster.client.errors import ApiError, CliError
+from cluster.client.termination import unwind_on_termination
+from cluster.model.release import LOCK_HEADER, LOCK_LABEL, LOCK_LOST
+from cluster.model.text import printable
+
+RENEWAL_PERIOD_S = 5.0
+EXPIRY_S = 30.0
+"""Time for which a waiting client must see no renewal before it takes the lock."""
+TRUSTED_S = EXPIRY_S / 2
+"""Time after a renewal for which the holder sends requests without checking its lock first."""
+REQUEST_TIMEOUT_S = 10.0
+POLL_PERIOD_S = 0.5
+WAIT_MAX_S = 3600.0
+
+
+@contextmanager
+def locked(daemon: Client, stack: str) -> Generator[Client]:
+    """Wait for a stack's lock, and yield a client that works only while it holds the lock.
+
+    Raises:
+        CliError: If the wait exceeds `WAIT_MAX_S`, or the lock is lost before the block ends.
+    """
+    unwind_on_termination()
+    lease = _acquire(daemon, stack)
+    try:
+        threading.Thread(target=lease.keep_alive, daemon=True).start()
+        yield daemon.with_headers(lease.headers)
+    finally:
+        lease.release()
+    lease.check()
+
+
+def _acquire(daemon: Client, stack: str) -> _Lease:
+    # Docker accepts stack names that are too long to be a part of a config's name.
+    name = f"stack-lock.{hashlib.sha256(os.fsencode(stack)).hexdigest()[:16]}"
+    holder = f"process {os.getpid()} on {socket.gethostname()}"
+    # Without the stack's own label, because `stack rm` deletes the configs that have it.
+    spec = {
+        "Name": name,
+        "Labels": {LOCK_LABEL: stack},
+        "Data": b64encode(holder.encode()).decode(),
+    }
+    deadline = time.monotonic() + WAIT_MAX_S
+    while time.monotonic() < deadline:
+        sent_at = _wall_time()
+        with _ignoring(HTTPStatus.CONFLICT):
+            return _Lease(daemon, daemon.post("/configs/create", body=spec).text("ID"), sent_at)
+        with _ignoring(HTTPStatus.NOT_FOUND):
+            _wait_for_holder(daemon, stack, name, deadline)
+    raise CliError(f"failed to lock stack {stack}: it is still in use\nNothing was changed.")
+
+
+def _wait_for_holder(daemon: Client, stack: str, name: str, deadline: float) -> None:
+    """Watch a lock until a monotonic deadline, and delete it if it expires.
+
+    Raises:
+        ApiError: With status 404, as soon as another client has deleted it.
+    """
+    seen = daemon.get(f"/configs/{name}")
+    seen_at = time.monotonic()
+    path = f"/configs/{seen.text('ID')}"
+    holder = printable(b64decode(seen.text("Spec.Data")).decode(errors="replace"))
+    echo(
+        f"Waiting for {holder}, which is changing stack {stack}. If it has died, this takes "
+        f"{EXPIRY_S:.0f} s. To stop it, run `hivewire config rm {seen.text('ID')}`",
+        err=True,
+    )
+    while (asked_at := time.monotonic()) < deadline:
+        latest = daemon.get(path)
+        if latest.get("Version") != seen.get("Version"):
+            seen = latest
+            seen_at = time.monotonic()
+        elif asked_at - seen_at >= EXPIRY_S:
+            daemon.delete(path)
+            return
+        time.sleep(POLL_PERIOD_S)
+
+
+def _wall_time() -> float:
+    return time.time()  # noqa: TID251  (the monotonic clock stops while a laptop sleeps)
+
+
+@contextmanager
+def _ignoring(status: HTTPStatus) -> Generator[None]:
+    try:
+        yield
+    except ApiError as error:
+        if error.status != status:
+            raise
+
+
+class _Lease:
+    """A lock that this client has acquired."""
+
+    def __init__(self, daemon: Client, lock_id: str, created_at: float) -> None:
+        self._daemon = daemon
+        self._id = lock_id
+        self._path = f"/configs/{lock_id}"
+        self._renewed_at = created_at
+        self._is_lost = False
+        self._released = threading.Event()
+
+    def check(self) -> None:
+        """Raise `CliError` if the lock is known to be lost."""
+        if self._is_lost:
+            raise CliError(LOCK_LOST)
+
+    def headers(self) -> dict[str, str]:
+        """Return the header for a request. Check first, because a manager of 0.4.0 ignores it."""
+        if abs(_wall_time() - self._renewed_at) > TRUSTED_S:
+            self._renew(self._daemon)
+        self.check()
+        return {LOCK_HEADER: self._id}
+
+    def keep_alive(self) -> None:
+        """Renew the lock until it is released, also while the client builds or asks a question."""
+        while not self._released.wait(RENEWAL_PERIOD_S):
+            with suppress(CliError):  # for example, during an election
+                self._renew(self._daemon.with_timeout(REQUEST_TIMEOUT_S))
+
+    def _renew(self, daemon: Client) -> None:
+        sent_at = _wall_time()
+        config = daemon.find(self._path)
+        if config is None:
+            if not self._released.is_set():
+                self._is_lost = True
+            return
+        query = {"version": str(config.number("Version.Index"))}
+        # Docker's status for an outdated version: another of our requests has just raised it.
+        with _ignoring(HTTPStatus.INTERNAL_SERVER_ERROR):
+            daemon.post(f"{self._path}/update", query, config.get("Spec"))
+        self._renewed_at = sent_at
+
+    def release(self) -> None:
+        """Delete the lock. If that fails, the next client lets it expire."""
+        self._released.set()
+        try:
+            self._daemon.with_timeout(REQUEST_TIMEOUT_S).delete(self._path)
+        except CliError as error:
+            self._is_lost |= isinstance(error, ApiError) and error.status == HTTPStatus.NOT_FOUND
