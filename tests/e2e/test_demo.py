@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -10,20 +11,27 @@ from pathlib import Path
 
 from tests.e2e.lab import short_directory
 from tests.prerequisites import LOCAL_CLUSTER, requires
-from tests.previous_release import copy_checkout
+
+BROKEN_SETSID = f"""#!/bin/sh
+case "$*" in
+*" daemon "*) exec {shlex.quote(sys.executable)} -c "import socket; socket.MISSING" ;;
+esac
+exec {shutil.which("setsid")} "$@"
+"""
+"""Replaces each daemon with a program that crashes before it has set up its logging."""
 
 
 @requires(LOCAL_CLUSTER)
 def test_demo_names_the_cause_and_keeps_the_logs_when_a_daemon_cannot_start(tmp_path: Path) -> None:
-    code = copy_checkout(tmp_path)
-    (code / "cluster/node/daemon.py").write_text("import socket\nsocket.MISSING\n")
+    (tmp_path / "setsid").write_text(BROKEN_SETSID)
+    (tmp_path / "setsid").chmod(0o755)
     directory = short_directory()
     directory.mkdir()
     try:
         done = subprocess.run(
             [sys.executable, "-c", "from deploy.demo.steps import run; exit(run())"],
-            cwd=code,
-            env=os.environ | {"TMPDIR": str(directory)},
+            cwd=Path(__file__).parents[2],
+            env=os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "TMPDIR": str(directory)},
             capture_output=True,
             text=True,
             check=False,
