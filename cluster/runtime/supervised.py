@@ -589,7 +589,8 @@ class SupervisedRuntime:
             return Exit(128 + signal.SIGKILL, "the task was killed together with its shim")
         if self._cgroups.is_out_of_memory(task_id):
             return Exit(code, OUT_OF_MEMORY)
-        return Exit(code)
+        last_signal = self._task_directory(task_id) / shim.LAST_SIGNAL
+        return Exit(code, signal=None if code else read_derived(last_signal, int))
 
     def _abandon(self, directory: Path) -> None:
         """Clean up after a failed start, except for the task's cgroups."""

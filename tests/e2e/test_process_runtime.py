@@ -266,6 +266,18 @@ async def test_background_processes_are_killed_when_command_exits(
     assert (ended, lines) == (Exit(5), ["2"])
 
 
+async def test_exit_with_0_records_the_stop_signal(runtime: SupervisedRuntime) -> None:
+    ended, _ = await run(runtime, script("true"))
+    assert ended.signal == 0
+    server = script("trap 'exit 0' TERM; echo ready; sleep 1000 & wait")
+    await runtime.prepare(server)
+    await runtime.start(server, None)
+    async for _line in runtime.logs(server.task_id, follow=True, tail=None, since_ns=0):
+        break
+    await runtime.stop(server.task_id, signal="SIGTERM", grace_s=60)
+    assert (await runtime.wait(server.task_id)).signal == signal.SIGTERM
+
+
 async def test_task_is_confined(runtime: SupervisedRuntime) -> None:
     text = (
         "cat /proc/self/status; ls /proc/self/fd; echo 1 > /proc/sys/kernel/domainname; "

@@ -215,9 +215,9 @@ class MemoryRuntime:
                 if line.written_at_ns >= since_ns:
                     yield line
 
-    def finish(self, task_id: str, code: int, message: str = "") -> None:
+    def finish(self, task_id: str, code: int, message: str = "", signal: int | None = None) -> None:
         """Simulate that a running task exits on its own with `code`."""
-        self._tasks[task_id].end(Exit(code, message))
+        self._tasks[task_id].end(Exit(code, message, signal))
 
 
 class _Task:
@@ -273,7 +273,7 @@ class _Task:
                 case Exit() as how:
                     self.end(how)
                     return
-        self.end(Exit(0))
+        self.end(Exit(0, signal=0))
 
     def _wake(self) -> None:
         self._changed.set()

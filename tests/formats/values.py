@@ -40,7 +40,7 @@ CONSTANTS = {
     "cluster.runtime.restart": "_MARKER|_DURABLE",
     "cluster.runtime.shim.console": r"SOCKET|AWAITED|HEADER|INPUT\w*|STD\w+|\w*SIZE|WATCH|DATA_\w+",
     "cluster.runtime.shim.log_format": r"CURRENT|PREVIOUS|FIRST_FAILURE|HEADER|LINE_\w+|STD\w+",
-    "cluster.runtime.shim.main": "ALIVE|EXIT|KILL_ALL",
+    "cluster.runtime.shim.main": "ALIVE|EXIT|LAST_SIGNAL|KILL_ALL",
     "dataplane.sidecar.ipc": "_IN_FILE|INLINE_BYTES_MAX",
     # Traffic between nodes.
     "cluster.allocation.records": r"\w+_MAX|INGRESS_SCOPE|PUBLISHED_BY_HOSTNAME|_KIND",

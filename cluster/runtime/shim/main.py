@@ -44,6 +44,11 @@ exits. It contains the PID of the task's main process, as seen in the shim's PID
 """
 EXIT = "exit"
 """File that contains the task's exit code in decimal. It is created when the task has exited."""
+LAST_SIGNAL = "last-signal"
+"""File that contains the last signal sent to the task, or 0. It is written before an `EXIT` of 0.
+
+After a reboot, it distinguishes a task that had finished from a server that was stopped.
+"""
 KILL_ALL = 64
 """Signal (SIGRTMAX) that makes a task's supervisor process kill the task and then exit cleanly."""
 STARTED = b"started"
@@ -236,6 +241,7 @@ class _Supervision:
             )
             self._pause_outputs()
         self._status: int | None = None
+        self._last_signal = 0
 
     def run(self) -> None:
         """Serve the command until it exits, kill the remaining processes and record the exit."""
@@ -256,6 +262,8 @@ class _Supervision:
         self._log.close(time.time_ns())
         if self._console is not None:
             self._console.close()
+        if self._status == 0:
+            _write_durably(f"{self._directory}/{LAST_SIGNAL}", b"%d\n" % self._last_signal)
         _write_durably(f"{self._directory}/{EXIT}", b"%d\n" % exit_code(self._status))
 
     def _serve(self, descriptor: int, events: int) -> None:
@@ -298,8 +306,10 @@ class _Supervision:
                 self._reap()
             elif number == KILL_ALL:
                 _kill_all()
-            elif self._status is None:
-                os.kill(self._command, number)
+            else:
+                self._last_signal = number
+                if self._status is None:
+                    os.kill(self._command, number)
 
     def _reap(self) -> None:
         with contextlib.suppress(ChildProcessError):

@@ -53,6 +53,10 @@ async def test_wait_returns_exit_code(runtime: Runtime) -> None:
     assert await runtime.wait(await started(runtime, "sh", "-c", "exit 3")) == Exit(3)
 
 
+async def test_exit_records_that_no_signal_was_sent(runtime: Runtime) -> None:
+    assert (await runtime.wait(await started(runtime, "true"))).signal == 0
+
+
 async def test_task_is_rejected_when_image_signal_or_command_is_invalid(runtime: Runtime) -> None:
     with pytest.raises(TaskRuntimeError, match="No such image: nginx"):
         await runtime.prepare(run_spec("true", image="nginx"))
