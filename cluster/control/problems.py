@@ -21,8 +21,16 @@ from dataclasses import dataclass, replace
 from cluster.control.certificates.acme_certificates import managers_without_dns_hook
 from cluster.control.liveness import NO_SESSION
 from cluster.control.slot_updates import EligibleNodes
-from cluster.control.slots import SlotKey, creation_time, is_live, should_run, slot_key
+from cluster.control.slots import (
+    SlotKey,
+    completed_replicas,
+    creation_time,
+    is_live,
+    should_run,
+    slot_key,
+)
 from cluster.model.assignment import ClusterInfo
+from cluster.model.compose_defaults import default_start_period_s
 from cluster.model.health import Fault, FaultKind, safe_identifier
 from cluster.model.https import PORT
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
@@ -283,6 +291,8 @@ def _service_problems(
     if seen.is_partial:
         return
     yield from _setting_problems(service, snapshot, seen.now)
+    if (spec.ports or spec.https) and (completed := completed_replicas(snapshot, service)):
+        yield _of_service("server-completed", service, replica=replica_name(completed[0]))
     is_settled = seen.now > service.meta.updated_at + CHANGE_TIMEOUT_S and not by_kind
     missing = spec.replicas - _filled(spec, slots)
     if spec.mode is ServiceMode.REPLICATED and missing > 0 and is_settled:
@@ -332,6 +342,7 @@ def _slots(tasks: Group) -> _Slots:
         earlier.append((task, earlier[-1][0] if earlier else None))
     found: _Slots = []
     for pairs in slots.values():
+        pairs.sort(key=lambda pair: should_run(pair[0]))  # a canceled successor does not count
         found += [(task, previous) for task, previous in pairs if is_live(task)] or pairs[-1:]
     return found
 
@@ -365,7 +376,7 @@ def _has_crashed(spec: ServiceSpec, task: Task) -> bool:
     if spec.mode.is_job and policy.condition is RestartCondition.NONE and is_ended(state):
         return state is not TaskState.COMPLETE  # a stopped or lost task is not replaced either
     is_periodic = policy.delay_s >= RECENT_S
-    may_exit = spec.mode.is_job or is_periodic or policy.condition is not RestartCondition.ANY
+    may_exit = spec.may_complete or is_periodic
     return has_failed(task) or (state is TaskState.COMPLETE and not may_exit)
 
 
@@ -406,10 +417,12 @@ def _diagnose(
         return ("replica-restarted", task, crash[2]) if crash and age_s < RECENT_S else None
     if previous is not None and not is_ended(previous.status.state) and not should_run(previous):
         age_s -= previous.spec.stop_grace_s  # it may hold a volume or a port until it stops
-    if status.error and (crash or age_s > CHANGE_TIMEOUT_S):
+    period_s = task.spec.health.start_period_s or default_start_period_s(task.service_labels)
+    is_in_start_period = status.pid > 0 and age_s < period_s
+    if status.error and (crash or (age_s > CHANGE_TIMEOUT_S and not is_in_start_period)):
         is_bound = status.error.startswith("no suitable node (volume ")
         pending = "volume-unavailable" if is_bound else "unschedulable"
         return pending if status.state is TaskState.PENDING else "replica-stuck", task, status.error
     is_waiting = task.desired_state is TaskState.READY and status.state is TaskState.READY
     is_slow = not is_waiting and age_s > (SLOW_START_S if is_served else CHANGE_TIMEOUT_S)
-    return crash or (("replica-slow", task, "") if is_slow else None)
+    return crash or (("replica-slow", task, status.error) if is_slow else None)

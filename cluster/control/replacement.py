@@ -153,7 +153,7 @@ class Replacements:
         return is_serving(task) or self._has_completed(task)
 
     def _has_completed(self, task: Task) -> bool:
-        return self._service.spec.mode.is_job and task.status.state is TaskState.COMPLETE
+        return self._service.spec.may_complete and task.status.state is TaskState.COMPLETE
 
     def _can_keep(self, task: Task, slot: Slot) -> bool:
         """Return whether a task on a DOWN node can be kept in case the node returns.

@@ -13,11 +13,21 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from cluster.control.clock import wait_start
+from cluster.model.compose_defaults import has_compose_defaults
 from cluster.model.ids import NodeId, ServiceId
-from cluster.model.service import PortSpec, Service, TaskSpec, host_ports
+from cluster.model.service import (
+    PortSpec,
+    RestartCondition,
+    RestartPolicy,
+    Service,
+    ServiceSpec,
+    TaskSpec,
+    host_ports,
+)
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended
 from cluster.state.changes import Change, PutTask, ReportStatus, SetDesiredState
 from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
 
 SlotKey = int | NodeId
 """Identifies a slot: the replica number (from 1), or the node ID for a global service."""
@@ -137,6 +147,14 @@ def is_finished(task: Task) -> bool:
     return is_ended(task.status.state) or (not should_run(task) and not is_assigned)
 
 
+def completed_replicas(snapshot: Snapshot, service: Service) -> list[Task]:
+    """Return the tasks that exited with code 0 and are not replaced. A job has no replicas."""
+    if service.spec.mode.is_job or not service.spec.may_complete:
+        return []
+    tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
+    return [it for it in tasks if it.status.state is TaskState.COMPLETE and should_run(it)]
+
+
 def is_outdated(service: Service, task: Task) -> bool:
     """Return whether a task no longer matches its service's spec and must be replaced.
 
@@ -150,21 +168,24 @@ def is_outdated(service: Service, task: Task) -> bool:
     has_policy = service.spec.settings.egress is not None
     if has_policy and task.service_settings.allows_socketcall and not service.spec.mode.is_job:
         return True
-    if task.spec_version < service.spec_version and not _is_equivalent(
-        task.spec, service.spec.task
-    ):
+    if task.spec_version < service.spec_version and not _is_equivalent(task.spec, service.spec):
         return True
     return task.host_ports is not None and not _ports_match(
         host_ports(service.spec.ports), task.host_ports
     )
 
 
-def _is_equivalent(old: TaskSpec, new: TaskSpec) -> bool:
-    """Return whether a task with the `old` spec also satisfies the `new` spec.
+def _is_equivalent(old: TaskSpec, spec: ServiceSpec) -> bool:
+    """Return whether a task with the `old` spec also satisfies its service's `spec`.
 
     Platforms are ignored. They are derived from the image, and clients that do not query the
-    registry omit them.
+    registry omit them. A change from Swarm's default restart policy to the default of a Compose
+    service is ignored too, because it results from deploying an unchanged file after an upgrade.
     """
+    new = spec.task
+    defaults = RestartPolicy(), RestartPolicy(RestartCondition.ON_FAILURE)
+    if has_compose_defaults(spec.labels) and (old.restart, new.restart) == defaults:
+        old = replace(old, restart=new.restart)
     if old.placement.platforms != new.placement.platforms:
         placement = replace(old.placement, platforms=new.placement.platforms)
         old = replace(old, placement=placement)

@@ -284,9 +284,20 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     "replica-failed": (ERROR, "is missing {replica}, which has failed: {error}", _LOGS),
     "replica-restarted": (WARNING, "has just restarted {replica}: {error}", _LOGS),
     "replica-unhealthy": (ERROR, "has a failing health check in {replica}: {error}", _LOGS),
+    "server-completed": (
+        ERROR,
+        "has a port or a hostname, but {replica} has exited with status 0 and is not restarted",
+        (
+            "Check `hivewire service logs {service}`. Deploy it with `restart: always`, or run "
+            "`hivewire service update --restart-condition any {service}`"
+        ),
+    ),
     "replica-slow": (
         WARNING,
-        "is still waiting for {replica} to pull its image, start, listen or become healthy",
+        (
+            "is still waiting for {replica} to pull its image, start, listen or become healthy: "
+            "{error}"
+        ),
         _LOGS,
     ),
     "replica-stuck": (

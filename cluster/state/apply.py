@@ -39,7 +39,7 @@ from cluster.model.node import (
 )
 from cluster.model.protocol_level import check_node_level
 from cluster.model.service import PublishMode, Service, host_ports
-from cluster.model.task import Task, TaskState, TaskStatus
+from cluster.model.task import Task, TaskState, TaskStatus, is_ended
 from cluster.state import changes as c
 from cluster.state.containers import with_container_change
 from cluster.state.guests import merged_guest, standalone_port_error
@@ -64,6 +64,8 @@ CERTIFICATE_MARGIN_S = 3600.0
 The node may hold a certificate that is dated after its removal: the managers' clocks may differ, or
 another manager may have been signing one at that moment.
 """
+_KEEPS_COMPLETIONS_LEVEL = 2
+"""Below this protocol level, completed tasks must be treated as the older managers treat them."""
 _Id = TypeVar("_Id")
 _Object = TypeVar("_Object")
 
@@ -288,11 +290,20 @@ class SnapshotDraft:
         by_node = self._tasks.tasks().by_node
         groups = (by_node.get(group, NO_TASKS) for group in (change.id, None))
         for task in [t for group in groups for t in group.values() if t.node == change.id]:
-            if task.status.state < TaskState.ORPHANED:
+            if task.status.state < TaskState.ORPHANED and not self._is_completion(task):
                 status = replace(
                     task.status, state=TaskState.ORPHANED, error="the node was removed"
                 )
                 self._tasks.put(replace(task, status=status, meta=self._stamp(task.meta)))
+
+    def _is_completion(self, task: Task) -> bool:
+        """Return whether a task is the record that keeps its replica from running again."""
+        if task.status.state is not TaskState.COMPLETE or self.level < _KEEPS_COMPLETIONS_LEVEL:
+            return False
+        service = self._services.get(task.service)
+        if service is None or service.spec.mode.is_global or service.spec.is_scheduled:
+            return False
+        return service.spec.may_complete
 
     def _record_removal(self, node: Node, now: float) -> None:
         """Record a node as removed, and drop older records whose certificates have expired."""
@@ -470,6 +481,10 @@ class SnapshotDraft:
             # The scheduler may have chosen the ports before their restrictions changed.
             spec = self._services[task.service].spec
             merged = replace(merged, host_ports=with_access_of(merged.host_ports or (), spec))
+        is_stopping = task.desired_state is TaskState.SHUTDOWN and not is_ended(task.status.state)
+        if is_stopping and self._is_completion(merged):
+            # The request to stop came too late. A task that counts as stopped would be replaced.
+            merged = replace(merged, desired_state=TaskState.RUNNING)
         self._tasks.put(merged)
 
     def _set_placement(self, change: c.SetPlacement) -> None:

@@ -59,7 +59,7 @@ class PutNode:
 
 @dataclass(frozen=True, slots=True)
 class DeleteNode:
-    """Delete a node, bar it from reconnecting, and mark its tasks as ORPHANED."""
+    """Delete a node, bar it from reconnecting, and orphan its tasks, except completed replicas."""
 
     id: NodeId
     expect: int | None = None

@@ -52,6 +52,7 @@ from cluster.model.node import (
     NodeState,
     Role,
 )
+from cluster.model.protocol_level import LEVEL
 from cluster.model.service import (
     EndpointMode,
     FailureAction,
@@ -227,6 +228,7 @@ class World:
             ),
             description=NodeDescription(
                 hostname=names[0],
+                protocol_level=LEVEL,
                 nano_cpus=int(float(options.get("cpus", "4")) * 1e9),
                 memory_bytes=int(options.get("memory", "8")) << 30,
                 networks=tuple(filter(None, options.get("uses", "").split(","))),

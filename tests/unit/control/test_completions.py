@@ -1,0 +1,116 @@
+"""A replica that has completed does not run again until its spec changes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from cluster.control.slots import is_live
+from cluster.model.protocol_level import LEVEL
+from cluster.model.task import TaskState
+from cluster.state.changes import ReportStatus
+from tests.unit.control.test_problems import kinds, world_of
+from tests.unit.control.world import World
+
+COMPOSE = "label.com.docker.stack.defaults=compose"
+SEED = f"restart=on-failure {COMPOSE}"
+COMPLETE = "report seed.1#1 complete"
+EVENTS = (
+    "node a", "node a availability=drain", "node a state=down", "node a state=disconnected",
+    "remove a", "cluster history=0", "service seed {}",
+)  # fmt: skip
+
+
+def started(options: str, level: int = LEVEL) -> World:
+    world = world_of(f"node a\nservice seed {options}\nrun\nnode b")
+    world.snapshot = replace(world.snapshot, level=level)
+    return world
+
+
+def live(world: World) -> list[str]:
+    return [task.id for task in world.tasks() if is_live(task)]
+
+
+@pytest.mark.parametrize(
+    "options", [SEED, f"{SEED} volumes=data", "restart=none", f"{SEED} mode=replicated-job"]
+)
+@given(events=st.lists(st.sampled_from(EVENTS), max_size=6))
+@example(events=["remove a"])
+def test_completed_replica_never_runs_again(options: str, events: list[str]) -> None:
+    world = started(options)
+    for event in (COMPLETE, *events):
+        world.handle(f"{event.format(options)}\nrun")
+        world.now += 100_000
+        world.run()
+        assert [task.status.state for task in world.tasks()] == [TaskState.COMPLETE]
+        assert "replica" not in kinds(world)
+
+
+def test_node_removal_is_applied_as_by_older_managers_during_an_upgrade() -> None:
+    world = started(SEED, level=1)
+    world.handle(f"{COMPLETE}\nremove a")
+    assert [task.status.state for task in world.tasks()] == [TaskState.ORPHANED]
+
+
+@pytest.mark.parametrize("history", [0, 5])
+@pytest.mark.parametrize(
+    ("options", "meanwhile"),
+    [
+        ("volumes=data", "node a state=down\nrun\nnode a"),
+        ("", "node a availability=drain\ndecide"),
+        ("", "node a availability=drain\ndecide\nreport seed.1#2 ready\ndecide"),
+        ("volumes=data", "node a availability=drain\ndecide\nat 9999\ndecide"),
+    ],
+    ids=["down", "moving", "stopping", "evicted"],
+)
+def test_late_completion_cancels_the_successor(options: str, meanwhile: str, history: int) -> None:
+    world = started(f"{SEED} {options}")
+    script = f"cluster history={history}\n{meanwhile}\n{COMPLETE}\nrun\nnode a\nat 99999\nrun"
+    assert "Error" not in world.handle(script)
+    assert not live(world)
+    assert not kinds(world)
+
+
+@pytest.mark.parametrize("event", ["report seed.1#1 failed", "node a availability=drain"])
+def test_server_runs_again_after_a_failure_or_a_drain(event: str) -> None:
+    world = started(SEED)
+    before = live(world)
+    world.handle(f"{event}\nrun\nat 10\nrun")
+    assert live(world) not in ([], before)
+
+
+def test_update_runs_once_more_and_is_not_rolled_back() -> None:
+    world = started(SEED)
+    world.handle(f"{COMPLETE}\nservice seed {SEED} image=y update=action:rollback\nrun")
+    assert "update completed" in world.handle("report seed.1#2 complete\ndecide")
+    assert not live(world)
+
+
+@pytest.mark.parametrize("event", ["run", COMPLETE])
+def test_compose_defaults_replace_no_task_of_an_earlier_deployment(event: str) -> None:
+    world = started("restart=any")
+    world.handle(f"{event}\nservice seed {SEED}\nrun\nat 99\nrun")
+    assert len(world.tasks()) == 1
+
+
+def test_completed_service_with_a_port_is_a_problem() -> None:
+    world = started(f"{SEED} ports=80:80/tcp/host")
+    world.handle(f"{COMPLETE}\nrun")
+    assert kinds(world) == "server-completed"
+
+
+@pytest.mark.parametrize(
+    ("options", "age_s", "expected"),
+    [(SEED, 60, "replica-slow"), (SEED, 310, "replica-stuck"), ("", 60, "replica-stuck")],
+)
+def test_failed_check_is_no_error_in_the_start_period(
+    options: str, age_s: int, expected: str
+) -> None:
+    world = world_of(f"node a\nservice seed {options}\ndecide\nat {age_s}")
+    (task,) = world.tasks()
+    status = replace(task.status, state=TaskState.STARTING, error="health check failed", pid=7)
+    world.apply([ReportStatus(task.id, task.node, status)])
+    assert kinds(world) == expected
