@@ -16,8 +16,18 @@ from cluster.agent.tasks.run_spec import NodeFacts
 from cluster.allocation.records import Phase
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import ServiceId, TaskId
+from cluster.model.service import RestartCondition
 from cluster.model.standalone import ProcessHistory
-from cluster.model.task import HealthReport, Task, TaskState, TaskStatus, is_ended, is_not_listening
+from cluster.model.task import (
+    NODE_SHUT_DOWN,
+    HealthReport,
+    Task,
+    TaskState,
+    TaskStatus,
+    is_ended,
+    is_not_listening,
+    is_standalone,
+)
 from cluster.runtime.base import Exit, Runtime
 from dataplane.guests import GuestStatus
 
@@ -67,6 +77,14 @@ class LocalTask:
         the agent has checked whether the process survived.
         """
         return self.has_process or self.is_launching or self.is_adopting
+
+    @property
+    def has_completed(self) -> bool:
+        """Whether a replica that may complete exited with 0 before anything began to stop it."""
+        if is_standalone(self.task) or self.task.spec.restart.condition is RestartCondition.ANY:
+            return False
+        is_stopped = self.is_draining or self.interruption == NODE_SHUT_DOWN
+        return self.exit is not None and self.exit.signal == 0 and not is_stopped
 
     @property
     def is_stopping(self) -> bool:

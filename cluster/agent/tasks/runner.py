@@ -15,7 +15,7 @@ import contextlib
 import logging
 from dataclasses import replace
 from functools import partial
-from signal import SIGKILL
+from signal import SIGINT, SIGKILL, SIGQUIT, SIGTERM
 from typing import assert_never
 
 from msgspec import structs
@@ -29,9 +29,19 @@ from cluster.agent.tasks.local_restart import ExitCause, restart_delay_s, restar
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.run_spec import build_run_spec
 from cluster.aio.waiting import wait_for_event
+from cluster.model.compose_defaults import default_start_period_s, has_compose_defaults
 from cluster.model.container import HealthCheck
 from cluster.model.errors import ClusterError, InvalidArgumentError
-from cluster.model.task import NODE_SHUT_DOWN, Health, HealthReport, TaskState, TaskStatus, is_ended
+from cluster.model.service import RestartCondition
+from cluster.model.task import (
+    NODE_SHUT_DOWN,
+    Health,
+    HealthReport,
+    Task,
+    TaskState,
+    TaskStatus,
+    is_ended,
+)
 from cluster.runtime.base import OUT_OF_MEMORY, Exec, ExecSpec, Exit, RunSpec, TaskRuntimeError
 
 logger = logging.getLogger(__name__)
@@ -170,6 +180,7 @@ class TaskRunner:
                 await asyncio.sleep(RETRY_AFTER_S)
             else:
                 local.exit = end
+                local.failure = local.failure or _signal_failure(local.task, end)
         if self._checks is not None:
             self._checks.cancel()
         if local.exit is not None:
@@ -212,6 +223,7 @@ class TaskRunner:
             is_prepared=local.is_prepared,
             is_started=local.is_started,
             exit=local.exit,
+            has_completed=local.has_completed,
             health=local.health.health,
             failure=local.failure,
             interruption=local.interruption,
@@ -474,7 +486,8 @@ class TaskRunner:
     def _probe(self) -> Probe | None:
         task = self.local.task
         image = self._context.runtime.image(task.id)
-        return probe_of(task.spec.health, HealthCheck() if image is None else image.config.health)
+        of_image = HealthCheck() if image is None else image.config.health
+        return probe_of(task.spec.health, of_image, default_start_period_s(task.service_labels))
 
     async def execute(self, spec: ExecSpec) -> Exec:
         """Start an exec process in the running task (see `Runtime.execute`)."""
@@ -607,3 +620,15 @@ class TaskRunner:
         while local.has_process:
             await self._wake.wait()
             self._wake.clear()
+
+
+def _signal_failure(task: Task, end: Exit) -> str:
+    """Return an error for a Compose service that exited with 0 only because it was told to stop.
+
+    It would otherwise stay down after a shutdown in which the init system signals it first.
+    """
+    restarts_on_failure = task.spec.restart.condition is RestartCondition.ON_FAILURE
+    is_stopped = end.signal in (SIGTERM, SIGINT, SIGQUIT)
+    if is_stopped and restarts_on_failure and has_compose_defaults(task.service_labels):
+        return f"stopped by signal {end.signal}"
+    return ""

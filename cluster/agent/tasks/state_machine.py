@@ -32,6 +32,8 @@ class TaskView:
     is_started: bool = False
     """Whether this or a previous daemon started the process. `exit` is set once it has exited."""
     exit: Exit | None = None
+    has_completed: bool = False
+    """Whether the process finished its work, which a later reboot or stop request must not hide."""
     health: Health = Health.NONE
     failure: str = ""
     """The error if preparation, sandbox setup, startup or the health check has failed."""
@@ -149,6 +151,8 @@ def next_step(view: TaskView) -> Step:
     """Return the next step that moves a task toward its desired state."""
     if is_ended(view.state):
         return _after_end(view)
+    if view.has_completed:
+        return _supervise(view)
     if view.is_deleted or is_ended(view.desired):
         return _towards_shutdown(view)
     if view.may_restart and view.has_files:

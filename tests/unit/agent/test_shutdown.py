@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 from cluster.agent.task_manager import TaskManager
+from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL
+from cluster.model.service import RestartCondition, RestartPolicy
 from cluster.model.task import Task, TaskState
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import assignment, info, task
@@ -44,6 +46,32 @@ async def test_task_ends_as_shutdown_after_reboot(tmp_path: Path, exit_code: int
     bench.boot_id = "second"
     assert await restart_daemon(bench) is TaskState.SHUTDOWN
     assert bench.status(ONE.id).message == "node restarted"
+
+
+@pytest.mark.parametrize(
+    ("signal", "has_rebooted", "expected"),
+    [
+        (0, True, TaskState.COMPLETE),
+        (15, True, TaskState.SHUTDOWN),
+        (None, True, TaskState.SHUTDOWN),
+        (0, False, TaskState.COMPLETE),
+        (15, False, TaskState.FAILED),
+        (None, False, TaskState.COMPLETE),
+    ],
+)
+@virtual
+async def test_status_0_is_a_completion_only_without_a_stop_signal(
+    *, tmp_path: Path, signal: int | None, has_rebooted: bool, expected: TaskState
+) -> None:
+    bench = Bench(tmp_path)
+    spec = replace(ONE.spec, restart=RestartPolicy(RestartCondition.ON_FAILURE))
+    seed = replace(ONE, spec=spec, service_labels={DEFAULTS_LABEL: COMPOSE})
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager, seed)
+    bench.runtime.finish(seed.id, 0, signal=signal)
+    if has_rebooted:
+        bench.boot_id = "second"
+    assert await restart_daemon(bench, seed) is expected
 
 
 @virtual

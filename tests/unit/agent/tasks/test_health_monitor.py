@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
@@ -14,6 +15,7 @@ from cluster.agent.tasks.health import Probe
 from cluster.agent.tasks.health_monitor import OUTPUT_BYTES_MAX, HealthChecks
 from cluster.aio.task_group import TaskGroup
 from cluster.allocation.records import Phase, decode_untrusted
+from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.container import HealthCheck
 from cluster.model.task import Health, HealthReport, LogStream, TaskState
 from cluster.runtime.base import Exec, ExecSpec, RunSpec
@@ -51,6 +53,20 @@ class Checked(Bench):
     def phase(self) -> Phase | None:
         value = self.ether.said_by(A, NET).get(self.task.id)
         return None if value is None else decode_untrusted(value).phase
+
+
+@virtual
+async def test_compose_service_has_five_minutes_to_become_healthy(tmp_path: Path) -> None:
+    bench = Checked(tmp_path)
+    bench.checked.does = FAILS
+    slow = replace(bench.task, service_labels={DEFAULTS_LABEL: COMPOSE})
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(slow))
+        await asyncio.sleep(299)
+        assert bench.status(slow.id).state is S.STARTING
+        await asyncio.sleep(60)
+        assert bench.status(slow.id).state is S.FAILED
 
 
 @virtual
