@@ -140,6 +140,8 @@ class ServiceRow(Struct, frozen=True):
     counts_responses: bool = False
     """Whether the proxies are known to parse its HTTP, so that no responses means no requests."""
     stack: str = ""
+    activity: str = ""
+    """Explains the replica count: `starting`, `completed`, or a scheduled job's last result."""
 
 
 class NetworkRow(Struct, frozen=True):

@@ -27,7 +27,7 @@ from cluster.api.dashboard.timeline import failures
 from cluster.control.ipam.addresses import capacity
 from cluster.control.problems import RECENT_S
 from cluster.control.slot_updates import EligibleNodes
-from cluster.control.slots import SlotKey, slot_key
+from cluster.control.slots import SlotKey, completed_replicas, slot_key
 from cluster.model.access import describe_access
 from cluster.model.ids import NetworkId, NodeId, ServiceId
 from cluster.model.labels import STACK_LABEL
@@ -287,8 +287,10 @@ def _service_row(
     group = snapshot.tasks.by_service.get(service.id, NO_TASKS)
     current = [tasks[t.id] for t in group.values() if t.spec_version == service.spec_version]
     completed = [row for row in current if spec.mode.is_job and row.state == "complete"]
+    completed += [tasks[task.id] for task in completed_replicas(snapshot, service)]
     live = [row for row in tasks.values() if row.level != "ended"]
-    ready = len(completed) if spec.mode.is_job else sum(row.state == "running" for row in live)
+    running = sum(row.state == "running" for row in live)
+    ready = len(completed) + (0 if spec.mode.is_job else running)
     desired = spec.replicas
     if spec.mode.is_global:  # a failed task is not replaced on a drained or excluded node
         usable = EligibleNodes(snapshot).usable(spec.task.placement)
@@ -296,7 +298,7 @@ def _service_row(
         selected = {row.node for row in relevant if row.level != "ended" or row.state in _FAILED}
         desired = len(selected | {row.node for row in completed})
     elif spec.is_scheduled:
-        ready, desired = sum(row.state == "running" for row in live), int(bool(service.runs.task))
+        ready, desired = running, int(bool(service.runs.task))
     level, problem = health
     vips: dict[str, str] = {
         v.network: v.address for v in (endpoint or Endpoint()).virtual_addresses
@@ -327,7 +329,20 @@ def _service_row(
         counts_responses=spec.https is not None
         and not (spec.https.is_passthrough or spec.https.backend_protocol == "bytes"),
         stack=spec.labels.get(STACK_LABEL, ""),
+        activity=_activity(service, live, is_ready=0 < desired <= ready),
     )
+
+
+def _activity(service: Service, live: Sequence[TaskRow], *, is_ready: bool) -> str:
+    """Return `ServiceRow.activity`, given the service's tasks that have not ended."""
+    if live:
+        is_starting = any(row.level == "warning" and row.state != "running" for row in live)
+        return "starting" if is_starting and not is_ready else ""
+    if not service.spec.is_scheduled:
+        return "completed" if is_ready else ""
+    if (result := service.runs.result) is None:
+        return "no run yet"
+    return "last run failed" if result.error else "last run succeeded"
 
 
 def _certificate(service: Service, snapshot: Snapshot, now: float) -> str:

@@ -135,12 +135,11 @@ def _spec(tasks: Collection[Task], https: Https | None) -> ServiceSpec:
         newest.service_name,
         TaskSpec(
             newest.spec.image,
+            restart=newest.spec.restart,
             networks=tuple(NetworkAttachmentSpec(*each) for each in networks.items()),
         ),
         newest.service_labels,
         mode=ServiceMode.REPLICATED if newest.slot else ServiceMode.GLOBAL,
-        replicas=len(
-            {task.slot for task in selected if task.status.state is not TaskState.COMPLETE}
-        ),
+        replicas=len({task.slot for task in selected}),
         https=https,
     )

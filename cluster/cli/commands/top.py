@@ -153,7 +153,7 @@ def _node(row: Row, tasks: int, load: Row | None) -> list[str]:
 def _service(row: Row, traffic: Row, *, is_complete: bool) -> list[str]:
     """Return a service's cells. Unless all nodes report, a rate is only a lower bound."""
     keys = ("connections", "requests", "errors", "received_bytes", "sent_bytes")
-    note, update = row["problem"], row["update"]
+    note, update = row["problem"] or row.get("activity", ""), row["update"]
     if update and not update["state"].endswith("completed"):
         note = f"[{update['done']}/{row['desired']} updated] {note}"
     if denied := traffic.get("denied"):

@@ -3,7 +3,7 @@
 import { computed, signal, useSignalEffect } from "@preact/signals";
 import { CONNECTING, repeat, request } from "./client";
 import { count } from "./format";
-import { layoutArrows, position } from "./layout";
+import { layoutArrows, peerName, position } from "./layout";
 import type { Flow, Peer } from "./model";
 import { Filter, Lines, Name } from "./parts";
 import { isVisible, sum } from "./store";
@@ -96,7 +96,7 @@ const Graph = () => (
       ))}
       {drawing.value.boxes.map(({ id, box }) => (
         <div class={/^service /.test(id) ? "hub" : "hub outside"} title={id} style={position(box)}>
-          <Name text={id.slice(id.indexOf(" ") + 1)} />
+          <Name text={peerName(id)} />
         </div>
       ))}
     </div>

@@ -7,7 +7,8 @@ import type { Service } from "./model";
 /** The key of the hub for published ports and HTTPS hostnames, as in `Traffic.networks`. */
 export const INGRESS = "";
 const [CARD_HEIGHT, HUB_HEIGHT, GAP, NARROW_WIDTH] = [54, 48, 8, 620];
-const [PEER, LABEL_WIDTH, LINE_HEIGHT] = [{ width: 136, height: 32 }, 124, 16];
+const [PEER_HEIGHT, LABEL_WIDTH, LINE_HEIGHT] = [32, 124, 16];
+const [PEER_WIDTH_MIN, PEER_WIDTH_MAX, CHARACTER_WIDTH] = [136, 320, 9];
 
 export interface Box {
   x: number;
@@ -65,12 +66,18 @@ export function wire(hub: Box, card: Box): string {
 export const position = ({ x, y, width, height }: Box) =>
   `left: ${x}px; top: ${y}px; width: ${width}px; height: ${height}px`;
 
+/** Returns the name in the ID of a box of the flow graph, which starts with its kind. */
+export const peerName = (id: string) => id.slice(id.indexOf(" ") + 1);
+
 /** Lays out labeled arrows from left to right, in alternating columns of boxes and labels. */
 export function layoutArrows<T extends { from: string; to: string; lines: unknown[] }>(of: T[]) {
+  const names = of.flatMap(({ from, to }) => [peerName(from), peerName(to)]);
+  const needed = Math.max(PEER_WIDTH_MIN, ...names.map((it) => it.length * CHARACTER_WIDTH + GAP));
+  const peer = { width: Math.min(needed, PEER_WIDTH_MAX), height: PEER_HEIGHT };
   const ranksep = 28 + of.length; // more arrows need more space to cross
   const graph = new Graph().setGraph({ rankdir: "LR", ranksep, nodesep: 14, edgesep: 10 });
   for (const { from, to, lines } of of) {
-    graph.setNode(from, { ...PEER }).setNode(to, { ...PEER });
+    graph.setNode(from, { ...peer }).setNode(to, { ...peer });
     const height = lines.length * LINE_HEIGHT;
     graph.setEdge(from, to, { width: LABEL_WIDTH, height, labelpos: "c" });
   }
@@ -82,7 +89,7 @@ export function layoutArrows<T extends { from: string; to: string; lines: unknow
     const [drop, head] = from.x < to.x ? [0, "l-9 -4v8z"] : [10, "l9 -4v8z"];
     // An arrow crosses each column horizontally, and curves only in the gaps between them.
     const stops = [from, ...edge.points.slice(1, -1), to].map(({ x, y }, i) =>
-      around(i % 2 ? { x, y, width: LABEL_WIDTH, height: 0 } : { x, y: y + drop, ...PEER }),
+      around(i % 2 ? { x, y, width: LABEL_WIDTH, height: 0 } : { x, y: y + drop, ...peer }),
     );
     const curves = stops.slice(1).map((stop, i) => wire(stops[i]!, stop).slice(1));
     const tip = curves.at(-1)!.split(" ").slice(-2);

@@ -4,7 +4,17 @@ import { useLayoutEffect, useMemo, useRef } from "preact/hooks";
 import { byteRate, count, UNKNOWN } from "./format";
 import { hubsOf, INGRESS, layout, position, wire, type Box } from "./layout";
 import type { Service, Task, Traffic } from "./model";
-import { Ago, Dots, Figures, Filter, Name, Panel, Problems, mostSevereFirst } from "./parts";
+import {
+  Ago,
+  Dots,
+  Figures,
+  Filter,
+  Name,
+  Panel,
+  Problems,
+  mostSevereFirst,
+  toneOf,
+} from "./parts";
 import * as store from "./store";
 
 const { cluster, rate } = store;
@@ -204,7 +214,7 @@ function Card(props: { service: Service; box: Box; tasks?: Task[]; traffic?: Tra
   return useMemo(
     () => (
       <a
-        class={`card ${service.level}`}
+        class={`card ${toneOf(service)}`}
         href={`#/service/${service.id}`}
         title={service.problem || service.name}
         {...placed(service.id, box)}
@@ -228,7 +238,7 @@ function caption(service: Service, tasks?: Task[], traffic?: Traffic): string {
     if (!worst || worst.state === "running") return service.problem;
     return `replica ${worst.name.slice(service.name.length + 1)} ${worst.state}`;
   }
-  if (!tasks && service.desired && service.ready === service.desired) return "completed";
+  if (service.activity) return service.activity;
   if (traffic?.denied) return `${count(traffic.denied)} denied/s`;
   const entry = service.hostnames[0] ?? service.ports[0]?.replace(/([^:]+).*/, ":$1");
   return [entry, traffic?.connections && `${count(traffic.connections)} conn/s`]

@@ -51,6 +51,7 @@ export interface Service extends StatusRow {
   hostnames: string[];
   counts_responses: boolean;
   stack: string;
+  activity: string;
   certificate: string;
   update: { state: string; message: string; started_at: number; done: number } | null;
   can_roll_back: boolean;

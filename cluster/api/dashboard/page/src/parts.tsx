@@ -4,7 +4,7 @@ import type { ComponentChildren } from "preact";
 import { useMemo } from "preact/hooks";
 import { now } from "./client";
 import { duration } from "./format";
-import type { Level, Problem, Task } from "./model";
+import type { Level, Service, Problem, Task } from "./model";
 import { byLevel, byName } from "./store";
 
 type Children = { children: ComponentChildren };
@@ -148,3 +148,7 @@ export function Dots({ tasks, max }: { tasks: Task[] | undefined; max: number })
 
 export const mostSevereFirst = (tasks: Task[] = []) =>
   [...tasks].sort((a, b) => byLevel(a, b) || byName(a, b));
+
+/** Returns the color of a service. Without a problem, it is green only while all replicas run. */
+export const toneOf = ({ level, activity, ready, desired }: Service): Level =>
+  level === "ok" && (activity || !desired || ready < desired) ? "ended" : level;

@@ -87,6 +87,7 @@ function Summary({ service }: { service: Service }) {
           <p class="hint">
             {service.stack && `stack ${service.stack} · `}
             {service.mode}
+            {service.activity && ` · ${service.activity}`}
             {service.image && ` · image ${service.image}`}
           </p>
         </div>

@@ -1,7 +1,7 @@
 // The services grouped by stack, and the volumes that their replicas are bound to.
 import { known, UNKNOWN } from "./format";
 import type { Level, Service } from "./model";
-import { Badge, Panel, Table } from "./parts";
+import { Badge, Panel, Table, toneOf } from "./parts";
 import { percentile } from "./responses";
 import { byName, cluster, compare, hasResponses, nodes, rate, services, source } from "./store";
 
@@ -65,7 +65,7 @@ function Row({ service, restarts }: { service: Service; restarts?: number }) {
         <a href={`#/service/${service.id}`}>{service.name}</a>
       </th>
       <td>
-        <Badge level={service.level}>
+        <Badge level={toneOf(service)}>
           {service.ready}/{service.desired}
         </Badge>
       </td>
@@ -75,7 +75,7 @@ function Row({ service, restarts }: { service: Service; restarts?: number }) {
         {hasResponses(service) ? rate(traffic.responses?.["5xx"]) : UNKNOWN}
       </td>
       <td data-label="p95">{percentile(traffic.latencies, 0.95)}</td>
-      <td class="text">{service.problem}</td>
+      <td class="text">{service.problem || service.activity}</td>
     </tr>
   );
 }

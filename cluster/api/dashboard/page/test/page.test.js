@@ -173,6 +173,19 @@ test("services are grouped by stack, with their volumes", async () => {
   await inspect("stacks");
 });
 
+test("a service that does not run is not green, and gives the reason", async (t) => {
+  const create = (options) => hivewire(`service create --detach --name ${options}`);
+  t.after(() => hivewire("service rm seed nightly slow"));
+  await create("seed --restart-condition on-failure host true");
+  await see("tr:has(.badge.ended)", /^seed1\/1.*completed$/);
+  await create("nightly --mode replicated-job --label hivewire.schedule=manual host true");
+  await see("tr:has(.badge.ended)", /^nightly0\/0.*no run yet$/);
+  await hivewire("job run nightly");
+  await see("tr:has(.badge.ended)", /^nightly0\/0.*last run succeeded$/);
+  await create("slow --health-cmd false host sleep 1000");
+  await see("tr:has(.badge.ended)", /^slow0\/1.*starting$/);
+});
+
 test("a service is scaled by keyboard, after confirmation", async (t) => {
   await follow("nav a", "Map");
   await follow(".card", "shop_web");
@@ -254,6 +267,7 @@ test("hostile flows are drawn as text and within limits, and only while visible"
   const Flows = [
     ...many(2000, (i) => flow("crawler", "external", `${i}.example.com`, `${i}/tcp`, "denied")),
     flow("db", "service", "db"),
+    flow("db", "external", "api.wordpress.org"),
     ...many(120, (i) => flow(`s${i % 30}`, "service", `t${i % 29}`)),
     flow("__proto__", "external", "<img src=x>", "dns", "denied"),
   ];
@@ -265,7 +279,9 @@ test("hostile flows are drawn as text and within limits, and only while visible"
   for (const name of ["<img src=x>", "(many outside)", "db (itself)"]) await see(".hub", name);
   await see(".call.denied small", "1997 more");
   await see(".notice", "<hr>");
-  await see(".notice", "showing 100 of 123 arrows");
+  await see(".notice", "showing 100 of 124 arrows");
+  const name = page.locator(".hub strong", { hasText: "api.wordpress.org" });
+  assert.ok(await name.evaluate((it) => it.scrollWidth <= it.clientWidth));
 
   const before = flowRequests;
   await Promise.all([page.waitForResponse("**/flows"), page.clock.fastForward(15_000)]);
