@@ -8,6 +8,7 @@ omitted, and some keys that Docker silently drops are applied, such as `tmpfs`, 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import cast
 
 from cluster.compose.fields import (
     IMAGE_LABEL,
@@ -27,6 +28,7 @@ from cluster.compose.mounts import external_name, is_external, read_mounts
 from cluster.compose.ports import read_ports, with_host_addresses
 from cluster.compose.project import Project
 from cluster.compose.tree import Problems, YamlNode
+from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.container import NO_ENTRY_POINT
 from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
 
@@ -99,6 +101,15 @@ def read_service(
 def is_written_for_compose(node: YamlNode) -> bool:
     """Return whether a service has no `deploy` section, and so expects Compose's defaults."""
     return not node.has("deploy")
+
+
+def with_compose_defaults(spec: Json, node: YamlNode) -> Json:
+    """Let a service that was written for Compose start slowly, and complete with status 0."""
+    if not is_written_for_compose(node):
+        return spec
+    task = {"RestartPolicy": {"Condition": "on-failure"}, **cast("Json", spec["TaskTemplate"])}
+    marked = {**cast("Json", spec["Labels"]), DEFAULTS_LABEL: COMPOSE}
+    return {**spec, "Labels": marked, "TaskTemplate": task}
 
 
 def _endpoint(node: YamlNode, own: Mapping[str, str]) -> Json:

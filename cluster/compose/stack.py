@@ -25,7 +25,12 @@ from cluster.compose.jobs import with_jobs_as_services
 from cluster.compose.merge import as_mapping
 from cluster.compose.mounts import external_name, is_external
 from cluster.compose.project import Project, ReadFile
-from cluster.compose.service import DEFAULT_NETWORK, network_name, read_service
+from cluster.compose.service import (
+    DEFAULT_NETWORK,
+    network_name,
+    read_service,
+    with_compose_defaults,
+)
 from cluster.compose.tree import Location, Problems, YamlNode
 
 _Definitions = dict[str, dict[str, YamlNode]]
@@ -111,7 +116,12 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
     jobs = awaited_jobs(dependencies)
     return replace(
         stack,
-        services=[as_job(spec) if spec["Name"] in jobs else spec for spec in stack.services],
+        services=[
+            as_job(spec)
+            if spec["Name"] in jobs
+            else with_compose_defaults(spec, definitions["service"][str(spec["Name"])])
+            for spec in stack.services
+        ],
         notes=ignored_key_notes(project),
         definitions=definitions,
         dependencies=dependencies,

@@ -95,7 +95,10 @@ _NOTES: Mapping[str, str] = {
     "services.*.ports.host_ip": "An address or a CIDR. Requires `published`.",
     "services.*.ports.protocol": "`tcp` or `udp`.",
     "services.*.read_only": _IMAGES_ONLY,
-    "services.*.restart": "`deploy.restart_policy` takes precedence.",
+    "services.*.restart": (
+        "`deploy.restart_policy` takes precedence. Without `deploy`, the "
+        "[default](../guides/compose.md#restarts-and-slow-starts) is `on-failure`."
+    ),
     "services.*.scale": "`deploy.replicas` takes precedence.",
     "services.*.security_opt": "`no-new-privileges`. Other values are ignored.",
     "services.*.sysctls": f"Only namespaced parameters. {_IMAGES_ONLY}",

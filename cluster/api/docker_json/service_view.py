@@ -17,6 +17,7 @@ from cluster.api.docker_json.mounts import mount_view
 from cluster.api.docker_json.node_network import NODE_NETWORK_IDS, dns_options_view
 from cluster.api.docker_json.service_defaults import normalized_spec, replace_network_targets
 from cluster.api.docker_json.updates import update_config_view, update_status_view
+from cluster.control.slots import completed_replicas
 from cluster.model.access import AccessPolicy, access_policy, service_names
 from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.generic_resources import GenericResource
@@ -347,7 +348,7 @@ def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:
         service.id: {
             "RunningTasks": running[service.id],
             "DesiredTasks": desired_tasks(service),
-            "CompletedTasks": completed[service.id],
+            "CompletedTasks": completed[service.id] + len(completed_replicas(snapshot, service)),
         }
         for service in snapshot.services.values()
     }

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from cluster.api.docker_json.container_spec import with_file
+from cluster.control.slots import completed_replicas, is_live
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import FileId
 from cluster.model.labels import STACK_LABEL
@@ -24,6 +25,7 @@ from cluster.model.service import Service, ServiceSpec
 from cluster.state.changes import Change, DeleteFile, PutFile, PutService, RelabelFile
 from cluster.state.secrets_configs import kept_by_releases, references
 from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
 
 
 def next_revision(snapshot: Snapshot, kind: FileKind, name: str) -> int:
@@ -40,14 +42,14 @@ def next_revision(snapshot: Snapshot, kind: FileKind, name: str) -> int:
 def users(snapshot: Snapshot, file: SecretOrConfig, stack: str | None = None) -> list[Service]:
     """Return the services that get the next version of a secret or config, whichever they have.
 
-    Those of `stack` are omitted. So are the migrations of all stacks and one-off commands, because
-    an update would run them again.
+    Those of `stack` are omitted. So are the migrations and completed services of all stacks, and
+    one-off commands, because an update would run them again.
     """
     return [
         it
         for it in snapshot.services.values()
         if _used_versions(it.spec, file)
-        and not _runs_once(it.spec)
+        and not _runs_once(snapshot, it)
         and (stack is None or it.spec.labels.get(STACK_LABEL) != stack)
     ]
 
@@ -58,9 +60,12 @@ def _used_versions(spec: ServiceSpec, file: SecretOrConfig) -> list[FileId]:
     return [it.id for it in used if it.id == file.id or it.name == file.name]
 
 
-def _runs_once(spec: ServiceSpec) -> bool:
+def _runs_once(snapshot: Snapshot, service: Service) -> bool:
+    spec = service.spec
+    tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
+    has_completed = bool(completed_replicas(snapshot, service)) and not any(map(is_live, tasks))
     is_managed = STACK_LABEL in spec.labels or bool(spec.settings.job_of)
-    return is_managed and spec.mode.is_job and not spec.is_scheduled
+    return is_managed and (spec.mode.is_job or has_completed) and not spec.is_scheduled
 
 
 def update(

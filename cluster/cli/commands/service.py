@@ -105,6 +105,8 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
         done = item.number("ServiceStatus.CompletedTasks")
         total = item.number("Spec.Mode.ReplicatedJob.TotalCompletions") or done + desired
         note = f" ({done}/{total} completed)"
+    elif done := item.number("ServiceStatus.CompletedTasks"):
+        note = f" ({done}/{desired} completed)"
     return {
         "ID": short(item.text("ID"), full=full),
         "Name": item.text("Spec.Name"),

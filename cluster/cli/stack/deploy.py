@@ -16,6 +16,7 @@ from cluster.cli.stack.service_writes import (
     has_failed,
     must_recreate,
     with_run_count,
+    would_loop,
     write_service,
 )
 from cluster.cli.stack.shared_volumes import contested_volumes, with_shared_volumes
@@ -328,6 +329,7 @@ class Deployment:
             query = {"version": str(existing.number("Version.Index"))}
             is_repeated = is_awaited and is_job(existing) and has_failed(self._daemon, existing)
             spec = with_run_count(spec, existing.at("Spec"), is_repeated=is_repeated)
+            self._check_completed(existing, spec)
         self._bodies["service", name] = spec
         body = self._without_planned(spec, removed)
         if existing is not None and is_recreated:  # its name and ports are still taken
@@ -358,6 +360,10 @@ class Deployment:
         parent = self._existing.get(parent_of(spec), _NO_SPEC).at("Spec")
         images = (it.fields("Labels").get(IMAGE_LABEL) for it in (spec, parent))
         return parent if parent_of(spec) and len(set(images)) == 1 else None
+
+    def _check_completed(self, existing: JsonObject, spec: Json) -> None:
+        if would_loop(self._daemon, existing, spec):
+            self._reject("service", str(spec["Name"]), _WOULD_LOOP)
 
     def _check_interruptible(self, job: str) -> None:
         """Reject a job that needs its parent's volume, unless the parent can pause for it."""
@@ -459,6 +465,11 @@ _REPLICAS = "Mode.Replicated.Replicas"
 _RECREATED = "Mode: changes to or from a job, so the service is removed and created again"
 _DEPLOY_ANYWAY = "to deploy anyway, use --detach"
 _REPEATED = "runs again, because its last run failed"
+_WOULD_LOOP = (
+    "it has completed, but with a `deploy` section it would run again and again. Add "
+    "`restart: on-failure`, or that condition to its restart_policy. For a server, add "
+    "`restart: always`"
+)
 _RENAMED = (
     "service {} is no longer in the file, but still writes to the volume {}, and two servers "
     "corrupt a database. If it was renamed, use --prune. If they can share the volume, set the "

@@ -26,7 +26,7 @@ from cluster.cli.stack.releases import (
     expired,
     image_of,
 )
-from cluster.cli.terminal.progress import is_completion_expected, is_job
+from cluster.cli.terminal.progress import is_completion_expected, is_job, is_published
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode
@@ -67,7 +67,9 @@ class History:
         finished = frozenset(
             name
             for name, it in self.services.items()
-            if it.text("ID") in done and not is_job(it) and is_completion_expected(it)
+            if it.text("ID") in done
+            and is_completion_expected(it)
+            and not (is_job(it) or is_published(it))
         )
         self.state = StackState(
             {name: it.at("Spec") for name, it in self.services.items()}, finished

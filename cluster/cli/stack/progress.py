@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from cluster.cli.stack.derived_jobs import parent_of
 from cluster.cli.terminal.output import DrawBars, echo, progress_display
@@ -18,6 +18,7 @@ from cluster.cli.terminal.progress import (
     ServiceProgress,
     has_crashed,
     is_completion_expected,
+    is_published,
     is_scheduled,
     outdated_tasks,
     status_of,
@@ -28,6 +29,7 @@ from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import Condition
 from cluster.compose.fields import STACK_LABEL
+from cluster.model.compose_defaults import START_PERIOD_S, has_compose_defaults
 from cluster.model.text import printable
 
 STUCK_S = 15.0
@@ -35,8 +37,17 @@ STUCK_S = 15.0
 _TERMINAL_STATES = (*FAILED, "complete")
 _STARTED_STATES = ("starting", "running", "complete", "failed")
 _EXITS_CLEANLY = "its command exits with code 0 and is restarted repeatedly"
+_SERVER_COMPLETED = (
+    "it has a port, but its command exited with code 0. Keep the server in the foreground, or set "
+    "`restart: always`"
+)
 STOPPED_UPDATES = ("paused", "rollback_started", "rollback_paused", "rollback_completed")
 _REMEDIES = {
+    # This comes first, because the error ends with the check's own output.
+    r"unhealthy container": (
+        "if it only needs more time to start, raise healthcheck.start_period. Otherwise, check "
+        "healthcheck.test and `hivewire service logs {service}`"
+    ),
     r"bind source path .*: /etc/(timezone|localtime)$": "remove this mount, and set TZ instead",
     r"bind source path": (
         "add a constraint for the node that has the data, and the label hivewire.node-bound=true "
@@ -88,6 +99,10 @@ class _Watch:
     crashing_since: float | None = None
     """When a task first crashed or, if that is later, when another service was last starting."""
     stuck_since: float | None = None
+    starting_since: dict[str, float] = field(default_factory=dict[str, float])
+    """When each task was first seen waiting to become healthy, if it has Compose's defaults."""
+    slow: set[str] = field(default_factory=set[str])
+    """Those that waited for the whole default start period. A retry would take as long again."""
     waits_for: str = "waiting for a node"
     """Status to display while none of the service's tasks is starting."""
     is_one_shot_running: bool = False
@@ -276,6 +291,8 @@ def _observe(
         if service.text("UpdateStatus.State") == "updating":
             watch.waits_for = "updating"
         new = [task for task in own if task.text("ID") not in past]
+        if has_compose_defaults(service.fields("Spec.Labels")):
+            _observe_compose_service(watch, new, now)
         _note_failures(service, watch, new)
         if watch.crashing_since is None and len(services) > 1 and any(map(has_crashed, new)):
             watch.crashing_since = now
@@ -292,6 +309,15 @@ def _observe(
             watch.is_stopped = _update_of(service) not in past
             if watch.is_stopped and service.text("UpdateStatus.State") == "rollback_completed":
                 watch.error = _rollback_reason(daemon, service, past)
+
+
+def _observe_compose_service(watch: _Watch, tasks: list[JsonObject], now: float) -> None:
+    service, states = watch.service, watch.status.slots.values()
+    if "complete" in states and is_completion_expected(service) and is_published(service):
+        watch.status = replace(watch.status, running=0, failure=_SERVER_COMPLETED)
+    for task in (it.text("ID") for it in tasks if it.text("Status.State") == "starting"):
+        if now - watch.starting_since.setdefault(task, now) >= START_PERIOD_S:
+            watch.slow.add(task)
 
 
 def _is_stopping(task: JsonObject, nodes: Mapping[str, str]) -> bool:
@@ -336,7 +362,7 @@ def _excuse_crashes(watches: Collection[_Watch], now: float) -> None:
 
 
 def _is_broken(watch: _Watch, now: float) -> bool:
-    if watch.is_stopped or watch.status.failure:
+    if watch.is_stopped or watch.status.failure or watch.slow & watch.failed:
         return True
     is_stuck = watch.stuck_since is not None and now - watch.stuck_since >= STUCK_S
     since = watch.crashing_since

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cluster.cli.terminal.progress import is_job, status_of
+from cluster.cli.terminal.progress import is_completion_expected, is_job, status_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
 from cluster.compose.plan import differences
+from cluster.model.compose_defaults import has_compose_defaults
 
 _ACTIVE = ("assigned", "accepted", "preparing", "ready", "starting", "running")
 _RUNS = "TaskTemplate.ForceUpdate"
@@ -33,6 +34,17 @@ def has_failed(daemon: Client, job: JsonObject) -> bool:
     """Return whether the latest run of a job has ended without success."""
     query = {"filters": {"service": [job.text("ID")], "_up-to-date": ["true"]}}
     return bool(status_of(job, daemon.get("/tasks", query).items(), {}).failure)
+
+
+def would_loop(daemon: Client, service: JsonObject, spec: Json) -> bool:
+    """Return whether a new `deploy` section would make a completed service restart forever."""
+    new = JsonObject({"Spec": spec})
+    if is_completion_expected(new) or new.text("Spec.TaskTemplate.RestartPolicy.Condition"):
+        return False
+    if not has_compose_defaults(service.fields("Spec.Labels")):
+        return False
+    query = {"filters": {"service": [service.text("ID")], "_up-to-date": ["true"]}}
+    return "complete" in status_of(service, daemon.get("/tasks", query).items(), {}).slots.values()
 
 
 def must_recreate(service: JsonObject, spec: Json) -> bool:

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display
 from cluster.cli.terminal.target import slot_of
 from cluster.cli.terminal.task_failure import failure_lines
@@ -146,6 +147,11 @@ def is_job(service: JsonObject) -> bool:
 def is_scheduled(service: JsonObject) -> bool:
     """Return whether a service is a job that runs only when it is due, or on request."""
     return SCHEDULE_LABEL in service.fields("Spec.Labels")
+
+
+def is_published(service: JsonObject) -> bool:
+    """Return whether a service has a port or a hostname, so that clients expect it to run."""
+    return bool(service.items("Spec.EndpointSpec.Ports") or format_hostnames(service, full=True))
 
 
 def is_completion_expected(service: JsonObject) -> bool:

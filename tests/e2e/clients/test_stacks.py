@@ -188,7 +188,12 @@ def test_both_clients_produce_same_stack(docker: Docker, layout: Layout) -> None
          "-c", str(STACKS / "wordpress.yml"), "blog"],
         capture_output=True, text=True, check=True,
     )  # fmt: skip
-    assert {line.split()[0] for line in ours.stdout.splitlines()} == {"unchanged"}
+    lines = (" ".join(line.split()) for line in ours.stdout.splitlines())
+    assert [line for line in lines if not line.startswith("unchanged")] == [
+        "~ update service blog_wordpress",  # it has no `deploy` section
+        "Labels.com.docker.stack.defaults: (none) -> compose",
+        "RestartPolicy.Condition: (none) -> on-failure",
+    ]
     docker("stack", "rm", "blog")
     wait_until("the stack's networks are removed", lambda: "blog" not in docker("network", "ls"))
 

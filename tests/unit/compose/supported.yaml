@@ -110,7 +110,7 @@ services:
     mem_limit: 2g
     mem_reservation: 1g
     pids_limit: 9
-    restart: on-failure
+    restart: always
     scale: 3
     volumes_from: [agent]
     healthcheck: {disable: true}

@@ -16,6 +16,7 @@ from cluster.compose.project import load
 from cluster.compose.reader import write_yaml
 from cluster.compose.stack import Stack, translate
 from cluster.compose.tree import ComposeError
+from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from tests.unit.compose.record import HOME, NAME, RECORDED, STACKS
 
 FILES = sorted(path.stem for path in STACKS.glob("*.yml"))
@@ -54,6 +55,11 @@ def test_requests_equal_those_of_dockers_client(name: str) -> None:
     recorded = json.loads(text)[name]
     project = load([str(STACKS / f"{name}.yml")], {"HOME": HOME}, read)
     stack = translate(project, NAME, read)
+    for service, spec in recorded["services"].items():
+        if not stack.definitions["service"][service].has("deploy"):  # a deliberate difference
+            spec["Labels"][DEFAULTS_LABEL] = COMPOSE
+            task = spec["TaskTemplate"]
+            task["RestartPolicy"] = task.get("RestartPolicy") or {"Condition": "on-failure"}
 
     for kind in ("networks", "secrets", "configs", "services"):
         ours: dict[str, Any] = {str(item["Name"]): item for item in getattr(stack, kind)}
@@ -210,8 +216,11 @@ services:
 
 
 def test_zero_duration_differs_from_default() -> None:
-    zero = "stop_grace_period: 0s, deploy: {restart_policy: {delay: 0s}}"
-    old, new = (deploy(f"services: {{a: {{image: x, {keys}}}}}").services[0] for keys in ("", zero))
+    zero = "stop_grace_period: 0s, deploy: {replicas: 1, restart_policy: {delay: 0s}}"
+    old, new = (
+        deploy(f"services: {{a: {{image: x, {keys}}}}}").services[0]
+        for keys in ("deploy: {replicas: 1}", zero)
+    )
     assert differences(old, new) == (
         "StopGracePeriod: (none) -> 0",
         "RestartPolicy.Delay: (none) -> 0",

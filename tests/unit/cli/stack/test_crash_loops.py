@@ -12,6 +12,7 @@ from cluster.cli.terminal.progress import wait_until_converged
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
+from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL
 
 RESTART_DELAY_S = 5
 
@@ -109,3 +110,22 @@ def test_crash_loop_prints_each_state_once(
     wait_until_up(cluster, "shop", frozenset(), quiet=False)
     lines = [it.split()[1:] for it in capsys.readouterr().out.splitlines() if "web" in it]
     assert lines == [["0/1", "new"], ["1/1", "running"]]
+
+
+def test_wait_ends_with_the_first_task_that_used_up_the_default_start_period(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def get(path: str, _query: object = None) -> JsonObject:
+        assert cluster.now <= 315
+        mode = {"Replicated": {"Replicas": 1}}
+        spec = {"Name": "web", "Mode": mode, "Labels": {DEFAULTS_LABEL: COMPOSE}}
+        state = "starting" if cluster.now < 315 else "failed"
+        task = {"ID": "t", "Status": {"State": state, "Err": "unhealthy container"}}
+        return JsonObject({"/services": [{"Spec": spec}], "/tasks": [task]}.get(path))
+
+    cluster = Cluster(0, 0, "")
+    monkeypatch.setattr(cluster, "get", get)
+    monkeypatch.setattr(time, "monotonic", lambda: cluster.now)
+    monkeypatch.setattr(time, "sleep", cluster.sleep)
+    with pytest.raises(CliError, match="start_period"):
+        for_stack(cluster)

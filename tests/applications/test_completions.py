@@ -1,0 +1,69 @@
+"""A seed runs once, and a server keeps running, in a file without `restart` and `deploy`."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.applications.lab import running_lab
+from tests.e2e.lab import wait_until
+
+pytestmark = pytest.mark.timeout(600)
+STACK = """
+services:
+  seed: {image: alpine, command: "true"}
+  late:
+    image: alpine
+    command: sh -c 'until test -e /data/go; do sleep 0.2; done'
+    volumes: [data:/data]
+  server:
+    image: alpine
+    command: sh -c 'trap "exit 0" TERM; sleep 6; touch /ok; while :; do sleep 0.2; done'
+    healthcheck: {test: test -e /ok, interval: 1s}
+    depends_on: [seed]
+volumes: {data: {}}
+"""
+
+
+def test_only_the_server_runs_again(tmp_path: Path) -> None:
+    with running_lab(workers=1) as lab:
+        m1, w1 = lab.nodes
+        file = tmp_path / "compose.yaml"
+        file.write_text(STACK)
+        with lab.scheduling_only_on("w1"):
+            m1.hivewire(f"stack deploy -c {file} s")
+        m1.docker("node update --availability pause m1")
+        (seed,), (late,), (server,) = (m1.tasks(f"s_{it}") for it in ("seed", "late", "server"))
+        servers = {server.id}
+
+        def check(event: str) -> None:
+            def new_servers() -> set[str]:
+                return {it.id for it in m1.tasks("s_server") if it.state == "running"} - servers
+
+            servers.update(wait_until(f"the server runs after {event}", new_servers, seconds=120))
+            for name, task in (("s_seed", seed), ("s_late", late)):
+                assert [(it.id, it.state) for it in m1.tasks(name)] == [(task.id, "complete")]
+
+        # Both exit with 0 while no daemon watches: one by itself, the other on init's signal.
+        w1.stop_daemon(signal.SIGKILL)
+        w1.run(f"touch {w1.data_root}/volumes/s_data/_data/go")
+        wait_until("late exits", w1.path(w1.data_root / "tasks" / late.id / "exit").exists)
+        w1.run(f"kill $(pgrep -x hw-{server.id[:12]})")
+        wait_until("server exits", w1.path(w1.data_root / "tasks" / server.id / "exit").exists)
+        w1.power_off()
+        w1.power_on()
+        check("a power cut")
+        w1.reboot()
+        check("a reboot")
+
+        m1.docker("node update --availability active m1")
+        m1.docker("node update --availability drain w1")
+        check("a drain")
+        w1.power_off()
+        m1.docker("node rm --force w1")
+        m1.reboot()
+        check("a node removal and an election")
+        assert "1/1  complete" in m1.hivewire(f"stack deploy -c {file} s")
+        assert m1.hivewire("service ls").count("0/1 (1/1 completed)") == 2
