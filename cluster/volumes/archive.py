@@ -135,7 +135,7 @@ def unpack_untrusted(members: Iterator[tuple[Record, Extents]]) -> None:
             os.chdir(record.name)
             depth += 1
         elif record.hard_link:
-            os.link(record.hard_link, record.name, follow_symlinks=False)
+            _link(record)
         else:
             _create(record, extents)
             _set_metadata(record.name, record)
@@ -167,6 +167,20 @@ def _read_exactly(stream: IO[bytes], size_bytes: int) -> bytes:
     if len(data) != size_bytes:
         raise ValueError("invalid volume data: a block of file content is truncated or too large")
     return data
+
+
+def _link(record: Record) -> None:
+    """Create a hard link. The path of its target may be longer than PATH_MAX."""
+    *directories, name = record.hard_link.split("/")
+    parent = os.open("/", os.O_PATH)
+    try:
+        for directory in filter(None, directories):
+            child = os.open(directory, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent)
+            os.close(parent)
+            parent = child
+        os.link(name, record.name, src_dir_fd=parent, follow_symlinks=False)
+    finally:
+        os.close(parent)
 
 
 def _create(record: Record, extents: Extents) -> None:

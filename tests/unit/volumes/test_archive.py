@@ -8,13 +8,18 @@ import stat
 import struct
 import subprocess
 import sys
+import tempfile
 from collections.abc import Sequence
+from contextlib import chdir
 from pathlib import Path
 from random import Random
 
 import pytest
+from hypothesis import HealthCheck, example, given, settings
+from hypothesis import strategies as st
 
 from cluster.linux.confinement import helper_command
+from cluster.linux.file_tree import remove_tree
 from cluster.volumes.record import Record
 from cluster.volumes.tar_format import encode_member
 from tests.prerequisites import OTHER_USERS, USER_NAMESPACES, requires
@@ -113,6 +118,68 @@ def test_export_is_extracted_by_gnu_tar(source: Path, tmp_path: Path) -> None:
     assert describe(tmp_path / "data") == describe(source)
     assert helper("restore", tmp_path / "new", archive).stderr == b""
     assert describe(tmp_path / "new") == describe(source)
+
+
+NAMES = st.binary(max_size=20) | st.sampled_from([b"\xff" * 240, b"9" * 240, b" \n=", b"a/"])
+STEPS = st.sampled_from(["deep", "down", "top", "file", "sparse", "fifo", "symlink", "link"])
+
+
+def grow(root: Path, steps: list[tuple[str, bytes]]) -> None:
+    """Create a tree. Each step changes the directory, or adds an entry with the given name."""
+    last = root.with_name("last")
+    with chdir(root):
+        for number, (step, raw) in enumerate(steps):
+            text = os.fsdecode(b"%d-" % number + raw.replace(b"\0", b""))
+            path = Path(text.replace("/", ""))
+            if step == "top":
+                os.chdir(root)
+            elif step in ("deep", "down"):
+                for directory in [path, *[Path("d" * 255)] * (17 if step == "deep" else 0)]:
+                    directory.mkdir()
+                    os.chdir(directory)
+            elif step == "link" and os.path.lexists(last):
+                os.link(last, path, follow_symlinks=False)
+            else:
+                create(step, path, text)
+                last.unlink(missing_ok=True)
+                os.link(path, last, follow_symlinks=False)
+
+
+def create(kind: str, path: Path, text: str) -> None:
+    if kind == "symlink":
+        path.symlink_to(text)
+    elif kind == "fifo":
+        os.mkfifo(path)
+    else:
+        path.write_bytes(os.fsencode(text))
+        os.setxattr(path, f"user.{text}", os.fsencode(text))
+        if kind == "sparse":
+            os.truncate(path, 100_001)
+
+
+@requires(USER_NAMESPACES)
+@settings(
+    max_examples=max(1, settings().max_examples // 5),  # each one starts seven processes
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture],
+)
+@given(steps=st.lists(st.tuples(STEPS, NAMES), min_size=5, max_size=25))
+@example(steps=[("deep", b""), ("file", b""), ("link", b""), ("top", b""), ("link", b"")])
+def test_any_tree_that_is_sent_is_also_restored(
+    tmp_path: Path, steps: list[tuple[str, bytes]]
+) -> None:
+    source = Path(tempfile.mkdtemp(dir=tmp_path), "source")
+    source.mkdir()
+    try:
+        grow(source, steps)
+        expected = helper("digest", source, b"", ROOTLESS).stdout
+        assert expected
+        for send, receive in (("export", "restore"), ("pack", "unpack")):
+            stream, target = helper(send, source, MANIFEST, ROOTLESS).stdout, source.parent / send
+            assert helper(receive, target, stream, ROOTLESS, (2**30, 2**23, 999)).stderr == b""
+            assert helper("digest", target, b"", ROOTLESS).stdout == expected
+    finally:
+        remove_tree(source.parent)
 
 
 def test_export_is_restorable_if_files_change_meanwhile(tmp_path: Path) -> None:
