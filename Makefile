@@ -19,7 +19,7 @@ STAGES ?=
 MARKERS ?= not slow
 
 .PHONY: help setup demo test test-host check format lint types unit sim netns e2e coverage docs reference fresh
-.PHONY: applications guests examples tutorial postgres smoke machines machines-all life-cycle
+.PHONY: applications streams guests examples tutorial postgres smoke machines machines-all life-cycle
 .PHONY: rootless pythons release release-files release-check audit formats
 .PHONY: vm vm-quick vm-clusters vm-package vm-reboot vm-rules
 .PHONY: chaos chaos-seeds chaos-examples chaos-daemons chaos-status injected-faults
@@ -35,6 +35,7 @@ help:
 	@echo "make coverage      Measure the coverage of the unit, simulation and network tests"
 	@echo "make fresh         Run demo and test on a minimal Debian 13 (root; MODE=root|user|container)"
 	@echo "make applications  Test PostgreSQL, nginx and HAProxy under faults (root)"
+	@echo "make streams       Send 100 MB through each command, with stalls and cut connections (root)"
 	@echo "make guests        Attach podman containers, a VM and a WireGuard client to a network (root)"
 	@echo "make examples      Deploy the stacks in deploy/examples and check that they serve (root)"
 	@echo "make tutorial      Deploy an application from source, with sshd, buildah and Chromium (root)"
@@ -144,6 +145,9 @@ rootless: setup-test
 
 applications: setup-applications
 	$(BIN)/python -m pytest tests/applications -n 3 --dist loadfile --timeout 900
+
+streams: setup-test
+	$(BIN)/python -m pytest tests/streams --log-cli-level INFO
 
 # The netavark plugin needs a newer podman than Debian 12's, so its tests need micromamba on PATH.
 guests: setup-guests

@@ -29,6 +29,7 @@ STAGES = (
     "tutorial",
     "examples",
     "guests",
+    "streams",
     "applications",
     "machines-all",
     "life-cycle",

@@ -117,13 +117,20 @@ class Connection(asyncio.Protocol):
         self._protocol.connection_lost(exc)
 
 
+def is_shut_down(unix: socket.socket) -> bool:
+    """Return whether a Unix stream socket is shut down in both directions."""
+    poll = select.poll()
+    poll.register(unix, 0)
+    return any(event & select.POLLHUP for _, event in poll.poll(0))
+
+
 async def wait_for_shutdown(unix: socket.socket) -> None:
     """Wait until a Unix stream socket is shut down in both directions, without reading it."""
-    loop, is_shut_down = asyncio.get_running_loop(), asyncio.Event()
+    loop, hangup = asyncio.get_running_loop(), asyncio.Event()
     with select.epoll() as poll:
         poll.register(unix, select.EPOLLHUP)
-        loop.add_reader(poll, is_shut_down.set)
+        loop.add_reader(poll, hangup.set)
         try:
-            await is_shut_down.wait()
+            await hangup.wait()
         finally:
             loop.remove_reader(poll)

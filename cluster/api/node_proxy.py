@@ -30,7 +30,7 @@ from cluster.api.http.lookup import find_node
 from cluster.api.http.node_client import NodeCall, open_node_call
 from cluster.api.http.reader_slots import ReaderSlots
 from cluster.api.http.routes import Route, RouteTable
-from cluster.api.http.streaming import abort_on_error, stream, while_connected
+from cluster.api.http.streaming import stream, while_connected
 from cluster.model.errors import InvalidArgumentError, NotFoundError, UnavailableError
 from cluster.model.node import Node, NodeState, node_name
 from cluster.model.task import (
@@ -59,7 +59,7 @@ READER_MAX = 12
 """How many of these requests one user may have."""
 _REQUEST_HEADERS = (
     "Accept", "Content-Length", "Content-Type", "Transfer-Encoding", "X-Registry-Auth",
-    ROLE_HEADER, USER_HEADER,
+    "User-Agent", ROLE_HEADER, USER_HEADER,
 )  # fmt: skip
 _RESPONSE_HEADERS = ("content-length", STAT_HEADER.lower())
 
@@ -157,8 +157,7 @@ async def _forward(
         if status == HTTPStatus.SWITCHING_PROTOCOLS:
             return await pass_through(request, kind, call.body_untrusted(), call.writer)
         passed = {name: headers[name] for name in _RESPONSE_HEADERS if name in headers}
-        body = abort_on_error(request, call.body_untrusted())
-        return await stream(request, kind, body, status=status, headers=passed)
+        return await stream(request, kind, call.body_untrusted(), status=status, headers=passed)
 
 
 def find_remote_task(snapshot: Snapshot, name: str) -> Task | None:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import atexit
+import errno
 import gc
 import importlib
+import io
+import os
 import sys
 from collections.abc import Mapping
 
@@ -121,6 +124,11 @@ class _Commands(click.Group):
             return super().invoke(ctx)
         except KeyboardInterrupt:
             raise SystemExit(EXIT_INTERRUPTED) from None
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+                raise
+            target = error.filename or "the output"
+            raise CliError(f"failed to write {target}: {error.strerror}") from error
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
         with formatter.section("Commands"):
@@ -162,6 +170,9 @@ class _Commands(click.Group):
 def main(host: str, context: str) -> None:
     """Run services and overlay networks like Docker Swarm, without the Docker Engine."""
     del host, context  # `options.client` reads them when a command runs
+    if isinstance(getattr(sys.stdout, "buffer", None), io.FileIO):
+        # With PYTHONUNBUFFERED, a partial write would go unnoticed.
+        sys.stdout = os.fdopen(1, "w", 1, sys.stdout.encoding, sys.stdout.errors, closefd=False)
     atexit.register(gc.freeze)  # skips the final garbage collection, which only delays the exit
 
 

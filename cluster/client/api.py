@@ -15,13 +15,14 @@ import ssl
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import cast
+from typing import NamedTuple, cast
 from urllib.parse import quote, urlencode
 
 from cluster.client.endpoint import Endpoint
 from cluster.client.errors import ApiError, CliError, DaemonUnreachableError
 from cluster.client.json_object import JsonObject, decode
 from cluster.client.ssh_address import LOGIN_TIMEOUT_S
+from cluster.model.confirmed_stream import CONFIRM, CONTENT_TYPE
 
 API_PREFIX = "/v1.51"
 RESPONSE_BYTES_MAX = 256 * 1024 * 1024
@@ -30,6 +31,14 @@ _OK_MAX = 299
 
 Query = Mapping[str, str | Mapping[str, list[str]]]
 """Query parameters. A value that is a mapping is encoded as Docker's JSON filters."""
+
+
+class Hijacked(NamedTuple):
+    """A connection that carries the streams of a task."""
+
+    connection: socket.socket
+    is_confirmed: bool
+    """Whether it has the format of `confirmed_stream`, which a node of release 0.4.0 lacks."""
 
 
 class Client:
@@ -164,11 +173,12 @@ class Client:
                 raise CliError(f"invalid response to {method} {path}: it is too large")
             return content + response.read()  # only this call notices a truncated body
 
-    def upgrade(self, path: str, query: Query | None = None, body: object = None) -> socket.socket:
+    def upgrade(self, path: str, query: Query | None = None, body: object = None) -> Hijacked:
         """Send a POST request with `Upgrade: tcp` and return the hijacked connection.
 
         The caller must close the socket. See `Client` for the arguments.
         """
+        query = {**(query or {}), CONFIRM: "1"}
         return self._detach("POST", path, query, body, {"Connection": "Upgrade", "Upgrade": "tcp"})
 
     def subscribe(self, path: str, query: Query | None = None) -> socket.socket:
@@ -177,11 +187,11 @@ class Client:
         This lets an event loop wait for activity on an endless response such as `/events`. The
         chunked encoding is not removed. The caller must close the socket.
         """
-        return self._detach("GET", path, query, None, {})
+        return self._detach("GET", path, query, None, {}).connection
 
     def _detach(
         self, method: str, path: str, query: Query | None, body: object, headers: Mapping[str, str]
-    ) -> socket.socket:
+    ) -> Hijacked:
         """Send a request, read the response headers, and return the blocking socket."""
         connection = http.client.HTTPConnection("localhost")
         connection.response_class = _UnbufferedResponse
@@ -189,12 +199,15 @@ class Client:
             connection.sock = detached.dup()
             connection.sock.settimeout(self._timeout_s)
             try:
-                self._send(connection, method, path, query, body=body, headers=headers).close()
+                with self._send(
+                    connection, method, path, query, body=body, headers=headers
+                ) as head:
+                    is_confirmed = head.getheader("Content-Type") == CONTENT_TYPE
             except (http.client.HTTPException, OSError) as error:
                 raise self._connection_lost(error) from error
             finally:
                 connection.close()
-            return detached.dup()  # `dup` also restores blocking mode
+            return Hijacked(detached.dup(), is_confirmed)  # `dup` also restores blocking mode
 
     def _call(
         self,
@@ -217,6 +230,7 @@ class Client:
 
     def _connect(self) -> http.client.HTTPConnection:
         connection = http.client.HTTPConnection("localhost")
+        connection.response_class = _StrictResponse
         connection.sock = self._endpoint.connect()
         connection.sock.settimeout(self._timeout_s)
         return connection
@@ -249,6 +263,14 @@ class Client:
         if response.status > _OK_MAX:
             raise ApiError(response.status, _message(response))
         return response
+
+
+class _StrictResponse(http.client.HTTPResponse):
+    """Response whose `readline` fails, as `read` does, if the body is cut between two chunks."""
+
+    def peek(self, n: int = -1) -> bytes:
+        self.read1(0)  # raises the error that `peek` would ignore
+        return super().peek(n)
 
 
 class _UnbufferedResponse(http.client.HTTPResponse):

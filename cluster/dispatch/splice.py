@@ -17,7 +17,7 @@ import logging
 import socket
 from contextlib import suppress
 
-from cluster.aio.connection import wait_for_shutdown
+from cluster.aio.connection import is_shut_down, wait_for_shutdown
 from cluster.aio.task_group import TaskGroup
 from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
 from cluster.dispatch.messages import MalformedMessageError
@@ -43,7 +43,11 @@ async def splice(channel: Channel, local: socket.socket, *, is_client: bool) -> 
     copier = _Copier(channel, local)
     try:
         async with TaskGroup() as group:
-            copying = (copier.send(), copier.receive_untrusted(), copier.deliver())
+            copying = (
+                copier.send(is_client=is_client),
+                copier.receive_untrusted(),
+                copier.deliver(),
+            )
             tasks = [group.create_task(work) for work in copying]
             if is_client:
                 await wait_for_shutdown(local)
@@ -65,12 +69,13 @@ class _Copier:
         self._received: asyncio.Queue[bytes] = asyncio.Queue(WINDOW + 1)
         """An empty item represents END."""
 
-    async def send(self) -> None:
+    async def send(self, *, is_client: bool) -> None:
         with suppress(ConnectionResetError):  # the peer left input unread; no output is lost
             while data := await self._loop.sock_recv(self._local, DATA_BYTES_MAX):
                 await self._credit.acquire()
                 await self._channel.send(DATA + data)
-        await self._channel.send(END)
+        if not (is_client and is_shut_down(self._local)):  # a disconnect is not the end of input
+            await self._channel.send(END)
 
     async def receive_untrusted(self) -> None:
         while True:

@@ -1,4 +1,4 @@
-"""Atomically replaces small files that only their owner may read.
+"""Atomically replaces files that only their owner may read.
 
 Invariant: a file always has mode 0600 and the complete content of one `write_private` call. Readers
 never see a partial write, even after a crash.
@@ -6,8 +6,14 @@ never see a partial write, even after a crash.
 
 from __future__ import annotations
 
+import errno
 import os
+import shutil
+import stat
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import IO
 
 _MODE = 0o600
 
@@ -20,6 +26,48 @@ def write_private(path: Path, content: bytes) -> None:
     """
     write_next(path, content).replace(path)
     sync_directory(path.parent)
+
+
+@contextmanager
+def replacing(path: Path) -> Generator[IO[bytes]]:
+    """Yield a new file with mode 0600, which replaces `path` unless the block fails.
+
+    Its temporary name is random, because other files in the directory belong to the user.
+    """
+    partial = path.with_name(f".hivewire-{os.urandom(8).hex()}.partial")
+    try:
+        with open(partial, "xb", opener=open_regular) as file:
+            yield file
+        _move(partial, path)
+    except OSError as error:
+        if error.filename == str(partial):
+            error.filename = str(path)
+        raise
+    finally:
+        with suppress(OSError):
+            partial.unlink()
+
+
+def _move(source: Path, path: Path) -> None:
+    try:
+        source.replace(path)
+    except OSError as error:
+        if error.errno != errno.EBUSY:  # a mounted file is written in place
+            raise
+        with (
+            open(source, "rb", opener=open_regular) as content,
+            open(path, "wb", opener=open_regular) as file,
+        ):
+            shutil.copyfileobj(content, file)
+
+
+def open_regular(path: str, flags: int) -> int:
+    """Open a regular file. A task can replace it with a device or a FIFO at any time."""
+    descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, _MODE)
+    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        os.close(descriptor)
+        raise OSError(errno.EINVAL, "not a regular file", path)
+    return descriptor
 
 
 def write_next(path: Path, content: bytes) -> Path:

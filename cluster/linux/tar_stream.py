@@ -18,7 +18,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
-from typing import IO
+from typing import IO, cast
+
+from cluster.linux.atomic_file import open_regular, replacing
 
 PIECE_BYTES = 64 * 1024
 
@@ -97,7 +99,7 @@ def _add(archive: tarfile.TarFile, path: str, name: str) -> list[tuple[str, str]
         return []
     entry = archive.gettarinfo(path, name)
     if entry.isreg():
-        with open(path, "rb", opener=_open_regular) as content:
+        with open(path, "rb", opener=open_regular) as content:
             archive.addfile(entry, content)
     elif not (entry.ischr() or entry.isblk()):  # it may have been replaced meanwhile
         archive.addfile(entry)
@@ -106,24 +108,18 @@ def _add(archive: tarfile.TarFile, path: str, name: str) -> list[tuple[str, str]
     return [(str(it), f"{name}/{it.name}") for it in sorted(Path(path).iterdir(), reverse=True)]
 
 
-def _open_regular(path: str, flags: int) -> int:
-    """Open a regular file. A task can replace it with a device or a FIFO at any time."""
-    descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, 0o600)
-    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-        os.close(descriptor)
-        raise OSError(errno.EINVAL, "not a regular file", path)
-    return descriptor
-
-
 def unpack_untrusted(stream: IO[bytes], destination: Destination) -> None:
     """Unpack the files, directories and links of a tar stream, skipping devices and FIFOs.
 
     Raises:
         OSError: If the stream is malformed or an entry cannot be created. Earlier entries remain.
+            A file is replaced only by a complete one.
     """
     directories: list[tuple[Path, tarfile.TarInfo]] = []
     try:
-        with tarfile.open(fileobj=stream, mode="r|*", bufsize=PIECE_BYTES) as archive:
+        with tarfile.open(
+            fileobj=stream, mode="r|*", bufsize=PIECE_BYTES
+        ) as archive:
             for entry in archive:
                 path = destination.place(entry.name)
                 if entry.isdir() and not path.is_dir():
@@ -141,19 +137,15 @@ def _make(
     archive: tarfile.TarFile, entry: tarfile.TarInfo, path: Path, destination: Destination
 ) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    try:
+    if entry.isreg():
+        with replacing(path) as file:
+            shutil.copyfileobj(cast("IO[bytes]", archive.extractfile(entry)), file)
+    else:
         path.unlink(missing_ok=True)
-    except OSError as error:
-        if error.errno != errno.EBUSY:  # a mounted file is written in place
-            raise
-    if entry.islnk():
-        os.link(destination.place(entry.linkname), path, follow_symlinks=False)
-        return
-    if entry.issym():
+        if entry.islnk():
+            os.link(destination.place(entry.linkname), path, follow_symlinks=False)
+            return
         path.symlink_to(entry.linkname)
-    elif (content := archive.extractfile(entry)) is not None:
-        with open(path, "wb", opener=_open_regular) as file:
-            shutil.copyfileobj(content, file)
     _set_attributes(path, entry, destination)
 
 

@@ -34,6 +34,7 @@ from cluster.model.label_syntax import (
     read_labels,
 )
 from cluster.model.port_labels import ADDRESS, FROM, PORT_LABEL, port_label, split_port_label
+from cluster.model.protocol_level import Since
 from cluster.model.schedule import SCHEDULE, TIMEZONE
 from dataplane.egress import DESTINATIONS_MAX, EgressPolicy, parse_destination
 
@@ -46,6 +47,7 @@ STOP_DELAY_LABEL = "hivewire.stop-delay"
 SCHEDULE_LABEL = "hivewire.schedule"
 TIMEZONE_LABEL = f"{SCHEDULE_LABEL}.timezone"
 MISSED_RUNS_LABEL = f"{SCHEDULE_LABEL}.missed"
+ATTACHED_LABEL = "hivewire.attached"
 JOB_OF_LABEL = "hivewire.job-of"
 REPLACEMENT_DELAY_S_MAX = DURATION_S_MAX
 """Longest configurable delay before the tasks of a DOWN node are replaced.
@@ -331,6 +333,17 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             default="`one`",
             requires=Requirement.SCHEDULE,
         ),
+    ] = False
+    is_attached: Annotated[
+        bool,
+        Label(
+            ATTACHED_LABEL,
+            BOOLEAN,
+            "Marks a job of `service run`. Its output is held back for up to 30 seconds, until a "
+            "client attaches.",
+            requires=Requirement.SERIAL_JOB,
+        ),
+        Since(2, "`service run` without loss of output"),
     ] = False
     job_of: Annotated[
         str,

@@ -370,6 +370,8 @@ class LogOptions:
     """Lines written before this Unix time, in nanoseconds, are omitted."""
     stdout: bool = True
     stderr: bool = True
+    is_strict: bool = False
+    """Whether lines that the log no longer retains count as missing."""
 
     def has(self, stream: LogStream) -> bool:
         """Return whether the options select the lines of `stream`."""

@@ -6,7 +6,9 @@ import asyncio
 import os
 import socket
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 from pathlib import Path
+from typing import cast
 
 from cluster.model.task import LogStream
 from cluster.runtime.base import TaskRuntimeError
@@ -15,12 +17,15 @@ from cluster.runtime.shim import console
 _STREAMS = {console.STDOUT: LogStream.STDOUT, console.STDERR: LogStream.STDERR}
 
 
-async def attach(directory: Path, *, is_watching: bool = True) -> ConsoleClient:
+async def attach(
+    directory: Path, *, is_watching: bool = True, is_strict: bool = False
+) -> ConsoleClient:
     """Connect to the console of a running task.
 
     Args:
         directory: The task's directory.
         is_watching: Whether to subscribe to the task's output.
+        is_strict: See `Runtime.attach`.
 
     Raises:
         TaskRuntimeError: If the task is not running or has no console.
@@ -33,11 +38,11 @@ async def attach(directory: Path, *, is_watching: bool = True) -> ConsoleClient:
             await asyncio.get_running_loop().sock_connect(connection, console.address(opened))
         finally:
             os.close(opened)
-        reader, writer = await asyncio.open_connection(sock=connection)
+        _, writer = await asyncio.open_connection(sock=connection.dup())
     except OSError as error:
         connection.close()
         raise TaskRuntimeError(f"failed to attach to the task: {error}") from error
-    made = ConsoleClient(reader, writer)
+    made = ConsoleClient(connection, writer, is_strict=is_strict)
     if is_watching:  # subscribe before any input is sent, which could make the task exit
         made.watch()
     return made
@@ -46,9 +51,14 @@ async def attach(directory: Path, *, is_watching: bool = True) -> ConsoleClient:
 class ConsoleClient:
     """A connection to a task's console. Implements `base.Streams`."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader = reader
+    def __init__(
+        self, connection: socket.socket, writer: asyncio.StreamWriter, *, is_strict: bool
+    ) -> None:
+        # A transport would discard the last output of a task that exits with unread input.
+        cast("asyncio.Transport", writer.transport).pause_reading()
+        self._connection = connection
         self._writer = writer
+        self._is_strict = is_strict
 
     def watch(self) -> None:
         """Subscribe to the task's output."""
@@ -56,14 +66,14 @@ class ConsoleClient:
 
     async def output(self) -> AsyncGenerator[tuple[LogStream, bytes]]:
         """Yield chunks of the task's output, each with its stream, until the task exits."""
-        while True:
-            try:
-                kind, length = console.HEADER.unpack(
-                    await self._reader.readexactly(console.HEADER.size)
-                )
-                yield _STREAMS[kind], await self._reader.readexactly(length)
-            except (asyncio.IncompleteReadError, ConnectionError):
-                return
+        with suppress(ConnectionError):
+            while True:
+                kind, length = console.HEADER.unpack(await self._read(console.HEADER.size))
+                if not length:
+                    return
+                yield _STREAMS[kind], await self._read(length)
+        if self._is_strict:
+            raise ConnectionResetError("the task's output is incomplete")
 
     async def write(self, data: bytes) -> None:
         """Send data to the task's standard input."""
@@ -82,6 +92,16 @@ class ConsoleClient:
     async def close(self) -> None:
         """Detach from the task, which keeps running."""
         self._writer.close()
+        self._connection.close()
+
+    async def _read(self, size_bytes: int) -> bytes:
+        await asyncio.sleep(0)  # an always-ready socket would otherwise starve the event loop
+        loop, data = asyncio.get_running_loop(), b""
+        while len(data) < size_bytes:
+            if not (part := await loop.sock_recv(self._connection, size_bytes - len(data))):
+                raise ConnectionResetError
+            data += part
+        return data
 
     async def _send(self, kind: int, data: bytes) -> None:
         try:

@@ -4,7 +4,7 @@ Files are read in chunks, yielding to the event loop between them. Following a l
 because the writer is a separate process that may outlive the daemon.
 
 Invariant: records are yielded oldest first, each at most once. If files rotate faster than a
-follower reads them, the oldest unread file is skipped, but the order is preserved.
+follower reads them, a notice takes the place of the deleted files.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import deque
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
 from cluster.model.task import LogStream
-from cluster.runtime.base import LogLine
+from cluster.runtime.base import LogLine, gap_notice
 from cluster.runtime.shim.log_format import (
     CURRENT,
     FIRST_FAILURE,
@@ -41,6 +41,7 @@ async def read_logs(
     follow: bool,
     tail: int | None,
     since_ns: int,
+    is_strict: bool = False,
 ) -> AsyncGenerator[LogLine]:
     """Yield the log lines of a task, oldest first.
 
@@ -50,8 +51,10 @@ async def read_logs(
         follow: Whether to keep yielding new lines until the task exits.
         tail: Number of existing lines to yield from the end, or None for all.
         since_ns: Unix time in nanoseconds. Earlier lines are skipped.
+        is_strict: See `Runtime.logs`.
     """
     reader = LogReader(directory)
+    reader.reports_gaps = is_strict
     try:
         kept: deque[LogLine] = deque(maxlen=tail)
         async for line in _read_available(reader, since_ns):
@@ -61,6 +64,7 @@ async def read_logs(
                 kept.append(line)
         for line in kept:
             yield line
+        reader.reports_gaps = True
         ended = not follow
         while not ended:
             ended = is_ended()  # check before reading, so that the last lines are not missed
@@ -84,6 +88,9 @@ class LogReader:
     """Reads the log files of a task in order, across rotations."""
 
     def __init__(self, directory: Path) -> None:
+        self.reports_gaps = False
+        """Whether missed lines get a notice. It is set when the writer overtakes this reader."""
+        self._last_ns: int | None = None
         self._directory = directory
         self._file: BinaryIO | None = None
         self._rest = b""
@@ -95,8 +102,8 @@ class LogReader:
         while True:
             data = self._file.read(_READ_BYTES_MAX) if self._file else b""
             if data:
-                lines, self._rest = split_records(self._rest + data)
-                if lines:
+                records, self._rest = split_records(self._rest + data)
+                if lines := list(self._without_marks(records)):
                     return lines
             elif not self._advance():
                 return []
@@ -105,6 +112,14 @@ class LogReader:
         """Close the file that is being read."""
         if self._file is not None:
             self._file.close()
+
+    def _without_marks(self, records: list[LogLine]) -> Iterator[LogLine]:
+        for record in records:
+            if record.data:
+                yield record
+            elif self.reports_gaps and record.written_at_ns != self._last_ns:
+                yield gap_notice(record.written_at_ns)
+            self._last_ns = record.written_at_ns
 
     def _advance(self) -> bool:
         """At the end of a file, switch to the next if it was rotated.
@@ -119,6 +134,7 @@ class LogReader:
             self._is_complete = True
             return True
         else:
+            self.reports_gaps |= not os.fstat(self._file.fileno()).st_nlink
             following = self._open(PREVIOUS) or self._open(CURRENT)
         if following is None:
             return False

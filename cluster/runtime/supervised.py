@@ -394,7 +394,9 @@ class SupervisedRuntime:
         """
         (self._task_directory(task_id) / console.AWAITED).touch()
 
-    async def attach(self, task_id: str, *, is_watching: bool = True) -> Streams:
+    async def attach(
+        self, task_id: str, *, is_watching: bool = True, is_strict: bool = False
+    ) -> Streams:
         """Attach to the standard streams of a running task. See `Runtime.attach`.
 
         Raises:
@@ -403,7 +405,7 @@ class SupervisedRuntime:
         directory = self._task_directory(task_id)
         if _has_ended(directory):
             raise TaskRuntimeError(f"container {task_id} is not running")
-        return await attach(directory, is_watching=is_watching)
+        return await attach(directory, is_watching=is_watching, is_strict=is_strict)
 
     async def reset(self, run_spec: RunSpec) -> None:
         """Prepare an exited task for another `start`. See `Runtime.reset`.
@@ -473,11 +475,17 @@ class SupervisedRuntime:
         return image_of(directory) or image_of(directory, ENDED_IMAGE)
 
     def logs(
-        self, task_id: str, *, follow: bool, tail: int | None, since_ns: int
+        self,
+        task_id: str,
+        *,
+        follow: bool,
+        tail: int | None,
+        since_ns: int,
+        is_strict: bool = False,
     ) -> AsyncGenerator[LogLine]:
         """Yield the log lines of the task `task_id`, oldest first.
 
-        See `Runtime.logs` for `follow`, `tail` and `since_ns`.
+        See `Runtime.logs` for `follow`, `tail`, `since_ns` and `is_strict`.
         """
         directory = self._task_directory(task_id)
         return read_logs(
@@ -486,6 +494,7 @@ class SupervisedRuntime:
             follow=follow,
             tail=tail,
             since_ns=since_ns,
+            is_strict=is_strict,
         )
 
     def _task_directory(self, task_id: str) -> Path:
@@ -554,6 +563,8 @@ class SupervisedRuntime:
             launch.has_user_namespace = needs_user_namespace(run_spec.options)
             launch.log_forwarding = prepare.log_forwarding(run_spec)
             launch.is_volatile = not run_spec.is_durable
+            if run_spec.awaits_client:
+                self.announce_client(run_spec.task_id)
             await self._launcher.launch(launch)
             (directory / console.AWAITED).unlink(missing_ok=True)  # not for the next start
         except OSError as error:

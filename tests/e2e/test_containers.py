@@ -6,6 +6,7 @@ import os
 import pty
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -133,3 +134,36 @@ def test_sdk_runs_containers_and_exec_processes(docker: Docker) -> None:
         assert box.exec_run(["sh", "-c", "echo $A; exit 3"]) == (3, b"b\n")
     box.remove(force=True)
     client.close()
+
+
+def hivewire(layout: Layout, *arguments: str) -> list[str]:
+    host = f"unix://{layout.socket(layout.nodes[0])}"
+    return [sys.executable, "-m", "cluster.cli.main", "-H", host, *arguments]
+
+
+def test_service_run_sends_all_output_to_its_caller_only(layout: Layout, tmp_path: Path) -> None:
+    manager = Docker(layout, 0, tmp_path)
+    command = hivewire(layout, "service", "run", "-i", "web", "sh", "-c", "seq 100000; cat; exit 3")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as run:
+        assert run.stdout
+        first = run.stdout.read(1)
+        job = manager("service", "ls", "--quiet", "--filter", "name=web-run-")
+        logged = manager("service", "logs", "--tail=1", job)
+        lines = (first + run.communicate(b"input")[0]).split()
+    assert (logged, run.returncode, len(lines)) == ("", 3, 100_001)
+    assert lines == [*(b"%d" % it for it in range(1, 100_001)), b"input"]
+
+
+def test_input_of_a_killed_docker_exec_has_no_eof(layout: Layout, tmp_path: Path) -> None:
+    manager, worker = (Docker(layout, node, tmp_path) for node in range(2))
+    container = worker("ps", "--quiet", "--filter", "name=web\\.")
+    command = ["docker", "exec", "-i", container, "sh", "-c", "echo; read _; : >/saw-eof"]
+    with subprocess.Popen(
+        command, env=manager.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as client:
+        assert client.stdout
+        assert client.stdout.readline()
+        client.kill()
+        client.wait()
+    wait_until("the process has ended", lambda: "saw-eof" not in worker("top", container))
+    assert "saw-eof" not in worker("exec", container, "ls", "/")

@@ -116,7 +116,13 @@ class _RuntimeWithSampleLogs(MemoryRuntime):
     """Provides two log lines for each task that runs only in the cluster state."""
 
     async def logs(
-        self, task_id: str, *, follow: bool, tail: int | None, since_ns: int
+        self,
+        task_id: str,
+        *,
+        follow: bool,
+        tail: int | None,
+        since_ns: int,
+        is_strict: bool = False,  # noqa: ARG002
     ) -> AsyncGenerator[LogLine]:
         if task_id in self._tasks:
             log = super().logs(task_id, follow=follow, tail=tail, since_ns=since_ns)

@@ -134,8 +134,11 @@ class MemoryRuntime:
     def announce_client(self, task_id: str) -> None:
         """Do nothing, because `attach` is not supported."""
 
-    async def attach(self, task_id: str, *, is_watching: bool = True) -> Streams:  # noqa: ARG002
+    async def attach(
+        self, task_id: str, *, is_watching: bool = True, is_strict: bool = False
+    ) -> Streams:
         """Raise TaskRuntimeError, because simulated tasks have no console."""
+        del is_watching, is_strict
         raise TaskRuntimeError(f"failed to attach to task {task_id}: it has no console")
 
     async def wait(self, task_id: str) -> Exit:
@@ -196,7 +199,13 @@ class MemoryRuntime:
         return sorted(self._tasks)
 
     async def logs(
-        self, task_id: str, *, follow: bool, tail: int | None, since_ns: int
+        self,
+        task_id: str,
+        *,
+        follow: bool,
+        tail: int | None,
+        since_ns: int,
+        is_strict: bool = False,  # noqa: ARG002
     ) -> AsyncGenerator[LogLine]:
         """See `Runtime.logs`."""
         task = self._tasks.get(task_id)

@@ -80,6 +80,7 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         options=spec.options,
         allows_socketcall=task.service_settings.allows_socketcall,
         log_driver=spec.log_driver,
+        awaits_client=task.service_settings.is_attached,
         registry_auth=spec.registry_auth,
         is_image_local=spec.is_image_local,
         init_hosts=(*((address, name) for address in addresses), *hosts),

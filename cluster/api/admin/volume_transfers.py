@@ -27,7 +27,6 @@ from cluster.api.engine.volumes import ended_tasks
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import BackendHandler, PerServer, RouteTable
 from cluster.api.http.streaming import (
-    abort_on_error,
     read_chunks,
     stream,
     stream_written,
@@ -298,8 +297,7 @@ async def _stream_output(
         await _finish(process)
 
     async with _helper(request, verb, directory) as process:
-        chunks = abort_on_error(request, read(process))
-        return await stream(request, "application/octet-stream", chunks)
+        return await stream(request, "application/octet-stream", read(process))
 
 
 @asynccontextmanager

@@ -17,7 +17,7 @@ from cluster.api.engine.containers.routes import find_container
 from cluster.api.engine.stats import first_pid
 from cluster.api.http.request import query_flag
 from cluster.api.http.routes import PerServer, RouteTable
-from cluster.api.http.streaming import abort_on_error, read_chunks, stream, while_connected
+from cluster.api.http.streaming import read_chunks, stream, while_connected
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, NotFoundError
 from cluster.runtime.archiver import Verb, command
 
@@ -25,6 +25,8 @@ PATH = "/containers/{id}/archive"
 STAT_HEADER = "X-Docker-Container-Path-Stat"
 COPIES_MAX = 16
 """The maximum number of concurrent copies, each of which is a process. Further requests wait."""
+CLEANUP_S = 5.0
+"""The time in which an interrupted upload can delete its partial file."""
 _ERRORS = {errno.ENOENT: NotFoundError, errno.EROFS: ForbiddenError, errno.EACCES: ForbiddenError}
 
 _COPIES = PerServer(lambda: asyncio.Semaphore(COPIES_MAX))
@@ -80,8 +82,7 @@ async def download(backend: LocalNode, request: web.Request) -> web.StreamRespon
     """Stream a file or directory from a container as a tar archive."""
     async with _archiver(backend, request, "pack") as archiver:
         headers = await while_connected(request, archiver.headers())
-        chunks = abort_on_error(request, archiver.read())
-        return await stream(request, "application/x-tar", chunks, headers=headers)
+        return await stream(request, "application/x-tar", archiver.read(), headers=headers)
 
 
 @routes.put(PATH)
@@ -113,6 +114,10 @@ async def _archiver(
         try:
             yield _Archiver(process)
         finally:
+            if verb != "pack" and process.stdin is not None:
+                process.stdin.close()
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(process.wait(), CLEANUP_S)
             if process.returncode is None:
                 process.kill()
             await process.communicate()

@@ -18,7 +18,7 @@ from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.engine.containers.events import emit
 from cluster.api.engine.containers.routes import find_container, wait_for_start
 from cluster.api.engine.execs import read_terminal_size
-from cluster.api.engine.hijack import attach_streams, is_upgrade
+from cluster.api.engine.hijack import attach_streams, is_upgrade, wants_confirmation
 from cluster.api.http.request import query_flag
 from cluster.api.http.routes import RouteTable
 from cluster.model.errors import ConflictError
@@ -50,6 +50,7 @@ async def attach(backend: LocalNode, request: web.Request) -> web.StreamResponse
         awaits_next=awaits_next,
         since_ns=since_ns,
         has_input=query_flag(request, "stdin") and is_upgrade(request),
+        is_strict=wants_confirmation(request),
     )
     try:
         return await attach_streams(
@@ -90,6 +91,7 @@ class _ContainerStreams:
         awaits_next: bool,
         since_ns: int,
         has_input: bool,
+        is_strict: bool,
     ) -> None:
         self._local = local
         self._task = task.id
@@ -97,23 +99,28 @@ class _ContainerStreams:
         self._since_ns = since_ns
         self._has_input = has_input
         self._console: Streams | None = None
+        self._is_strict = is_strict
         self._is_open = asyncio.Event()
+        self._is_drained = asyncio.Event()
 
     async def output(self) -> AsyncGenerator[tuple[LogStream, bytes]]:
         """Wait for the container to start, and yield its output until it exits."""
         await self._wait_for_start()
         with contextlib.suppress(TaskRuntimeError):  # no console, or it is already closed
-            self._console = await self._local.runtime.attach(self._task)
+            self._console = await self._local.runtime.attach(self._task, is_strict=self._is_strict)
         self._is_open.set()
         if self._console is not None:
             async for chunk in self._console.output():
                 yield chunk
-            return
-        lines = self._local.runtime.logs(
-            self._task, follow=True, tail=None, since_ns=self._since_ns
-        )
-        async for line in lines:
-            yield line.stream, line.data
+        elif self._is_strict:
+            raise ConnectionResetError("the task has already exited")
+        else:
+            lines = self._local.runtime.logs(
+                self._task, follow=True, tail=None, since_ns=self._since_ns
+            )
+            async for line in lines:
+                yield line.stream, line.data
+        self._is_drained.set()
 
     async def write(self, data: bytes) -> None:
         """Write to the container's stdin once it is running, if the client attached to stdin."""
@@ -128,6 +135,7 @@ class _ContainerStreams:
             await self._is_open.wait()
             if self._console is not None:
                 await self._console.close_input()
+            self._has_input = False
 
     def resize(self, rows: int, columns: int) -> None:
         """Resize the container's terminal, if it has one."""
@@ -135,12 +143,15 @@ class _ContainerStreams:
             self._console.resize(rows, columns)
 
     async def close(self) -> None:
-        """Detach from the container's console."""
+        """Detach from the container's console, and kill it if confirmed input was cut short."""
+        if self._is_strict and self._has_input and not self._is_drained.is_set():
+            self._local.runtime.send_signal(self._task, "SIGKILL")  # EOF would look like success
         if self._console is not None:
             await self._console.close()
 
     async def wait_for_exit(self) -> None:
-        """Wait until the container has exited."""
+        """Wait until the container has exited, and its output has been read."""
         await self._wait_for_start()
         with contextlib.suppress(TaskRuntimeError):
             await self._local.runtime.wait(self._task)
+        await self._is_drained.wait()

@@ -27,7 +27,7 @@ from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.request_keys import EXEC_START, canonical
 from cluster.api.engine.containers.events import emit
 from cluster.api.engine.containers.routes import find_container
-from cluster.api.engine.hijack import attach_streams, send_error_output
+from cluster.api.engine.hijack import attach_streams, is_docker_cli, send_error_output
 from cluster.api.http.request import json_response, query_integer, read_body_untrusted
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.model.errors import (
@@ -156,7 +156,11 @@ async def resize(_backend: LocalNode, request: web.Request) -> web.Response:
 @routes.get("/exec/{id}/json")
 async def inspect(_backend: LocalNode, request: web.Request) -> web.Response:
     """Respond with the state of an exec instance, including any exit code."""
-    return json_response(_view(_find(request)))
+    view = _view(_find(request))
+    # The Docker CLI asks only after it has lost the output, and would read null as 0.
+    if view["Running"] and is_docker_cli(request):
+        view["ExitCode"] = _KILLED
+    return json_response(view)
 
 
 def _find(request: web.Request) -> _ExecInstance:

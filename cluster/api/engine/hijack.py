@@ -5,13 +5,13 @@ process's input, and a half-close signals EOF. Output is multiplexed in frames (
 zero bytes, 32-bit length, data), or is sent raw if the process has a TTY.
 
 Without the `Upgrade` header, the client receives only the output, as a normal response body.
+Our own client asks for the format of `cluster.model.confirmed_stream`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import fcntl
-import select
 import socket
 import termios
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
@@ -21,9 +21,13 @@ from typing import TYPE_CHECKING, cast
 
 from aiohttp import web
 
+from cluster.aio.connection import is_shut_down
 from cluster.aio.task_group import TaskGroup
+from cluster.api.http.request import query_flag
 from cluster.api.http.streaming import read_chunks, stream
 from cluster.api.swarm.logs import content_type
+from cluster.model import confirmed_stream
+from cluster.model.confirmed_stream import END, HEADER, INPUT_BYTES_MAX, STDERR, STDOUT, frame
 from cluster.model.task import LogStream
 from cluster.runtime.base import Streams
 
@@ -54,11 +58,17 @@ HEAD_PAUSES_MAX = 100
 
 After that, the process output is sent even if the headers are still unread.
 """
-_STREAM_TYPES = {LogStream.STDOUT: 1, LogStream.STDERR: 2}
+_STREAM_TYPES = {LogStream.STDOUT: STDOUT, LogStream.STDERR: STDERR}
+_GRACE_STEPS = 20
+"""`LAST_OUTPUT_S` passes in steps, so that a stall of the daemon uses up only one of them."""
 
 
 class _SessionClosedError(Exception):
-    """Stops the relay when the client disconnects or the output grace period expires."""
+    """Stops the relay when the client disconnects."""
+
+
+class _GraceExpiredError(Exception):
+    """Stops the relay when only leftover child processes keep the output open."""
 
 
 class _UpgradedProtocol(asyncio.StreamReaderProtocol):
@@ -109,14 +119,15 @@ class _OutputGracePeriod:
         self._written_bytes, self._was_slow = 0, True
         while self._was_slow and self._written_bytes < LAST_OUTPUT_BYTES_MAX:
             self._was_slow = False
-            await asyncio.sleep(LAST_OUTPUT_S)
+            for _ in range(_GRACE_STEPS):
+                await asyncio.sleep(LAST_OUTPUT_S / _GRACE_STEPS)
             async with self._writing:
                 pass
 
 
 def output_frame(source: LogStream, data: bytes) -> bytes:
     """Return output data as a frame of Docker's multiplexed stream format."""
-    return bytes((_STREAM_TYPES[source], 0, 0, 0)) + len(data).to_bytes(4) + data
+    return frame(_STREAM_TYPES[source], data)
 
 
 async def attach_streams(
@@ -138,11 +149,12 @@ async def attach_streams(
         wait_for_exit: Returns once the process has exited and its exit code is available to
             clients.
     """
+    is_confirmed = wants_confirmation(request)
 
     async def output() -> AsyncIterator[bytes]:
         async with aclosing(program.output()) as chunks:
             async for source, data in chunks:
-                yield data if is_raw else output_frame(source, data)
+                yield data if is_raw and not is_confirmed else output_frame(source, data)
 
     async def output_to_end() -> AsyncIterator[bytes]:
         async for chunk in output():
@@ -153,11 +165,19 @@ async def attach_streams(
     if not is_upgrade(request):
         await program.close_input()
         return await stream(request, kind, output_to_end())
-    return await _relay(request, kind, output(), partial(_pass_input, program), wait_for_exit)
+    pass_input = partial(_pass_input, program)
+    return await _relay(
+        request, kind, output(), pass_input, wait_for_exit, is_confirmed=is_confirmed
+    )
 
 
 async def pass_through(
-    request: web.Request, kind: str, output: AsyncIterator[bytes], peer: asyncio.StreamWriter
+    request: web.Request,
+    kind: str,
+    output: AsyncIterator[bytes],
+    peer: asyncio.StreamWriter,
+    *,
+    is_confirmed: bool = False,
 ) -> web.StreamResponse:
     """Hijack a client's connection and relay it to another connection.
 
@@ -168,16 +188,19 @@ async def pass_through(
         kind: The content type of the response.
         output: The data received from the peer.
         peer: The destination of the client's input.
+        is_confirmed: Whether to convert between the peer's plain data and a confirmed stream.
     """
 
-    async def pass_input(reader: asyncio.StreamReader) -> None:
+    async def pass_input(chunks: AsyncIterator[bytes]) -> None:
         with suppress(OSError):  # the peer stopped reading, but may still send output
-            async for data in read_chunks(reader):
+            async for data in chunks:
                 peer.write(data)
                 await peer.drain()
             peer.write_eof()
 
-    return await _relay(request, kind, output, pass_input)
+    if is_confirmed:
+        output = (frame(STDOUT, data) async for data in output)
+    return await _relay(request, kind, output, pass_input, is_confirmed=is_confirmed)
 
 
 async def send_error_output(request: web.Request, text: str, *, is_raw: bool) -> web.StreamResponse:
@@ -192,6 +215,9 @@ async def send_error_output(request: web.Request, text: str, *, is_raw: bool) ->
     data = text.encode() if is_raw else output_frame(LogStream.STDERR, text.encode())
     if not is_upgrade(request):
         return web.Response(body=data, content_type=kind)
+    if wants_confirmation(request):
+        kind = confirmed_stream.CONTENT_TYPE
+        data = frame(STDERR, text.encode()) + END
     async with _upgraded(request, kind) as (response, _, writer):
         writer.write(data)
     return response
@@ -202,18 +228,33 @@ def is_upgrade(request: web.Request) -> bool:
     return request.headers.get("Upgrade", "").lower() == "tcp" and request.transport is not None
 
 
+def is_docker_cli(request: web.Request) -> bool:
+    """Return whether a request comes from the `docker` program."""
+    return request.headers.get("User-Agent", "").startswith("Docker-Client/")
+
+
+def wants_confirmation(request: web.Request) -> bool:
+    """Return whether the client asks for a confirmed stream."""
+    return is_upgrade(request) and query_flag(request, confirmed_stream.CONFIRM)
+
+
 async def _relay(
     request: web.Request,
     kind: str,
     output: AsyncIterator[bytes],
-    pass_input: Callable[[asyncio.StreamReader], Coroutine[None, None, None]],
+    pass_input: Callable[[AsyncIterator[bytes]], Coroutine[None, None, None]],
     wait_for_exit: Callable[[], Awaitable[None]] | None = None,
+    *,
+    is_confirmed: bool,
 ) -> web.StreamResponse:
     """Upgrade the connection, and relay data until the output ends or the client disconnects.
 
     With `wait_for_exit`, the connection stays open until the process has exited, and is closed
-    after a grace period even if the output has not ended.
+    after a grace period even if the output has not ended. A confirmed stream gets no `END` if
+    `output` raises ConnectionError.
     """
+    kind = confirmed_stream.CONTENT_TYPE if is_confirmed else kind
+    is_complete = True
     has_exited, grace_period = asyncio.Event(), _OutputGracePeriod()
 
     async def watch_exit() -> None:
@@ -223,14 +264,19 @@ async def _relay(
         await wait_for_exit()
         has_exited.set()
         await grace_period.wait_until_expired()
-        raise _SessionClosedError
+        raise _GraceExpiredError
 
     async with _upgraded(request, kind) as (response, reader, writer):
+        chunks = (
+            _read_confirmed_untrusted(reader)
+            if is_confirmed
+            else _read_plain(request, reader, writer)
+        )
         try:
             async with TaskGroup() as group:
                 watching = [
                     group.create_task(_raise_on_disconnect(writer)),
-                    group.create_task(pass_input(reader)),
+                    group.create_task(pass_input(chunks)),
                     group.create_task(watch_exit()),
                 ]
                 async for chunk in output:
@@ -238,8 +284,12 @@ async def _relay(
                 await has_exited.wait()
                 for task in watching:
                     task.cancel()
-        except* (_SessionClosedError, ConnectionError):
+        except* _GraceExpiredError:
             pass
+        except* (_SessionClosedError, ConnectionError):
+            is_complete = False
+        if is_confirmed and is_complete:
+            writer.write(END)
     return response
 
 
@@ -283,19 +333,41 @@ def _has_unread_output(writer: asyncio.StreamWriter) -> bool:
     return any(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(4)))
 
 
-async def _pass_input(program: Streams, reader: asyncio.StreamReader) -> None:
-    """Copy the client's input to the process, and close its stdin at EOF."""
+async def _read_plain(
+    request: web.Request, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+) -> AsyncIterator[bytes]:
+    """Yield input in Docker's format, and stop the relay if `docker exec` was cut off."""
     async for data in read_chunks(reader):
+        yield data
+    # For other clients and for `docker run`, a disconnect is a regular way to end the input.
+    if is_docker_cli(request) and "/exec/" in request.path and not _is_connected(writer):
+        raise _SessionClosedError
+
+
+async def _read_confirmed_untrusted(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
+    """Yield the input of a confirmed stream, and stop the relay unless it reaches `END`."""
+    try:
+        while size_bytes := HEADER.unpack(await reader.readexactly(HEADER.size))[1]:
+            if size_bytes > INPUT_BYTES_MAX:
+                raise _SessionClosedError
+            yield await reader.readexactly(size_bytes)
+    except asyncio.IncompleteReadError:
+        raise _SessionClosedError from None
+
+
+async def _pass_input(program: Streams, chunks: AsyncIterator[bytes]) -> None:
+    """Copy the client's input to the process, and close its stdin at EOF."""
+    async for data in chunks:
         await program.write(data)
     await program.close_input()
 
 
+def _is_connected(writer: asyncio.StreamWriter) -> bool:
+    return not writer.is_closing() and not is_shut_down(writer.get_extra_info("socket"))
+
+
 async def _raise_on_disconnect(writer: asyncio.StreamWriter) -> None:
     """Raise when the client disconnects, even if it has already half-closed the connection."""
-    poll = select.poll()
-    while not writer.is_closing():  # a closed socket has no descriptor to poll
-        poll.register(writer.get_extra_info("socket").fileno(), 0)
-        if any(event & select.POLLHUP for _, event in poll.poll(0)):
-            break
+    while _is_connected(writer):  # noqa: ASYNC110
         await asyncio.sleep(DISCONNECT_CHECK_PERIOD_S)
     raise _SessionClosedError

@@ -35,7 +35,7 @@ from cluster.api.docker_json.fields import Fields, Json, decode_object_untrusted
 from cluster.api.engine.images import emit_image_event, image_reference
 from cluster.api.http.request import json_response, query_flag, read_body_untrusted
 from cluster.api.http.routes import RouteTable
-from cluster.api.http.streaming import abort_on_error, stream, while_connected
+from cluster.api.http.streaming import stream, while_connected
 from cluster.api.local_images.pinning import check_archive_tag, check_pullable
 from cluster.api.local_images.tags import publish_pull, publish_tags
 from cluster.api.swarm.registries import api_error_for, registry_auth
@@ -142,8 +142,9 @@ async def save_images(backend: StoreLocalAndRemote, request: web.Request) -> web
             files = await export.archive_files(store, staging, images)
             for it in images:
                 emit_image_event(backend, "save", it.image.id)
-            chunks = abort_on_error(request, _with_api_errors(export.tar_stream(files)))
-            return await stream(request, "application/x-tar", chunks)
+            return await stream(
+                request, "application/x-tar", _with_api_errors(export.tar_stream(files))
+            )
 
 
 @routes.post("/images/{name:.+}/push")

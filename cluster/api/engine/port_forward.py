@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -17,11 +18,12 @@ from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.engine.containers.routes import find_container
-from cluster.api.engine.hijack import is_upgrade, pass_through
+from cluster.api.engine.hijack import is_upgrade, pass_through, wants_confirmation
 from cluster.api.engine.stats import first_pid
 from cluster.api.http.request import DRY_RUN, query_flag, query_integer
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import read_chunks
+from cluster.model.confirmed_stream import FINISH_ON_CLOSE, RESET_ON_CLOSE
 from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.model.task import task_name
 from dataplane.kernel.netns import run_in_namespace
@@ -56,9 +58,20 @@ async def forward(backend: LocalNode, request: web.Request) -> web.StreamRespons
     connection = await _connect(namespace, hosts, port)
     if connection is None:
         raise ConflictError(f"no process is listening on port {port} of {task_name(task)}")
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
     reader, writer = await asyncio.open_connection(sock=connection)
+
+    async def output() -> AsyncIterator[bytes]:
+        async for data in read_chunks(reader):
+            yield data
+        with suppress(OSError):  # a failed write has closed it
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, FINISH_ON_CLOSE)
+
+    kind = "application/octet-stream"
     try:
-        return await pass_through(request, "application/octet-stream", read_chunks(reader), writer)
+        return await pass_through(
+            request, kind, output(), writer, is_confirmed=wants_confirmation(request)
+        )
     finally:
         writer.transport.abort()
 

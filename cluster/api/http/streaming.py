@@ -68,7 +68,7 @@ async def stream_written(
         request: The request to respond to.
         headers: The response headers.
         run: Called with a write function, and canceled if the client disconnects. If it raises
-            `ClusterError`, the error is logged and the stream ends.
+            `ClusterError`, the error is logged and the connection is cut.
         status: The HTTP status code.
 
     Returns:
@@ -85,7 +85,9 @@ async def stream_written(
     except* ConnectionError:
         logger.debug("client disconnected: path=%s", request.path)
     except* ClusterError as errors:
-        # The status line has been sent, so the error can only end the stream.
+        # The status line has been sent, so only a cut shows that the body is incomplete.
+        if request.transport is not None:
+            request.transport.close()
         logger.warning(
             "response stream failed: path=%s error=%s", request.path, errors.exceptions[0]
         )
@@ -96,22 +98,6 @@ async def read_chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
     """Yield chunks of at most `CHUNK_BYTES_MAX` from a reader until EOF."""
     while chunk := await reader.read(CHUNK_BYTES_MAX):
         yield chunk
-
-
-async def abort_on_error(
-    request: web.Request, chunks: AsyncIterator[bytes]
-) -> AsyncIterator[bytes]:
-    """Yield the chunks, and close the client's connection if they raise `ClusterError`.
-
-    This prevents the client from mistaking a truncated body for a complete one.
-    """
-    try:
-        async for chunk in chunks:
-            yield chunk
-    except ClusterError:
-        if request.transport is not None:
-            request.transport.close()
-        raise
 
 
 async def while_connected(request: web.Request, work: Awaitable[_T]) -> _T:

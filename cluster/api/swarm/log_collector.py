@@ -37,7 +37,7 @@ from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import NodeState, node_name
 from cluster.model.task import LogOptions, LogStream, Task, TaskState, is_ended
-from cluster.runtime.base import LogLine
+from cluster.runtime.base import LogLine, gap_notice
 from cluster.state.snapshot import Snapshot
 from gossip.messages import MemberState
 
@@ -303,7 +303,7 @@ class _NodeReader:
     async def receive(self, event: LogEvent) -> None:
         cursor = self.cursors[event.task]
         if event.line is not None:
-            if cursor.advance(event.line):
+            if cursor.advance(event.line) or event.line.is_gap:
                 self._has_progress = True
                 self._pending = TaskLogLine(event.task, self.node, event.line, cursor.task.service)
                 await self._lines.put(self._pending)
@@ -313,6 +313,8 @@ class _NodeReader:
         if event.has_failed:
             self.fail(event.task)
         elif event.task in self._final:
+            if cursor.skipped == 0 and not cursor.options.follow:  # the log has been deleted
+                await self.receive(LogEvent(event.task, gap_notice(cursor.options.since_ns + 1)))
             del self.cursors[event.task]
         else:
             cursor.start_at(0)  # the tail applies only to the first poll
@@ -327,7 +329,8 @@ class _NodeReader:
         options: dict[TaskId, LogOptions] = {}
         for task, cursor in cursors.items():
             cursor.skipped = 0 if cursor.seen else None
-            options[task] = replace(cursor.options, follow=self._is_streaming)
+            is_strict = cursor.options.is_strict or cursor.seen > 0
+            options[task] = replace(cursor.options, follow=self._is_streaming, is_strict=is_strict)
         await read_node_logs(self._backend, self.node, NodeLogQuery(options), self)
 
     def _is_final(self, cursor: _Cursor) -> bool:

@@ -5,7 +5,8 @@ the length (4 bytes, big endian), and `[timestamp ][details ]line`. The Docker C
 to identify the task.
 
 As in Docker, a final frame on stream 3 carries an error, which lists the tasks whose nodes are
-unavailable.
+unavailable. It also reports lines that were deleted before the client could read them. With the
+query parameter `strict` (not in Docker), that includes lines from before the request.
 
 The log of a task with a TTY has no frames. A client that needs them anyway, to tell lines and
 errors apart, sets the query parameter `frames` (not in Docker).
@@ -35,6 +36,7 @@ from cluster.api.swarm.log_collector import (
     removal_notices,
     unavailable_nodes,
 )
+from cluster.model import confirmed_stream
 from cluster.model.errors import InvalidArgumentError, NotFoundError
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.labels import STACK_LABEL
@@ -51,6 +53,11 @@ OMITTED_SHOWN_MAX = 20
 """Maximum number of tasks listed in the error at the end of an incomplete stream."""
 TAIL_MAX = 1_000_000
 """Upper bound for the `tail` parameter; no task's log retains this many lines."""
+
+_GAP_ERROR = (
+    "incomplete log stream: lines were lost to log rotation or a full disk. To retain more, raise "
+    "the logging option max-size"
+)
 
 _SLOTS = PerServer(LogSlots)
 routes = RouteTable()
@@ -169,10 +176,13 @@ async def stream_logs(
     start = _HEADER_BYTES if is_raw else 0
 
     async def frames() -> AsyncIterator[bytes]:
+        has_gap = False
         async for line in lines:
+            has_gap |= line.line.is_gap
             yield frame(line, details=details, timestamps=timestamps)[start:]
-        if final_error and (error := final_error()):
-            yield _framed(_ERROR_STREAM, f"{error}\n".encode())[start:]
+        errors = (final_error() if final_error else "", _GAP_ERROR if has_gap else "")
+        if error := "\n".join(filter(None, errors)):
+            yield confirmed_stream.frame(_ERROR_STREAM, f"{error}\n".encode())[start:]
 
     return await stream(request, content_type(request, is_raw=is_raw), frames())
 
@@ -194,11 +204,7 @@ def frame(line: TaskLogLine, *, details: bool = False, timestamps: bool = False)
         text = prefix.encode() + text
     if timestamps:
         text = f"{timestamp_ns(line.line.written_at_ns)} ".encode() + text
-    return _framed(1 if line.line.stream is LogStream.STDOUT else 2, text)
-
-
-def _framed(stream_number: int, data: bytes) -> bytes:
-    return bytes((stream_number, 0, 0, 0)) + len(data).to_bytes(4) + data
+    return confirmed_stream.frame(1 if line.line.stream is LogStream.STDOUT else 2, text)
 
 
 def read_options_untrusted(query: Mapping[str, str]) -> LogOptions:
@@ -218,6 +224,7 @@ def read_options_untrusted(query: Mapping[str, str]) -> LogOptions:
         since_ns=read_time_ns_untrusted(query.get("since", "")) or 0,
         stdout=stdout,
         stderr=stderr,
+        is_strict=is_true(query.get("strict", "")),
     )
 
 

@@ -194,11 +194,15 @@ async def _task_events(
 ) -> AsyncGenerator[LogEvent]:
     try:
         log = runtime.logs(
-            task, follow=options.follow, tail=options.tail, since_ns=options.since_ns
+            task,
+            follow=options.follow,
+            tail=options.tail,
+            since_ns=options.since_ns,
+            is_strict=options.is_strict,
         )
         async with aclosing(log):
             async for line in log:
-                if options.has(line.stream):
+                if options.has(line.stream) or line.is_gap:
                     yield LogEvent(task, line)
     except (TaskRuntimeError, OSError) as error:
         logger.warning("failed to read task log: task=%r error=%s", task, error)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import BinaryIO, TextIO
 
@@ -10,8 +9,8 @@ import click
 
 from cluster.cli.terminal.options import client
 from cluster.cli.terminal.output import echo
+from cluster.cli.terminal.output_file import output_file
 from cluster.client.api import Client
-from cluster.linux.atomic_file import write_private
 
 _KEY_HEADER = "Hivewire-Backup-Key"
 """Request header that carries the backup key. See `cluster.api.admin.backups`."""
@@ -34,10 +33,8 @@ def backup(*, file: Path, quiet: bool) -> None:
     daemon = client()
     with daemon.stream("/hivewire/backup") as response:
         archive = response.read()
-    if str(file) == "-":
-        sys.stdout.buffer.write(archive)
-    else:
-        write_private(file.absolute(), archive)
+    with output_file(None if str(file) == "-" else file) as output:
+        output.write(archive)
     if not quiet:
         key = daemon.get("/hivewire/backup/key").text("Key")
         echo(

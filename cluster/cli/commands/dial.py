@@ -25,7 +25,7 @@ def dial_stdio() -> None:
     your rootless daemon if you cannot open the system's socket.
     """
     host = click.get_current_context().find_root().params["host"]
-    with _connect(host) as connection, suppress(OSError):
+    with _connect(host) as connection, suppress(ConnectionResetError):
         threading.Thread(target=_pass_input, args=(connection,), daemon=True).start()
         output = sys.stdout.buffer
         while data := connection.recv(_READ_BYTES_MAX):

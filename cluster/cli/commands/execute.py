@@ -4,24 +4,23 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import sys
 import termios
 import threading
 import tty
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 import click
 
-from cluster.cli.terminal.logs import read_frames
 from cluster.cli.terminal.options import client
+from cluster.cli.terminal.streams import UNCONFIRMED, receive_output, send_input
 from cluster.cli.terminal.target import container_path
-from cluster.client.api import Client
+from cluster.client.api import Client, Hijacked
 from cluster.client.errors import CliError, DaemonUnreachableError
 
-_READ_BYTES_MAX = 64 * 1024
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
@@ -96,8 +95,8 @@ def execute(
         "AttachStdin": interactive, "AttachStdout": True, "AttachStderr": True,
     })  # fmt: skip
     path = f"/exec/{created.text('Id')}"
-    with daemon.upgrade(f"{path}/start", body={"Tty": has_tty, "ConsoleSize": _size()}) as streams:
-        relay(daemon, path, streams, interactive=interactive, has_tty=has_tty)
+    streams = daemon.upgrade(f"{path}/start", body={"Tty": has_tty, "ConsoleSize": _size()})
+    relay(daemon, path, streams, interactive=interactive, has_tty=has_tty)
     ended = daemon.get(f"{path}/json")
     if ended.get("ExitCode") is None:
         raise DaemonUnreachableError(f"lost the connection to {name}")
@@ -119,36 +118,21 @@ def environment(env: tuple[str, ...], *, has_tty: bool) -> list[str]:
 
 
 def relay(
-    daemon: Client, path: str, connection: socket.socket, *, interactive: bool, has_tty: bool
+    daemon: Client, path: str, streams: Hijacked, *, interactive: bool, has_tty: bool
 ) -> None:
     """Connect the standard streams to the exec process or container at `path` until it exits."""
-    with ExitStack() as stack:
+    if not streams.is_confirmed and not os.isatty(1):
+        click.echo(UNCONFIRMED, err=True)
+    with streams.connection, ExitStack() as stack:
         if has_tty:
             signal.signal(signal.SIGWINCH, lambda _number, _frame: resize(daemon, path))
         if has_tty and interactive:
             stack.enter_context(_raw_terminal())
         if interactive:
-            threading.Thread(target=_pass_input, args=(connection,), daemon=True).start()
-        with suppress(ConnectionResetError):  # the command exited with unread input
-            _print_output(connection, is_raw=has_tty)
-
-
-def _print_output(connection: socket.socket, *, is_raw: bool) -> None:
-    if is_raw:
-        while data := connection.recv(_READ_BYTES_MAX):
-            click.echo(data, nl=False)
-        return
-    with connection.makefile("rb") as output:
-        for is_stderr, data in read_frames(output):
+            read = partial(os.read, 0)
+            threading.Thread(target=send_input, args=(streams, read), daemon=True).start()
+        for is_stderr, data in receive_output(streams, is_raw=has_tty):
             click.echo(data, nl=False, err=is_stderr)
-
-
-def _pass_input(connection: socket.socket) -> None:
-    with suppress(OSError):
-        while data := os.read(0, _READ_BYTES_MAX):
-            connection.sendall(data)
-    with suppress(OSError):
-        connection.shutdown(socket.SHUT_WR)
 
 
 def _size() -> tuple[int, int]:

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import sys
-from collections.abc import Generator, Iterable
-from contextlib import contextmanager
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO
 from urllib.parse import urlencode
 
 import click
@@ -25,6 +22,7 @@ from cluster.cli.terminal.output import (
     show_objects,
     time_fields,
 )
+from cluster.cli.terminal.output_file import output_file
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import segment
 from cluster.client.errors import CliError, for_each
@@ -202,32 +200,9 @@ def save(*, names: tuple[str, ...], output: Path | None) -> None:
     if output is None and sys.stdout.isatty():
         raise click.UsageError("refusing to write an archive to a terminal: use --output")
     path = "/images/get?" + urlencode({"names": names}, doseq=True)
-    try:
-        with client().stream(path) as response, _archive_file(output) as file:
-            while chunk := response.read(_CHUNK_BYTES):
-                file.write(chunk)
-    except OSError as error:
-        raise CliError(f"failed to write {output or 'the archive'}: {error.strerror}") from None
-
-
-@contextmanager
-def _archive_file(path: Path | None) -> Generator[IO[bytes]]:
-    """Yield standard output, or a file that replaces `path` only if it is complete."""
-    if path is None:
-        yield sys.stdout.buffer
-    elif path.is_symlink() or (path.exists() and not path.is_file()):  # such as /dev/stdout
-        with path.open("wb") as file:
-            yield file
-    else:
-        partial = path.with_name(f".{path.name}.{os.getpid()}")
-        try:
-            with open(
-                partial, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)
-            ) as file:
-                yield file
-            partial.rename(path)
-        finally:
-            partial.unlink(missing_ok=True)
+    with output_file(output) as file, client().stream(path) as response:
+        while chunk := response.read(_CHUNK_BYTES):
+            file.write(chunk)
 
 
 @image.command()

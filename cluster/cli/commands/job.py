@@ -70,7 +70,7 @@ def run(*, name: str, detach: bool) -> None:
     """Start a job now, follow its output, and exit with the exit code of its command.
 
     Ctrl-C does not stop the run. A run for which no node is suitable is canceled, unless you use
-    --detach.
+    --detach. If the command succeeds but some of its output is missing, the exit code is 1.
     """
     daemon = client()
     task_id = daemon.post(f"/hivewire/services/{segment(name)}/run").text("TaskID")
@@ -79,10 +79,7 @@ def run(*, name: str, detach: bool) -> None:
         return
     try:
         _wait_for(daemon, name, task_id, ("running", *JOB_ENDED))
-        try:
-            print_logs(daemon, f"/tasks/{task_id}/logs", {**_BOTH_STREAMS, "follow": "1"}, _RAW)
-        except CliError as error:  # the exit code must still be that of the run
-            error.show()
+        is_complete = _print_output(daemon, task_id, {"follow": "1", "strict": "1"})
         task = _wait_for(daemon, name, task_id, JOB_ENDED)
     except KeyboardInterrupt:
         echo(f"\nThe run continues. Use `hivewire job stop {name}` to stop it.", err=True)
@@ -91,6 +88,18 @@ def run(*, name: str, detach: bool) -> None:
         CliError(f"job {name} failed: {task.text('Status.Err') or 'it was stopped'}").show()
         code = task.number("Status.ContainerStatus.ExitCode")
         raise SystemExit(code if code in _EXIT_CODES else EXIT_ERROR)
+    if not is_complete:
+        raise CliError(f"job {name} succeeded, but the output shown here is incomplete")
+
+
+def _print_output(daemon: Client, task_id: str, query: dict[str, str]) -> bool:
+    """Print the log of a run and any error, and return whether the log was complete."""
+    try:
+        print_logs(daemon, f"/tasks/{task_id}/logs", _BOTH_STREAMS | query, _RAW)
+    except CliError as error:
+        error.show()
+        return False
+    return True
 
 
 def _wait_for(daemon: Client, name: str, task_id: str, states: tuple[str, ...]) -> JsonObject:
@@ -137,12 +146,12 @@ def logs(*, name: str, last: bool, timestamps: bool) -> None:
     job_id = daemon.get(f"/services/{segment(name)}").text("ID")
     tasks = daemon.get("/tasks", {"filters": {"service": [job_id]}}).items()
     tasks.sort(key=lambda it: it.text("CreatedAt"))
-    query = _BOTH_STREAMS | ({"timestamps": "1"} if timestamps else {})
+    query = {"timestamps": "1"} if timestamps else {}
+    is_complete = True
     for task in tasks[-1:] if last else tasks:
         state = ": ".join(filter(None, (task.text("Status.State"), task.text("Status.Err"))))
         started = task.text("CreatedAt")[:19].replace("T", " ")
         echo(f"==> {started} UTC, task {short(task.text('ID'))}, {state}", err=True)
-        try:
-            print_logs(daemon, f"/tasks/{task.text('ID')}/logs", query, _RAW)
-        except CliError as error:  # a lost node must not hide the other runs
-            error.show()
+        is_complete &= _print_output(daemon, task.text("ID"), query)
+    if not is_complete:  # only now, because a lost node must not hide the other runs
+        raise SystemExit(EXIT_ERROR)

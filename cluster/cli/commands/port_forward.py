@@ -12,10 +12,12 @@ import click
 
 from cluster.cli.terminal.options import client
 from cluster.cli.terminal.output import echo
+from cluster.cli.terminal.streams import receive_output, send_input
 from cluster.cli.terminal.target import container_path
 from cluster.cli.terminal.values import PORT_MAX
-from cluster.client.api import Client
+from cluster.client.api import Client, Hijacked
 from cluster.client.errors import ApiError, CliError
+from cluster.model.confirmed_stream import FINISH_ON_CLOSE, RESET_ON_CLOSE
 from cluster.model.host_port import host_port
 
 CONNECTIONS_MAX = 24
@@ -24,7 +26,6 @@ CONNECTIONS_MAX = 24
 A manager relays only a limited number of connections to each node, and `hivewire exec` counts
 toward the same limit. This value is lower, so that `exec` still works while ports are forwarded.
 """
-_READ_BYTES_MAX = 64 * 1024
 _PORTS = re.compile(r"(?:([0-9]{0,5}):)?([0-9]{1,5})(?:/tcp)?")
 
 
@@ -87,7 +88,7 @@ class _Target:
         self._path = self._look_up()
         daemon.post(self._path, {"dryRun": "1"})
 
-    def connect(self, port: int) -> socket.socket:
+    def connect(self, port: int) -> Hijacked:
         with suppress(ApiError):
             return self._daemon.upgrade(self._path, {"port": str(port)})
         self._path = self._look_up()
@@ -110,12 +111,10 @@ def _listen(address: str, port: int) -> socket.socket:
 
 def _forward(target: _Target, port: int, local: socket.socket, slots: threading.Semaphore) -> None:
     try:
-        local.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        with target.connect(port) as remote:
-            sending = threading.Thread(target=_copy, args=(local, remote), daemon=True)
-            sending.start()
-            _copy(remote, local)
-            sending.join()
+        with suppress(OSError):  # the local client has disconnected
+            local.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            local.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
+            _relay(local, target.connect(port))
     except CliError as error:
         error.show()
     finally:
@@ -123,11 +122,19 @@ def _forward(target: _Target, port: int, local: socket.socket, slots: threading.
         slots.release()
 
 
-def _copy(source: socket.socket, sink: socket.socket) -> None:
-    try:
-        while data := source.recv(_READ_BYTES_MAX):
-            sink.sendall(data)
-        sink.shutdown(socket.SHUT_WR)
-    except OSError:
-        with suppress(OSError):
-            sink.shutdown(socket.SHUT_RDWR)  # also stops the opposite direction
+def _relay(local: socket.socket, remote: Hijacked) -> None:
+    sending = threading.Thread(target=send_input, args=(remote, local.recv), daemon=True)
+    sending.start()
+    with remote.connection:
+        try:
+            for _, data in receive_output(remote, is_raw=True):
+                local.sendall(data)
+            local.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, FINISH_ON_CLOSE)
+            local.shutdown(socket.SHUT_WR)
+        except (CliError, OSError):
+            with suppress(OSError):  # wakes the thread, without an EOF for either peer
+                remote.connection.shutdown(socket.SHUT_RDWR)
+            local.shutdown(socket.SHUT_RD)
+            raise
+        finally:
+            sending.join()

@@ -6,6 +6,7 @@ import secrets
 import signal
 import sys
 import time
+from http import HTTPStatus
 
 import click
 
@@ -20,7 +21,7 @@ from cluster.cli.terminal.options import client
 from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.progress import DEPENDENCY_WAIT_S, JOB_ENDED, POLL_PERIOD_S
 from cluster.client.api import Client, segment
-from cluster.client.errors import CliError
+from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 
 _PREFIX_LENGTH_MAX = 50
@@ -75,8 +76,11 @@ def run(
     changes |= {"TTY": has_tty, "OpenStdin": interactive}
     job = f"{parent.text('Name')[:_PREFIX_LENGTH_MAX]}-run-{secrets.token_hex(4)}"
     spec = derived_job(parent, job, changes, is_read_only=volumes == "read-only")
-    # The output is read from the task's log, which the service's driver may discard.
-    spec["TaskTemplate"] = {**JsonObject(spec).fields("TaskTemplate"), "LogDriver": None}
+    # The output goes only to this client. Read-only users could read a log.
+    spec["TaskTemplate"] = {
+        **JsonObject(spec).fields("TaskTemplate"),
+        "LogDriver": {"Name": "none"},
+    }
     if stops_parent(daemon.post("/services/create", {"dryRun": "true"}, spec)) and not volumes:
         raise CliError(
             f"failed to run the command: {name} has a volume that allows only one writer. Use "
@@ -86,27 +90,44 @@ def run(
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     try:
-        daemon.post("/services/create", body=spec)
+        _create(daemon, JsonObject(spec))
         exit_code = _follow(daemon, job, interactive=interactive, has_tty=has_tty)
     finally:
         _remove(daemon, job)
     sys.exit(exit_code)
 
 
+def _create(daemon: Client, spec: JsonObject) -> None:
+    """Create a job that has passed its dry run, with the label that holds back its output."""
+    from cluster.model.labels import ATTACHED_LABEL  # noqa: PLC0415
+
+    labels = {**spec.fields("Labels"), ATTACHED_LABEL: "true"}
+    try:
+        daemon.post("/services/create", body={**spec.fields(), "Labels": labels})
+    except ApiError as error:
+        if error.status == HTTPStatus.BAD_REQUEST:
+            error.add_note("If a node still runs release 0.4.0, upgrade it or use `hivewire exec`.")
+        raise
+
+
 def _follow(daemon: Client, job: str, *, interactive: bool, has_tty: bool) -> int:
     """Relay the streams of a job's task, and return its exit code."""
     task = _wait_for(daemon, job, ("running", *JOB_ENDED))
-    if task.text("Status.State") in ("running", "complete", "failed"):
+    is_running = task.text("Status.State") == "running"
+    if is_running:
         path = f"/containers/{segment(task.text('Status.ContainerStatus.ContainerID'))}"
-        query = {"stream": "1", "logs": "1", "stdin": str(int(interactive))}
-        with daemon.upgrade(f"{path}/attach", query) as connection:
-            if has_tty:
-                resize(daemon, path)
-            relay(daemon, path, connection, interactive=interactive, has_tty=has_tty)
+        streams = daemon.upgrade(f"{path}/attach", {"stream": "1", "stdin": str(int(interactive))})
+        if has_tty:
+            resize(daemon, path)
+        relay(daemon, path, streams, interactive=interactive, has_tty=has_tty)
     task = _wait_for(daemon, job, JOB_ENDED)
     exit_code, error = task.number("Status.ContainerStatus.ExitCode"), task.text("Status.Err")
     if task.text("Status.State") != "complete" and not (exit_code and "non-zero exit" in error):
         raise CliError(f"failed to run the command: {error or 'its task was stopped'}")
+    if not is_running:
+        raise CliError(
+            f"failed to attach in time: the command exited with {exit_code}, and its output is lost"
+        )
     return exit_code
 
 

@@ -13,7 +13,7 @@ from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL, Json
 from cluster.model.labels import JOB_OF_LABEL
 from cluster.model.volume import STOPS_PARENT
 
-_INHERITED = re.compile(r"hivewire\.(?!https|port\.|balance|schedule).*")
+_INHERITED = re.compile(r"hivewire\.(?!https|port\.|balance|attached|schedule).*")
 """Labels that a job inherits. Those of other programs could make a proxy route requests to it."""
 _CONTAINER = "TaskTemplate.ContainerSpec"
 _OWN_NAME = re.compile(r"\{\{\s*\.Service\.Name\s*\}\}")

@@ -49,7 +49,7 @@ def read_frames(stream: _Readable) -> Generator[tuple[bool, bytes]]:
             raise CliError("invalid log stream from the daemon: malformed frame header")
         data = stream.read(size)
         if len(data) < size:
-            raise CliError("lost the connection to the daemon in the middle of a log line")
+            raise CliError("lost the connection to the daemon: the output is incomplete")
         if header[0] == _ERROR:
             raise CliError(data.decode(errors="replace").strip())
         yield header[0] == _STDERR, data
@@ -145,7 +145,9 @@ def print_logs(daemon: Client, path: str, query: dict[str, str], style: LogStyle
                 prefix += f"{names.name(line.details)} | "
             if style.details:
                 prefix += ",".join(f"{key}={value}" for key, value in line.details.items()) + " "
-            click.echo(prefix.encode() + line.text.rstrip(b"\n"), err=line.is_stderr)
+            # Without a prefix, the parts of a long line are joined again.
+            text = line.text.rstrip(b"\n") + b"\n" if prefix else line.text
+            click.echo(prefix.encode() + text, nl=False, err=line.is_stderr)
 
 
 class _Names:

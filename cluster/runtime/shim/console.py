@@ -12,6 +12,8 @@ read any until that client connects. Input from several clients is interleaved.
 Invariants:
 - Buffering is limited to one message per client and `PENDING_BYTES_MAX` of input. While a client
   does not read, the shim stops reading the task's output, which eventually blocks the task.
+- The shim outlives the task until its clients have read the output or have disconnected.
+- Only a client that has received all of the task's output gets an empty message at the end.
 - A client that violates the protocol is disconnected.
 """
 
@@ -45,13 +47,11 @@ PENDING_BYTES_MAX = 64 * 1024
 At this amount, no more input is read from attached clients.
 """
 BACKLOG_BYTES_MAX = 64 * 1024
-FIRST_CLIENT_S = 10.0
+FIRST_CLIENT_S = 30.0
 """Maximum time that a new task's output is held back while waiting for a client to attach.
 
 This applies only if the daemon declared before the start that a client would attach.
 """
-FLUSH_TIMEOUT_S = 5.0
-"""Time that each client has to read the remaining output after the task exits."""
 TERMINAL_SIZE = struct.Struct("<HH")
 """Data of a SIZE message: rows and columns."""
 
@@ -72,6 +72,7 @@ class _Client:
         self.connection = connection
         self.is_watching = False
         """Whether the client has subscribed to the task's output."""
+        self.has_all_output = False
         self.received = b""
         self.unsent = b""
 
@@ -106,6 +107,7 @@ class Console:
         """Whether to close standard input once the pending input is written."""
         self._clients: dict[int, _Client] = {}
         self._backlog = b""
+        self._has_output = False
         self._first_until = time.monotonic() + FIRST_CLIENT_S if is_awaited else 0.0
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
         self._listener.setblocking(False)
@@ -131,14 +133,17 @@ class Console:
         """Seconds left to wait for a client that is expected to attach, or 0 if there is none."""
         return max(0.0, self._first_until - time.monotonic()) if self._first_until else 0.0
 
-    def await_first(self) -> None:
-        """Block until the client that is expected to attach has done so, or the wait times out.
+    def await_clients(self) -> None:
+        """Block until an expected client has attached or timed out, and all output is sent.
 
-        Called after the task has exited, so that the client still gets the output of a short-lived
-        task.
+        Called after the task has exited. Further input is discarded.
         """
-        while wait_s := self.wait_s:
-            for descriptor, events in self._poll.poll(1000 * wait_s):
+        self._pending_input, self._is_ending = b"", True
+        if self._stdin_fd >= 0:
+            self._flush_input()
+        self._update_poll()
+        while (wait_s := self.wait_s) or self.is_busy:
+            for descriptor, events in self._poll.poll(1000 * wait_s if wait_s else None):
                 self.serve(descriptor, events)
 
     def serve(self, descriptor: int, events: int) -> None:
@@ -162,6 +167,7 @@ class Console:
 
         If there are none, the most recent output is buffered for the first such client.
         """
+        self._has_output = True
         message = HEADER.pack(stream, len(data)) + data
         watching = [client for client in self._clients.values() if client.is_watching]
         if not watching:
@@ -179,15 +185,12 @@ class Console:
         self._accept()
         for client in list(self._clients.values()):
             self._receive(client)  # it may have subscribed just now
+            if client.has_all_output:
+                client.unsent += HEADER.pack(STDOUT, 0)
+        self.await_clients()
         for client in self._clients.values():
-            client.connection.settimeout(FLUSH_TIMEOUT_S)
-            with contextlib.suppress(OSError):
-                client.connection.sendall(client.unsent)
             client.connection.close()
         self._listener.close()
-        if self._stdin_fd >= 0:
-            os.close(self._stdin_fd)
-            self._stdin_fd = -1
 
     def _accept(self) -> None:
         with contextlib.suppress(OSError):
@@ -235,6 +238,7 @@ class Console:
             message, client.received = client.received[HEADER.size : end], client.received[end:]
             if kind == WATCH:
                 client.is_watching = True
+                client.has_all_output = not self._has_output
                 self._first_until = 0.0
                 client.unsent += self._backlog
                 self._backlog = b""

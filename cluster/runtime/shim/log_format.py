@@ -4,6 +4,9 @@ The shim appends with `LogWriter`, and `cluster.runtime.logs` reads. A record is
 by one line, or by part of a line that is longer than `LINE_BYTES_MAX`. If a crash truncates a
 record, nothing after it in that file can be read.
 
+A record without data is a *mark*. It follows each rotation and each failed write, and has the time
+of the record before it. A reader that has not seen that record has missed output.
+
 Invariants:
 - `CURRENT` exceeds its size limit by at most one write. By default, a log therefore takes about
   twice `FILE_BYTES_MAX`, or three times that size with `FIRST_FAILURE`.
@@ -43,6 +46,9 @@ class LogWriter:
         self._previous = f"{directory}/{PREVIOUS}"
         self._file_bytes_max = file_bytes_max
         self._partial = {STDOUT: b"", STDERR: b""}
+        self._mark = b""
+        """The mark for the latest record."""
+        self._needs_mark = False
         self._open()
         self.dropped_bytes = 0
         self.on_records: Callable[[list[bytes]], None] | None = None
@@ -73,6 +79,7 @@ class LogWriter:
         for stream, rest in self._partial.items():
             if rest:
                 self._append(_records(stream, rest, now_ns))
+        self._append([])  # the mark of a failed write may still fit
         os.close(self._file)
 
     def _open(self) -> None:
@@ -84,18 +91,24 @@ class LogWriter:
         if self.on_records is not None:
             self.on_records(records)
         data = b"".join(records)
-        if not data or not self._file_bytes_max:
+        if not (data or self._needs_mark) or not self._file_bytes_max:
             return
+        written = 0
         try:
             if self._size + len(data) > self._file_bytes_max and self._size:
                 self._rotate()
-            written = os.write(self._file, data)
+                self._needs_mark = True
+            marked = self._mark + data if self._needs_mark else data
+            written = os.write(self._file, marked)
             self._size += written
+            self._needs_mark = written < len(marked)
         except OSError:
-            written = 0
-        if written < len(data):
+            self._needs_mark = True
+        if self._needs_mark:
             self._undo(written)
             self.dropped_bytes += len(data)
+        if records:
+            self._mark = HEADER.pack(0, HEADER.unpack_from(records[-1])[1], STDERR)
 
     def _rotate(self) -> None:
         os.rename(self._current, self._previous)  # noqa: PTH104

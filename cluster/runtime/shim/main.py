@@ -260,6 +260,9 @@ class _Supervision:
         if self._queue is not None:
             self._queue.serve(select.POLLOUT)  # logs the last notices
         self._log.close(time.time_ns())
+        if self._queue is not None:
+            with contextlib.suppress(KeyError):  # only the console is served from here on
+                self._poll.unregister(self._queue.descriptor)
         if self._console is not None:
             self._console.close()
         if self._status == 0:
@@ -285,7 +288,7 @@ class _Supervision:
             for descriptor in (self._wake, *self._open_outputs, *queues):
                 with contextlib.suppress(KeyError):
                     self._poll.unregister(descriptor)
-            self._console.await_first()
+            self._console.await_clients()
         for descriptor in self._outputs:
             while self._read(descriptor):
                 pass

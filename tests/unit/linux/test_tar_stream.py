@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 import tarfile
@@ -10,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from tarfile import DIRTYPE, LNKTYPE, REGTYPE, SYMTYPE
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import example, given
@@ -75,12 +77,23 @@ def test_pack_skips_file_deleted_concurrently(tmp_path: Path) -> None:
 def test_special_file_swapped_in_is_not_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The FIFO stands for a device that a task creates between unlink(2) and open(2)."""
+    """The FIFO stands for a device that a task creates between rename(2) and open(2)."""
     source, target, stream = tmp_path / "source", tmp_path / "target", io.BytesIO()
     source.write_text("content")
     pack(str(source), "top", stream)
     os.mkfifo(target)
     with target.open("r+b", buffering=0), monkeypatch.context() as patch:
-        patch.setattr(os, "unlink", os.lstat)
+        patch.setattr(os, "replace", Mock(side_effect=OSError(errno.EBUSY, "mounted")))
         with pytest.raises(OSError, match="not a regular file"):
             unpack_untrusted(io.BytesIO(stream.getvalue()), Destination(target, "top", tmp_path))
+
+
+def test_cut_stream_keeps_the_previous_file(tmp_path: Path) -> None:
+    file, stream = tmp_path / "file", io.BytesIO()
+    file.write_bytes(bytes(300_000))
+    pack(str(file), "file", stream)
+    file.write_text("good")
+    with pytest.raises(OSError, match="invalid tar archive"):
+        unpack_untrusted(io.BytesIO(stream.getvalue()[:200_000]), Destination(file, "file", file))
+    assert file.read_bytes()[:10] == b"good"
+    assert list(tmp_path.iterdir()) == [file]

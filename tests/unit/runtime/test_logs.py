@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
+import resource
 import tempfile
 from pathlib import Path
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cluster.model.task import STABLE_RUN_S, LogStream
@@ -27,6 +28,8 @@ from cluster.runtime.shim.log_format import (
     file_bytes_max,
 )
 from cluster.runtime.shim.main import ALIVE, EXIT
+
+NOTICE = b"hivewire: lines are missing here\n"
 
 
 def read_directory(directory: Path) -> list[LogLine]:
@@ -109,8 +112,45 @@ def test_slow_reader_keeps_order_and_newest_lines(tmp_path: Path) -> None:
     seen += read_all(reader)
     writer.close(0)
     reader.close()
+    assert NOTICE in seen
+    seen = [it for it in seen if it != NOTICE]
     assert seen == sorted(seen)
     assert seen[-1] == b"000099\n"
+
+
+@given(st.lists(st.integers(1, 20), max_size=8))
+@example([20, 1, 8, 20])
+def test_reader_gets_a_notice_exactly_where_lines_are_missing(bursts: list[int]) -> None:
+    with tempfile.TemporaryDirectory() as name, contextlib.closing(LogReader(Path(name))) as reader:
+        writer = LogWriter(name, file_bytes_max=100)
+        reader.reports_gaps = True
+        count, seen = 0, list[bytes]()
+        for burst in bursts:
+            for number in range(count, count + burst):
+                writer.write(STDOUT, b"%06d\n" % number, number)
+            count += burst
+            seen += read_all(reader)
+        writer.close(count)
+    expected: list[bytes] = []
+    for line in (b"%06d\n" % number for number in range(count)):
+        if line in seen:
+            expected.append(line)
+        elif expected[-1:] != [NOTICE]:
+            expected.append(NOTICE)
+    assert seen == expected
+
+
+async def test_strict_reader_notices_a_failed_write(tmp_path: Path) -> None:
+    writer, limits = LogWriter(str(tmp_path)), resource.getrlimit(resource.RLIMIT_FSIZE)
+    writer.write(STDOUT, b"kept\n", 1)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (20, limits[1]))
+    try:
+        writer.write(STDOUT, b"lost\n", 2)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    writer.close(3)
+    lines = read_logs(tmp_path, is_ended=bool, follow=False, tail=None, since_ns=0, is_strict=True)
+    assert [line.data async for line in lines] == [b"kept\n", NOTICE]
 
 
 def test_output_is_dropped_and_counted_when_disk_is_full(tmp_path: Path) -> None:

@@ -90,12 +90,16 @@ async def logs(backend: LocalNode, request: web.Request) -> web.StreamResponse:
 
     async def selected() -> AsyncIterator[TaskLogLine]:
         lines = local.runtime.logs(
-            task.id, follow=options.follow, tail=options.tail, since_ns=options.since_ns
+            task.id,
+            follow=options.follow,
+            tail=options.tail,
+            since_ns=options.since_ns,
+            is_strict=options.is_strict,
         )
         async for line in lines:
             if until_ns is not None and line.written_at_ns > until_ns:
                 return
-            if options.has(line.stream):
+            if options.has(line.stream) or line.is_gap:
                 yield TaskLogLine(task.id, NodeId(""), line)
 
     return await stream_logs(request, selected(), has_tty=task.spec.options.has_tty)

@@ -969,6 +969,7 @@ cluster.model.ids.Meta:
 cluster.model.labels:
   ALLOW_LABEL: [hivewire.allow, true, null]
   ANTI_SPOOFING_LABEL: [hivewire.anti-spoofing, true, null]
+  ATTACHED_LABEL: [hivewire.attached, true, null]
   ATTACH_CONSTRAINT_LABEL: [hivewire.attach.constraint, true, null]
   AT_MOST_ONE_LABEL: [hivewire.at-most-one, true, null]
   EGRESS_LABEL: [hivewire.egress, true, null]
@@ -1008,6 +1009,7 @@ cluster.model.labels.ServiceSettings:
   at_most_one: [bool | none = None, true, 0]
   drain_timeout_s: [float = 300.0, true, 0]
   egress: [none | vartuple(str) = None, true, 0]
+  is_attached: [bool = False, true, 2]
   job_of: [str = '', true, 0]
   near_volumes: [vartuple(str) = (), true, 0]
   node_bound: [bool | none = None, true, 0]
@@ -1143,6 +1145,7 @@ cluster.model.node.Role:
 cluster.model.protocol_level:
   LEVEL: ['2', true, null]
 cluster.model.release:
+  LOCK_LABEL: [com.docker.stack.lock, true, null]
   RELEASE_KEEPS_LABEL: [com.docker.stack.release.keeps, true, null]
   RELEASE_LABEL: [com.docker.stack.release, true, null]
 cluster.model.secret_config.FileKind:
@@ -1346,6 +1349,7 @@ cluster.model.task.Attachment:
   network: [str, false, 0]
 cluster.model.task.LogOptions:
   follow: [bool, true, null]
+  is_strict: [bool, true, null]
   since_ns: [int, true, null]
   stderr: [bool, true, null]
   stdout: [bool, true, null]
@@ -1460,6 +1464,7 @@ cluster.node.storage.state_file.MembershipRecord:
   node: [str, false, null]
 cluster.runtime.base.LogLine:
   data: [bytes, false, null]
+  is_gap: [bool, true, null]
   stream: [LogStream, false, null]
   written_at_ns: [int, false, null]
 cluster.runtime.cgroups:

@@ -190,3 +190,21 @@ async def test_slow_client_receives_all_output(
         async with hijacked(api, f"/exec/{exec_id}/start", {}, path) as (reader, _):
             await asyncio.sleep(0.3)
             assert (await reader.read())[-len(HELLO) :] == HELLO
+
+
+async def test_docker_cli_sees_a_failure_if_it_loses_a_running_process(
+    api: Caller, backend: MemoryBackend, tmp_path: Path
+) -> None:
+    path = tmp_path / "socket"
+    async with serve(backend, path), ClientSession(connector=UnixConnector(str(path))) as http:
+        body = {"Cmd": ["sleep", "infinity"], "AttachStdout": True}
+        async with http.post("http://x/containers/web.1/exec", json=body) as response:
+            instance = f"/exec/{(await response.json())['Id']}"
+        codes: list[object] = []
+        async with hijacked(api, f"{instance}/start", {}, path):
+            for agent in ("Docker-Client/28.2.2 (linux)", "docker-sdk-python/7.1.0"):
+                async with http.get(
+                    f"http://x{instance}/json", headers={"User-Agent": agent}
+                ) as it:
+                    codes.append((await it.json())["ExitCode"])
+    assert codes == [137, None]

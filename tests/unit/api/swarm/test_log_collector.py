@@ -84,7 +84,13 @@ class Cluster:
         writer.close(now_ns)
 
     async def logs(
-        self, task_id: str, *, follow: bool, tail: int | None, since_ns: int
+        self,
+        task_id: str,
+        *,
+        follow: bool,
+        tail: int | None,
+        since_ns: int,
+        is_strict: bool = False,  # noqa: ARG002
     ) -> AsyncGenerator[LogLine]:
         self.requests.append(task_id)
         log = read_logs(

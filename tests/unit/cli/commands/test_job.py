@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -12,6 +14,9 @@ from cluster.cli.terminal import progress
 from cluster.control import batch
 from cluster.model.labels import SCHEDULE_LABEL
 from cluster.model.task import TaskState, TaskStatus
+from cluster.runtime.base import LogLine
+from cluster.runtime.logs import read_logs
+from cluster.runtime.shim.log_format import STDOUT, LogWriter
 from cluster.state.changes import Change, ReportStatus
 from tests.unit.cli.conftest import Shell
 
@@ -62,6 +67,25 @@ async def test_run_prints_the_output_and_exits_with_the_code_of_the_command(
     assert await run(shell, "job ls --format {{.Result}}{{.Problem}}") == "succeeded\n"
     assert (await run(shell, "job logs j")).count("hello") == 2
     assert (await run(shell, "job logs --last j")).count("hello") == 1
+
+
+async def test_run_prints_the_exact_output_or_fails(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def logs(_task: str, **options: Any) -> AsyncGenerator[LogLine]:  # noqa: ANN401
+        return read_logs(tmp_path, is_ended=lambda: True, **options)
+
+    monkeypatch.setattr(shell.backend.runtime, "logs", logs)
+    await run(shell, f"{CREATE} -l hivewire.schedule=manual host true")
+    end_runs_with(shell, monkeypatch, TaskStatus(TaskState.COMPLETE))
+    writer, line = LogWriter(str(tmp_path), file_bytes_max=30_000), "x" * 20_000 + "\n"
+    writer.write(STDOUT, line.encode(), 1)
+    assert (await run(shell, "job run j")).split("\n") == line.split("\n")
+    for time_ns in (2, 3):
+        writer.write(STDOUT, line.encode(), time_ns)
+    writer.close(4)
+    assert "j succeeded, but the output" in await run(shell, "job run j", code=1)
+    await run(shell, "job logs --last j")  # shows what the log retains
 
 
 async def test_run_without_a_suitable_node_is_canceled(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import select
 import socket
@@ -126,3 +127,38 @@ def test_console_survives_arbitrary_client_data(
     for _ in range(5):
         supervision.step()
     supervision.close()
+
+
+async def test_strict_client_fails_if_it_attached_too_late(tmp_path: Path) -> None:
+    supervision = Supervision(tmp_path)
+    for _ in range(100):
+        supervision.console.broadcast(console.STDOUT, bytes(1000))
+    client = await attach(tmp_path, is_strict=True)
+    supervision.close()
+    with pytest.raises(ConnectionError, match="incomplete"):
+        _ = [it async for it in client.output()]
+    await client.close()
+
+
+async def test_last_output_survives_unread_input(tmp_path: Path) -> None:
+    supervision = Supervision(tmp_path)
+    client = await attach(tmp_path)
+    supervision.console.broadcast(console.STDOUT, b"last")
+    supervision.close()
+    await client.write(b"too late")
+    assert [data async for _, data in client.output()] == [b"last"]
+    await client.close()
+
+
+async def test_output_that_is_unsent_at_the_exit_is_delivered(tmp_path: Path) -> None:
+    supervision = Supervision(tmp_path)
+    client = await attach(tmp_path, is_strict=True)
+    supervision.step()
+    supervision.step()
+    for _ in range(20):
+        supervision.console.broadcast(console.STDOUT, bytes(50_000))
+    async with asyncio.TaskGroup() as group:
+        group.create_task(asyncio.to_thread(supervision.close))
+        size_bytes = sum([len(data) async for _, data in client.output()])
+    await client.close()
+    assert size_bytes == 1_000_000

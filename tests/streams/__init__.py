@@ -1,0 +1,1 @@
+"""Every command that hands over data, with stalled readers and cut connections."""

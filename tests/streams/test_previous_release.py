@@ -1,0 +1,39 @@
+"""The current client with daemons of the previous release, which confirm no stream."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests import previous_release
+from tests.e2e import lab
+from tests.prerequisites import CLUSTER_CONTAINERS, requires
+
+pytestmark = [requires(CLUSTER_CONTAINERS), pytest.mark.timeout(300)]
+
+
+def test_service_run_is_refused_and_its_remedy_works(tmp_path: Path) -> None:
+    def run(line: str) -> subprocess.CompletedProcess[str]:
+        host = lab.api_of(layout, "m1").address
+        command = [sys.executable, "-m", "cluster.cli.main", "-H", host, *line.split()]
+        return subprocess.run(command, input="rows", capture_output=True, text=True, check=False)
+
+    with ExitStack() as stack:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("PYTHONPATH", str(previous_release.unpack(tmp_path / "old")))
+            patch.chdir(tmp_path / "old")
+            layout = stack.enter_context(lab.local_cluster(lab.short_directory(), 1, 1))
+        assert previous_release.VERSION in run("version").stdout
+        run("service create --name db --constraint node.role==worker host sleep 999")
+        refused = run("service run db true")
+        assert refused.returncode == 1
+        assert "use `hivewire exec`" in refused.stderr
+        assert "db-run" not in run("service ls").stdout
+        done = run("exec -i db cat")
+        assert (done.returncode, done.stdout) == (0, "rows")
+        assert "until the task's node is upgraded" in done.stderr
+        assert run("exec -t db echo rows").stdout == "rows\n"
