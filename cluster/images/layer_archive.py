@@ -10,7 +10,9 @@ import hashlib
 import io
 import tarfile
 from collections.abc import Iterator
-from typing import IO, Self
+from typing import IO
+
+from cluster.linux.tar_header import StrictHeader
 
 LAYER_BYTES_MAX = 256 * 1024**3
 """Size limit of an uncompressed layer."""
@@ -101,19 +103,3 @@ class LayerArchive(io.RawIOBase):
     def _allow(self, size_bytes: int, part: str) -> None:
         self._limit_bytes = min(self._read_bytes + size_bytes, LAYER_BYTES_MAX)
         self._part = part
-
-
-class StrictHeader(tarfile.TarInfo):
-    """Rejects a damaged header, which tarfile would treat as the end of the archive."""
-
-    @classmethod
-    def fromtarfile(cls, tarfile: tarfile.TarFile) -> Self:
-        """Return the next member."""
-        try:
-            return super().fromtarfile(tarfile)
-        except _InvalidHeaderError as error:
-            raise ValueError(f"invalid tar header: {error}") from None
-
-
-_InvalidHeaderError: type[Exception] = vars(tarfile)["InvalidHeaderError"]
-"""tarfile's exception for a damaged header, which the type stubs omit."""

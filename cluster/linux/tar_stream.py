@@ -21,6 +21,7 @@ from pathlib import Path, PurePosixPath
 from typing import IO, cast
 
 from cluster.linux.atomic_file import open_regular, replacing
+from cluster.linux.tar_header import StrictHeader
 
 PIECE_BYTES = 64 * 1024
 
@@ -118,7 +119,7 @@ def unpack_untrusted(stream: IO[bytes], destination: Destination) -> None:
     directories: list[tuple[Path, tarfile.TarInfo]] = []
     try:
         with tarfile.open(
-            fileobj=stream, mode="r|*", bufsize=PIECE_BYTES
+            fileobj=stream, mode="r|*", tarinfo=StrictHeader, bufsize=PIECE_BYTES
         ) as archive:
             for entry in archive:
                 path = destination.place(entry.name)

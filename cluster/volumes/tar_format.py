@@ -24,6 +24,7 @@ from itertools import chain
 from typing import IO, cast
 from urllib.parse import quote, unquote
 
+from cluster.linux.tar_header import BoundedHeader, UnsafeHeaderError
 from cluster.volumes.record import EXTENT_BYTES_MAX, Extents, Record
 
 FORMAT = 1
@@ -46,6 +47,10 @@ _KINDS = {
 }
 _TYPES = {kind: flag for flag, kind in _KINDS.items()}
 _MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
+
+
+class _Header(BoundedHeader):
+    size_bytes_max = HEADER_BYTES_MAX
 
 
 def encode_archive(manifest: bytes, members: Iterable[bytes]) -> Iterator[bytes]:
@@ -116,7 +121,9 @@ class ArchiveReader:
         self._digest = hashlib.sha256()
         self._position, self._header_end = 0, MANIFEST_BYTES_MAX
         try:
-            self._archive = tarfile.TarFile(fileobj=cast("IO[bytes]", self), encoding="utf-8")
+            self._archive = tarfile.TarFile(
+                fileobj=cast("IO[bytes]", self), tarinfo=_Header, encoding="utf-8"
+            )
             first = cast("tarfile.TarInfo", self._archive.next())
             manifest = json.loads(self._content(first).decode())
             self.labels: object = manifest["labels"]
@@ -169,9 +176,11 @@ class ArchiveReader:
         self._header_end = self._position + HEADER_BYTES_MAX
         self._archive.pax_headers = {}
         try:
-            return tarfile.TarInfo.fromtarfile(self._archive)
+            return _Header.fromtarfile(self._archive)
         except BaseException as error:
             self._copy(b"?" * len(_END))
+            if isinstance(error, UnsafeHeaderError):
+                raise _invalid(str(error)) from error
             if isinstance(error, (tarfile.TarError, *_MALFORMED)):
                 raise _invalid("it is truncated, or a header is damaged") from error
             raise

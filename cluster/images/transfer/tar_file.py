@@ -13,43 +13,24 @@ import lzma  # tarfile would import all three on demand
 import posixpath
 import tarfile
 import zlib
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 
 from cluster.linux.free_space import check_space
+from cluster.linux.tar_header import BoundedHeader
 
 ENTRIES_MAX = 20_000
-HEADER_BYTES_MAX = 256 * 1024
-"""Size limit of a PAX header or a long name, which tarfile reads into memory."""
 EXPANSION_MAX = 200
 """Limit on the ratio of an archive's size to its compressed size. Real images have less than 10."""
 EXPANSION_FREE_BYTES = 256 * 1024**2
 """Size up to which an archive may have any compression ratio."""
 TRUNCATED = "unexpected end of file: the archive is truncated"
 TOO_LARGE = "it expands to too many times its size: if you trust it, decompress it first"
-_HEADER_TYPES = (b"x", b"X", b"g", b"L", b"K")
 _NAME_CHARS_SHOWN = 255
 _CHUNK_BYTES = 1024 * 1024
 
 
 class ArchiveError(ValueError):
     """An archive or a layout is malformed, or exceeds a limit."""
-
-
-class _BoundedHeader(tarfile.TarInfo):
-    def _proc_member(self, archive: tarfile.TarFile) -> tarfile.TarInfo:
-        """Check a header before tarfile reads what follows it.
-
-        This is tarfile's hook for subclasses. Recent versions no longer call `frombuf`.
-        """
-        if self.type in _HEADER_TYPES and not 0 <= self.size <= HEADER_BYTES_MAX:
-            raise ArchiveError("a tar header is too long")
-        return _process_member(self, archive)
-
-
-_process_member: Callable[[tarfile.TarInfo, tarfile.TarFile], tarfile.TarInfo] = vars(
-    tarfile.TarInfo
-)["_proc_member"]
-"""The default hook, which the type stubs omit."""
 
 
 def expanded_bytes_max(size_bytes: int) -> int:
@@ -66,7 +47,7 @@ def open_untrusted(path: str) -> Generator[tuple[tarfile.TarFile, bool]]:
         OSError: If a system call fails.
     """
     try:
-        with open(path, "rb") as raw, tarfile.open(fileobj=raw, tarinfo=_BoundedHeader) as archive:
+        with open(path, "rb") as raw, tarfile.open(fileobj=raw, tarinfo=BoundedHeader) as archive:
             yield archive, archive.fileobj is not raw
     except EOFError:
         raise ArchiveError(TRUNCATED) from None

@@ -10,7 +10,7 @@ import socket
 from collections.abc import Container, Iterator, Mapping
 from pathlib import Path
 
-from cluster.linux import syscalls
+from cluster.linux import syscalls, tar_header
 from cluster.model.cluster import ENCRYPTED_PATH_PORT
 from cluster.model.node import GOSSIP_PORT, Finding, Severity
 from cluster.node.member import conditions
@@ -114,6 +114,11 @@ def _check_all(*, is_rootless: bool) -> Iterator[tuple[str, Severity, str]]:
         yield from (("images", Severity.WARNING, text) for text in programs)
     else:
         yield "images", Severity.OK, "this host can run container images"
+    if not tar_header.IS_PATCHED:
+        text = (
+            "lacks the patch for CVE-2024-6232, so tar headers that would trigger it are rejected"
+        )
+        yield "python", Severity.OK, text
     if not is_rootless:  # a rootless node always uses userspace WireGuard
         yield "encryption", *_check_encryption()
     if Cgroups.detect().version:

@@ -97,3 +97,9 @@ def test_cut_stream_keeps_the_previous_file(tmp_path: Path) -> None:
         unpack_untrusted(io.BytesIO(stream.getvalue()[:200_000]), Destination(file, "file", file))
     assert file.read_bytes()[:10] == b"good"
     assert list(tmp_path.iterdir()) == [file]
+
+
+def test_damaged_header_is_not_the_end_of_the_stream(tmp_path: Path) -> None:
+    stream = io.BytesIO(tarfile.TarInfo("a").tobuf() + b"?" * 1024)
+    with pytest.raises(OSError, match="invalid tar archive"):
+        unpack_untrusted(stream, Destination(tmp_path, ".", tmp_path))
