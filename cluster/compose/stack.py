@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import posixpath
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import cast
 
@@ -32,6 +32,7 @@ from cluster.compose.service import (
     with_compose_defaults,
 )
 from cluster.compose.tree import Location, Problems, YamlNode
+from cluster.model.templates import is_template
 
 _Definitions = dict[str, dict[str, YamlNode]]
 
@@ -112,6 +113,7 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
                 made.append(read_file_object(key, node, name, project.variables, read))
                 definitions[kind][str(made[-1]["Name"])] = node
     problems.check()
+    stack.externals.extend(_external_volumes(project, stack.services))
     dependencies = read_dependencies(project.services, name)
     jobs = awaited_jobs(dependencies)
     return replace(
@@ -148,6 +150,16 @@ def _pre_start_steps(
                 steps.setdefault(service_name(stack, key), []).append(fields)
                 definitions[service_name(stack, job)] = step
     return steps
+
+
+def _external_volumes(project: Project, services: list[Json]) -> Iterator[ExternalObject]:
+    """Yield the external volumes that the services mount, unless their names are templates."""
+    tasks = (cast("dict[str, dict[str, list[Json]]]", it["TaskTemplate"]) for it in services)
+    mounted = {it.get("Source") for task in tasks for it in task["ContainerSpec"].get("Mounts", ())}
+    for key, node in project.volumes.items():
+        name = external_name(node, key)
+        if is_external(node) and name in mounted and not is_template(name):
+            yield ExternalObject("volume", name, node)
 
 
 def _image(spec: Json) -> str:

@@ -15,7 +15,7 @@ from cluster.local.layout import Layout
 from cluster.node.storage.directories import VERSIONED_FILES
 from cluster.volumes.catalog import data_directory
 from tests.e2e.lab import wait_until
-from tests.e2e.test_damage import stopped
+from tests.e2e.test_damage import hivewire, stopped
 from tests.prerequisites import CLUSTER_CONTAINERS, requires
 
 pytestmark = requires(CLUSTER_CONTAINERS)
@@ -72,6 +72,18 @@ def test_service_keeps_its_volume_through_update_and_redeployment(layout: Layout
     hivewire("volume move data m1")
     wait_for_start(4, "m1")
     assert_files_have_versions(layout.data_root(layout.node("m1")))
+
+
+def test_new_service_starts_on_the_node_of_a_filled_volume(layout: Layout) -> None:
+    for node in ("w1", "m1"):
+        name = f"filled-{node}"
+        hivewire(layout, node, f"volume create {name}")
+        data = data_directory(layout.data_root(layout.node(node)), name)
+        (data / "before").touch()
+        create = f"service create -d --name {name} --mount src={name},dst=/data alpine"
+        hivewire(layout, "m1", f"{create} sh -c", "[ -e /data/before ] && echo >/data/after")
+        wait_until(f"the task finds the file on {node}", (data / "after").exists)
+        hivewire(layout, "m1", f"service rm {name}")
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
-from cluster.api.backend.interfaces import StoreAndLocal
+from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
 from cluster.api.backend.node_context import EngineInfo
 from cluster.api.backend.problems import observe
 from cluster.api.docker_json.fields import Json
@@ -37,6 +37,7 @@ from cluster.api.http.request import (
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.local_images.pinning import local_image_warnings, with_local_image
 from cluster.api.swarm.egress_checks import check_egress, check_running_tasks, running_task_warnings
+from cluster.api.swarm.existing_volumes import find_existing_volumes
 from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
 from cluster.api.swarm.http_routing import routing_warnings
 from cluster.api.swarm.https_commit import commit_service
@@ -126,7 +127,7 @@ async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
 
 
 @routes.post("/services/create")
-async def create(backend: StoreAndLocal, request: web.Request) -> web.Response:
+async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
     """Handle `POST /services/create`: create a service, or only validate it in a dry run."""
     body = await read_body_untrusted(request)
     snapshot = await fresh_snapshot(backend)
@@ -136,12 +137,12 @@ async def create(backend: StoreAndLocal, request: web.Request) -> web.Response:
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if is_dry_run:
         return _dry_run_response(change.service.spec, warnings)
-    await commit_service(backend, snapshot, change)
+    warnings += await _commit(backend, snapshot, change)
     return json_response({"ID": change.service.id, "Warnings": warnings or None}, 201)
 
 
 @routes.post("/services/{id}/update")
-async def update(backend: StoreAndLocal, request: web.Request) -> web.Response:
+async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
     """Handle `POST /services/{id}/update`: replace a service's spec, or roll it back.
 
     Raises:
@@ -176,7 +177,7 @@ async def update(backend: StoreAndLocal, request: web.Request) -> web.Response:
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if is_dry_run:
         return _dry_run_response(spec, warnings)
-    await commit_service(backend, snapshot, change)
+    warnings += await _commit(backend, snapshot, change)
     return json_response({"Warnings": warnings or None})
 
 
@@ -260,6 +261,17 @@ def update_change(
         meta=replace(service.meta, updated_at=now),
     )
     return PutService(changed, expect=service.meta.version)
+
+
+async def _commit(
+    backend: StoreLocalAndRemote, snapshot: Snapshot, change: PutService
+) -> list[str]:
+    """Store a service after binding its existing volumes, and return the warnings about those."""
+    bindings, warnings = await find_existing_volumes(backend, change.service.spec, snapshot)
+    if bindings:
+        await backend.propose(bindings)
+    await commit_service(backend, snapshot, change)
+    return warnings
 
 
 def _dry_run_response(spec: ServiceSpec, warnings: list[str]) -> web.Response:

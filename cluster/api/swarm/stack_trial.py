@@ -16,13 +16,14 @@ from pathlib import PurePosixPath
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import StoreAndLocal
+from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.secret_config import read_file_spec
 from cluster.api.http.lookup import find_file, find_service
 from cluster.api.http.request import fresh_snapshot, json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.api.swarm import rotation
+from cluster.api.swarm.existing_volumes import find_existing_volumes
 from cluster.api.swarm.hostnames import check_new_secret
 from cluster.api.swarm.networks import new_network
 from cluster.api.swarm.secrets_configs import new_file
@@ -45,7 +46,7 @@ routes = RouteTable()
 
 
 @routes.post("/hivewire/stacks/trial")
-async def run_trial(backend: StoreAndLocal, request: web.Request) -> web.Response:
+async def run_trial(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
     """Predict the result of a stack deployment, without changing anything.
 
     The body has the name of the `Stack`, and its `Steps` in order. Each has an `Action` (`create`,
@@ -65,7 +66,7 @@ async def run_trial(backend: StoreAndLocal, request: web.Request) -> web.Respons
         results.append({})
         try:
             if step.text("Kind") == "service":
-                service_id, results[-1]["Warnings"] = _try_service(backend, forecast, step)
+                service_id, results[-1]["Warnings"] = await _try_service(backend, forecast, step)
                 services[service_id] = results[-1]
             else:
                 _try_object(backend, forecast, step, body.text("Stack"))
@@ -113,8 +114,8 @@ def _try_object(backend: StoreAndLocal, forecast: Forecast, step: Fields, stack:
         forecast.commit(rotation.update(snapshot, old, new, now, stack))
 
 
-def _try_service(
-    backend: StoreAndLocal, forecast: Forecast, step: Fields
+async def _try_service(
+    backend: StoreLocalAndRemote, forecast: Forecast, step: Fields
 ) -> tuple[ServiceId, list[str]]:
     """Create, update or remove a service, and return its ID and the warnings."""
     snapshot, body, action = forecast.snapshot, step.fields("Spec"), step.text("Action")
@@ -131,8 +132,11 @@ def _try_service(
             forecast.commit([DeleteService(service.id)] if action == "remove" else [])
             return service.id, []
         change = update_change(service, body.raw(), snapshot, backend.now(), images=backend.images)
+    spec = change.service.spec
+    bindings, warnings = await find_existing_volumes(backend, spec, snapshot)
+    forecast.commit(bindings)
     forecast.put_service(change)
-    return change.service.id, spec_warnings(change.service.spec, snapshot, backend.engine_info())
+    return change.service.id, spec_warnings(spec, snapshot, backend.engine_info()) + warnings
 
 
 def _prediction(forecast: Forecast, service: Service, before: Snapshot) -> Json:

@@ -9,7 +9,7 @@ from typing import cast
 
 from cluster.cli.stack.derived_jobs import parent_of, stops_parent
 from cluster.cli.stack.images import ImageResolver
-from cluster.cli.stack.prediction import Finding, Outcome, predict
+from cluster.cli.stack.prediction import Finding, Outcome, predict, volume_exists
 from cluster.cli.stack.progress import StackMonitor
 from cluster.cli.stack.service_writes import (
     has_active_task,
@@ -223,11 +223,13 @@ class Deployment:
         kind, name = external.kind, external.name
         if kind == "network" and name in NODE_NETWORKS:
             return
+        if kind == "volume" and volume_exists(self._daemon, name):
+            return
         found = self._find(kind, name)
         if found is None:
             if kind == "network":
                 self._planned.add(name)  # its services are checked without it
-            example = f"hivewire {kind} create {name}" + ("" if kind == "network" else " FILE")
+            example = f"hivewire {kind} create {name}" + (" FILE" if kind in _FILE_KINDS else "")
             self._problems.append(
                 f"{relative_location(external.reference.location)}: external {kind} {name} "
                 f"does not exist: create it first (`{example}`), or remove `external`"

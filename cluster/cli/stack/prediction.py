@@ -16,6 +16,7 @@ from cluster.client.errors import ApiError, CliError, without_grpc_status
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
 from cluster.compose.plan import StackAction, StackChange
+from cluster.model.text import printable
 
 
 class Outcome(Enum):
@@ -70,6 +71,21 @@ def predict(
         for text in filter(None, obstacles):
             explained = "\n  ".join([text, *remedy_for(text, change.name)])
             yield Finding(change, Outcome.BLOCKED if is_changed else Outcome.WARNING, explained)
+
+
+def volume_exists(daemon: Client, name: str) -> bool:
+    """Return whether a volume is bound, or is on a node that responds."""
+    if any(it.text("Name") == name for it in daemon.get("/hivewire/volume-bindings").items()):
+        return True
+    for node in daemon.get("/nodes").items():
+        path = f"/hivewire/nodes/{segment(node.text('ID'))}/volumes/{segment(name)}"
+        try:
+            if daemon.with_timeout(NODE_TIMEOUT_S).find(path) is not None:
+                return True
+        except CliError as error:
+            hostname = node.text("Description.Hostname")
+            echo(printable(f"warning: node {hostname} may have volume {name}: {error}"), err=True)
+    return False
 
 
 def _missing_sources(daemon: Client, result: JsonObject) -> Iterator[str]:

@@ -1,0 +1,72 @@
+"""A service finds the volumes that were created or filled before it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from cluster.state.volumes import bindings_of
+from cluster.volumes.store import VolumeStore
+from tests.unit.cli.conftest import Shell
+
+MOUNT = "src=filled,dst=/data"
+CREATE = ("service", "create", "-d", "--name=app", "--mount", MOUNT)
+BOUND = "the volume filled already exists on node w1"
+
+
+def bound_nodes(shell: Shell) -> list[str]:
+    return [it.node_name for it in bindings_of(shell.backend.snapshot(), "filled")]
+
+
+async def test_new_service_binds_the_existing_volume(shell: Shell, target: VolumeStore) -> None:
+    await target.create("filled", {}, {})
+    assert BOUND in await shell.run(*CREATE, "nginx")
+    assert bound_nodes(shell) == ["w1"]
+
+
+async def test_added_mount_binds_the_existing_volume(shell: Shell, target: VolumeStore) -> None:
+    await target.create("filled", {}, {})
+    assert BOUND in await shell.run("service", "update", "-d", "--mount-add", MOUNT, "db")
+    assert bound_nodes(shell) == ["w1"]
+
+
+async def test_released_volume_is_not_bound_again(shell: Shell, target: VolumeStore) -> None:
+    await target.create("filled", {}, {})
+    await shell.run(*CREATE, "--replicas=0", "nginx")
+    await shell.run("volume", "release", "--force", "filled")
+    await shell.run("service", "scale", "-d", "app=1")
+    assert bound_nodes(shell) == []
+
+
+async def test_excluded_node_cannot_claim_a_volume(shell: Shell, target: VolumeStore) -> None:
+    await target.create("filled", {}, {})
+    output = await shell.run(*CREATE, "--constraint=node.role==manager", "nginx")
+    assert "exists on w1, but a task on another node gets an empty one" in output
+    assert bound_nodes(shell) == []
+
+
+async def test_several_copies_are_named(shell: Shell, target: VolumeStore) -> None:
+    for store in (target, shell.backend.volumes):
+        await store.create("filled", {}, {})
+    assert "exists on n1, w1" in await shell.run(*CREATE, "nginx")
+    assert bound_nodes(shell) == []
+    await shell.run("service", "rm", "app")
+    assert "exists" not in await shell.run(*CREATE, "--constraint=node.hostname==w1", "nginx")
+
+
+async def test_external_volume_must_exist_on_some_node(
+    shell: Shell, target: VolumeStore, tmp_path: Path
+) -> None:
+    (tmp_path / "compose.yaml").write_text("""
+services: {a: {image: host, command: a, volumes: ["used:/data", "slots:/slot"]}}
+volumes:
+  used: {external: true, name: filled}
+  slots: {external: true, name: "slot-{{.Task.Slot}}"}
+  unused: {external: true}
+""")
+    deploy = ("stack", "deploy", "--detach", "-c", str(tmp_path / "compose.yaml"), "shop")
+    refusal = await shell.run(*deploy, code=1)
+    assert "does not exist: create it first (`hivewire volume create filled`)" in refusal
+    await target.create("filled", {}, {})
+    assert BOUND in await shell.run(*deploy, "--dry-run")
+    assert bound_nodes(shell) == []
+    assert BOUND in await shell.run(*deploy)
