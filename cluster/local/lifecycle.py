@@ -34,6 +34,7 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.runtime.cgroups import Cgroups
+from cluster.volumes.catalog import data_directory
 from dataplane.kernel.preflight import user_namespace_error
 from dataplane.kernel.rules.nftables import find_nft
 
@@ -85,8 +86,8 @@ def start(
         is_host_writable: Let tasks read and modify all host files that their user can.
 
     Raises:
-        ClusterError: If a cluster is already running in `directory`, or startup fails. A failed
-            startup leaves only the logs behind.
+        ClusterError: If the cluster in `directory` is running or has volumes, or startup fails. A
+            failed startup leaves only the logs behind.
     """
     check_version(directory)
     if problem := unmet_requirement():
@@ -100,6 +101,7 @@ def start(
                 f"a local cluster is already running in {directory}{problem}: "
                 f"run {command_for('down', directory)} first"
             )
+        _check_no_volumes(directory)
         progress(f"deleting the stopped cluster in {directory}, including its services")
         with contextlib.suppress(InvalidArgumentError):  # a power loss may truncate the file
             stop(load(directory))
@@ -129,6 +131,16 @@ def start(
             raise
         _spawn_forwarder(layout, holder, lock)
     return layout
+
+
+def _check_no_volumes(directory: Path) -> None:
+    """Refuse to replace a stopped cluster that has volumes, as after a reboot."""
+    if volumes := sorted(directory.glob(str(data_directory(Path("*"), "*")))):
+        raise FailedPreconditionError(
+            f"the stopped cluster in {directory} cannot start again, and has volumes. Copy the "
+            f"files that you need, then delete it with {command_for('down', directory)}:"
+            + "".join(f"\n  {path}" for path in volumes)
+        )
 
 
 def _shared_by_default() -> list[Path]:

@@ -14,7 +14,8 @@ from click.testing import CliRunner
 from cluster.cli.main import main
 from cluster.local.layout import make_layout, save
 from cluster.local.lifecycle import start, stop
-from cluster.model.errors import InvalidArgumentError
+from cluster.model.errors import FailedPreconditionError, InvalidArgumentError
+from cluster.volumes.catalog import data_directory
 from tests.prerequisites import LOCAL_CLUSTER, OTHER_USERS, requires
 
 pytestmark = requires(LOCAL_CLUSTER)
@@ -62,6 +63,21 @@ def test_start_reports_deletion_of_stopped_cluster(
         start(directory, 1, 0, progress=steps.append)
     assert steps == [f"deleting the stopped cluster in {directory}, including its services"]
     assert not (directory / "m1").exists()
+
+
+def test_start_keeps_the_volumes_of_a_stopped_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = tmp_path / "hive"
+    save(make_layout(directory, 1, 1))
+    volume = data_directory(directory / "w1", "db")
+    volume.mkdir(parents=True)
+    monkeypatch.setattr("cluster.local.lifecycle.reserve_network", pytest.fail)  # start nothing
+    with pytest.raises(FailedPreconditionError, match=f"(?s)hivewire local down.*{volume}"):
+        start(directory, 1, 0, progress=lambda _: None)
+    assert volume.exists()
+    assert CliRunner().invoke(main, ["local", "down", "--dir", str(directory)]).exit_code == 0
+    assert not directory.exists()
 
 
 @pytest.fixture
