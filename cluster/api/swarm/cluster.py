@@ -7,7 +7,8 @@ from dataclasses import replace
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import StoreAndMembership
+from cluster.api.backend.interfaces import Backend, StoreAndMembership
+from cluster.api.backend.local_node import assigned_tasks
 from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.cluster import (
     check_forced_init,
@@ -39,9 +40,10 @@ from cluster.api.swarm.tls_keys import admission_warnings, check_tls_node_remain
 from cluster.ca.rotation import next_root
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.cluster import JoinTokens
-from cluster.model.errors import FailedPreconditionError
+from cluster.model.errors import ConflictError, FailedPreconditionError
 from cluster.model.ids import NodeId
 from cluster.model.node import Role, node_name
+from cluster.model.task import is_standalone
 from cluster.model.text import printable
 from cluster.state.changes import PutCluster
 from cluster.state.guests import guests
@@ -132,11 +134,21 @@ async def join(backend: StoreAndMembership, request: web.Request) -> web.Respons
 
 
 @routes.post("/swarm/leave")
-async def leave(backend: StoreAndMembership, _request: web.Request) -> web.Response:
+async def leave(backend: Backend, request: web.Request) -> web.Response:
     """Handle `POST /swarm/leave`: remove this node from its cluster.
 
-    `node_states.LEAVE` decides whether the parameter `force` is required.
+    `node_states.LEAVE` decides in which states the parameter `force` is required.
+
+    Raises:
+        ConflictError: If standalone containers would lose their files, unless `force` is set.
     """
+    containers = filter(is_standalone, assigned_tasks(backend).values())
+    kept = sorted(it.service_name for it in containers if not (it.guest or it.is_removed_at_end))
+    if kept and not query_flag(request, "force"):
+        raise ConflictError(
+            f"leaving the swarm deletes the containers {', '.join(kept)} and their files outside "
+            "volumes. Remove them with `docker rm` first, or use `--force`"
+        )
     await backend.swarm_leave()
     return web.Response()
 

@@ -309,7 +309,8 @@ def _warn(daemon: Client) -> None:
     "-f",
     "--force",
     is_flag=True,
-    help="Leave even if this node is a manager and the swarm may lose its quorum.",
+    help="Leave even if this node has standalone containers, which are deleted, or is a manager "
+    "and the swarm may lose its quorum.",
 )
 def leave(*, force: bool) -> None:
     """Leave the swarm and stop this node's tasks."""

@@ -92,6 +92,19 @@ async def test_remove_succeeds_when_container_was_auto_removed(
     await api.delete("/containers/box", 204, force="1")
 
 
+@pytest.mark.parametrize("is_forced", [False, True])
+async def test_worker_does_not_leave_with_its_containers(
+    api: Caller, backend: MemoryBackend, *, is_forced: bool
+) -> None:
+    await created(api, backend)
+    await created(api, backend, "temporary", AutoRemove=True)
+    backend.set_membership(replace(backend.membership(), is_manager=False))
+    assert "deletes the containers box and" in await api.refused("POST", "/swarm/leave", 409)
+    if not is_forced:
+        await api.delete("/containers/box", 204)
+    await api.post("/swarm/leave", force=str(int(is_forced)))
+
+
 async def test_prune_removes_only_matching_containers(api: Caller, backend: MemoryBackend) -> None:
     for name, labels in (("kept", {"keep": "1"}), ("old", {})):
         made = body(Labels=labels)
