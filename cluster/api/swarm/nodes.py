@@ -135,7 +135,7 @@ async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
 
     Raises:
         FailedPreconditionError: If these conditions are not met, or the removal would endanger
-            the quorum or the data of a stateful service.
+            the quorum, a local image or the data of a stateful service.
     """
     snapshot = await fresh_snapshot(backend)
     node = find_node(snapshot, request.match_info["id"])
@@ -151,6 +151,7 @@ async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
         raise FailedPreconditionError(f"node {node.id} is not down and can't be removed")
     if not query_flag(request, "force"):
         check_unforced_removal(snapshot, node)
+        _check_image_copies(snapshot, node)
     await backend.propose([DeleteNode(node.id, timestamp=backend.now())])
     warnings = node_removal_warnings(snapshot) + bound_volume_warnings(
         snapshot,
@@ -161,6 +162,16 @@ async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
     for warning in warnings:  # the Docker CLI ignores the response body
         logger.warning("node removed: node=%s advice=%s", node.id, warning)
     return json_response({"Warnings": warnings}) if warnings else web.Response()
+
+
+def _check_image_copies(snapshot: Snapshot, node: Node) -> None:
+    """Refuse to remove the only node that has a local image."""
+    sole = (it for it in snapshot.image_copies.values() if it.confirmed == (node.id,))
+    if images := sorted({it.image.partition("@")[0] for it in sole}):
+        raise FailedPreconditionError(
+            f"node {node_name(node)} has the only copy of the images {', '.join(images)}. Start it "
+            "so that another node can fetch them, or use --force and load them again"
+        )
 
 
 def _with_restore_guard(new: NodeSpec, old: NodeSpec) -> NodeSpec:

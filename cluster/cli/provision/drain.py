@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.client.api import Client
+from cluster.client.api import Client, segment
 from cluster.model.label_syntax import read_labels
 from cluster.model.labels import ServiceSettings
 
@@ -32,7 +32,7 @@ def timeout_s(daemon: Client, node: str) -> float:
 
 
 def obstacle(daemon: Client, node: str) -> str:
-    """Describe a task that blocks a node's drain, or return an empty string if it is drained.
+    """Describe a task or image that blocks a node's drain, or return an empty string.
 
     A task blocks the drain while it still runs on the node or its replacement is not yet running.
     """
@@ -49,7 +49,7 @@ def obstacle(daemon: Client, node: str) -> str:
             and task.text("Status.State") not in {"running", *_TERMINAL_STATES}
         ] + waiting
     if not waiting:
-        return ""
+        return _uncopied_image(daemon, node)
     task = waiting[0]
     why = task.text("Status.Err") or task.text("Status.Message")
     return (
@@ -57,3 +57,18 @@ def obstacle(daemon: Client, node: str) -> str:
         "remove the host anyway, or cancel the drain with "
         f"`hivewire node update --availability active {node}`"
     )
+
+
+def _uncopied_image(daemon: Client, node: str) -> str:
+    """Describe a local image that may exist only on a node, or return an empty string."""
+    found = daemon.get(f"/nodes/{segment(node)}")
+    name = found.text("Spec.Name") or found.text("Description.Hostname")
+    for service in daemon.get("/services").items():
+        for copies in service.items("ImageCopies"):
+            holders = copies.texts("Nodes")
+            if holders == [name] or (not holders and name in copies.texts("Pending")):
+                return (
+                    f"no other node has a copy of the image {copies.text('Image')} yet. Use "
+                    "--force to remove the host anyway, and load the image again"
+                )
+    return ""

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+from pathlib import Path
 from typing import Any
 
 from cluster.api.local_images.tags import tag_changes
+from cluster.api.server import serve
+from cluster.cli.provision import drain
+from cluster.client.api import Client
 from cluster.control.image_copies import decide
 from cluster.model.ids import NodeId
-from cluster.model.local_image import ImageTag
+from cluster.model.local_image import ImageCopies, ImageTag
+from cluster.model.node import NodeState, Role
 from cluster.model.service import Platform
-from cluster.state.changes import SetImageTag
-from tests.fakes.backend import MemoryBackend
+from cluster.state.changes import PutNode, SetImageCopies, SetImageTag, SetNodeState
+from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import Caller, container
 
 NAME = "docker.io/library/web:1"
@@ -87,3 +93,34 @@ async def test_stale_tag_does_not_return_after_the_name_was_pulled(
     assert list(tag_changes(backend.snapshot(), LOADER, {})) == []
     assert decide(backend.snapshot(), {}, ()) == []
     assert image_of(await deploy(api, "web:1")) == "web:1"
+
+
+async def keep_image_on(backend: MemoryBackend, *nodes: NodeId) -> None:
+    copies = ImageCopies(f"web:1@{OLD}", tuple(backend.snapshot().nodes), nodes)
+    await backend.commit([SetImageCopies(OLD, copies)])
+
+
+async def deploy_with_one_copy(api: Caller, backend: MemoryBackend) -> None:
+    await backend.propose([SetImageTag(NAME, tag(OLD))])
+    await deploy(api, "web:1")
+    await backend.commit([PutNode(make_node(LOADER, "loader", Role.WORKER, 2))])
+    await keep_image_on(backend, LOADER)
+
+
+async def test_node_with_the_only_copy_is_not_removed(api: Caller, backend: MemoryBackend) -> None:
+    await deploy_with_one_copy(api, backend)
+    await backend.commit([SetNodeState(LOADER, NodeState.DOWN, "", backend.now())])
+    assert "only copy of the images web:1" in await api.refused("DELETE", "/nodes/loader", 400)
+    await keep_image_on(backend, *backend.snapshot().nodes)
+    await api.delete("/nodes/loader")
+
+
+async def test_machine_rm_waits_for_another_copy(
+    api: Caller, backend: MemoryBackend, tmp_path: Path
+) -> None:
+    await deploy_with_one_copy(api, backend)
+    daemon = Client(f"unix://{tmp_path}/m.sock")
+    async with serve(backend, tmp_path / "m.sock"):
+        assert "image web:1" in await asyncio.to_thread(drain.obstacle, daemon, LOADER)
+        await keep_image_on(backend, *backend.snapshot().nodes)
+        assert not await asyncio.to_thread(drain.obstacle, daemon, LOADER)
