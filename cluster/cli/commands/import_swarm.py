@@ -82,6 +82,8 @@ def import_swarm(*, host: str, side_by_side: bool, port_offset: int, directory: 
         echo(f"{'REFUSED' if note.is_blocking else 'differs'}  {note.subject}: {note.text}")
     stacks = ", ".join(sorted(path.name for path in directory.glob("*.yml"))) or "no stack file"
     echo(f"Wrote {stacks}. Next: follow {directory / GUIDE}")
+    if any(note.is_blocking for note in bundle.notes):
+        raise CliError("some stacks cannot be deployed until you change their REFUSED settings")
 
 
 def _read(docker: Client) -> dict[str, object]:

@@ -74,3 +74,12 @@ def test_import_notes_what_a_service_loses_on_the_new_nodes(tmp_path: Path) -> N
         text = run(host, tmp_path)
     assert "service web: reserves generic resources" in text
     assert "service web: the mount of /var/run does not include the Docker socket" in text
+
+
+def test_import_fails_if_a_setting_is_refused(tmp_path: Path) -> None:
+    swarm: Any = deepcopy(recorded())
+    (web,) = (it["Spec"] for it in swarm["services"] if it["Spec"]["Name"] == "web")
+    web["TaskTemplate"]["LogDriver"] = {"Name": "gelf"}
+    with docker_api(swarm) as host:
+        assert "REFUSED  service web" in run(host, tmp_path, code=1)
+    assert "gelf" in (tmp_path / "imported.yml").read_text()
