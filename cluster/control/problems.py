@@ -47,7 +47,15 @@ from cluster.model.node import (
 )
 from cluster.model.problems import KINDS, Problem, problem
 from cluster.model.service import RestartCondition, Service, ServiceMode, ServiceSpec, UpdateState
-from cluster.model.task import Task, TaskState, guest_state, has_failed, is_ended, replica_name
+from cluster.model.task import (
+    Task,
+    TaskState,
+    guest_state,
+    has_failed,
+    is_ended,
+    is_standalone,
+    replica_name,
+)
 from cluster.state.https import acme_certificates
 from cluster.state.sites import sites
 from cluster.state.snapshot import Snapshot
@@ -233,6 +241,8 @@ def _node_problems(
         yield _of_node("no-report", *about)
     elif is_settled and node.state is NodeState.DISCONNECTED:
         yield _of_node("daemon-stopped", *about)
+    elif not seen.is_partial and _has_shut_down(node, snapshot):
+        yield _of_node("node-shut-down", *about)
     if is_settled and node.spec.role is Role.MANAGER and node.id not in seen.reachable_managers:
         yield _of_node("manager-unreachable", *about)
     if seen.is_partial or node.state is NodeState.DOWN:
@@ -243,6 +253,12 @@ def _node_problems(
     needed = Feature.ENCRYPTION if is_encrypted else Feature.CLEAR_NETWORKS
     if needed not in node.description.features:  # see `scheduler.filters`
         yield _of_node("no-encryption" if is_encrypted else "needs-encryption", *about)
+
+
+def _has_shut_down(node: Node, snapshot: Snapshot) -> bool:
+    tasks = snapshot.tasks.by_node.get(node.id, NO_TASKS).values()
+    running = (it for it in tasks if it.status.state is TaskState.RUNNING)
+    return node.description.is_shutting_down and all(map(is_standalone, running))
 
 
 def _ingress_problems(

@@ -207,6 +207,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
             "on {node}"
         ),
     ),
+    "node-shut-down": (
+        WARNING,
+        "has stopped its tasks for a shutdown, and starts no others",
+        "Turn the host off, or run `hivewire node shutdown --cancel` on {node}",
+    ),
     "daemon-stopped": (
         WARNING,
         "announced a restart of its daemon, which has not returned",

@@ -169,6 +169,18 @@ def test_occupied_port_affects_the_service_that_publishes_it(port: str, name: st
     assert " ".join(services[ServiceId(it)].spec.name for it in found.services) == name
 
 
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [(WEB, ""), ("node a", "node-shut-down"), ("node a state=down", "node-down")],
+)
+def test_shutdown_is_a_problem_once_the_tasks_have_stopped(script: str, expected: str) -> None:
+    world = world_of(script)
+    node = world.snapshot.nodes[NodeId("a")]
+    node = replace(node, description=replace(node.description, is_shutting_down=True))
+    world.snapshot = replace(world.snapshot, nodes={node.id: node})
+    assert kinds(world) == expected
+
+
 def test_fault_affects_the_services_of_its_subject_while_both_nodes_are_up() -> None:
     world = world_of(WEB + "node b")
     (task,) = world.snapshot.tasks.values()
