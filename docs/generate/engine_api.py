@@ -112,7 +112,7 @@ _PARTIAL: Mapping[str, str] = {
     "DELETE /containers/{id}": "Exited tasks of a service cannot be removed.",
     "HEAD /containers/{id}/archive": "Only for running containers.",
     "GET /containers/{id}/archive": "Only for running containers.",
-    "PUT /containers/{id}/archive": "Only for running containers. Ignores `noOverwriteDirNonDir`.",
+    "PUT /containers/{id}/archive": "Only for running containers. Implies `noOverwriteDirNonDir`.",
     "POST /containers/{id}/exec": "`Privileged` is rejected.",
     "POST /build/prune": "Does nothing, because there is no build cache.",
     "POST /images/create": "Pulls one tag for the node's platform. No import.",
