@@ -353,7 +353,8 @@ class _Mover:
         users, source, names = self._users, self._source.name, self._lease.move.volumes
         result = (
             f"Moved {', '.join(names)} to node {self._target.name}. To delete the stale copy on "
-            f"node {source}, run `hivewire volume rm --node {source} {' '.join(names)}`"
+            f"node {source}, run `hivewire volume rm --node {source} {' '.join(names)}`\n"
+            f"Run `hivewire swarm backup`: an older backup would start the tasks on node {source}"
         )
         if users:
             await self._report(MoveProgress(f"Starting {_slots(users)}"))

@@ -262,6 +262,7 @@ def restore(*, name: str, node: str, source: str, force: bool) -> None:
         echo(f"The data that was there before is now in the volume {kept}.")
     if others := ", ".join(result.texts("LeftBehind")):
         echo(f"Its tasks also use {others}, and wait until you restore, move or release that too.")
+    echo("Run `hivewire swarm backup`: an older backup may start the tasks on another node.")
 
 
 def _confirm_on_terminal(question: str) -> None:

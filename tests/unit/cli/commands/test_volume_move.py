@@ -80,7 +80,8 @@ async def test_move_reports_the_outcome_of_an_interrupted_commit(
         return await propose(changes)
 
     monkeypatch.setattr(shell.backend, "propose", interrupted)
-    await shell.run("volume", "move", "data", "w1", code=code)
+    output = await shell.run("volume", "move", "data", "w1", code=code)
+    assert ("`hivewire swarm backup`" in output) == (committed is MoveStep.COMPLETE)
     assert f"{stale} stale copy" in await shell.run(
         "volume", "ls", "--format={{.Node}} {{.Status}}"
     )
