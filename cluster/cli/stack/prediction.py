@@ -9,7 +9,7 @@ from enum import Enum, auto
 from http import HTTPStatus
 
 from cluster.cli.stack.images import NODE_TIMEOUT_S, ImageResolver
-from cluster.cli.stack.progress import remedy_for
+from cluster.cli.stack.progress import ON_NO_NODE, remedy_for
 from cluster.cli.terminal.output import echo
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError, without_grpc_status
@@ -91,9 +91,19 @@ def volume_exists(daemon: Client, name: str) -> bool:
 def _missing_sources(daemon: Client, result: JsonObject) -> Iterator[str]:
     """Yield an error for each bind source that is missing on a node that would need it."""
     needed, bounded = result.texts("BindSources"), daemon.with_timeout(NODE_TIMEOUT_S)
-    for node, name in result.fields("Nodes").items() if needed else ():
+    nodes = result.fields("Nodes") if needed else {}
+    lacking: dict[str, list[str]] = {}
+    for node, name in nodes.items():
         with suppress(CliError):  # a node that does not answer may still have the paths
             path = f"/hivewire/nodes/{segment(node)}/hivewire/missing-paths"
             missing = bounded.post(path, body={"Paths": needed}).texts("Paths")
-            for source in (it for it in needed if it in missing):
-                yield f"bind source path does not exist on node {name}: {source}"
+            for source in set(needed).intersection(missing):
+                lacking.setdefault(source, []).append(str(name))
+    for source, names in sorted(lacking.items()):
+        yield missing_source_error(source, names, len(nodes))
+
+
+def missing_source_error(source: str, lacking: Sequence[str], eligible_count: int) -> str:
+    """Return the error for a bind source that some of the eligible nodes lack."""
+    scope = ON_NO_NODE if len(lacking) == eligible_count else "on some nodes"
+    return f"bind source path does not exist {scope} ({', '.join(sorted(lacking))}): {source}"

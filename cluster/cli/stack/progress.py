@@ -42,6 +42,7 @@ _SERVER_COMPLETED = (
     "`restart: always`"
 )
 STOPPED_UPDATES = ("paused", "rollback_started", "rollback_paused", "rollback_completed")
+ON_NO_NODE = "on any eligible node"
 _REMEDIES = {
     # This comes first, because the error ends with the check's own output.
     r"unhealthy container": (
@@ -49,6 +50,10 @@ _REMEDIES = {
         "healthcheck.test and `hivewire service logs {service}`"
     ),
     r"bind source path .*: /etc/(timezone|localtime)$": "remove this mount, and set TZ instead",
+    ON_NO_NODE: (
+        "use a named volume, or create it on one node and add `deploy: {{placement: {{constraints: "
+        "[node.hostname==NODE]}}, labels: [hivewire.node-bound=true]}}`"
+    ),
     r"bind source path": (
         "add a constraint for the node that has the data, and the label hivewire.node-bound=true "
         "under deploy.labels. Do not create the path on other nodes, where the service would "

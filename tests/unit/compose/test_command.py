@@ -279,7 +279,7 @@ async def test_braces_in_a_variable_can_be_escaped_as_the_error_says(
 
 
 def test_missing_time_zone_file_is_not_taken_for_data() -> None:
-    error = "bind source path does not exist on node n1: /etc/timezone"
+    error = "bind source path does not exist on any eligible node (n1): /etc/timezone"
     assert progress.remedy_for(error, "a") == ["remove this mount, and set TZ instead"]
 
 
