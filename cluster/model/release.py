@@ -1,4 +1,4 @@
-"""The labels of the configs in which `stack deploy` stores a stack's releases and lock (pure)."""
+"""The request headers of `stack deploy`, and the labels of a stack's releases and lock (pure)."""
 
 from __future__ import annotations
 
@@ -11,3 +11,5 @@ LOCK_LABEL = "com.docker.stack.lock"
 LOCK_HEADER = "Hivewire-Lock"
 """The request header in which that client sends the config's ID."""
 LOCK_LOST = "lost the stack's lock: check `hivewire stack history` before you try again"
+PEERS_HEADER = "Hivewire-Deployed-With"
+"""The request header that names all services of a deployment, separated by spaces."""

@@ -74,6 +74,7 @@ from cluster.model.errors import (
 from cluster.model.ids import Meta, ServiceId, is_same_name, new_id
 from cluster.model.labels import SCHEDULE_LABEL
 from cluster.model.problems import by_object
+from cluster.model.release import PEERS_HEADER
 from cluster.model.service import (
     Service,
     ServiceSpec,
@@ -133,7 +134,7 @@ async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     snapshot = await fresh_snapshot(backend)
     is_dry_run = query_flag(request, DRY_RUN)
     change = create_change(backend, body, snapshot, registry_auth(request), is_dry_run=is_dry_run)
-    warnings = spec_warnings(change.service.spec, snapshot, backend.engine_info())
+    warnings = spec_warnings(change.service.spec, snapshot, backend.engine_info(), _peers(request))
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if is_dry_run:
         return _dry_run_response(change.service.spec, warnings)
@@ -169,7 +170,7 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
         images=backend.images,
     )
     spec = change.service.spec
-    warnings = spec_warnings(spec, snapshot, backend.engine_info())
+    warnings = spec_warnings(spec, snapshot, backend.engine_info(), _peers(request))
     if rollback == "previous":
         tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
         warnings += rollback_warnings(service.spec, spec)
@@ -279,8 +280,14 @@ def _dry_run_response(spec: ServiceSpec, warnings: list[str]) -> web.Response:
     return json_response({"Spec": spec_view(spec), "Warnings": warnings or None})
 
 
-def spec_warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[str]:
-    """Return the warnings for a valid spec, given the state before it is stored."""
+def _peers(request: web.Request) -> list[str]:
+    return request.headers.get(PEERS_HEADER, "").split()
+
+
+def spec_warnings(
+    spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo, peers: list[str]
+) -> list[str]:
+    """Return a valid spec's warnings, given the earlier state and its deployment's services."""
     current = _current_spec(spec, snapshot)
     return [
         *ignored_setting_warnings(spec),
@@ -292,7 +299,7 @@ def spec_warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> l
         *access_warnings(spec, snapshot),
         *shared_volume_warnings(spec),
         *split_volume_warnings(spec, snapshot),
-        *second_writer_warnings(spec, snapshot),
+        *second_writer_warnings(spec, snapshot, peers),
         *bind_mount_warnings(spec),
         *capability_warnings(spec, snapshot, facts),
         *certificate_warnings(spec, snapshot),

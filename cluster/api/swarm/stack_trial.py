@@ -62,11 +62,13 @@ async def run_trial(backend: StoreLocalAndRemote, request: web.Request) -> web.R
     forecast = Forecast(before, backend.now(), backend.rng)
     results: list[Json] = []
     services: dict[ServiceId, Json] = {}
+    peers = [it.text("Name") for it in body.items("Steps") if it.text("Kind") == "service"]
     for step in body.items("Steps"):
         results.append({})
         try:
             if step.text("Kind") == "service":
-                service_id, results[-1]["Warnings"] = await _try_service(backend, forecast, step)
+                service_id, warnings = await _try_service(backend, forecast, step, peers)
+                results[-1]["Warnings"] = warnings
                 services[service_id] = results[-1]
             else:
                 _try_object(backend, forecast, step, body.text("Stack"))
@@ -115,7 +117,7 @@ def _try_object(backend: StoreAndLocal, forecast: Forecast, step: Fields, stack:
 
 
 async def _try_service(
-    backend: StoreLocalAndRemote, forecast: Forecast, step: Fields
+    backend: StoreLocalAndRemote, forecast: Forecast, step: Fields, peers: list[str]
 ) -> tuple[ServiceId, list[str]]:
     """Create, update or remove a service, and return its ID and the warnings."""
     snapshot, body, action = forecast.snapshot, step.fields("Spec"), step.text("Action")
@@ -136,7 +138,7 @@ async def _try_service(
     bindings, warnings = await find_existing_volumes(backend, spec, snapshot)
     forecast.commit(bindings)
     forecast.put_service(change)
-    return change.service.id, spec_warnings(spec, snapshot, backend.engine_info()) + warnings
+    return change.service.id, spec_warnings(spec, snapshot, backend.engine_info(), peers) + warnings
 
 
 def _prediction(forecast: Forecast, service: Service, before: Snapshot) -> Json:

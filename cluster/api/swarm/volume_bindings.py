@@ -161,8 +161,11 @@ def split_volume_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     return warnings
 
 
-def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
-    """Return a warning for each volume that both this service and another server write to."""
+def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot, peers: list[str]) -> list[str]:
+    """Return a warning for each volume that both this service and another server write to.
+
+    `peers` are the services of the same deployment, whose author chose to share the volume.
+    """
     if not is_at_most_one(spec.task, spec.settings):
         return []
     if spec.settings.job_of:
@@ -173,7 +176,7 @@ def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
         ]
     specs = (service.spec for service in snapshot.services.values())
     others = {it.name for it in specs if not (it.mode.is_job or it.settings.shares_volumes)}
-    others.discard(spec.name)
+    others -= {spec.name, *peers}
     return [
         f"service {owner} also writes to the volume {mount.source}, and two servers corrupt a "
         "database. Remove one service, mount the volume read-only or, if they can share it, set "

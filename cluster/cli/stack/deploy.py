@@ -32,6 +32,7 @@ from cluster.compose.plan import StackAction, StackChange, differences, render
 from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import ExternalObject, Stack
 from cluster.model.labels import ATTACH_CONSTRAINT_LABEL
+from cluster.model.release import PEERS_HEADER
 
 _DRY_RUN = {"dryRun": "true"}
 _FILE_KINDS = ("secret", "config")
@@ -321,6 +322,7 @@ class Deployment:
         name = str(spec["Name"])
         stored = existing.at("Spec") if existing is not None else None
         spec, headers = self._images.pinned(spec, self._image_source(name) or stored)
+        headers[PEERS_HEADER] = " ".join(self._specs)
         is_awaited = name in self._awaited
         is_recreated = existing is not None and must_recreate(existing, spec)
         is_repeated = False

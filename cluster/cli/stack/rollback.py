@@ -23,6 +23,7 @@ from cluster.client.json_object import JsonObject
 from cluster.compose.plan import StackAction, StackChange, differences, render
 from cluster.model.access import LOOSENED_WARNING
 from cluster.model.container import is_container_image
+from cluster.model.release import PEERS_HEADER
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +59,7 @@ def plan_reverts(history: History, old: Specs, *, has_login: bool) -> list[Rever
     for name, restored in sorted(history.state.restored(old, secret_ids).items()):
         spec, live = JsonObject(restored), history.state.specs[name]
         headers = login_header(image_of(spec)) if has_login else {}
+        headers[PEERS_HEADER] = " ".join(old)
         revert = Revert(name, history.services[name], spec, headers)
         if missing := ", ".join(_missing(daemon, revert, live)):
             raise CliError(
