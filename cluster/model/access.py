@@ -129,8 +129,9 @@ def cleartext_warnings(spec: ServiceSpec, networks: Iterable[Network]) -> Iterat
         text = f"network {network.spec.name} is not encrypted, so any node or host on the LAN can"
         if network.id in attached:
             yield (
-                f"{text} forge packets that pass the {ALLOW_LABEL} policy of {spec.name}: use a "
-                "network with `--opt encrypted`"
+                f"{text} forge packets that pass {ALLOW_LABEL} policies. Move its services to a "
+                "new network with `--opt encrypted`. In a Compose file, give the network "
+                f'`name: {network.spec.name}-encrypted` and `driver_opts: {{encrypted: ""}}`'
             )
         elif network.spec.ingress and limits_clients:
             yield (

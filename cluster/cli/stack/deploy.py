@@ -79,6 +79,7 @@ class Deployment:
         self.applied: list[StackChange] = []
         """The changes that `perform` has sent so far, without those of `pre_start` jobs."""
         self._findings: list[Finding] = []
+        self._warned: dict[str, set[str]] = {}
         self._bodies: dict[tuple[str, str], Json] = {}
         """The requests that create objects or change their content, keyed by (kind, name)."""
         self._ids: dict[tuple[str, str], str] = {}
@@ -134,7 +135,14 @@ class Deployment:
         """Print the predicted warnings. A real deployment gets most of them from its requests."""
         for it in self._findings:
             if is_dry_run or it.outcome is Outcome.BLOCKED:
-                echo(f"{it.change.name}: {it.text}", err=True)
+                self._warn(it.change.name, it.text)
+
+    def _warn(self, service: str, text: str) -> None:
+        """Print a warning once for all the services for which it was predicted."""
+        if service not in self._warned.get(text, ()):
+            names = {service, *(it.change.name for it in self._findings if it.text == text)}
+            self._warned[text] = names
+            echo(f"{', '.join(sorted(names))}: {text}", err=True)
 
     def perform(self, past: frozenset[str], *, quiet: bool) -> None:
         """Apply the planned changes in stages, without waiting for the last stage to converge.
@@ -345,7 +353,7 @@ class Deployment:
         def perform() -> None:
             sent = self._with_ids(spec)
             for text in write_service(self._daemon, sent, headers, existing, is_awaited=is_awaited):
-                echo(f"{name}: {text}", err=True)
+                self._warn(name, text)
 
         if stored is None:
             self._add(StackAction.CREATE, "service", name, perform)

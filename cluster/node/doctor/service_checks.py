@@ -10,7 +10,8 @@ from cluster.state.snapshot import Snapshot
 
 
 def diagnose_policies(hostname: str, snapshot: Snapshot) -> Iterator[Finding]:
-    """Yield a warning for each restriction of a service that an unencrypted network weakens."""
-    for service in snapshot.services.values():
-        for text in cleartext_warnings(service.spec, snapshot.networks.values()):
-            yield Finding(hostname, "policy", Severity.WARNING, text)
+    """Yield a warning for each way in which an unencrypted network weakens a restriction."""
+    specs = (service.spec for service in snapshot.services.values())
+    texts = (it for spec in specs for it in cleartext_warnings(spec, snapshot.networks.values()))
+    for text in dict.fromkeys(texts):
+        yield Finding(hostname, "policy", Severity.WARNING, text)
