@@ -55,6 +55,8 @@ class Build:
     """A directory or a URL."""
     definition: YamlNode = field(compare=False)
     """The `build` section, for error messages."""
+    is_named: bool = field(default=False, compare=False)
+    """Whether the service has an `image` key. Otherwise, the name is generated."""
     dockerfile: str = ""
     dockerfile_inline: str = ""
     target: str = ""
@@ -105,6 +107,7 @@ def read_build(service: YamlNode, image: str, project: Project) -> Build:
         image,
         context,
         node,
+        is_named=service.has("image"),
         dockerfile=dockerfile,
         dockerfile_inline=node.at("dockerfile_inline").text(),
         target=node.at("target").text(),

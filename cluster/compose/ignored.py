@@ -10,10 +10,21 @@ from collections.abc import Iterator, Mapping
 
 from cluster.compose.dependencies import PRE_START_KEYS
 from cluster.compose.fields import texts
-from cluster.compose.mounts import IGNORED_OPTIONS, is_anonymous, is_external, read_tmpfs
+from cluster.compose.mounts import (
+    IGNORED_OPTIONS,
+    is_anonymous,
+    is_docker_socket,
+    is_external,
+    read_tmpfs,
+)
 from cluster.compose.project import SECTIONS, Project
+from cluster.compose.service import is_written_for_compose
 from cluster.compose.tree import YamlNode
 
+_ONE_NODE = (
+    "lists only the containers of its own node: a proxy must discover services instead, as "
+    "Traefik's `--providers.swarm` does with `deploy.labels`"
+)
 _FILE_REFERENCE = "source target uid gid mode"
 _UPDATE = "parallelism delay failure_action monitor max_failure_ratio order"
 TRANSLATED: Mapping[str, str] = {
@@ -172,6 +183,8 @@ def _values(service: YamlNode) -> Iterator[_Note]:
     for item in texts(service.at("tmpfs")):
         yield from ((f"tmpfs option {option}", _UNSUPPORTED) for option in read_tmpfs(item)[1])
     for item in service.at("volumes").items():
+        if is_docker_socket(item) and is_written_for_compose(service):
+            yield "the Docker socket", _ONE_NODE
         options = ",".join(item.value.split(":")[2:]) if isinstance(item.value, str) else ""
         ignored = (it for it in options.split(",") if it in IGNORED_OPTIONS)
         yield from ((f"volumes option {option}", _UNSUPPORTED) for option in ignored)

@@ -9,7 +9,7 @@ from typing import cast
 from cluster.compose.fields import STACK_LABEL, Json, labels, non_empty, scoped, texts
 from cluster.compose.merge import merge
 from cluster.compose.tree import YamlNode
-from cluster.model.container import parse_tmpfs
+from cluster.model.container import ENGINE_SOCKETS, parse_tmpfs
 from cluster.model.units import parse_size_bytes
 
 _SHM = "/dev/shm"  # noqa: S108
@@ -80,6 +80,11 @@ def is_anonymous(item: YamlNode) -> bool:
     """Return whether an item of a service's `volumes` is a volume without a name."""
     mount = _parsed(item)
     return mount["Type"] == "volume" and "Source" not in mount
+
+
+def is_docker_socket(item: YamlNode) -> bool:
+    """Return whether an entry of `volumes` mounts the Docker socket."""
+    return _parsed(item).get("Source") in ENGINE_SOCKETS
 
 
 def _parsed(item: YamlNode) -> Json:

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import tempfile
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from cluster.cli.stack.builders import find_builder
 from cluster.cli.stack.deploy import relative_location
-from cluster.cli.stack.images import ImageUse, image_uses, stable_digest
+from cluster.cli.stack.images import NODE_TIMEOUT_S, ImageUse, image_uses, stable_digest
 from cluster.cli.stack.project_files import build_link_problems
 from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.progress import POLL_PERIOD_S
@@ -20,7 +21,6 @@ from cluster.cli.upload import Uploaded, upload_images
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
-from cluster.client.termination import unwind_on_termination
 from cluster.compose.build import Build
 from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL
 from cluster.compose.project import Project
@@ -86,6 +86,20 @@ class StackBuild:
                 self._platforms[build.image] = choose_platform(build, self._available, self._own)
         if problems.found:
             raise CliError("\n".join(map(relative_location, problems.found)))
+        # A generated name must never be looked up in a registry.
+        named = {it.image for it in self._builds if it.is_named and not may_replace_pulled}
+        used = {it.image for it in self._builds if any(image_uses(services, it))}
+        self._pullable = sorted(named - used)
+
+    def _notes(self) -> Iterator[str]:
+        """Yield a note for each new image that `docker compose` would not build."""
+        for image in self._pullable:
+            with suppress(CliError):
+                self._daemon.with_timeout(NODE_TIMEOUT_S).get(f"/distribution/{image}/json")
+                yield (
+                    f"note: {image} is built although it already exists: to use that image, "
+                    "remove `build`, or pass --no-build"
+                )
 
     def _check_use(self, build: Build, use: ImageUse, *, may_replace_pulled: bool) -> None:
         name = use.image.partition("@")[0]
@@ -103,7 +117,8 @@ class StackBuild:
 
     def lines(self) -> list[str]:
         """Describe the builds for a dry run, in the format of the other planned changes."""
-        lines = [f"~ build     image   {self._title(build)}" for build in self._builds]
+        lines = list(self._notes())
+        lines += [f"~ build     image   {self._title(build)}" for build in self._builds]
         return [*lines, "      not built in a dry run; a changed image also updates its services"]
 
     def run(self, *, quiet: bool) -> dict[str, str]:
@@ -112,7 +127,9 @@ class StackBuild:
         Raises:
             CliError: If a build or an upload fails. No service has been changed.
         """
-        unwind_on_termination()  # stops the builder, and deletes the archives
+        if not quiet:
+            for note in self._notes():
+                echo(note, err=True)
         with tempfile.TemporaryDirectory(prefix="hivewire-build-") as scratch:
             archives = [
                 self._build(build, Path(tempfile.mkdtemp(dir=scratch)), quiet=quiet)

@@ -45,7 +45,7 @@ def locked(daemon: Client, stack: str) -> Generator[Client]:
     Raises:
         CliError: If the wait exceeds `WAIT_MAX_S`, or the lock is lost before the block ends.
     """
-    unwind_on_termination()
+    unwind_on_termination()  # releases the lock, stops a builder, and deletes its archives
     lease = _acquire(daemon, stack)
     try:
         threading.Thread(target=lease.keep_alive, daemon=True).start()

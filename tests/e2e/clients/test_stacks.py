@@ -149,7 +149,10 @@ volumes: {{uploads: {{}}}}
 
     refusal = deploy("missing/x:1", "--dry-run", mount=f"{tmp_path}/missing", code=1)
     assert "failed to find missing/x:1 in its registry" in refusal
-    assert "bind source path does not exist on node" in refusal
+    errors = [it for it in refusal.splitlines() if "bind source path does not exist" in it]
+    assert errors
+    assert all("on any eligible node" in it for it in errors)
+    assert "create it on one node" in refusal
 
     deploy("nginx:1")
     hivewire("exec", "up_worker.1", "--", "sh", "-c", "echo photo- > /uploads/a")
@@ -228,3 +231,25 @@ def test_imported_stack_serves_requests(docker: Docker, layout: Layout, tmp_path
 
     assert wait_until("the imported service answers", release) == b"7"
     docker("stack", "rm", "st")
+
+
+def test_build_of_a_published_image_names_the_option_that_pulls_it(
+    layout: Layout, tmp_path: Path
+) -> None:
+    (tmp_path / "buildah").touch(0o755)  # a dry run only looks for it
+    (tmp_path / "Dockerfile").touch()
+    (tmp_path / "compose.yaml").write_text("services: {web: {image: $IMAGE, build: .}}")
+
+    def plan(image: str, *options: str) -> str:
+        socket = f"unix://{layout.socket(layout.nodes[0])}"
+        command = [sys.executable, "-m", "cluster.cli.main", "-H", socket, "stack", "deploy"]
+        return subprocess.check_output(
+            [*command, "--dry-run", "-c", f"{tmp_path}/compose.yaml", *options, "published"],
+            env={"PATH": str(tmp_path), "IMAGE": image},
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+
+    assert "pass --no-build" in plan("busybox")
+    assert "build" not in plan("busybox", "--no-build")
+    assert "--no-build" not in plan("missing/x:1")
