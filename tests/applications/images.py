@@ -88,12 +88,14 @@ cat >/usr/local/bin/entrypoint <<'END'
 if [ "$1" = postgres ] && [ $UID = 0 ]; then
     export POSTGRES_PASSWORD=${POSTGRES_PASSWORD:-$(<"$POSTGRES_PASSWORD_FILE")}
     install -d -o postgres -m 700 "$PGDATA" /run/postgresql
+    find "$PGDATA" ! -user postgres -exec chown postgres {} +
     exec setpriv --reuid postgres --regid postgres --init-groups "$0" "$@"
 fi
 if [ "$1" = postgres ] && [ ! -s "$PGDATA/PG_VERSION" ]; then
     initdb --pwfile=<(echo "$POSTGRES_PASSWORD") --locale=C --data-checksums --no-sync
     echo 'host all all all scram-sha-256' >>"$PGDATA/pg_hba.conf"
     printf "listen_addresses='*'\njit=off\n" >>"$PGDATA/postgresql.conf"
+    for script in /docker-entrypoint-initdb.d/*.sh; do [ ! -e "$script" ] || . "$script"; done
     sync --file-system "$PGDATA"
 fi
 exec "$@"
@@ -102,6 +104,30 @@ chmod 755 /usr/local/bin/entrypoint
 """,
 )
 """Needs `POSTGRES_PASSWORD` or `POSTGRES_PASSWORD_FILE`."""
+
+REDIS = Image(
+    "redis",
+    ("redis-server",),
+    {
+        "Entrypoint": ["entrypoint"],
+        "Cmd": ["redis-server"],
+        "Volumes": {"/data": {}},
+        "WorkingDir": "/data",
+        "ExposedPorts": {"6379/tcp": {}},
+    },
+    r"""
+install -d -o redis -g redis /data
+cat >/usr/local/bin/entrypoint <<'END'
+#!/bin/bash -e
+if [ "$1" = redis-server ] && [ $UID = 0 ]; then
+    find . ! -user redis -exec chown redis {} +
+    exec setpriv --reuid redis --regid redis --clear-groups "$0" "$@"
+fi
+exec "$@"
+END
+chmod 755 /usr/local/bin/entrypoint
+""",
+)
 
 NGINX = Image(
     "nginx",
