@@ -276,12 +276,21 @@ def _wait(
         left_s = None if converged_at is None else monitor_s - (now - converged_at)
         if draw:
             draw(_bars(status, left_s, monitor_s))
-        if left_s is not None and left_s <= 0:
+        if left_s is not None and left_s <= 0 and not _is_stopping(daemon, service, nodes):
             return
         if not draw and not quiet and (text := _text(status, left_s)) not in shown:
             shown.add(text)  # a crash loop repeats its states
             echo(text)
         time.sleep(POLL_PERIOD_S)
+
+
+def _is_stopping(daemon: Client, service: JsonObject, nodes: Mapping[str, str]) -> bool:
+    """Return whether a service with 0 replicas still has a task, which may write to its volumes."""
+    if service.get("Spec.Mode.Replicated.Replicas") != 0:
+        return False
+    tasks = daemon.get("/tasks", {"filters": {"service": [service.text("ID")]}}).items()
+    running = (it for it in tasks if it.text("Status.State") in ("starting", "running"))
+    return any(nodes.get(it.text("NodeID"), "down") != "down" for it in running)
 
 
 def _failure(
