@@ -12,7 +12,6 @@ from cluster.compose.dependencies import PRE_START_KEYS
 from cluster.compose.fields import texts
 from cluster.compose.mounts import (
     IGNORED_OPTIONS,
-    is_anonymous,
     is_docker_socket,
     is_external,
     read_tmpfs,
@@ -188,5 +187,3 @@ def _values(service: YamlNode) -> Iterator[_Note]:
         options = ",".join(item.value.split(":")[2:]) if isinstance(item.value, str) else ""
         ignored = (it for it in options.split(",") if it in IGNORED_OPTIONS)
         yield from ((f"volumes option {option}", _UNSUPPORTED) for option in ignored)
-        if is_anonymous(item):
-            yield "an anonymous volume", "is deleted with each task: name it to keep its data"

@@ -60,6 +60,8 @@ class Stack:
     externals: list[ExternalObject] = field(default_factory=list[ExternalObject])
     notes: list[str] = field(default_factory=list[str])
     """Messages for the user about keys that are ignored."""
+    warnings: list[str] = field(default_factory=list[str])
+    """Messages about data that may be lost, which `--quiet` does not suppress."""
     definitions: _Definitions = field(default_factory=_Definitions)
     """The YAML definition of each service, network, secret and config of the stack.
 

@@ -24,6 +24,7 @@ from cluster.images.error_messages import explain, explain_login, explain_push
 from cluster.images.image import ImageError
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
+    ImageDescription,
     ManifestOrIndex,
     read_description_untrusted,
     read_manifest_or_index_untrusted,
@@ -126,10 +127,16 @@ class Registry:
         found = read_manifest_or_index_untrusted(await self.inspect(reference, auth))
         if found.is_index:
             return found
-        pinned = replace(reference, tag="", digest=found.digest)
-        config = await self._inspect(pinned, auth, "--raw", "--config")
-        image = read_description_untrusted(config)
+        image = await self.configuration(replace(reference, tag="", digest=found.digest), auth)
         return replace(found, platforms=(Platform(image.os, image.architecture),))
+
+    async def configuration(self, reference: Reference, auth: str = "") -> ImageDescription:
+        """Fetch an image's configuration. Of an index, that is the one for this host's platform.
+
+        Raises:
+            ImageError: If the image is not found, access is denied or the registry is unreachable.
+        """
+        return read_description_untrusted(await self._inspect(reference, auth, "--raw", "--config"))
 
     async def digest(self, reference: Reference, auth: str = "") -> str:
         """Resolve `reference` to its current digest in the registry.

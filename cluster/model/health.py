@@ -16,6 +16,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from itertools import groupby, islice
 
+from cluster.model.protocol_level import Since
+
+RETAINED_VOLUMES = Since(2, "reports of anonymous volumes")
 LASTING_S = 7.0
 SUBJECT_LENGTH_MAX = 255
 FAULTS_PER_KIND_MAX = 16
@@ -53,6 +56,8 @@ class FaultKind(StrEnum):
     RAFT_DAMAGED = "raft-damaged"
     VOLUME_OPTIONS_LOST = "volume-options-lost"
     VOLUME_DIRECTORY_DAMAGED = "volume-directory-damaged"
+    ANONYMOUS_VOLUME = "anonymous-volume"
+    """The subject is `SERVICE:VOLUME`."""
     DISK_NOT_MOUNTED = "disk-not-mounted"
     DISK_READ_ONLY = "disk-read-only"
 
@@ -66,6 +71,11 @@ class FaultKind(StrEnum):
     MANAGER_LOCKED = "manager-locked"
 
     # The host.
+
+    @property
+    def since(self) -> Since | None:
+        """The protocol level that the managers need to understand this kind."""
+        return RETAINED_VOLUMES if self is FaultKind.ANONYMOUS_VOLUME else None
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -121,3 +131,9 @@ class FaultBoard:
     def current(self) -> tuple[Fault, ...]:
         """Return the faults of all components. See `bounded_faults`."""
         return bounded_faults(it for faults in tuple(self._by_source.values()) for it in faults)
+
+    def reportable(self, level: int) -> tuple[Fault, ...]:
+        """Return the current faults that a cluster with the given protocol level can store."""
+        return tuple(
+            it for it in self.current() if not it.kind.since or it.kind.since.level <= level
+        )

@@ -128,6 +128,15 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "mounts no volumes, because {subject} in its data root is not a directory",
         "On {node}, mount the disk that it links to, or restore it. If its data is lost, delete it",
     ),
+    FaultKind.ANONYMOUS_VOLUME: (
+        WARNING,
+        "keeps the anonymous volume {subject} from release 0.4.0, which no new task will mount",
+        (
+            "Run `hivewire stack deploy` for the commands that keep its data. If it prints none, "
+            "save the data with `hivewire volume export`, or discard it: replace the task, and run "
+            "`hivewire volume rm --node {node}` with the name after the colon"
+        ),
+    ),
     FaultKind.DISK_NOT_MOUNTED: (
         ERROR,
         "cannot start tasks, because {subject} in its data root links to a missing directory",

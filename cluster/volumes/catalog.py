@@ -39,8 +39,11 @@ from cluster.linux.free_space import check_space
 from cluster.linux.state_version import encode_json, read_json
 from cluster.model.errors import ConflictError, NotFoundError
 from cluster.model.health import Fault, FaultKind
+from cluster.model.image_volumes import SERVICE_LABEL, is_random_name
+from cluster.model.task import Task
 from cluster.volumes.driver import check_name
 from cluster.volumes.plan import MountPoint
+from cluster.volumes.retention import volumes_to_retain
 
 ANONYMOUS = "com.docker.volume.anonymous"
 """Docker's label for an anonymous volume."""
@@ -182,7 +185,8 @@ class Catalog:
     def create(self, name: str, labels: Mapping[str, str], options: Mapping[str, str]) -> Volume:
         """Create a volume, or return the existing one with that name unchanged.
 
-        A volume whose options are unknown gets the given ones, and keeps its files.
+        A volume whose options are unknown gets the given ones, and keeps its files. An anonymous
+        volume is no longer deleted with its task.
 
         Args:
             name: Name of the volume. If empty, an anonymous volume with a random name is created.
@@ -197,8 +201,33 @@ class Catalog:
         if (found := self._volumes.get(name)) and found.is_unknown:
             self._volumes[name] = Volume(name, found.created_at, dict(labels), dict(options))
         volume = self._added(VolumeRequest("", name, labels, options))
+        self._disown(name)
         self.save()
         return volume
+
+    def retain(self, tasks: Sequence[Task]) -> None:
+        """Label the volumes that `volumes_to_retain` selects, and exempt them from deletion."""
+        self._load()
+        for name, labels in volumes_to_retain(tasks, self.used_by).items():
+            self._disown(name)
+            if name in self._volumes:
+                self._volumes[name] = replace(self._volumes[name], labels=labels)
+        self.save()
+
+    def retained(self) -> list[Fault]:
+        """Return a fault for each retained volume. Any thread may call this."""
+        return [
+            Fault(FaultKind.ANONYMOUS_VOLUME, f"{it.labels[SERVICE_LABEL]}:{it.name}")
+            for it in tuple(self._volumes.values())
+            if SERVICE_LABEL in it.labels and is_random_name(it.name)
+        ]
+
+    def _disown(self, name: str) -> None:
+        for task in self.users(name):
+            uses = self._uses[task]
+            self._uses[task] = [
+                replace(it, is_own=False) if it.volume == name else it for it in uses
+            ]
 
     def remove(self, name: str, ended: Collection[str] = ()) -> None:
         """Remove a volume from the catalog, and set its directory aside for deletion.

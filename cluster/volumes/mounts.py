@@ -11,7 +11,9 @@ directory such as /var/run does not include the API socket (see decision 0046).
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -27,6 +29,7 @@ from cluster.model.container import (
     numeric_owner,
 )
 from cluster.model.errors import ForbiddenError, NotFoundError
+from cluster.model.image_volumes import enclosing_volume
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.path_aliases import aliases_of, is_in
 from cluster.volumes.plan import MountPoint, plan, with_volumes_of
@@ -34,6 +37,8 @@ from cluster.volumes.store import AttachedVolume, VolumeStore
 
 DOCKER_ROOT = Path("/var/lib/docker")
 HOST_SOCKET = Path("/run/docker.sock")
+DEPTH_MAX = 16
+"""Maximum number of nested directories that are created in a volume for one `VOLUME` path."""
 _SHOWN = ("volumes", "containers")
 """Subdirectories that tools expect in `DOCKER_ROOT`. `containers` stays empty: it has no logs."""
 _MOUNTINFO = Path("/proc/self/mountinfo")
@@ -83,7 +88,7 @@ class TaskMounts:
                 possible.
             OSError: If a disk operation fails.
         """
-        mounts = with_volumes_of(image.volumes, mounts)
+        mounts = with_volumes_of(image.volumes, mounts, self._store.used_by(task))
         if not mounts:
             return ()
         requested = [_volume_request(mount) for mount in mounts if mount.kind is MountKind.VOLUME]
@@ -98,6 +103,10 @@ class TaskMounts:
         for mount in mounts:
             if mount.kind is MountKind.VOLUME and not mount.is_read_only:
                 await self._store.abandon_fill(volumes[mount.target])
+        for path in map(normpath, image.volumes):
+            if outer := enclosing_volume(path, mounts):
+                names = Path(path).relative_to(normpath(outer.target)).parts
+                await asyncio.to_thread(_make_directories, volumes[outer.target].path, names)
         return points
 
     async def release(self, task: str) -> None:
@@ -155,6 +164,26 @@ class TaskMounts:
                 )
             source.mkdir(parents=True)
         return str(source)
+
+
+def _make_directories(volume: Path, names: Sequence[str]) -> None:
+    """Try to create a path in a volume, because an image need not contain its `VOLUME` directory.
+
+    A new directory gets its parent's owner. Tasks control the volume, so no symlink is followed.
+    """
+    with suppress(OSError), ExitStack() as opened:
+        parent = os.open(volume, os.O_DIRECTORY)
+        opened.callback(os.close, parent)
+        for name in names[:DEPTH_MAX]:
+            status = os.fstat(parent)
+            is_new = not os.access(name, os.F_OK, dir_fd=parent)
+            if is_new:
+                os.mkdir(name, dir_fd=parent)
+            parent = os.open(name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
+            opened.callback(os.close, parent)
+            if is_new:
+                os.fchmod(parent, 0o755)
+                os.fchown(parent, status.st_uid, status.st_gid)
 
 
 def _volume_request(mount: Mount) -> VolumeRequest:

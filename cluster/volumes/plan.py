@@ -8,11 +8,12 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from posixpath import normpath
 
 from cluster.model.container import Mount, MountKind, is_engine_socket
+from cluster.model.image_volumes import enclosing_volume
 from cluster.volumes.path_aliases import is_in
 
 _TMPFS_MODE = 0o1777
@@ -73,10 +74,17 @@ def _in_run(path: str) -> str:
     return path.removeprefix("/var") if is_in(path, "/var/run") else path
 
 
-def with_volumes_of(image: Sequence[str], mounts: Sequence[Mount]) -> tuple[Mount, ...]:
-    """Return `mounts`, plus an anonymous volume for each path in `image` that has no mount yet."""
+def with_volumes_of(
+    image: Sequence[str], mounts: Sequence[Mount], held: Collection[str] = ()
+) -> tuple[Mount, ...]:
+    """Return `mounts`, plus an anonymous volume for each path in `image` that has no mount yet.
+
+    A path below a writable named volume gets none, so that its data is stored in that volume. The
+    exception is a path in `held`, at which the task already has a volume from release 0.4.0.
+    """
     taken = {normpath(mount.target) for mount in mounts}
     own = dict.fromkeys(normpath(target) for target in image)
+    taken.update(it for it in own if it not in held and enclosing_volume(it, mounts))
     return (*mounts, *(Mount(MountKind.VOLUME, target) for target in own if target not in taken))
 
 

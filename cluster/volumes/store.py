@@ -28,7 +28,8 @@ from cluster.aio.local_events import LocalEvents
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import measure_tree, remove_tree
 from cluster.model.errors import FailedPreconditionError
-from cluster.model.health import FaultBoard
+from cluster.model.health import Fault, FaultBoard
+from cluster.model.task import Task
 from cluster.volumes.catalog import Catalog, Volume, VolumeRequest
 from cluster.volumes.driver import DRIVER, BoundDirectory, FileSystem, backing
 
@@ -117,6 +118,15 @@ class VolumeStore:
         except OSError:
             return {}
         return {target: (name, self._catalog.data(name)) for target, name in names.items()}
+
+    async def retain(self, tasks: Sequence[Task]) -> None:
+        """Keep the anonymous volumes that tasks have from release 0.4.0. See `Catalog.retain`."""
+        with suppress(OSError):  # on a full disk, the change is written with the next one
+            await self._in_thread(partial(self._catalog.retain, tasks))
+
+    def retained(self) -> list[Fault]:
+        """Return a fault for each volume that `retain` has kept."""
+        return self._catalog.retained()
 
     async def set_kept(self, task: str, *, is_kept: bool) -> None:
         """Set whether a task's anonymous volumes stay when the task is removed."""

@@ -102,6 +102,8 @@ class Node:
         """Additional environment variables of the next daemon."""
         self.daemon_wrapper: Sequence[str] = ()
         """A command that executes the daemon, for example as another user."""
+        self.hidden: Sequence[Path] = ()
+        """Directories of the host that are empty on this node, from its next boot."""
         self._machine: subprocess.Popen[bytes] | None = None
         self._daemon: subprocess.Popen[bytes] | None = None
         run("truncate", "--size", str(disk_bytes), self.disk)
@@ -193,6 +195,8 @@ class Node:
         if gateway == IPV6_GATEWAY:
             hosts = f"cat /etc/hosts; echo {gateway} {IPV6_REGISTRY}"
             self.run(f"({hosts}) >/run/hosts; mount --bind /run/hosts /etc/hosts")
+        for directory in self.hidden:
+            self.run(f"mount -t tmpfs hidden {directory}")
         self.start_daemon()
 
     def power_off(self) -> None:
@@ -369,6 +373,7 @@ def running_lab(
     disk_bytes: int = DISK_BYTES,
     is_ipv6: bool = False,
     daemon_options: Sequence[str] = (),
+    prepare: Callable[[Node], None] = lambda _: None,
 ) -> Generator[Lab]:
     """Run a cluster during the block. At its end, print the daemons' logs.
 
@@ -379,6 +384,7 @@ def running_lab(
         disk_bytes: Size of each node's sparse disk.
         is_ipv6: Give the nodes only IPv6 addresses, and encrypt the cluster.
         daemon_options: Additional arguments for every daemon.
+        prepare: Called with each node before its first boot.
     """
     with (
         powered_off_lab(
@@ -389,6 +395,7 @@ def running_lab(
         for node in lab.nodes:
             stack.callback(_print_log, node)
             node.daemon_options = daemon_options
+            prepare(node)
             node.power_on()
         first, *others = lab.nodes
         if is_ipv6:

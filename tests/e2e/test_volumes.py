@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -84,6 +85,40 @@ def test_new_service_starts_on_the_node_of_a_filled_volume(layout: Layout) -> No
         hivewire(layout, "m1", f"{create} sh -c", "[ -e /data/before ] && echo >/data/after")
         wait_until(f"the task finds the file on {node}", (data / "after").exists)
         hivewire(layout, "m1", f"service rm {name}")
+
+
+def test_data_in_an_image_volume_is_kept_by_the_remedy_and_by_updates(
+    layout: Layout, tmp_path: Path
+) -> None:
+    def shell(script: str, code: int = 0) -> str:
+        host = f"unix://{layout.socket(layout.node('m1'))}"
+        client = f'hivewire() {{ {sys.executable} -m cluster.cli.main -H {host} "$@"; }}'
+        command = ["sh", "-c", f"{client}; {script}"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+        assert done.returncode == code, done.stderr
+        return done.stdout + done.stderr
+
+    def deploy(delay_s: int, code: int = 0, **keys: object) -> str:
+        command = ["sh", "-c", SCRIPT.replace("0.3", str(delay_s))]
+        services = {"db": {"image": "test/volume", "command": command, **keys}}
+        (tmp_path / "compose.yaml").write_text(json.dumps({"services": services}))
+        return shell(f"hivewire stack deploy -d -c {tmp_path}/compose.yaml kept", code)
+
+    def wait_for_start(number: int) -> None:
+        expected = "stop\n".join(["start\n"] * number)
+        read = "hivewire exec kept_db -- cat /data/log || true"
+        wait_until(f"the log has {number} starts", lambda: shell(read) == expected)
+
+    # The task writes while it stops, which takes longer than the monitor period.
+    assert "loses its data" in deploy(4, deploy={"update_config": {"monitor": "1ms"}})
+    wait_for_start(1)
+    refusal = deploy(0, code=1)
+    shell(refusal.partition("To keep it, run:")[2].partition("To discard it")[0])
+    deploy(0)
+    wait_for_start(2)
+    shell("hivewire service update -d --force kept_db")
+    wait_for_start(3)
+    shell("hivewire stack rm kept")
 
 
 @pytest.mark.slow

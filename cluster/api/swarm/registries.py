@@ -73,6 +73,24 @@ async def distribution(backend: StoreAndLocal, request: web.Request) -> web.Resp
     return _distribution_response(descriptor, offer.platforms)
 
 
+@routes.get("/distribution/{name:.+}/volumes")
+async def declared_volumes(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """List the `VOLUME` paths of an image in a registry, without pulling it.
+
+    Raises:
+        NotFoundError: If the image was uploaded, or the registry has no such image.
+        ClusterError: If the registry denies access or cannot be reached.
+    """
+    reference, registry = parse_reference(request.match_info["name"]), backend.images.registry
+    if await find_local(backend, reference):
+        raise NotFoundError(f"image {reference.familiar()} is in no registry")
+    try:
+        image = await registry.configuration(reference, registry_auth(request))
+    except ImageError as failure:
+        raise api_error_for(failure) from failure
+    return json_response({"Volumes": image.config.volumes})
+
+
 @routes.post("/auth")
 async def login(backend: StoreAndLocal, request: web.Request) -> web.Response:
     """Handle `POST /auth`: verify credentials with a registry. The node does not store them.

@@ -27,7 +27,10 @@ from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 
 if TYPE_CHECKING:
+    from cluster.cli.stack.deploy import Deployment
+    from cluster.cli.stack.images import ImageResolver
     from cluster.compose.project import Project, ReadFile
+    from cluster.compose.stack import Stack
 
 STACK_LABEL = "com.docker.stack.namespace"
 _FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml",
@@ -144,9 +147,7 @@ def deploy(
     after the last stage.
     """
     from cluster.cli.stack.build import StackBuild, images_to_keep, wait_for_copies  # noqa: PLC0415
-    from cluster.cli.stack.deploy import Deployment  # noqa: PLC0415
     from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415
-    from cluster.cli.stack.local_sources import with_local_sources  # noqa: PLC0415
     from cluster.cli.stack.progress import past_failures, wait_until_up  # noqa: PLC0415
     from cluster.cli.stack.recording import Recorder  # noqa: PLC0415
     from cluster.compose.stack import translate  # noqa: PLC0415
@@ -155,9 +156,6 @@ def deploy(
     name = _stack_name(name, project)
     desired = _checked(translate, project, name, _reader(project.directory))
     daemon = client() if dry_run else _locked_client(name)
-    desired = _checked(with_local_sources, daemon, desired, project)
-    for note in desired.notes if not quiet else ():
-        echo(f"note: {note}", err=True)
     if not desired.services and not prune:
         raise CliError(
             "nothing to deploy: the Compose file has no services, or all of them belong to "
@@ -172,14 +170,15 @@ def deploy(
     elif desired.builds:
         builds = StackBuild(daemon, desired, project, builder, may_replace_pulled=bool(build))
         images.built = {it.image: "" for it in desired.builds}
-    deployment = Deployment(daemon, desired, images, is_pruned=prune, is_detached=detach).plan()
+    plan = _planner(daemon, desired, project, images, prune=prune, detach=detach, quiet=quiet)
+    deployment = plan()
     if dry_run:
         echo("\n".join([*(builds.lines() if builds else ()), *deployment.lines()]))
         deployment.print_warnings(is_dry_run=True)
         return
     if builds:  # plan again, with the new digests and the cluster's current state
         images.built = builds.run(quiet=quiet)
-        deployment = Deployment(daemon, desired, images, is_pruned=prune, is_detached=detach).plan()
+        deployment = plan()
     if not quiet:
         echo("\n".join(deployment.lines()))
     past = past_failures(daemon, desired.name)
@@ -288,6 +287,34 @@ def _load(files: tuple[str, ...], profiles: tuple[str, ...]) -> Project:
 def _locked_client(name: str) -> Client:
     """Return a client that holds the lock of a stack until the command ends."""
     return click.get_current_context().with_resource(locked(client(), name))
+
+
+def _planner(
+    daemon: Client,
+    desired: Stack,
+    project: Project,
+    images: ImageResolver,
+    *,
+    prune: bool,
+    detach: bool,
+    quiet: bool,
+) -> Callable[[], Deployment]:
+    """Return a function that plans with the current images, and prints each message only once."""
+    from cluster.cli.stack.deploy import Deployment  # noqa: PLC0415
+    from cluster.cli.stack.local_sources import with_storage  # noqa: PLC0415
+
+    shown: set[str] = set()
+
+    def plan() -> Deployment:
+        stored = _checked(with_storage, daemon, desired, project, images)
+        notes = [] if quiet else [f"note: {it}" for it in stored.notes]
+        for line in (*notes, *(f"warning: {it}" for it in stored.warnings)):
+            if line not in shown:
+                shown.add(line)
+                echo(line, err=True)
+        return Deployment(daemon, stored, images, is_pruned=prune, is_detached=detach).plan()
+
+    return plan
 
 
 def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:

@@ -367,9 +367,20 @@ def _row(item: JsonObject) -> dict[str, str]:
     help="Set a driver option: type, device or o, as in mount(8). Use these for NFS, "
     "tmpfs, or a host directory (o=bind).",
 )
-def create(*, name: str, driver: str, labels: tuple[str, ...], options: tuple[str, ...]) -> None:
-    """Create a volume and print its name."""
-    response = client().post("/volumes/create", body={
+@click.option(
+    "--node",
+    default="",
+    help="Create the volume on this node instead of the current one. Requires a manager.",
+)
+def create(
+    *, name: str, driver: str, labels: tuple[str, ...], options: tuple[str, ...], node: str
+) -> None:
+    """Create a volume and print its name.
+
+    Given the name of an anonymous volume, keeps that volume when its task is removed.
+    """
+    prefix = f"/hivewire/nodes/{segment(node)}" if node else ""
+    response = client().post(f"{prefix}/volumes/create", body={
         "Name": name,
         "Driver": driver,
         "DriverOpts": key_values(options),

@@ -62,6 +62,7 @@ class ImageResolver:
         self._resolve = resolve
         self._has_login = has_login
         self._known: dict[str, _Pinned | None] = {}
+        self._volumes: dict[str, list[str]] = {}
         self._errors: dict[str, ApiError] = {}
         self.built: dict[str, str] = {}
         """The digest of each image that the stack builds, or an empty string before its upload."""
@@ -92,6 +93,14 @@ class ImageResolver:
         should_resolve = self._resolve == "always" or (self._resolve == "changed" and not before)
         found = self._resolved(image, headers) if should_resolve else None
         return _with_image(document, found or before or _Pinned(image)), headers
+
+    def volumes(self, image: str, headers: dict[str, str]) -> list[str] | None:
+        """Return the `VOLUME` paths of a tag that `pinned` has found in a registry, or None."""
+        if image not in self._volumes and (known := self._known.get(image)):
+            with suppress(ApiError):  # also from a manager of release 0.4.0
+                found = self._daemon.get(f"/distribution/{known.image}/volumes", headers=headers)
+                self._volumes[image] = found.texts("Volumes")
+        return self._volumes.get(image)
 
     def refusal(self, spec: Json, *, is_new: bool) -> str:
         """Return why the registry does not serve the image of a `pinned` spec, or an empty string.

@@ -8,12 +8,13 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from cluster.cli.stack.images import ImageResolver
 from cluster.cli.stack.project_files import link_error
 from cluster.cli.stack.relative_mounts import Deployed, resolve_mounts
 from cluster.cli.stack.shipping import LocalFile, LocalSource, Shipper
+from cluster.cli.stack.volume_survey import VolumeSurvey
 from cluster.client.api import Client
 from cluster.compose.fields import STACK_LABEL
-from cluster.compose.mounts import client_paths
 from cluster.compose.project import Project
 from cluster.compose.stack import Stack
 from cluster.linux.file_identity import file_identity
@@ -27,14 +28,12 @@ _PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".DS_Store")
 """Files that are not shipped, and that do not make a directory's content worth keeping."""
 
 
-def with_local_sources(daemon: Client, stack: Stack, project: Project) -> Stack:
-    """Return a stack whose relative mounts are replaced. The cluster is not changed.
+def with_storage(daemon: Client, stack: Stack, project: Project, images: ImageResolver) -> Stack:
+    """Return a stack with storage for its relative mounts and image volumes. Nothing is deployed.
 
     Raises:
         ComposeError: If a mount is rejected.
     """
-    if not any(client_paths(it, project.directory) for it in stack.definitions["service"].values()):
-        return stack
     query = {"filters": {"label": [f"{STACK_LABEL}={stack.name}"]}}
     services = {
         it.text("Spec.Name"): it.at("Spec") for it in daemon.get("/services", query).items()
@@ -43,7 +42,10 @@ def with_local_sources(daemon: Client, stack: Stack, project: Project) -> Stack:
     configs = [it.at("Spec") for it in daemon.get("/configs", query).items()]
     shipper = Shipper(stack.name, configs, secrets.token_bytes())
     inspect = partial(_inspect, daemon, project.directory)
-    return resolve_mounts(stack, project, deployed, shipper, inspect)
+    survey = VolumeSurvey(daemon, stack, deployed, images)
+    return survey.resolve(
+        resolve_mounts(stack, project, deployed, shipper, inspect, declared=survey.declared)
+    )
 
 
 def _inspect(daemon: Client, directory: str, path: str) -> LocalSource:

@@ -19,9 +19,11 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from itertools import permutations
 
+from cluster.cli.stack.image_volumes import is_image_volume
 from cluster.cli.stack.shared_volumes import share_directories
 from cluster.cli.stack.shipping import LocalSource, Shipper, container_of, hashed_name, is_below
 from cluster.client.json_object import JsonObject
+from cluster.compose.build import read_build
 from cluster.compose.fields import STACK_LABEL, Json, non_empty
 from cluster.compose.mounts import client_paths
 from cluster.compose.project import Project
@@ -35,6 +37,10 @@ _FILE_NAME = re.compile(
 )
 _ON_NODE = "node.id=="
 _MISSING = "it does not exist. Create it, or use a named volume"
+_UNUSED = (
+    "the local files are not used. Copy them in with `hivewire cp` or, to ship them instead, "
+    "deploy once without this mount, run `hivewire volume release`, and add it again with `:ro`"
+)
 _REMEDY = (
     "copy it to a node and mount that absolute path, build it into an image, or use a named volume "
     "to start without it"
@@ -60,6 +66,10 @@ class _Use:
     name: str
     """The source relative to the project or to `~`, which is the same on every client."""
     definition: YamlNode
+    image_volumes: Sequence[str]
+    """The `VOLUME` paths of the service's image."""
+    is_code: bool
+    """Whether the source is within the context from which the service's image is built."""
 
     @property
     def target(self) -> str:
@@ -87,6 +97,8 @@ def resolve_mounts(
     deployed: Deployed,
     shipper: Shipper,
     inspect: Callable[[str], LocalSource],
+    *,
+    declared: Mapping[str, Sequence[str] | None],
 ) -> Stack:
     """Return a stack in which no mount refers to a path that only the client has.
 
@@ -96,13 +108,14 @@ def resolve_mounts(
         deployed: The stack's current state.
         shipper: Turns files into configs.
         inspect: Describes an absolute path of the client.
+        declared: The `VOLUME` paths of each service's image, if they are known.
 
     Raises:
         ComposeError: With every mount that is rejected.
     """
     stack = replace(stack, services=deepcopy(stack.services))
     problems, notes = Problems(), list[str]()
-    groups = _uses_by_path(stack, project)
+    groups = _uses_by_path(stack, project, declared)
     new: list[_Use] = []
     volumes: set[str] = set()
     for path, uses in groups.items():
@@ -114,6 +127,8 @@ def resolve_mounts(
                 new += filter(_is_writable, uses)
             for use in uses:
                 storage = _deployed_storage(use, deployed) or shared
+                if storage.kind == "configs" and _deployed_storage(use, deployed) is None:
+                    _check_is_not_data(use)
                 notes += _apply(use, storage, local, shipper)
                 if storage.kind == "volume":
                     volumes.add(path)
@@ -134,14 +149,21 @@ def resolve_mounts(
     return replace(stack, configs=configs, notes=[*stack.notes, *dict.fromkeys(notes)])
 
 
-def _uses_by_path(stack: Stack, project: Project) -> dict[str, list[_Use]]:
+def _uses_by_path(
+    stack: Stack, project: Project, declared: Mapping[str, Sequence[str] | None]
+) -> dict[str, list[_Use]]:
     groups = defaultdict[str, list[_Use]](list)
     for spec in stack.services:
         paths = client_paths(stack.definitions["service"][str(spec["Name"])], project.directory)
+        volumes = declared[str(spec["Name"])] or ()
+        definition = stack.definitions["service"][str(spec["Name"])]
+        image = JsonObject(spec).text("TaskTemplate.ContainerSpec.Image")
+        context = read_build(definition, image, project).context if definition.has("build") else ""
         for mount in container_of(spec, "Mounts"):
             if found := paths.get(str(mount["Target"])):
                 path = posixpath.normpath(str(mount["Source"]))
-                groups[path].append(_Use(spec, mount, *found))
+                is_code = bool(context) and is_below(f"{path}/", context)
+                groups[path].append(_Use(spec, mount, *found, volumes, is_code))
     return groups
 
 
@@ -191,6 +213,8 @@ def _deployed_storage(use: _Use, deployed: Deployed) -> _Storage | None:
         if mount.text("Type") == "bind":
             nodes = (it for it in task.texts("Placement.Constraints") if it.startswith(_ON_NODE))
             return _Storage("bind", mount.text("Source"), next(nodes, "").removeprefix(_ON_NODE))
+        if is_image_volume(mount.text("Source")) and not _is_writable(use):
+            return None  # the file replaces that volume with files to ship
         if mount.text("Source"):  # the data of a tmpfs or an anonymous volume ends with its task
             return _Storage("volume", mount.text("Source"), "", mount.get("VolumeOptions"))
     is_shipped = any(it.text("File.Name") == target for it in task.items("ContainerSpec.Configs"))
@@ -208,12 +232,25 @@ def _new_storage(stack: str, path: str, uses: Sequence[_Use], local: LocalSource
         raise use.error("it seems to be a file, and does not exist")
     if not local.exists or not (local.files or local.obstacle):
         return _volume(stack, uses)
+    if all(it.is_code for it in uses if _is_writable(it)):
+        return _Storage("configs")
     if binary := next((name for name, it in local.files.items() if name and not it.is_text), ""):
         raise use.error(
             f"it is writable, and {binary} is not a text file. If the service only reads it, add "
             f"`:ro`. Otherwise, {_REMEDY}"
         )
     return _Storage("configs")
+
+
+def _check_is_not_data(use: _Use) -> None:
+    """Reject shipping to a writable `VOLUME`, whose owner an entrypoint typically changes."""
+    for path in use.image_volumes:
+        if _is_writable(use) and is_below(f"{use.target}/", path):
+            raise use.error(
+                f"the image stores data in {path}, and shipped files are read-only. Use a named "
+                "volume or, for a file, a secret with the `uid` of the image's user. If the "
+                "service neither writes to it nor changes its owner, add `:ro`"
+            )
 
 
 def _apply(use: _Use, storage: _Storage, local: LocalSource, shipper: Shipper) -> Iterator[str]:
@@ -231,9 +268,7 @@ def _apply(use: _Use, storage: _Storage, local: LocalSource, shipper: Shipper) -
     if storage.kind == "volume":
         use.mount.pop("BindOptions", None)
         use.mount.update(non_empty(VolumeOptions=storage.volume_options))
-        unused = (
-            ", as before: the local files are not used" if local.files or local.obstacle else ""
-        )
+        unused = f", as before: {_UNUSED}" if local.files or local.obstacle else ""
         yield f"{subject} is the volume {storage.source}{unused}"
     elif storage.node:
         _tie_to_node(use.spec, storage.node)
@@ -264,6 +299,8 @@ def _check_no_data_is_hidden(use: _Use, stack: Stack, deployed: Deployed) -> Non
     renamed = deployed.services.keys() - stack.definitions["service"].keys()
     for binding in deployed.bindings:
         name, owner = binding.text("Name"), _owner(binding)
+        if is_image_volume(name):
+            continue  # it stays mounted, unless the file replaces it at its own path
         if name not in mounted and (owner == service or (owner in renamed and "/" in name)):
             raise use.error(
                 f"{owner} has data in {name} on node {binding.text('Node')}. Mount that instead "

@@ -43,7 +43,7 @@ from cluster.images.peers.provider import ClusterImages
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import UnavailableError
-from cluster.model.health import Fault, FaultBoard, FaultKind, FaultTimer
+from cluster.model.health import RETAINED_VOLUMES, Fault, FaultBoard, FaultKind, FaultTimer
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import Condition, NodeDescription, go_architecture
 from cluster.model.task import Task
@@ -224,7 +224,7 @@ class Agent:
                     tunnel_key=self.driver.tunnel_key,
                     gossip_key=keys.public,
                     conditions=self.monitor.stats.conditions,
-                    faults=board.current(),
+                    faults=board.reportable(self.info.level),
                 ),
                 address=record.address,
                 gossip_port=config.gossip_port,
@@ -286,6 +286,8 @@ class Agent:
 
     async def run(self) -> None:
         """Run the agent until canceled. Cancellation leaves the tasks running."""
+        if 0 < self.info.level < RETAINED_VOLUMES.level:
+            await self._volumes.retain(self.tasks.saved_tasks())
         async with TaskGroup() as group:
             self._session = group.create_task(self.client.run())
             group.create_task(self.monitor.run(self._report_health))
@@ -333,6 +335,7 @@ class Agent:
     async def close(self) -> None:
         """Release the driver's and the runtime's resources, leaving tasks and networks running."""
         self.board.set("data plane", ())
+        self.board.set("retained volumes", ())
         await self.driver.close()
         await self.runtime.close()
 
@@ -379,7 +382,8 @@ class Agent:
             faults.append(Fault(FaultKind.DISK_READ_ONLY))
         now = asyncio.get_running_loop().time()
         self.board.set("data plane", self._fault_timer.lasting(faults, now))
-        self.client.report_conditions(conditions, self.board.current())
+        self.board.set("retained volumes", self._volumes.retained())
+        self.client.report_conditions(conditions, self.board.reportable(self.info.level))
 
     def _serving(self) -> Serving | None:
         serving = self.tasks.network.serving

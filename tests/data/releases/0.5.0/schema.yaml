@@ -454,7 +454,7 @@ cluster.dispatch.messages.FullAssignment:
 cluster.dispatch.messages.Heartbeat:
   allowance_s: [float(ge=0 le=30.0), true, null]
   conditions: [frozenset(Condition), true, null]
-  faults: [vartuple(Fault max_length=400), true, null]
+  faults: [vartuple(Fault max_length=416), true, null]
   is_restarting: [bool, true, null]
   number: [int, false, null]
 cluster.dispatch.messages.HeartbeatAck:
@@ -915,6 +915,7 @@ cluster.model.health.FaultKind:
   ADDRESS_HELD: ['''address-held''', false, null]
   ADDRESS_HOOK_FAILED: ['''address-hook-failed''', false, null]
   ADDRESS_NOT_HELD: ['''address-not-held''', false, null]
+  ANONYMOUS_VOLUME: ['''anonymous-volume''', false, null]
   DATA_PLANE_FAILED: ['''data-plane-failed''', false, null]
   DISK_NOT_MOUNTED: ['''disk-not-mounted''', false, null]
   DISK_READ_ONLY: ['''disk-read-only''', false, null]
@@ -1507,6 +1508,7 @@ cluster.runtime.shim.main:
   ALIVE: [alive, true, null]
   EXIT: [exit, true, null]
   KILL_ALL: ['64', true, null]
+  LAST_SIGNAL: [last-signal, true, null]
 cluster.state.changes.AdvanceMove:
   id: [str, false, 0]
   step: [MoveStep, false, 0]

@@ -1,0 +1,189 @@
+"""Gives the `VOLUME` paths of a service's image named volumes, as far as it expects that (pure).
+
+Invariants:
+- The name of such a volume depends only on the stack, the service and the path. Its suffix is the
+  slot, because replicas do not share an anonymous volume either.
+- Once it is deployed, it stays mounted until the file mounts something else at its path.
+- It never takes the place of an anonymous volume that still exists.
+
+Source: `docs/decisions/0074-image-volumes.md`.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from posixpath import normpath
+
+from cluster.cli.stack.derived_jobs import is_job_spec
+from cluster.cli.stack.shipping import container_of, hashed_name
+from cluster.client.json_object import JsonObject
+from cluster.compose.fields import STACK_LABEL, Json
+from cluster.compose.service import is_written_for_compose
+from cluster.compose.stack import Stack
+from cluster.model.container import Mount, MountKind
+from cluster.model.image_volumes import SERVICE_LABEL, TARGET_LABEL, enclosing_volume
+
+_SLOT = "{{.Task.Slot}}"
+_NAME = re.compile(rf"[^/]*-[0-9a-f]{{10}}\.([0-9]+|{re.escape(_SLOT)})")
+_MOUNTS = "TaskTemplate.ContainerSpec.Mounts"
+
+
+@dataclass(frozen=True, slots=True)
+class AnonymousVolume:
+    """An existing volume without a name, which holds the data of one replica at one path."""
+
+    name: str
+    node: str
+    """The node's ID."""
+    slot: int
+    target: str
+    is_retained: bool = False
+    """Whether it outlives its task."""
+
+
+def is_image_volume(name: str) -> bool:
+    """Return whether a volume name, or its template, is one that this module generates."""
+    return _NAME.fullmatch(name) is not None
+
+
+class ServiceVolumes:
+    """The paths of one service that would get anonymous volumes. Changes its spec in place."""
+
+    def __init__(self, stack: Stack, spec: Json, deployed: JsonObject | None) -> None:
+        """Take one of the specs in `stack`, and the deployed spec of that service, if any."""
+        self.name = str(spec["Name"])
+        self.definition = stack.definitions["service"][self.name]
+        self._stack, self._spec, self._deployed = stack.name, spec, deployed
+        self._is_job = is_job_spec(JsonObject(spec))
+        self.keeps_all = is_written_for_compose(self.definition) and not self._is_job
+        self._named: list[str] = []
+        for mount in deployed.items(_MOUNTS) if deployed else ():
+            if mount.text("Source") == self._volume(path := normpath(mount.text("Target"))):
+                self._mount(path)
+
+    def unnamed(self, declared: Iterable[str]) -> list[str]:
+        """Return the `declared` paths without a mount, and those of listed anonymous volumes."""
+        mounts = self._mounts()
+        paths = {*declared, *mounts}
+        return sorted(it for it in paths if it not in mounts or _is_anonymous(mounts[it]))
+
+    def is_enclosed(self, path: str) -> bool:
+        """Return whether the files at a path are stored in a named volume above it."""
+        mounts = self._mounts()
+        return path not in mounts and enclosing_volume(path, mounts.values()) is not None
+
+    def keeps(self, path: str) -> bool:
+        """Return whether the data at a path must survive, although the file names no storage."""
+        return path in self.unnamed([path]) and (self.keeps_all or self.is_enclosed(path))
+
+    def remount(self, paths: Iterable[str], bound: Iterable[str]) -> None:
+        """Mount the `bound` volumes of any of the `paths`, as after a removal or restore."""
+        templates = {f"{name.rpartition('.')[0]}.{_SLOT}" for name in bound}
+        for path in self.unnamed(paths):
+            if self._volume(path) in templates:
+                self._mount(path)
+
+    def apply(self, declared: Iterable[str]) -> Iterator[str]:
+        """Mount new volumes for the image's `declared` paths, or yield a warning for each."""
+        for path in self.unnamed(declared):  # parents come first
+            if self.is_enclosed(path):
+                continue
+            if self.keeps_all:
+                self._mount(path)
+                continue
+            key = re.sub(r"[^a-zA-Z0-9]+", "-", self.name.removeprefix(self._stack) + path).strip(
+                "-"
+            )
+            yield (
+                f"{path} ({self.name}) loses its data with each restart or update. To keep it, add "
+                f"`volumes: [{json.dumps(f'{key}:{path}')}]`, and `{key}:` to the file's `volumes`"
+            )
+        if self._named:  # an unchanged file must give an unchanged spec
+            container_of(self._spec, "Mounts").sort(key=self._position)
+
+    def notes(self) -> Iterator[str]:
+        """Describe the volumes that were added to the spec."""
+        for path in sorted(self._named):
+            yield (
+                f"{path} ({self.name}) is the volume {self._volume(path, 1)}, so the service is "
+                f"bound to its node. If it holds no data, use `tmpfs: [{json.dumps(path)}]` instead"
+            )
+
+    def refusal(self, volumes: Sequence[AnonymousVolume], *, is_upgraded: bool) -> str:
+        """Return why the service cannot be deployed, with commands that keep or discard its data.
+
+        Args:
+            volumes: The volumes that would be hidden. Of two for a path and slot, the last wins.
+            is_upgraded: Whether their nodes can keep an anonymous volume after its task is removed.
+        """
+        slots = sorted({it.slot for it in volumes})
+        replicas = JsonObject(self._spec).number("Mode.Replicated.Replicas") or 1
+        is_renumbered = slots[-1] > replicas
+        stop = [f"service scale {self.name}=0"] if self._deployed else []
+        if self._deployed and self._deployed.get("Mode.Replicated") is None:
+            stop = [f"service rm {self.name}"]
+        keep = [f"volume create --node {it.node} {it.name}" for it in volumes if not it.is_retained]
+        keep += stop
+        for it in volumes:
+            new = self._volume(it.target, slots.index(it.slot) + 1 if is_renumbered else it.slot)
+            keep.append(
+                f"volume export --from {it.node} {it.name} | "
+                f"hivewire volume restore --force --node {it.node} {new}"
+            )
+        remove = [f"volume rm --force --node {it.node} {it.name}" for it in volumes]
+        remedy = f"run:\n{_script(keep + remove)}" if is_upgraded else "upgrade all nodes first."
+        return (
+            f"{self.name} has data in an anonymous volume at "
+            f"{', '.join(sorted({it.target for it in volumes}))}, which this deployment would hide."
+            f"\n  To keep it, {remedy}\n  To discard it, run:\n{_script(stop + remove)}"
+            "\n  Then deploy again."
+        )
+
+    def _volume(self, path: str, slot: int | str = _SLOT) -> str:
+        words = self.name.removeprefix(self._stack) + path
+        identity = f"{self._stack} {self.name} {path}".encode()
+        return f"{hashed_name(self._stack, words, identity)}.{slot}"
+
+    def _position(self, mount: Json) -> str:
+        path = normpath(str(mount["Target"]))
+        return path if path in self._named else ""
+
+    def _mounts(self) -> dict[str, Mount]:
+        """Return the kind, source and mode of each mount, by normalized target."""
+        mounts: dict[str, Mount] = {}
+        for it in JsonObject(self._spec).items(_MOUNTS):
+            kind = MountKind.VOLUME if it.text("Type") == "volume" else MountKind.BIND
+            path = normpath(it.text("Target"))
+            mounts[path] = Mount(kind, path, it.text("Source"), it.flag("ReadOnly"))
+        return mounts
+
+    def _mount(self, path: str) -> None:
+        """Mount the volume of a path, unless the file mounts something else there."""
+        if path not in self.unnamed([path]):
+            return
+        if not {"Global", "GlobalJob"}.isdisjoint(JsonObject(self._spec).fields("Mode")):
+            raise self.definition.error(
+                f"a global service cannot find its data in {self._volume(path, 1)}:"
+                f" mount that volume at {path}, with `external: true`"
+            )
+        mounts = container_of(self._spec, "Mounts")
+        mount = next((it for it in mounts if normpath(str(it["Target"])) == path), None)
+        if mount is None:
+            mount = Json(Type="volume", Target=path)
+            mounts.append(mount)
+        options = JsonObject(mount).at("VolumeOptions")
+        labels = {STACK_LABEL: self._stack, SERVICE_LABEL: self.name, TARGET_LABEL: path}
+        mount["VolumeOptions"] = options.fields() | {"Labels": options.fields("Labels") | labels}
+        mount["Source"] = self._volume(path)
+        self._named.append(path)
+
+
+def _is_anonymous(mount: Mount) -> bool:
+    return mount.kind is MountKind.VOLUME and not (mount.source or mount.is_read_only)
+
+
+def _script(commands: Iterable[str]) -> str:
+    return " &&\n".join(f"    hivewire {it}" for it in commands)

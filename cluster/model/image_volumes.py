@@ -1,0 +1,31 @@
+"""The rules for an image's `VOLUME` paths on which clients and nodes agree (pure).
+
+Source: `docs/decisions/0074-image-volumes.md`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from posixpath import normpath
+
+from cluster.model.container import Mount, MountKind
+
+SERVICE_LABEL = "com.docker.stack.service"
+SLOT_LABEL = "com.docker.stack.slot"
+TARGET_LABEL = "com.docker.stack.target"
+"""These volume labels record the service, replica and path whose data a volume holds."""
+
+
+def is_random_name(volume: str) -> bool:
+    """Return whether a volume has the kind of name that a node gives to an anonymous one."""
+    return re.fullmatch(r"[0-9a-f]{64}", volume) is not None
+
+
+def enclosing_volume(path: str, mounts: Iterable[Mount]) -> Mount | None:
+    """Return the innermost mount above a normalized path, if that is a writable named volume."""
+    above = (it for it in mounts if path.startswith(f"{normpath(it.target)}/"))
+    mount = max(above, key=lambda it: len(normpath(it.target)), default=None)
+    if mount and mount.kind is MountKind.VOLUME and mount.source and not mount.is_read_only:
+        return mount
+    return None

@@ -1,0 +1,47 @@
+"""Selects the anonymous volumes of release 0.4.0 that must outlive their tasks (pure).
+
+A node cannot tell whether a service has a `deploy` section, so it retains those of every stack.
+See `docs/decisions/0074-image-volumes.md`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+from cluster.model.image_volumes import (
+    SERVICE_LABEL,
+    SLOT_LABEL,
+    TARGET_LABEL,
+    enclosing_volume,
+    is_random_name,
+)
+from cluster.model.labels import JOB_OF_LABEL, SCHEDULE_LABEL, STACK_LABEL
+from cluster.model.task import Task, TaskState, is_standalone
+from cluster.model.volume import mounted_volumes
+
+
+def volumes_to_retain(
+    tasks: Iterable[Task], used_by: Callable[[str], Mapping[str, str]]
+) -> dict[str, dict[str, str]]:
+    """Return the new labels of each replica's latest anonymous volumes, by volume name.
+
+    Args:
+        tasks: The node's tasks, including those that have ended.
+        used_by: Returns the names of a task's volumes by target, given its ID.
+    """
+    latest: dict[tuple[str, int, str], str] = {}
+    # A task that was only prepared has empty volumes, so one that has started takes precedence.
+    for task in sorted(
+        tasks, key=lambda it: (it.status.state >= TaskState.STARTING, it.meta.created_at)
+    ):
+        if is_standalone(task) or task.service_labels.keys() & {JOB_OF_LABEL, SCHEDULE_LABEL}:
+            continue
+        for target, volume in used_by(task.id).items():
+            if not is_random_name(volume) or volume in mounted_volumes(task):
+                continue
+            if STACK_LABEL in task.service_labels or enclosing_volume(target, task.spec.mounts):
+                latest[task.service_name, task.slot, target] = volume
+    return {
+        volume: {SERVICE_LABEL: service, SLOT_LABEL: str(slot), TARGET_LABEL: target}
+        for (service, slot, target), volume in latest.items()
+    }

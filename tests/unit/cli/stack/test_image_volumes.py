@@ -1,0 +1,127 @@
+"""An image's volumes in `hivewire stack deploy`, against the real API and a registry."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from cluster.cli.stack.volume_survey import plain_paths
+from cluster.images.store import ImageStore
+from cluster.model.image_volumes import SERVICE_LABEL, SLOT_LABEL, TARGET_LABEL
+from cluster.model.volume import VolumeBinding
+from cluster.state.changes import PutVolumeBinding
+from cluster.volumes.store import VolumeStore
+from tests.prerequisites import IMAGES, requires
+from tests.unit.cli.conftest import Shell
+from tests.unit.cli.stack.test_relative_mounts import Client
+
+pytestmark = requires(IMAGES)
+VOLUME = "s_db-data-5e7d950e76"
+"""A change of this name would hide the data of existing stacks."""
+KEPT = {"/data": f"volume {VOLUME}.{{{{.Task.Slot}}}}"}
+LABELS = {SERVICE_LABEL: "s_db", SLOT_LABEL: "1", TARGET_LABEL: "/data"}
+
+
+@pytest.fixture
+def client(shell: Shell, image_store: ImageStore, tmp_path: Path) -> Iterator[Client]:
+    shell.backend.images = image_store
+    shell.backend.volumes = VolumeStore(tmp_path / "node", lambda: 1.0)
+    with closing(shell.backend.volumes), pytest.MonkeyPatch.context() as patch:
+        made = Client(shell, tmp_path / "laptop", patch)
+        made.move("laptop")
+        yield made
+
+
+async def deploy(client: Client, *options: str, code: int = 0, **keys: object) -> str:
+    """Deploy the service `db`, whose default image declares the volume /data."""
+    services = {"db": {"image": "test/volume", **keys}}
+    client.write(
+        {"compose.yaml": json.dumps({"services": services, "volumes": {"db-data": None}}).encode()}
+    )
+    return await client.shell.run("stack", "deploy", "--detach", *options, "s", code=code)
+
+
+async def test_volume_stays_until_the_file_mounts_something_else(client: Client) -> None:
+    output = await deploy(client)
+    assert f"{VOLUME}.1, so the service is bound to its node" in output
+    assert await client.mounts("db") == KEPT
+    assert "update" not in await deploy(client, "--dry-run")
+    for image in ("nginx", "missing/image"):
+        await deploy(client, image=image, deploy={"replicas": 1})
+        assert await client.mounts("db") == KEPT
+    assert "cannot find its data" in await deploy(client, deploy={"mode": "global"}, code=1)
+    await deploy(client, tmpfs=json.loads(re.findall("`tmpfs: (.*)`", output)[0]))
+    assert await client.mounts("db") == {"/data": "tmpfs"}
+
+
+async def test_volume_is_found_again_after_removal_without_a_lookup(client: Client) -> None:
+    backend = client.shell.backend
+    (node,) = backend.snapshot().nodes
+    await backend.volumes.create(f"{VOLUME}.1", LABELS, {})
+    await backend.commit([PutVolumeBinding(VolumeBinding(f"{VOLUME}.1", "s_db", 1, node, "n1"))])
+    await deploy(client, "--resolve-image=never", deploy={"replicas": 1}, volumes=["./new:/new"])
+    assert (await client.mounts("db"))["/data"] == KEPT["/data"]
+
+
+async def test_service_with_deploy_gets_a_warning_with_the_line_to_add(client: Client) -> None:
+    output = await deploy(client, "--quiet", deploy={"replicas": 1})
+    assert "warning: /data (s_db) loses its data" in output
+    assert not await client.mounts("db")
+    line = json.loads(re.findall("`volumes: (.*?)`", output)[0])
+    assert "warning" not in await deploy(client, deploy={"replicas": 1}, volumes=line)
+    assert await client.mounts("db") == {"/data": "volume s_db-data"}
+
+
+async def test_failed_lookup_gets_a_warning_and_listed_volumes_are_kept(client: Client) -> None:
+    output = await deploy(client, "--resolve-image=never", volumes=["/data"])
+    assert "warning: failed to look up the volumes" in output
+    assert await client.mounts("db") == KEPT
+
+
+async def test_deployment_is_refused_while_a_retained_volume_exists(client: Client) -> None:
+    await client.shell.backend.volumes.create("a" * 64, LABELS, {})
+    assert "which this deployment would hide" in await deploy(client, code=1)
+    assert not client.shell.backend.snapshot().services
+
+
+@pytest.mark.parametrize("mount", ["./redis:/data", "./redis/README.md:/data/cookie"])
+async def test_writable_mount_in_an_image_volume_is_not_shipped(client: Client, mount: str) -> None:
+    client.write({"redis/README.md": b"text"})
+    assert "the image stores data in /data" in await deploy(client, volumes=[mount], code=1)
+    await deploy(client, volumes=[f"{mount}:ro"])
+    assert await client.files("db")
+
+
+async def test_source_in_the_build_context_is_shipped_with_binary_files(client: Client) -> None:
+    client.write({"web/favicon.ico": b"\0"})
+    await deploy(client, "--no-build", build="./web", volumes=["./web:/app"])
+    assert list(await client.files("db")) == ["/app/favicon.ico"]
+
+
+async def test_files_added_later_are_shipped_after_the_printed_steps(client: Client) -> None:
+    await client.deploy(db="./dags:/dags")
+    await client.bind("db", "/dags")
+    volume = (await client.mounts("db"))["/dags"].split()[1]
+    client.write({"dags/a.py": b"pass"})
+    assert "deploy once without this mount" in await client.deploy(db="./dags:/dags")
+    await client.deploy(db="")
+    await client.shell.run("volume", "release", "--force", volume)
+    await client.deploy(db="./dags:/dags:ro")
+    assert list(await client.files("db")) == ["/dags/a.py"]
+
+
+@given(st.lists(st.sampled_from(["/", "..", "dev", "proc", "{{", "\x1b", "a"]) | st.text()))
+@example(["//a/../proc/self"])
+@example(["/{{.Service.Name}}"])
+def test_hostile_volume_path_reaches_no_spec(parts: list[str]) -> None:
+    for path in plain_paths(["".join(parts)]):
+        assert path.split("/")[1] not in ("", "..", "dev", "proc", "sys")
+        assert "{{" not in path
+        assert path.isprintable()

@@ -1,0 +1,85 @@
+"""A node's handling of `VOLUME` paths below named volumes, and of volumes from release 0.4.0."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from cluster.model.container import Mount, MountKind
+from cluster.model.health import FaultBoard
+from cluster.model.ids import ServiceId, TaskId
+from cluster.model.labels import STACK_LABEL
+from cluster.model.service import TaskSpec
+from cluster.model.task import Task
+from cluster.volumes.catalog import ANONYMOUS, Catalog, VolumeRequest
+from cluster.volumes.mounts import ImageFiles, TaskMounts
+from cluster.volumes.plan import with_volumes_of
+from cluster.volumes.store import VolumeStore
+
+PARENT = Mount(MountKind.VOLUME, "/db/", "data", is_not_copied=True)
+
+
+@pytest.mark.parametrize(
+    ("mounts", "added"),
+    [
+        ([PARENT], 0),
+        ([Mount(MountKind.VOLUME, "/d", "data")], 1),
+        ([Mount(MountKind.VOLUME, "/db", "data", is_read_only=True)], 1),
+        ([PARENT, Mount(MountKind.TMPFS, "/db/a")], 1),
+    ],
+)
+def test_path_in_a_writable_named_volume_gets_no_volume(mounts: list[Mount], added: int) -> None:
+    assert len(with_volumes_of(["/db/a/b"], mounts)) == len(mounts) + added
+
+
+async def test_existing_container_keeps_its_volume_below_a_named_one(tmp_path: Path) -> None:
+    with closing(VolumeStore(tmp_path, lambda: 1.0)) as store:
+        old = (await store.attach("old", [VolumeRequest("/db/a")]))["/db/a"]
+        (old.path / "row").touch()
+        mounts = TaskMounts(store, socket=tmp_path / "socket", private=())
+        points = await mounts.prepare("old", [PARENT], ImageFiles(volumes=("/db/a",)))
+        assert points[-1].source == str(old.path)
+
+
+async def test_enclosed_directory_is_created_without_following_links(tmp_path: Path) -> None:
+    with closing(VolumeStore(tmp_path, lambda: 1.0)) as store:
+        data = store.mount_point(await store.create("data", {}, {}))
+        (data / "link").symlink_to(tmp_path)
+        mounts = TaskMounts(store, socket=tmp_path / "socket", private=())
+        await mounts.prepare("new", [PARENT], ImageFiles(volumes=("/db/a/b", "/db/link/out")))
+        assert (data / "a/b").is_dir()
+        assert not (tmp_path / "out").exists()
+
+
+def test_retained_volume_outlives_its_task_and_is_reported(tmp_path: Path) -> None:
+    catalog = Catalog(tmp_path, lambda: 1.0)
+    tasks = [
+        Task(
+            TaskId(name),
+            ServiceId("s"),
+            service,
+            TaskSpec("x", mounts=mounts),
+            service_labels=labels,
+        )
+        for name, service, mounts, labels in (
+            ("earlier", "s_db", (), {STACK_LABEL: "s"}),
+            ("latest", "s_db", (), {STACK_LABEL: "s"}),
+            ("nested", "nested", (PARENT,), dict[str, str]()),
+            ("plain", "plain", (), dict[str, str]()),
+        )
+    ]
+    names = {
+        str(it.id): catalog.attach(it.id, [VolumeRequest("/db/a")])["/db/a"].name for it in tasks
+    }
+    catalog.retain(tasks)
+    catalog = Catalog(tmp_path, lambda: 1.0)
+    for task in tasks:
+        catalog.release(task.id)
+    assert {it.name for it in catalog.volumes()} == {names["latest"], names["nested"]}
+    assert not any(ANONYMOUS in it.labels for it in catalog.volumes())
+    board = FaultBoard()
+    board.set("volumes", catalog.retained())
+    assert f"s_db:{names['latest']}" in {it.subject for it in board.reportable(2)}
+    assert not board.reportable(1)
