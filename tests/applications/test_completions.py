@@ -47,8 +47,9 @@ def test_only_the_server_runs_again(tmp_path: Path) -> None:
                 assert [(it.id, it.state) for it in m1.tasks(name)] == [(task.id, "complete")]
 
         # Both exit with 0 while no daemon watches: one by itself, the other on init's signal.
+        data = w1.docker("volume inspect -f {{.Mountpoint}} s_data")
         w1.stop_daemon(signal.SIGKILL)
-        w1.run(f"touch {w1.data_root}/volumes/s_data/_data/go")
+        w1.run(f"touch {data}/go")
         wait_until("late exits", w1.path(w1.data_root / "tasks" / late.id / "exit").exists)
         w1.run(f"kill $(pgrep -x hw-{server.id[:12]})")
         wait_until("server exits", w1.path(w1.data_root / "tasks" / server.id / "exit").exists)

@@ -24,6 +24,7 @@ from cluster.model.assignment import Assignment
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.ids import ClusterId, Meta, NodeId, TaskId
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.protocol_level import LEVEL
 from cluster.model.task import Task, TaskStatus, slot_name
 from cluster.model.volume import is_at_most_one, mounted_volumes
 from cluster.state.apply import apply
@@ -167,7 +168,9 @@ class World:
         """Add a node with an empty disk."""
         index = len(self.hosts) + 1
         name = NodeId(f"n{index}")
-        description = NodeDescription(hostname=name, features=frozenset(Feature))
+        description = NodeDescription(
+            hostname=name, features=frozenset(Feature), protocol_level=LEVEL
+        )
         meta = Meta(created_at=self.now, updated_at=self.now)
         node = Node(name, NodeSpec(Role.WORKER), description, index, meta=meta)
         self.commit([PutNode(replace(node, state=NodeState.READY))])
