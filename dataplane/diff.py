@@ -299,6 +299,14 @@ class ResetForbidden:
     ports: frozenset[tuple[Protocol, int, Access]]
 
 
+@dataclass(frozen=True, slots=True)
+class ReclaimPorts:
+    """End the connections of tasks whose source NAT contradicts the owners of these ports."""
+
+    rules: IngressRules
+    ports: frozenset[tuple[Protocol, int]]
+
+
 Operation = (
     CreateBase
     | RemoveBase
@@ -325,6 +333,7 @@ Operation = (
     | FlushRemovedBackends
     | FlushUnbalanced
     | ResetForbidden
+    | ReclaimPorts
 )
 
 
@@ -374,7 +383,14 @@ def forbidden_flows(enforced: IngressRules | None, installed: IngressRules) -> l
         {(it.protocol, it.port, it.access) for it in ports if it.access.is_restricted}
         for ports in differing(() if enforced is None else enforced.ports, installed.ports)
     )
-    return [ResetForbidden(installed.base, frozenset(after - before))] if after - before else []
+    made: list[Operation] = []
+    if after - before:
+        made.append(ResetForbidden(installed.base, frozenset(after - before)))
+    ports = installed.needed_ports
+    if enforced is not None:
+        ports -= enforced.needed_ports
+        ports |= {(kind, port) for _, kind, port in enforced.port_owners ^ installed.port_owners}
+    return [*made, ReclaimPorts(installed, ports)] if ports else made
 
 
 def _base(found: NodeState, desired: NodeState) -> list[Operation]:

@@ -348,3 +348,9 @@ class NodePlan:
     because the node may turn out to be healthy. In contrast, the UDP flows of a replica that is
     shutting down are moved to other replicas.
     """
+    host_ports: frozenset[tuple[Protocol, int]] = frozenset()
+    """The ports of the host's own sockets, which must not become the source port of a task."""
+    cluster_ports: frozenset[tuple[Protocol, int]] = frozenset()
+    """The ports that are closed to tasks, at this node's addresses and at `node_addresses`."""
+    node_addresses: frozenset[Address] = frozenset()
+    """The known addresses of all nodes' hosts. Those of `peers` are implied."""

@@ -262,6 +262,12 @@ class IngressRules:
     """Addresses and ports on this node that admit the proxies of this node and of `tls_nodes`."""
     tls_nodes: frozenset[int] = frozenset()
     excluded_nodes: frozenset[int] = frozenset()
+    cluster_ports: frozenset[tuple[Protocol, int]] = frozenset()
+    node_addresses: frozenset[Address] = frozenset()
+    needed_ports: frozenset[tuple[Protocol, int]] = frozenset()
+    """The ports that the node serves, which source NAT gives only to `port_owners`."""
+    port_owners: frozenset[tuple[Address, Protocol, int]] = frozenset()
+    """The local tasks that may send from a published port, in both address families."""
 
     def destinations(self, port: PublishedPort) -> list[tuple[Address, int]]:
         """Return the (address, port) pairs of both families to which a port is translated."""
@@ -361,6 +367,7 @@ def _node_state(
     members = [
         memo.call(it.id, _members, it.remotes, it.vni) for it in plan.networks if it.is_encrypted
     ]
+    reserved = plan.host_ports | plan.cluster_ports
     rules = replace(
         memo.call("", _rules, base, plan.peers, plan.sandboxes, plan.proxy_ports),
         ports=tuple(sorted(plan.ports, key=attrgetter("protocol", "port"))),
@@ -369,7 +376,11 @@ def _node_state(
         host_forwarding6=forwarding[1],
         tls_nodes=plan.tls_nodes,
         excluded_nodes=plan.excluded_nodes,
+        cluster_ports=plan.cluster_ports,
+        node_addresses=plan.node_addresses,
+        needed_ports=reserved.union([(it.protocol, it.port) for it in plan.ports]),
     )
+    rules = replace(rules, port_owners=_port_owners(rules, reserved))
     return NodeState(
         base=base,
         peers=memo.call("", _inside_tunnels, rules.peers) if base.is_encrypted else rules.peers,
@@ -378,6 +389,22 @@ def _node_state(
         rules=rules,
         encryption=memo.call("", _encryption, plan.encryption, plan.peers, members, base),
         avoided=_avoided(plan, base),
+    )
+
+
+def _port_owners(
+    rules: IngressRules, reserved: frozenset[tuple[Protocol, int]]
+) -> frozenset[tuple[Address, Protocol, int]]:
+    """Return the tasks that get all of a port's traffic anyway, and listen on the same number.
+
+    Peers of a VPN or SIP server expect it to send from its port. TCP servers have no such need.
+    """
+    return frozenset(
+        (address, port.protocol, target)
+        for port in rules.ports
+        if port.protocol is not Protocol.TCP and (port.protocol, port.port) not in reserved
+        if [(it.node_index, it.port) for it in port.backends] == [(rules.base.index, port.port)]
+        for address, target in rules.destinations(port)
     )
 
 

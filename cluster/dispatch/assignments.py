@@ -321,12 +321,10 @@ def cluster_info(snapshot: Snapshot) -> ClusterInfo:
         encrypted_path_port=cluster.encrypted_path_port if encrypted else 0,
         is_ingress_encrypted=any(spec.ingress for spec in encrypted),
         ingress=next((n for n in snapshot.networks.values() if n.spec.ingress), None),
-        https=(https := https_info.routes(snapshot)),
+        https=https_info.routes(snapshot),
         https_balancers=balancers_of(it.spec.https for it in snapshot.services.values()),
-        key_authorizations=(key_authorizations := https_info.key_authorizations(snapshot)),
-        node_addresses=_node_addresses(snapshot)
-        if https or key_authorizations or any(node.is_rootless for node in nodes)
-        else (),
+        key_authorizations=https_info.key_authorizations(snapshot),
+        node_addresses=_node_addresses(snapshot),
         floating=floating_info(snapshot),
         attaching_nodes=tuple(
             (key, tuple(it.index for it in nodes if meets(snapshot.nodes[it.id], constraints)))

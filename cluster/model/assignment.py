@@ -253,7 +253,7 @@ class ClusterInfo:
     key_authorizations: tuple[str, ...] = ()
     """The responses that nodes serve on port 80 for ACME http-01 challenges (RFC 8555, 8.3)."""
     node_addresses: tuple[str, ...] = ()
-    """Sorted IP addresses of all nodes' hosts. Empty if no node runs an HTTPS proxy."""
+    """Sorted IP addresses of all nodes' hosts. A manager of 0.4.0 sends them only for proxies."""
     gateway_pool: str = str(GATEWAY_POOL)
     heartbeat_period_s: float = 5.0
     ca: bytes = b""

@@ -75,6 +75,7 @@ SUBJECTS: dict[type[diff.Operation], str] = {
     diff.FlushRemovedBackends: "conntrack entries",
     diff.FlushUnbalanced: "conntrack entries",
     diff.ResetForbidden: "conntrack entries",
+    diff.ReclaimPorts: "conntrack entries",
 }
 _EXPECTED_ERRORS = (OSError, NftError, ValueError)
 """Exceptions with which the kernel or nftables rejects an operation. Any other indicates a bug."""
@@ -262,6 +263,7 @@ class Executor:
                 | diff.AddPeers()
                 | diff.DropPeers()
                 | diff.SetRules()
+                | diff.ReclaimPorts()
             ):
                 self._on_node(operation)
             case (
@@ -296,7 +298,7 @@ class Executor:
             case _:
                 self._on_sandbox(operation)
 
-    def _on_node(self, operation: _OnNode) -> None:
+    def _on_node(self, operation: _OnNode | diff.ReclaimPorts) -> None:
         has_hook = self.kernel.has_egress_hook
         match operation:
             case diff.CreateBase():
@@ -309,6 +311,8 @@ class Executor:
                 node.drop_peers(operation)
             case diff.SetRules():
                 self._rules.set_rules(operation)
+            case diff.ReclaimPorts():
+                resets.reclaim_ports(operation)
             case _:
                 assert_never(operation)
 

@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterable
 from itertools import product
 
 from dataplane.addressing import Address, Prefix
-from dataplane.diff import Flow, ResetForbidden
+from dataplane.diff import Flow, ReclaimPorts, ResetForbidden
 from dataplane.kernel.names import REJECT_ADDRESSES
 from dataplane.kernel.netlink import conntrack
 from dataplane.kernel.netlink.channel import (
@@ -30,7 +30,7 @@ from dataplane.kernel.netlink.channel import (
     NetlinkError,
 )
 from dataplane.kernel.netlink.codec import Message, Received
-from dataplane.kernel.netlink.conntrack import Connection
+from dataplane.kernel.netlink.conntrack import Connection, PortField
 from dataplane.kernel.netlink.rtnetlink import family_of
 from dataplane.kernel.rules.family import node_families
 from dataplane.plan import Protocol
@@ -112,15 +112,9 @@ def reset_forbidden(operation: ResetForbidden) -> None:
     with Channel(NETLINK_NETFILTER) as channel:
         for protocol, pool in product(Protocol, pools):
             ports = {port: access for kind, port, access in operation.ports if kind is protocol}
-            requests = (
-                [conntrack.list_published(protocol, port, family_of(pool)) for port in ports]
-                if len(ports) <= conntrack.SCANS_MAX
-                else [conntrack.list_protocol(protocol, family_of(pool))]
-            )
             entries = [
                 entry
-                for request in requests
-                for entry in channel.dump(request)
+                for entry in _list_ports(channel, PortField.TARGET, protocol, ports, pool)
                 if (it := conntrack.read_connection(entry)).backend != it.destination
                 and it.backend in pool
                 and (access := ports.get(it.destination_port)) is not None
@@ -128,6 +122,44 @@ def reset_forbidden(operation: ResetForbidden) -> None:
             ]
             if entries:
                 _reset(channel, entries)
+
+
+def reclaim_ports(operation: ReclaimPorts) -> None:
+    """Delete the conntrack entries in which a task has a needed port, or its owner has another.
+
+    The task's next packet is translated again, which ends a TCP connection.
+
+    Raises:
+        OSError: If conntrack entries cannot be listed or deleted.
+    """
+    base, owners = operation.rules.base, operation.rules.port_owners
+    subnets = [family.node_subnet(base.index, base.pool) for family in node_families(base)]
+    with Channel(NETLINK_NETFILTER) as channel:
+        for protocol, subnet in product(Protocol, subnets):
+            ports = {port for kind, port in operation.ports if kind is protocol}
+            owned = ports & {port for _, kind, port in owners if kind is protocol}
+            entries = _list_ports(channel, PortField.NAT, protocol, ports, subnet)
+            entries += _list_ports(channel, PortField.SOURCE, protocol, owned, subnet)
+            prefix, stale = subnet.network_address.packed[:-1], list[Received]()
+            for entry in (e for e in entries if conntrack.packed_source(e).startswith(prefix)):
+                it = conntrack.read_connection(entry)
+                if (it.source, protocol, it.source_port) in owners and it.backend == it.destination:
+                    is_stale = it.nat_port not in {None, it.source_port}
+                else:
+                    is_stale = it.nat_port in ports
+                if is_stale:
+                    stale.append(entry)
+            channel.request(*map(conntrack.delete, stale), ignore=(errno.ENOENT,))
+
+
+def _list_ports(
+    channel: Channel, field: PortField, protocol: Protocol, ports: Collection[int], example: Prefix
+) -> list[Received]:
+    """Return at least the entries that have one of `ports`, in the address family of `example`."""
+    requests = [conntrack.list_protocol(protocol, family_of(example))]
+    if len(ports) <= conntrack.SCANS_MAX:
+        requests = [conntrack.list_port(field, protocol, it, family_of(example)) for it in ports]
+    return [entry for request in requests for entry in channel.dump(request)]
 
 
 def tracked_backends(vips: Collection[Address]) -> set[Address]:

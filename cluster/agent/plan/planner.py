@@ -41,6 +41,7 @@ from cluster.agent.plan.https_routes import (
     tls_nodes,
 )
 from cluster.agent.plan.network_plan import plan_groups
+from cluster.agent.plan.node_ports import cluster_ports, host_ports
 from cluster.agent.plan.port_access import Port
 from cluster.agent.plan.port_plan import Gateway, local_claims, plan_ports
 from cluster.agent.plan.readiness import Reachable, reachable_services
@@ -149,6 +150,7 @@ class _Nodes:
     peers: tuple[Peer, ...]
     encryption: WireGuardConfig | None
     underlay: Underlay
+    addresses: frozenset[Address]
 
     @cached_property
     def avoided(self) -> frozenset[NodeId]:
@@ -207,6 +209,9 @@ def _plan(memo: Memo, view: PlanInputs) -> PlanResult | None:
         tls_nodes=tls_nodes(info, view.unsettled),
         excluded_nodes=frozenset(it.index for it in info.nodes if it.is_tls_excluded),
         avoided=_avoided_addresses(scopes.values() if nodes.avoided or view.broken else ()),
+        host_ports=host_ports(view.taken, ports, is_rootless=not view.has_reachable_ports),
+        cluster_ports=memo.call("", cluster_ports, info, nodes.own, ports),
+        node_addresses=nodes.addresses,
     )
     # The kernel cannot pass IPv6 clients to IPv4 tasks, and serves no ports on a rootless node.
     versions = [IPV4] * (not view.has_reachable_ports) + [IPV6] * info.serves_ipv6
@@ -295,7 +300,14 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
             info.is_ingress_encrypted,
             ingress_mtu=info.ingress_mtu,
         ),
+        addresses=_node_addresses(info),
     )
+
+
+def _node_addresses(info: ClusterInfo) -> frozenset[Address]:
+    advertised = (address for it in info.nodes for address in (it.address, it.data_address))
+    texts = (*advertised, *info.node_addresses, *(it.spec.address for it in info.floating))
+    return frozenset(filter(None, map(_address, texts)))
 
 
 def _shared_with_host(
@@ -530,7 +542,7 @@ def _tunnels(
 
 def _address(text: str) -> Address | None:
     try:
-        return ip_address(text)
+        return ip_address(text.partition("%")[0])  # a zone is free text, unfit for nftables
     except ValueError:
         return None
 

@@ -14,6 +14,7 @@ import struct
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
+from enum import Enum
 from ipaddress import ip_address
 
 from dataplane.addressing import Address
@@ -60,6 +61,14 @@ _SOURCE_OFFSET = 16
 """Offset of the original source address, which the kernel writes first in every entry."""
 
 
+class PortField(Enum):
+    """A port of a `Connection`, with the attribute types and the flag that filter by it."""
+
+    SOURCE = _CTA_TUPLE_ORIG, _CTA_FILTER_ORIG_FLAGS, _CTA_PROTO_SRC_PORT, _MATCH_PROTO_SRC_PORT
+    TARGET = _CTA_TUPLE_ORIG, _CTA_FILTER_ORIG_FLAGS, _CTA_PROTO_DST_PORT, _MATCH_PROTO_DST_PORT
+    NAT = _CTA_TUPLE_REPLY, _CTA_FILTER_REPLY_FLAGS, _CTA_PROTO_DST_PORT, _MATCH_PROTO_DST_PORT
+
+
 @dataclass(frozen=True, slots=True)
 class Connection:
     """A conntrack entry, with addresses and ports as the client sees them."""
@@ -73,6 +82,8 @@ class Connection:
     is_open_tcp: bool
     """Whether it is a TCP connection that is open in at least one direction."""
     backend_port: int = 0
+    nat_port: int | None = None
+    """The source port after SNAT, or None if the source address is not translated."""
 
 
 def get_count() -> Message:
@@ -133,19 +144,13 @@ def list_protocol(protocol: Protocol, family: int) -> Message:
     )
 
 
-def list_published(protocol: Protocol, port: int, family: int) -> Message:
-    """Build a dump request for the entries whose client has connected to this port."""
-    original = nested(
-        _CTA_TUPLE_PROTO,
-        attribute_u8(_CTA_PROTO_NUM, _NUMBERS[protocol]),
-        attribute(_CTA_PROTO_DST_PORT, struct.pack("!H", port)),
-    )
-    flags = attribute_u32(_CTA_FILTER_ORIG_FLAGS, _MATCH_PROTO_NUM | _MATCH_PROTO_DST_PORT)
-    return Message(
-        _LIST,
-        0,
-        _HEADER.pack(family, 0) + nested(_CTA_TUPLE_ORIG, original) + nested(_CTA_FILTER, flags),
-    )
+def list_port(field: PortField, protocol: Protocol, port: int, family: int) -> Message:
+    """Build a dump request for the entries that have this port. For SCTP, it lists all ports."""
+    direction, flags_type, port_type, match = field.value
+    number = attribute_u8(_CTA_PROTO_NUM, _NUMBERS[protocol])
+    ports = nested(_CTA_TUPLE_PROTO, number, attribute(port_type, struct.pack("!H", port)))
+    flags = nested(_CTA_FILTER, attribute_u32(flags_type, _MATCH_PROTO_NUM | match))
+    return Message(_LIST, 0, _HEADER.pack(family, 0) + nested(direction, ports) + flags)
 
 
 def list_all(family: int = AF_INET) -> Message:
@@ -225,7 +230,8 @@ def read_connection(entry: Received) -> Connection:
     found = unpack_attributes(entry.body[_HEADER.size :])
     original, reply = (_read_tuple(found[kind]) for kind in (_CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY))
     is_open_tcp = _tcp_state(found) in _OPEN_TCP_STATES
-    return Connection(*original, reply[0], is_open_tcp, backend_port=reply[1])
+    nat_port = None if reply[2] == original[0] else reply[3]
+    return Connection(*original, reply[0], is_open_tcp, backend_port=reply[1], nat_port=nat_port)
 
 
 def _tcp_state(found: Mapping[int, bytes]) -> bytes | None:

@@ -9,6 +9,8 @@ A new connection is forwarded only in these cases:
     task            outside; link-local and metadata addresses only with `Sandbox.allows_link_local`
     outside         outside, if the host would forward it without hivewire (see `forwarding`)
 
+Tasks are refused at `NodePlan.cluster_ports`, on their own node and on the others.
+
 "Outside" is every interface that hivewire did not create. Packets of a task's established
 connections are accepted before any set lookup, so they also outlast a change of the policy. The
 exceptions are a connection from one of `NodePlan.excluded_nodes` to a backend port, and an inside
@@ -59,7 +61,10 @@ CHECK_PRIORITY = -160
 """
 FORWARD_PRIORITY = -5
 """Priority of the forward chain. Hosts use 0, where their chains would see the guard's mark."""
+SNAT_PORTS = range(32768, 61000)
+"""Linux's default ephemeral ports. hivewire never assigns one of them as a published port."""
 
+_TO_CLUSTER_PORT = f"{FROM_SANDBOX} meta l4proto . th dport @cluster_ports"
 _BRIDGES_MAX = 65_535
 # Reset connections to a sandbox that no longer exists, so that they do not hang.
 _REFUSE_UNASSIGNED = f'oifname "{GATEWAY_DEVICE}" goto refuse'
@@ -86,6 +91,10 @@ def sets(family: Family) -> dict[str, tuple[str, str]]:
         "tls_addresses": ("set", f"type {family.address_type}"),
         "link_local_clients": ("set", f"type {family.address_type}"),
         "restricted_targets": ("set", f"type {family.address_type} . inet_service"),
+        "node_addresses": ("set", f"type {family.address_type}"),
+        "cluster_ports": ("set", "type inet_proto . inet_service"),
+        "needed_ports": ("set", "type inet_proto . inet_service"),
+        "port_owners": targets,
     }
 
 
@@ -94,10 +103,11 @@ def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
 
     The sets list the task ports that other nodes may forward connections to, the nodes that
     terminate TLS or must not, the tasks that may reach link-local addresses, and the local backends
-    of restricted TCP ports and of HTTPS hostnames.
+    of restricted TCP ports and of HTTPS hostnames. The rest keep tasks from the nodes' ports.
     """
     pool = rules.base.pool
     proxy = ingress_address(rules.base.index, pool)
+    nodes = rules.node_addresses.union(peer.address for peer in rules.peers)
 
     def targets(found: Iterable[tuple[Address, Protocol, int]]) -> frozenset[str]:
         return frozenset(
@@ -123,6 +133,12 @@ def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
             if backend.node_index == rules.base.index
         )
         | {f"{family.pooled(address)} . {port}" for address, _, port in rules.proxy_targets},
+        "node_addresses": frozenset(map(str, family.select(nodes))),
+        "cluster_ports": frozenset(f"{kind} . {port}" for kind, port in rules.cluster_ports),
+        "needed_ports": frozenset(f"{k} . {n}" for k, n in rules.needed_ports if n in SNAT_PORTS),
+        "port_owners": frozenset(
+            f"{a} . {kind} . {n}" for a, kind, n in rules.port_owners if a.version == family.version
+        ),
     }
 
 
@@ -172,7 +188,7 @@ def blocks(rules: IngressRules, family: Family, proxy_matches: Iterable[str]) ->
         *nft.chain_block("from_tunnel", _from_tunnel(base, family)),
         *nft.chain_block("input_new", _input_new(base, family)),
         *nft.chain_block("forward", _forward(base, family), forward_hook),
-        *nft.chain_block("input", _input(family), "type filter hook input priority 0"),
+        *nft.chain_block("input", _input(base, family), "type filter hook input priority 0"),
         *nft.chain_block("output", _output(family), "type filter hook output priority 0"),
         *misrouted_block(),
     ]
@@ -222,8 +238,9 @@ def _refuse_link_local(family: Family) -> str:
     )
 
 
-def _input(family: Family) -> list[str]:
+def _input(base: Base, family: Family) -> list[str]:
     return [
+        f"{FROM_INSIDE} udp dport {base.port} drop",
         "ct state established,untracked accept",
         f"{FROM_INSIDE} {family.redirect} drop",
         "ct state new,invalid goto input_new",
@@ -262,11 +279,13 @@ def _target(family: Family) -> str:
 
 def _forward(base: Base, family: Family) -> list[str]:
     to_backend = f"{_target(family)} @proxy_targets {_target(family)} != @ingress_targets"
+    to_node = f"{family.ip} daddr @node_addresses"
     return [
         f"oifname {TUNNEL} tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu",
         _REFUSE_UNASSIGNED,
         f"{TO_OUTSIDE} {FROM_OUTSIDE} goto transit",
         f"iifname {TUNNEL} ct mark @excluded_marks {to_backend} goto refuse",
+        f"udp dport {base.port} {to_node} drop",  # even a reply would pass for VXLAN
         "ct state established,related accept",
         "ct state invalid,untracked drop",
         clear_mark(NEEDS_FILTER_BIT),
@@ -275,6 +294,8 @@ def _forward(base: Base, family: Family) -> list[str]:
         f"{FROM_OUTSIDE} {family.ip} saddr {own_subnet(base, family)} drop",
         f"{TO_INSIDE} ct status dnat accept",
         _refuse_link_local(family),
+        f"udp dport {base.port} drop",  # a node may have addresses that are unknown here
+        f"{_TO_CLUSTER_PORT} {to_node} goto refuse",
         # A server's next packet must not revive a connection that a new restriction has ended.
         f"tcp flags & syn == 0 {family.ip} saddr . tcp sport @restricted_targets goto refuse",
         f"{FROM_SANDBOX} {TO_OUTSIDE} accept",
@@ -323,6 +344,7 @@ def _input_new(base: Base, family: Family) -> list[str]:
         f'{FROM_OUTSIDE} iifname != "lo" {family.ip} saddr {subnet} drop',
         f'{FROM_OUTSIDE} iifname != "lo" {family.ip} daddr {subnet} drop',
         _refuse_link_local(family),
+        f"{_TO_CLUSTER_PORT} goto refuse",
         f"{unserved} add @{nft.REFUSED} {{ meta l4proto . th dport counter }}",
         f"{unserved} goto refuse",
     ]

@@ -20,8 +20,8 @@ client. The proxy must not do this for clients that are nodes or sandboxes, beca
 incoming packets that have its own source address.
 
 VXLAN does not authenticate senders. Packets for hivewire's VNIs are therefore accepted only from
-node addresses. Tasks may not send to the VXLAN port at all, because their packets leave with the
-node's address. `filter_rules` decides which connections are forwarded.
+node addresses. Tasks' packets leave with such an address, so they may go to the VXLAN port only as
+replies to a client that is no node. `filter_rules` decides which connections are forwarded.
 
 A short conntrack timeout for unanswered SYNs (the kernel's default is 120 s) lets a retransmitted
 SYN be load-balanced again, instead of staying bound to an unresponsive backend.
@@ -41,7 +41,6 @@ from itertools import chain
 from dataplane.addressing import (
     INGRESS_VNI,
     NODE_INDEX_MAX,
-    gateway_address,
     gateway_subnet,
     ingress_address,
     ingress_mac,
@@ -55,7 +54,7 @@ from dataplane.kernel.names import (
     TABLE,
     port_chain,
 )
-from dataplane.kernel.rules import access_rules, filter_rules, nft
+from dataplane.kernel.rules import access_rules, filter_rules, nft, snat_rules
 from dataplane.kernel.rules.family import IPV4, Family, node_families
 from dataplane.kernel.rules.filter_rules import (
     FROM_INSIDE,
@@ -169,7 +168,9 @@ def _render(memo: Memo, rules: IngressRules, kernel: KernelFeatures) -> Rendered
     }
     # The packet filter refers to no other ports.
     restricted = tuple([it for it in rules.ports if it.access.is_restricted])
-    frame = memo.call("", _frame, replace(rules, ports=restricted), kernel)
+    # Source NAT picks no other ports.
+    needed = frozenset([it for it in rules.needed_ports if it[1] in filter_rules.SNAT_PORTS])
+    frame = memo.call("", _frame, replace(rules, ports=restricted, needed_ports=needed), kernel)
     digest = nft.digest(frame, [it.description for it in chain(*targets.values())])
     return Rendered(rules, kernel, targets, digest, frame)
 
@@ -345,6 +346,7 @@ def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[
         ),
         *nft.chain_block("output_nat", _balance(family), "type nat hook output priority -100"),
         *filter_rules.blocks(rules, family, kernel.proxy_matches),
+        *snat_rules.blocks(rules.base, family),
         *nft.chain_block(
             "postrouting_nat",
             [*_COUNTING, *_sources(rules.base, family)],
@@ -411,20 +413,15 @@ def _egress(families: Iterable[Family]) -> list[str]:
 
 def _sources(base: Base, family: Family) -> list[str]:
     subnet = filter_rules.own_subnet(base, family)
-    own = (
-        family.pooled(gateway_address(base.index, base.pool))
-        if family.is_ipv6
-        else base.ipv4_source
-    )
-    hairpin = f"ct status & dnat != 0 {FROM_SANDBOX} {TO_SANDBOX} snat to {own}"
+    hairpin = f"ct status & dnat != 0 {FROM_SANDBOX} {TO_SANDBOX} goto as_node"
     egress = f"ct status & dnat == 0 {family.ip} saddr {subnet} {TO_OUTSIDE}"
     if family.is_ipv6:
-        return [hairpin, f'{egress} oifname != "lo" masquerade']
+        return [hairpin, f'{egress} oifname != "lo" goto as_uplink']
     return [
-        f"ct status & dnat != 0 ip saddr {family.loopback} {TO_INSIDE} snat to {own}",
-        f"ct status & dnat != 0 oifname {TUNNEL} ip saddr . ip daddr @nodes snat to {own}",
+        f"ct status & dnat != 0 ip saddr {family.loopback} {TO_INSIDE} goto as_node",
+        f"ct status & dnat != 0 oifname {TUNNEL} ip saddr . ip daddr @nodes goto as_node",
         hairpin,
-        f"{egress} masquerade",
+        f"{egress} goto as_uplink",
     ]
 
 
@@ -443,7 +440,6 @@ def _raw(rules: IngressRules, family: Family) -> list[str]:
     return [
         # Routing would reject these too, but only after DNAT has replaced the destination.
         f'{family.ip} daddr {family.loopback} iifname != "lo" drop',
-        f"{FROM_SANDBOX} udp dport {port} drop",
         *(forged if family.is_ipv6 else vxlan),
         f"iifname {TUNNEL} ct original zone set ether saddr map @zones",
     ]

@@ -107,7 +107,7 @@ class ModelNode:
             case diff.FlushUnbalanced():
                 assert operation.vips or operation.ports
                 assert operation.sandbox is None or operation.sandbox in self.sandboxes
-            case diff.ResetForbidden() | diff.ConnectGuest():
+            case diff.ResetForbidden() | diff.ReclaimPorts() | diff.ConnectGuest():
                 pytest.fail("the generated plans have no port restrictions and no guests")
             case diff.FlushFlows() | diff.FlushRemovedBackends():
                 assert operation.flows

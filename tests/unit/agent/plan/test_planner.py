@@ -112,6 +112,11 @@ def test_plan_matches_the_golden_plan() -> None:
     made = planned(view(endpoint(B, 2), endpoint(C, 3, Phase.DRAINING)))
     assert made == NodePlan(
         underlay=Underlay(1, ip("192.0.2.1"), 4789),
+        host_ports=frozenset({(Protocol.TCP, 80), (Protocol.TCP, 443)}),
+        cluster_ports=frozenset(
+            {(Protocol.TCP, 2377), (Protocol.TCP, 7946), (Protocol.UDP, 7946), (Protocol.UDP, 4789)}
+        ),
+        node_addresses=frozenset(ip(f"192.0.2.{n}") for n in (1, 2, 3)),
         peers=(Peer(2, ip("192.0.2.2")), Peer(3, ip("192.0.2.33"))),
         networks=(
             Network(
