@@ -281,6 +281,8 @@ class Sandbox:
     """Whether a user namespace of its own owns the sandbox. This cannot change later."""
     is_writable: bool = False
     """Whether the task can change the sandbox's devices and rules. This cannot change later."""
+    own_names: frozenset[tuple[str, Address]] = frozenset()
+    """The DNS names that the task resolves to itself, each with its address in that network."""
 
     @property
     def has_ipv6(self) -> bool:

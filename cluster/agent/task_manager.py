@@ -542,6 +542,7 @@ class TaskManager:
             self._tasks.phases(),
             frozenset(self.contents),
             self._is_leaving,
+            self._tasks.checked_hosts(),
         )
         if local != self._local:
             self.network.update(local)

@@ -42,6 +42,7 @@ def _view(sandbox: Sandbox) -> View:
         has_ipv6=sandbox.has_ipv6,
         search=sandbox.search,
         egress=sandbox.egress,
+        own_names=sandbox.own_names,
     )
 
 

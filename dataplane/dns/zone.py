@@ -19,6 +19,7 @@ Deliberate differences from Swarm:
   Negative answers carry no SOA record, so resolvers do not cache them (RFC 2308, section 5).
 - A client that then tries its search domains gets empty answers too (`SearchGuard`).
 - A task that is not serving yet finds itself and its starting peers under their shared names.
+  Under the names that its health check needs, it finds only itself, with a TTL of 0.
 - A name has AAAA records only while all its servers listen on IPv6. They always get `TASK_TTL_S`,
   because an update can change that.
 - Every name also exists below `SEARCH_DOMAIN`, whose names are never forwarded.
@@ -127,6 +128,8 @@ class View:
     search: tuple[str, ...] = ()
     """Custom search domains. If empty, the task may have the host's."""
     egress: EgressPolicy | None = None
+    own_names: frozenset[tuple[str, Address]] = frozenset()
+    """The DNS names that the task resolves to itself, each with its address in that network."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +147,7 @@ class Names:
         if view is None:
             return Zone(has_upstream=False)
         networks = tuple(self.networks[id_] for id_ in view.networks)
-        return Zone(networks, view.has_upstream, view.addresses, view.has_ipv6)
+        return Zone(networks, view.has_upstream, view.addresses, view.has_ipv6, view.own_names)
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +160,7 @@ class Zone:
     """Whether queries for unknown names may be forwarded."""
     own_addresses: frozenset[Address] = frozenset()
     has_ipv6: bool = True
+    own_names: frozenset[tuple[str, Address]] = frozenset()
 
     def answer(self, query: Query, rng: Random) -> Reply | Forward:
         """Return the local reply to a query, or `Forward`. Addresses are shuffled with `rng`."""
@@ -166,7 +170,8 @@ class Zone:
         if query.type == Type.PTR and (address := reverse_address(query.name)) is not None:
             return self._answer_pointer(query, address)
         name = query.name.removesuffix(f".{SEARCH_DOMAIN}")
-        found = self._find(name)
+        own = self._find_own(name) if self.own_names else None
+        found = own or self._find(name)
         if found is None:
             return self._unknown(query) if name == query.name else Reply(Rcode.NXDOMAIN)
         names, addresses = found
@@ -178,7 +183,14 @@ class Zone:
             return Reply(Rcode.NOERROR)
         ttl_s = VIP_TTL_S if names.vips.issuperset(map(int, addresses)) else TASK_TTL_S
         shuffled = tuple(rng.sample(addresses, len(addresses)))
-        return Reply(Rcode.NOERROR, AnswerRecords(shuffled, ttl_s))
+        return Reply(Rcode.NOERROR, AnswerRecords(shuffled, 0 if own else ttl_s))
+
+    def _find_own(self, name: str) -> tuple[NetworkNames, tuple[Address, ...]] | None:
+        for names, key in self._matches(name):
+            for address in self.own_addresses:
+                if int(address) in names.pointers and (key, address) in self.own_names:
+                    return names, (address,)
+        return None
 
     def _find(self, name: str) -> tuple[NetworkNames, tuple[Address, ...]] | None:
         container = reserved = None

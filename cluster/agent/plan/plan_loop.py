@@ -118,6 +118,10 @@ class LocalState:
     """The IDs of the secrets and configs that this node holds in memory."""
     is_leaving: bool = False
     """Whether to remove the whole data plane once no task needs a sandbox."""
+    checked_hosts: Mapping[TaskId, frozenset[str]] = field(
+        default_factory=dict[TaskId, frozenset[str]]
+    )
+    """The hostnames that the health check of each starting task may use."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,6 +218,8 @@ class _DesiredState:
     acks: NotesByNode = field(default_factory=dict[str, Mapping[str, bytes]])
     """The acknowledgments to send once the plan is applied."""
     reachable: Reachable = Reachable()
+    checked: frozenset[TaskId] = frozenset()
+    """The starting tasks whose health checks the plan accounts for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,8 +373,13 @@ class PlanLoop:
         """Return the path of a task's network namespace, or None if it is not ready."""
         return self._driver.sandbox_path(task) if task in self._sandboxes else None
 
-    def has_names(self, task: Task) -> bool:
-        """Return whether a task can already resolve and reach the peers on its networks."""
+    def has_names(self, task: Task, *, has_check: bool = False) -> bool:
+        """Return whether a task can already resolve and reach the peers on its networks.
+
+        With `has_check`, the names that its health check uses must also lead to the task itself.
+        """
+        if has_check and (self._applied is None or task.id not in self._applied.checked):
+            return False
         return self._gate.is_open(task, self._planned_at)
 
     def has_networks(self, task: Task) -> bool:
@@ -546,6 +557,7 @@ class PlanLoop:
             info=local.info,
             sandboxes=local.sandboxes,
             phases=local.phases,
+            checked_hosts=local.checked_hosts,
             reading=self._watcher.reading,
             taken=without_reservations(self._taken.ports, local.assignment),
             listening=self._listeners.ports,
@@ -574,7 +586,13 @@ class PlanLoop:
         acks = _acknowledgments(planned, view.reading)
         is_early = not self._watcher.is_up_to_date
         return _DesiredState(
-            planned.plan, planned.draining, https_routes, is_early, acks, planned.reachable
+            planned.plan,
+            planned.draining,
+            https_routes,
+            is_early,
+            acks,
+            planned.reachable,
+            frozenset(local.checked_hosts),
         )
 
     def _decide(self, desired: _DesiredState | None) -> list[_DesiredState]:

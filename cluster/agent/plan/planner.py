@@ -42,6 +42,7 @@ from cluster.agent.plan.https_routes import (
 )
 from cluster.agent.plan.network_plan import plan_groups
 from cluster.agent.plan.node_ports import cluster_ports, host_ports
+from cluster.agent.plan.own_names import with_own_names
 from cluster.agent.plan.port_access import Port
 from cluster.agent.plan.port_plan import Gateway, local_claims, plan_ports
 from cluster.agent.plan.readiness import Reachable, reachable_services
@@ -109,6 +110,10 @@ class PlanInputs:
     """The nodes whose drain has just begun or ended."""
     broken: frozenset[PeerPath] = frozenset()
     """The paths on which this node's probes get no reply."""
+    checked_hosts: Mapping[TaskId, frozenset[str]] = field(
+        default_factory=dict[TaskId, frozenset[str]]
+    )
+    """The hostnames that the health check of each starting task may use."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,11 +196,17 @@ def _plan(memo: Memo, view: PlanInputs) -> PlanResult | None:
         return None
     # Changes to other nodes' services leave these inputs equal, which skips the local tasks.
     own = replace(view, assignment=replace(view.assignment, directory={}), reading=DecodedRecords())
-    scopes = _scopes(memo, view, nodes, memo.call("", _local_records, own))
+    records = memo.call("", _local_records, own)
+    scopes = _scopes(memo, view, nodes, records)
     ingress = scopes[INGRESS_SCOPE]
     checks, policies = access_plan.network_checks(view.assignment), _policies(memo, view, scopes)
     sandboxes = memo.call("", _sandboxes, memo, own, nodes, checks, policies)
     networks = tuple(_networks(memo, view, nodes, sandboxes, scopes))
+    if view.checked_hosts:
+        sandboxes = tuple(
+            with_own_names(it, view.checked_hosts.get(TaskId(it.id)), records, networks)
+            for it in sandboxes
+        )
     ports = _ports(memo, own, nodes, ingress)
     shared, yielded = _shared_with_host(ports, view.taken, is_rootless=not view.has_reachable_ports)
     made = NodePlan(

@@ -13,6 +13,7 @@ Source: moby, `daemon/health.go`, and `merge` in `daemon/commit.go`.
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from cluster.model.container import HealthCheck
@@ -32,6 +33,9 @@ _REASON_LENGTH_MAX = 200
 _REASON_HEAD_LENGTH = 60
 """Characters kept from the start of long output. The rest is its end, which usually has the cause.
 """
+HOSTS_MAX = 256
+"""The number of words of a check that are compared with the names of its service."""
+_HOST = re.compile(r"(?://|/dev/tcp/| -h|[^\w./-])(\w[\w.-]*)")
 _COLOR = re.compile(r"\x1b\[[\d;]*[A-Za-z]")
 
 
@@ -76,6 +80,17 @@ def probe_of(own: HealthCheck, of_image: HealthCheck, start_period_s: float = 0.
         own.start_period_s or max(of_image.start_period_s, start_period_s),
         own.start_interval_s or of_image.start_interval_s or START_INTERVAL_S,
     )
+
+
+def hosts_of(probe: Probe, environment: Mapping[str, str]) -> frozenset[str]:
+    """Return the words of a check and of its variables that may be hostnames, in lowercase.
+
+    The program and the components of paths are omitted, because they often have the service's name.
+    """
+    line = " ".join(probe.command).removeprefix(" ".join(_SHELL))
+    arguments = line.strip().partition(" ")[2]
+    values = (environment.get(name, "") for name in set(re.findall(r"\w+", line)))
+    return frozenset(_HOST.findall(" ".join(("", arguments, *values)).lower())[:HOSTS_MAX])
 
 
 def pause_s(probe: Probe, health: Health, age_s: float) -> float:

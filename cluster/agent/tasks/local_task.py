@@ -53,6 +53,8 @@ class LocalTask:
     discards_sandbox: bool = False
     """Whether the task's failed sandbox is being removed, so that it can restart in a new one."""
     health: HealthReport = HealthReport()
+    checked_hosts: frozenset[str] | None = None
+    """The hostnames that the health check may use, or None if no check is known."""
     exit: Exit | None = None
     failure: str = ""
     interruption: str = ""
@@ -160,8 +162,11 @@ class TaskNetwork(Protocol):
         """Return the path of a task's network namespace, or None if it is not ready."""
         ...
 
-    def has_names(self, task: Task) -> bool:
-        """Return whether a task can already resolve and reach the peers on its networks."""
+    def has_names(self, task: Task, *, has_check: bool = False) -> bool:
+        """Return whether a task can already resolve and reach the peers on its networks.
+
+        With `has_check`, the names that its health check uses must also lead to the task itself.
+        """
         ...
 
     def last_error(self, task: TaskId) -> str:

@@ -24,7 +24,7 @@ from cluster.agent.endpoints.drain import ScopeMember
 from cluster.agent.state_file import WITHHELD_LOGIN
 from cluster.agent.tasks import state_machine as machine
 from cluster.agent.tasks.files import has_contents, task_files
-from cluster.agent.tasks.health import Probe, failure_message, probe_of
+from cluster.agent.tasks.health import Probe, failure_message, hosts_of, probe_of
 from cluster.agent.tasks.local_restart import ExitCause, restart_delay_s, restarted
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.run_spec import build_run_spec
@@ -115,6 +115,7 @@ class TaskRunner:
         """Resume monitoring the task's process if a previous daemon left it running."""
         local = self.local
         local.is_started = True
+        self._find_checked_hosts()
         probe = self._probe()
         is_restarting = local.status.restarts > 0 and local.status.is_opening
         is_well = local.status.state is TaskState.RUNNING and not is_restarting
@@ -229,7 +230,10 @@ class TaskRunner:
             interruption=local.interruption,
             has_sandbox=local.is_on_host
             or self._context.network.sandbox(local.task.id) is not None,
-            has_names=local.is_on_host or self._context.network.has_names(local.task),
+            has_names=local.is_on_host
+            or self._context.network.has_names(
+                local.task, has_check=local.checked_hosts is not None
+            ),
             may_restart=self._restart_delay_s() is not None
             and self._context.may_restart(local.task),
             is_restart_due=self._is_restart_due
@@ -357,6 +361,7 @@ class TaskRunner:
             local.failure = str(error)
         else:
             local.is_prepared = True
+            self._find_checked_hosts()
 
     def _report_progress(self, message: str) -> None:
         """Report image pull progress. This is rate limited, because each report is a Raft write."""
@@ -482,6 +487,16 @@ class TaskRunner:
             self._restart_wait.cancel()
         self._restart_wait = None
         self._is_restart_due = self.local.discards_sandbox = False
+
+    def _find_checked_hosts(self) -> None:
+        local, probe = self.local, self._probe()
+        if probe is None:
+            return
+        image = self._context.runtime.image(local.task.id)
+        defaults = () if image is None else image.config.environment
+        environment = dict((*defaults, *local.task.spec.environment))
+        local.checked_hosts = hosts_of(probe, environment)
+        self._context.changed(local.task.id)
 
     def _probe(self) -> Probe | None:
         task = self.local.task

@@ -127,6 +127,14 @@ class TaskTable:
         found = ((task, runner.local.phase) for task, runner in sorted(self.runners.items()))
         return {task: phase for task, phase in found if phase is not None}
 
+    def checked_hosts(self) -> dict[TaskId, frozenset[str]]:
+        """Return the hostnames that the health check of each starting task may use."""
+        return {
+            task: it.local.checked_hosts
+            for task, it in self.runners.items()
+            if it.local.checked_hosts is not None and it.local.phase in {None, Phase.STARTING}
+        }
+
     def to_report(self, task: TaskId) -> TaskStatus | None:
         """Return a task's status if it changed since the last call, or else None."""
         status = self.runners[task].local.status

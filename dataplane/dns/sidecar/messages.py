@@ -133,16 +133,19 @@ def decode_names(old: Names, changes: Any) -> Names:  # noqa: ANN401  (parsed JS
 def _plain_view(_: object, view: View) -> object:
     own = list(map(int, view.addresses))
     egress = None if view.egress is None else view.egress.entries
-    return view.networks, view.has_upstream, view.upstreams, own, view.has_ipv6, view.search, egress
+    names = [(name, int(address)) for name, address in view.own_names]
+    settings = view.networks, view.has_upstream, view.upstreams
+    return *settings, own, view.has_ipv6, view.search, egress, names
 
 
 def _view(_: object, plain: Any) -> View:  # noqa: ANN401  (JSON from `_plain_view`)
-    networks, has_upstream, upstreams, own, has_ipv6, search, egress = plain
+    networks, has_upstream, upstreams, own, has_ipv6, search, egress, names = plain
+    named = frozenset((name, ip_address(address)) for name, address in names)
     resolvers = tuple((host, port) for host, port in upstreams)
     addresses = frozenset(map(ip_address, own))
     policy = None if egress is None else EgressPolicy(tuple(egress))
     return View(
-        tuple(networks), has_upstream, resolvers, addresses, has_ipv6, tuple(search), policy
+        tuple(networks), has_upstream, resolvers, addresses, has_ipv6, tuple(search), policy, named
     )
 
 

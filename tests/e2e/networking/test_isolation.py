@@ -311,3 +311,47 @@ def test_floating_address_exposes_only_published_ports(
     assert not any(probe(layout, "probe-floating", ("red",), [], floating)[1].values())
     for address in floating:
         api.call("DELETE", f"/hivewire/addresses/{address}")
+
+
+SELF_CHECK = """
+import socket, sys
+with socket.create_connection((sys.argv[1], 80), 5) as made:
+    is_own = made.getpeername()[0] == made.getsockname()[0]
+sys.exit(not is_own)
+"""
+
+
+@pytest.mark.parametrize(("mode", "host"), [("vip", "self-vip"), ("dnsrr", "nickname")])
+def test_health_check_reaches_its_own_task_by_name(layout: Layout, mode: str, host: str) -> None:
+    api, name = Api(layout.socket(layout.nodes[0])), f"self-{mode}"
+    api.call("POST", "/networks/create", {"Name": name, "EnableIPv6": True})
+    python = [sys.executable, "-I", "-S", "-c"]
+    check = {"Test": ["CMD", *python, SELF_CHECK, host]}
+    template = {
+        "ContainerSpec": {"Image": "host", "Command": [*python, LISTENER], "Healthcheck": check},
+        "Networks": [{"Target": name, "Aliases": ["nickname"]}],
+    }
+    settings = {"EndpointSpec": {"Mode": mode}, "UpdateConfig": {"Order": "start-first"}}
+    api.call("POST", "/services/create", {"Name": name, "TaskTemplate": template, **settings})
+    (old,) = lab.wait_until("the task is healthy", lambda: api.running(name))
+    api.update("services", name, TaskTemplate={**template, "ForceUpdate": 1})
+    lab.wait_until(
+        "its successor is healthy", lambda: {it.id for it in api.running(name)} - {old.id}
+    )
+
+    def resolve_in_task() -> str:
+        command = [sys.executable, "-m", "cluster.cli.main", "-H", api.address, "exec", name, "--"]
+        script = f"import socket; print(socket.gethostbyname({host!r}))"
+        return subprocess.run(
+            [*command, *python, script],
+            capture_output=True,
+            text=True,
+            check=False,
+            stdin=subprocess.DEVNULL,
+        ).stdout.strip()
+
+    if mode == "vip":
+        vips = json.loads(api.call("GET", f"/services/{name}"))["Endpoint"]["VirtualIPs"]
+        vip = str(ip_interface(vips[0]["Addr"]).ip)
+        lab.wait_until("the name leads to the VIP", lambda: resolve_in_task() == vip)
+    api.call("DELETE", f"/services/{name}")

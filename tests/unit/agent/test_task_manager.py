@@ -20,7 +20,7 @@ from cluster.agent.tasks.runner import AWAITS_FILES
 from cluster.allocation.records import INGRESS_SCOPE, Phase, decode_untrusted
 from cluster.linux.atomic_file import next_of
 from cluster.model.assignment import Assignment, FileContent
-from cluster.model.container import ContainerOptions, FileReference, NodeNetwork
+from cluster.model.container import ContainerOptions, FileReference, HealthCheck, NodeNetwork
 from cluster.model.health import Fault, FaultKind
 from cluster.model.ids import FileId, NodeId
 from cluster.model.labels import (
@@ -1269,3 +1269,28 @@ async def test_saved_at_most_one_task_starts_only_with_a_manager(tmp_path: Path)
         assert not bench.runtime.pid(TWO.id)
         task_manager.set_assignment(told)
         await wait_until(lambda: S.RUNNING in bench.states(TWO.id))
+
+
+@virtual
+async def test_task_starts_only_after_its_check_resolves_to_itself(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench, checked = Bench(tmp_path), task(1, health=HealthCheck(test=("CMD", "true")))
+    prepare = bench.runtime.prepare
+
+    async def prepare_slowly(spec: RunSpec, report: Callable[[str], None]) -> None:
+        await asyncio.sleep(2.0)  # the sandbox is ready first
+        bench.driver.failure = "busy"
+        await prepare(spec, report)
+
+    monkeypatch.setattr(bench.runtime, "prepare", prepare_slowly)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(checked))
+        await asyncio.sleep(4.0)
+        assert "start" not in bench.events
+        bench.driver.failure = ""
+        await asyncio.sleep(20.0)
+        assert bench.status(checked.id).state is TaskState.RUNNING
+    assert any(it.own_names for plan in bench.named for it in plan.sandboxes)
+    assert not bench.named[-1].sandboxes[0].own_names

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv6Network
 from random import Random
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.endpoints.start_delays import DELAY_S_MAX, QUIET_S, StackStart
 from cluster.agent.plan.planner import PlanInputs, plan
+from cluster.agent.tasks.health import Probe, hosts_of
 from cluster.allocation.records import EndpointRecord, Phase
 from cluster.model.assignment import Assignment, DirectoryEntry
 from cluster.model.ids import Meta, ServiceId
 from cluster.model.labels import STACK_LABEL
 from cluster.model.task import Task
-from dataplane.dns.codec import Rcode, Type
+from dataplane.dns.codec import AnswerRecords, Rcode, Type
 from dataplane.dns.zone import Forward, Reply, Zone
 from dataplane.plan import NodePlan, VirtualService
 from tests.unit.agent.objects import NET, VIP, WEB, A, B, assignment, info, record, task
@@ -31,10 +34,14 @@ STACK_TASK = replace(task(1), service_labels={STACK_LABEL: "shop"})
 
 
 def planned(
-    *records: EndpointRecord, entry: DirectoryEntry = DB, phase: Phase | None = Phase.SERVING
+    *records: EndpointRecord,
+    entry: DirectoryEntry = DB,
+    phase: Phase | None = Phase.SERVING,
+    check: str = "",
 ) -> NodePlan:
     """Return the plan of a node that runs `CLIENT`, a task of `web`, in `phase`."""
     endpoints = tuple(Endpoint(B, it) for it in records)
+    probe = Probe(("/bin/sh", "-c", check))
     view = PlanInputs(
         node=A,
         assignment=replace(
@@ -43,6 +50,7 @@ def planned(
         info=info(),
         sandboxes={CLIENT.id},
         phases={} if phase is None else {CLIENT.id: phase},
+        checked_hosts={CLIENT.id: hosts_of(probe, {"URL": "http://web/"})} if check else {},
         reading=DecodedRecords(live={B: ""}, endpoints={"net1": endpoints, "net2": endpoints}),
     )
     result = plan(view)
@@ -106,6 +114,45 @@ def test_other_clients_do_not_get_starting_tasks_while_one_serves() -> None:
     assert resolve(zone(planned(*records)), "tasks.web") == {record(n).address for n in (1, 2)}
     others = (replace(it, service=ServiceId("app"), service_name="app", vip=None) for it in records)
     assert resolve(zone(planned(*others, phase=Phase.STARTING)), "tasks.app") == {record(2).address}
+
+
+@pytest.mark.parametrize(
+    "check",
+    ["curl -f http://Web:80/", "nc -z web.my-net1 80", "wget ${URL}", "mysqladmin -hweb ping"],
+)
+def test_starting_task_checks_itself_instead_of_the_old_task(check: str) -> None:
+    names = zone(planned(record(2), phase=Phase.STARTING, check=check))
+    for name, address in (("web", "10.0.1.11"), ("web.my-net2", "10.0.2.11")):
+        answer = AnswerRecords((IPv4Address(address),), 0)
+        assert names.answer(question(name, Type.A), Random(0)) == Reply(Rcode.NOERROR, answer)
+    assert resolve(names, "tasks.web") == {record(n).address for n in (1, 2)}
+    assert resolve(names, "db") == {DB_VIP}
+
+
+@pytest.mark.parametrize(
+    "check", ["web status", "/bin/web ping", "curl localhost/web", "nc web2 1"]
+)
+def test_starting_task_finds_serving_peers_under_a_name_that_its_check_lacks(check: str) -> None:
+    names = zone(planned(record(2), phase=Phase.STARTING, check=check))
+    assert resolve(names, "web") == {IPv4Address(VIP)}
+    assert resolve(zone(planned(phase=Phase.STARTING, check=check)), "web") == {record(1).address}
+
+
+def test_starting_task_checks_itself_over_ipv6_if_it_listens_there() -> None:
+    node, own = planned(record(2), phase=Phase.STARTING, check="nc web 1"), IPv4Address("10.0.1.11")
+    first = replace(node.networks[0], subnet6=IPv6Network("fd00::/64"))
+    assert first.dual_stack
+    for network, expected in (
+        (first, [first.dual_stack.to_ipv6(own)]),
+        (replace(first, ipv4_only=frozenset({own})), []),
+    ):
+        names = zone(replace(node, networks=(network, node.networks[1])))
+        assert resolve(names, "web", Type.AAAA) == set(expected)
+
+
+@given(st.text(max_size=200))
+def test_host_of_a_url_is_found_after_any_text(text: str) -> None:
+    assert "web" in hosts_of(Probe(("curl", text, "http://web/")), {})
 
 
 def deploying(first: Task, other_services: int) -> Assignment:
