@@ -22,10 +22,12 @@ def test_service_run_is_refused_and_its_remedy_works(tmp_path: Path) -> None:
         command = [sys.executable, "-m", "cluster.cli.main", "-H", host, *line.split()]
         return subprocess.run(command, input="rows", capture_output=True, text=True, check=False)
 
+    python, code = tmp_path / "python", previous_release.unpack(tmp_path / "old")
+    python.write_text(f'#!/bin/sh\nPYTHONPATH={code} exec {sys.executable} "$@"\n')
+    python.chmod(0o755)
     with ExitStack() as stack:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("PYTHONPATH", str(previous_release.unpack(tmp_path / "old")))
-            patch.chdir(tmp_path / "old")
+            patch.setattr(sys, "executable", str(python))
             layout = stack.enter_context(lab.local_cluster(lab.short_directory(), 1, 1))
         assert previous_release.VERSION in run("version").stdout
         run("service create --name db --constraint node.role==worker host sleep 999")
