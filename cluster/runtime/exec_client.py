@@ -142,6 +142,9 @@ class ExecProcess:
             os.set_blocking(descriptor, False)
             self._loop.add_reader(descriptor, self._read_output, stream)
         if stdin_fd >= 0:
+            if self._streams.terminal < 0:
+                with contextlib.suppress(ConnectionError):  # the command has exited
+                    socket.send_fds(self._control, [b"\0"], [stdin_fd])  # see `exec_process`
             self._streams.ours[0] = -1  # the transport closes it
             pipe, protocol = await self._loop.connect_write_pipe(
                 lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader()),
@@ -190,6 +193,8 @@ class ExecProcess:
         """
         if self._input is not None and self._streams.terminal < 0:
             self._input.close()
+            with contextlib.suppress(OSError):
+                self._control.shutdown(socket.SHUT_WR)
 
     def resize(self, rows: int, columns: int) -> None:
         """Set the terminal size, if the command has a terminal."""

@@ -8,6 +8,9 @@ forked child reads the second, which has the command and its environment. The se
 one line that contains the command's PID or an error message, and later with one line that contains
 the exit code and the bytes that the command has read from and written to block devices.
 
+The daemon also sends a copy of its end of the input pipe, which stays in the socket's queue until
+the daemon half-closes the socket. A disconnect thus kills the command before it can read an EOF.
+
 Invariants:
 - The command is killed when the daemon disconnects, even if the task has stopped it before execve.
 - The command has no more privileges than the task.
@@ -143,8 +146,13 @@ def _wait_or_kill(descriptor: int, child: int, daemon: socket.socket) -> None:
     """Wait until `descriptor` is readable. Kill `child` if the daemon disconnects first."""
     poll = select.poll()
     poll.register(descriptor, select.POLLIN)
-    poll.register(daemon, select.POLLHUP)
-    if descriptor not in dict(poll.poll()):
+    poll.register(daemon, select.POLLRDHUP)
+    events = dict(poll.poll())
+    if events == {daemon.fileno(): select.POLLRDHUP}:
+        daemon.recv(1)  # discards the copy of the input pipe
+        poll.modify(daemon, select.POLLHUP)
+        events = dict(poll.poll())
+    if descriptor not in events:
         os.kill(child, signal.SIGKILL)
 
 

@@ -100,6 +100,21 @@ async def test_exec_has_task_environment_and_namespaces(task: Task) -> None:
     assert not OWN_NAMESPACES & set(namespaces.split())
 
 
+async def test_input_has_no_eof_between_a_disconnect_and_the_kill(task: Task) -> None:
+    command = await task.runtime.execute(task.run_spec, ExecSpec(("sleep", "99"), has_input=True))
+    server = psutil.Process(psutil.Process(command.pid).ppid())
+    stdin = os.open(f"/proc/{command.pid}/fd/0", os.O_RDONLY | os.O_NONBLOCK)
+    server.suspend()
+    try:
+        await command.close()
+        await asyncio.sleep(0)  # the transport closes its pipe
+        with pytest.raises(BlockingIOError):
+            os.read(stdin, 1)
+    finally:
+        server.resume()
+        os.close(stdin)
+
+
 async def server_of(task: Task, spec: ExecSpec) -> int:
     """Run a command that waits for its input to end, and return the PID of its parent."""
     command = await task.runtime.execute(task.run_spec, replace(spec, has_input=True))
