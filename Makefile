@@ -23,7 +23,7 @@ MARKERS ?= not slow
 .PHONY: rootless pythons release release-files release-check audit formats
 .PHONY: vm vm-quick vm-clusters vm-package vm-reboot vm-rules
 .PHONY: chaos chaos-seeds chaos-examples chaos-daemons chaos-status injected-faults
-.PHONY: fuzz mutations bench ui browser package lock clean
+.PHONY: compose-comparison fuzz mutations bench ui browser package lock clean
 
 help:
 	@echo "make demo          Run a five-node cluster on this host, send traffic and kill nodes"
@@ -38,6 +38,7 @@ help:
 	@echo "make streams       Send 100 MB through each command, with stalls and cut connections (root)"
 	@echo "make guests        Attach podman containers, a VM and a WireGuard client to a network (root)"
 	@echo "make examples      Deploy the stacks in deploy/examples and check that they serve (root)"
+	@echo "make compose-comparison  Compare the Compose parser with docker-compose, on new random inputs"
 	@echo "make tutorial      Deploy an application from source, with sshd, buildah and Chromium (root)"
 	@echo "make postgres      Run the short PostgreSQL test (root; HIVEWIRE_MINUTES=30 adds faults)"
 	@echo "make smoke         Run the application and guest tests that CI runs (root)"
@@ -156,6 +157,10 @@ guests: setup-guests
 # Debian has no Traefik package. It comes from conda-forge, so its test needs micromamba on PATH.
 examples: setup-examples
 	$(BIN)/python -m pytest tests/examples -n 2 --dist loadfile --timeout 900
+
+# Docker Compose comes from conda-forge too. `make test` uses its recorded answers.
+compose-comparison: setup
+	$(BIN)/python -m pytest tests/compose_comparison -n 2 -rP --timeout 1800
 
 tutorial: setup-tutorial
 	$(BIN)/python -m pytest tests/tutorial -n 3 --dist loadfile --timeout 300

@@ -28,6 +28,7 @@ STAGES = (
     "release-files",
     "tutorial",
     "examples",
+    "compose-comparison",
     "guests",
     "streams",
     "applications",

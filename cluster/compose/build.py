@@ -7,15 +7,20 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from cluster.compose.fields import extra_hosts, labels, texts, ulimits
+from cluster.compose.fields import (
+    extra_hosts,
+    labels,
+    size_bytes,
+    texts,
+    ulimits,
+)
 from cluster.compose.merge import as_build, as_mapping
 from cluster.compose.project import Project
 from cluster.compose.tree import ComposeError, YamlNode
 from cluster.model.container import is_container_image
-from cluster.model.units import parse_size_bytes
 
 _NO_ATTESTATIONS = "nodes do not store attestations"
 _IN_DOCKERFILE = "set it in the Dockerfile's `RUN --mount=type=secret`"
@@ -32,7 +37,7 @@ REJECTED: Mapping[str, str] = {
 }
 """The keys under `build` that are rejected unless they are off, with the reason or alternative."""
 _OFF: tuple[object, ...] = (None, False, "false", "default", [])
-_REMOTE = re.compile(r"[a-z][a-z0-9+-]*://|git@")
+_REMOTE = re.compile(r"[a-z][a-z0-9+-]*://|git@|github\.com/")
 _SECRET_ID = re.compile(r"[\w./-]+")
 
 
@@ -99,7 +104,7 @@ def read_build(service: YamlNode, image: str, project: Project) -> Build:
         raise service.at("image").error(f"invalid image {image!r} for a build: expected NAME:TAG")
     if node.has("dockerfile") and node.has("dockerfile_inline"):
         raise node.error("expected either dockerfile or dockerfile_inline, not both")
-    context = _location(node.at("context"), project)
+    context = _location(node.at("context"), project) if node.has("context") else project.directory
     dockerfile = node.at("dockerfile").text()
     if dockerfile and not is_remote(context):
         dockerfile = posixpath.join(context, dockerfile)
@@ -125,7 +130,7 @@ def read_build(service: YamlNode, image: str, project: Project) -> Build:
         secrets=tuple(_secret(item, project) for item in node.at("secrets").items()),
         extra_hosts=tuple(f"{name}:{it}" for name, it in extra_hosts(node.at("extra_hosts"))),
         ulimits=tuple(f"{name}={soft}:{hard}" for name, soft, hard in ulimits(node.at("ulimits"))),
-        shm_size_bytes=node.at("shm_size").read(parse_size_bytes) if node.has("shm_size") else 0,
+        shm_size_bytes=node.at("shm_size").read(size_bytes) if node.has("shm_size") else 0,
         cache_from=_strings(node.at("cache_from")),
         cache_to=_strings(node.at("cache_to")),
         no_cache=node.at("no_cache").flag(),
@@ -144,8 +149,13 @@ def is_remote(context: str) -> bool:
 def build_only_secrets(project: Project) -> set[str]:
     """Return the keys of the secrets that only builds use, which the cluster must not receive."""
     services = project.services.values()
-    built = {_source(it) for each in services for it in each.at("build").at("secrets").items()}
-    return built - {_source(it) for each in services for it in each.at("secrets").items()}
+    built = used_files((it.at("build") for it in services), "secrets")
+    return built - used_files(services, "secrets")
+
+
+def used_files(users: Iterable[YamlNode], section: str) -> set[str]:
+    """Return the keys of the `secrets` or `configs` that services or builds refer to."""
+    return {_source(item) for user in users for item in user.at(section).items()}
 
 
 def _reject_unsupported(node: YamlNode) -> None:
@@ -164,7 +174,7 @@ def _reject_unsupported(node: YamlNode) -> None:
 
 def _location(node: YamlNode, project: Project) -> str:
     """Return a URL unchanged, and resolve a path against its Compose file's directory."""
-    path = node.text(".")
+    path = node.text()
     if path.startswith("service:"):
         raise node.error("the image of another service is not supported: use a multi-stage build")
     if is_remote(path):

@@ -1,91 +1,129 @@
-"""Parses `.env` and `env_file` files, and builds the environment of a service (pure)."""
+"""Parses `.env` and `env_file` files, and builds the environment of a service (pure).
+
+These files hold passwords, so messages name a line and its variable instead of quoting the value.
+"""
 
 from __future__ import annotations
 
+import posixpath
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
+from cluster.compose.fields import texts
 from cluster.compose.interpolation import substitute
 from cluster.compose.merge import as_mapping
-from cluster.compose.tree import ComposeError, Location, Problem, YamlNode
+from cluster.compose.tree import Location, Problems, YamlNode
 
-_LINE = re.compile(
-    r"""[ \t]*(?:export[ \t]+)?(?P<name>[^\s=:#'"]+)[ \t]*
-    (?:[=:][ \t]*(?P<value>'[^']*'|"(?:\\.|[^"\\])*"|[^\n]*))?[^\n]*(?:\n|$)""",
+_ENTRY = re.compile(
+    r"""\#[^\n]*
+    | (?:export[ \t]+)? (?P<name>[^\s=:#'"]++) [^\S\n]*+ (?:
+        [=:] [^\S\n]*+ (?P<value>'(?:\\.|[^'\\])*' | "(?:\\.|[^"\\])*" | (?!['"])[^\n]*)
+        | (?=[#\n]|$)
+    )
+    | (?P<invalid>\S)""",
     re.VERBOSE | re.DOTALL,
 )
-_ESCAPES = {"n": "\n", "r": "\r", "t": "\t"}
+_ESCAPE = re.compile(r"\\(0[0-3][0-7]{2}|.)")
+_ESCAPES = {
+    "a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v",
+    '"': '"', "\\": "\\", "$": "$$", "0": "\\",
+    **{f"0{code:03o}": chr(code) for code in range(256)},
+}  # fmt: skip
+"""The escape sequences in double quotes. The result is interpolated, so `$` stays escaped."""
+_UNSET = "a variable in the value is not set, and is left out: to keep a $, use single quotes"
 
 
-def read_env(text: str, file: str, variables: Mapping[str, str]) -> dict[str, str]:
-    """Parse an environment file according to the Compose specification.
-
-    Quotes are removed, and variables are interpolated except within single quotes.
+def read_env_files(
+    files: YamlNode, variables: Mapping[str, str], read: Callable[[str], bytes], problems: Problems
+) -> dict[str, str]:
+    """Return the variables in environment files. A later file overrides an earlier one.
 
     Args:
-        text: Content of the file.
-        file: Name of the file, for error messages.
+        files: The value of an `env_file` key.
         variables: Values for interpolation, and for lines that consist of only a name.
+        read: Returns the content of a file.
+        problems: Receives the warnings about variables that are not set.
 
     Raises:
-        ComposeError: If a line is malformed or its interpolation fails.
+        ComposeError: If a required file cannot be read, or a line is malformed.
     """
     found: dict[str, str] = {}
-    position = 0
-    text = text.removeprefix("\ufeff").replace("\r\n", "\n")
-    while position < len(text):
-        line = text[position:].partition("\n")[0]
-        if not line.strip() or line.lstrip().startswith("#"):
-            position += len(line) + 1
-            continue
-        location = Location(file, text.count("\n", 0, position) + 1)
-        match = _LINE.match(text, position)
-        if match is None:
-            raise ComposeError(
-                [Problem(location, "", f"invalid line {line[:40]!r}: expected NAME=VALUE")]
-            )
-        position = match.end()
-        name, value = match["name"], match["value"]
-        if value is None:
-            if name in variables:
-                found[name] = variables[name]
-            continue
+    for item in texts(files):
+        reference = item.at("path") if isinstance(item.value, dict) else item
+        path = posixpath.normpath(posixpath.join(reference.location.directory, reference.text()))
         try:
-            found[name] = _value(value, {**found, **variables})
-        except ValueError as error:
-            raise ComposeError([Problem(location, name, str(error))]) from None
+            text = read(path).decode("utf-8-sig", "replace")
+        except OSError as error:
+            if item.has("required") and not item.at("required").flag():
+                continue
+            raise reference.error(f"failed to read {path}: {error.strerror}") from None
+        if item.at("format").text() == "raw":
+            _add_raw_entries(found, text, variables)
+        else:
+            _add_entries(found, text, path, variables, problems)
     return found
 
 
-def _value(text: str, variables: Mapping[str, str]) -> str:
+def dotenv(directory: str) -> YamlNode:
+    """Return the value of an `env_file` key that stands for a directory's optional `.env`."""
+    path = YamlNode(".env", Location(posixpath.join(directory, ".env"), 0, directory))
+    return path.with_value({"path": path, "required": path.with_value(False)})
+
+
+def _add_entries(
+    found: dict[str, str], text: str, file: str, variables: Mapping[str, str], problems: Problems
+) -> None:
+    for match in _ENTRY.finditer(text):
+        name, value = match["name"], match["value"]
+        entry = YamlNode(value, Location(file, text.count("\n", 0, match.start()) + 1), name or "")
+        if match["invalid"]:
+            raise entry.error("invalid line: expected NAME=VALUE, with each quote closed")
+        if value is not None:
+            unset: list[str] = []
+            try:
+                found[name] = _value(value, {**found, **variables}, unset)
+            except ValueError as error:
+                raise entry.error(str(error)) from None
+            if unset:
+                problems.warnings.append(entry.problem(_UNSET))
+        elif name in variables:
+            found[name] = variables[name]
+
+
+def _value(text: str, variables: Mapping[str, str], unset: list[str]) -> str:
     if text.startswith("'"):
-        return text.strip("'") if text.endswith("'") else text
-    if text.startswith('"') and text.endswith('"') and len(text) > 1:
-        unescaped = re.sub(
-            r"\\(.)", lambda m: _ESCAPES.get(m[1], m[1]), text[1:-1], flags=re.DOTALL
-        )
-        return substitute(unescaped, variables)
-    return substitute(re.split(r"(?:^|\s)#", text, maxsplit=1)[0].rstrip(), variables)
+        return text[1:-1].replace("\\'", "'")
+    if text.startswith('"'):
+        unescaped = _ESCAPE.sub(lambda match: _ESCAPES.get(match[1], match[0]), text[1:-1])
+        return substitute(unescaped, variables, unset)
+    return substitute(text.partition(" #")[0].rstrip(), variables, unset)
 
 
-def read_raw_env(text: str) -> dict[str, str]:
-    """Parse an environment file in the `raw` format, without unquoting or interpolation."""
-    lines = [line for line in text.splitlines() if line.strip() and not line.startswith("#")]
-    return {name: value for name, _, value in (line.partition("=") for line in lines)}
+def _add_raw_entries(found: dict[str, str], text: str, variables: Mapping[str, str]) -> None:
+    """Parse the format of `docker run --env-file`, which has no quotes and no interpolation."""
+    for line in text.split("\n"):
+        name, has_value, value = line.removesuffix("\r").lstrip().partition("=")
+        if has_value and not name.startswith("#"):
+            found[name] = value
+        elif name in variables:
+            found[name] = variables[name]
 
 
 def service_environment(
-    service: YamlNode, files: Mapping[str, str], variables: Mapping[str, str]
+    service: YamlNode,
+    variables: Mapping[str, str],
+    read: Callable[[str], bytes],
+    problems: Problems,
 ) -> list[str]:
-    """Return a service's environment as sorted `NAME=VALUE` strings.
+    """Return a service's `env_file` and `environment` as sorted `NAME=VALUE` strings.
 
-    Args:
-        service: The service definition. Its `environment` key overrides `files`.
-        files: The variables from the service's `env_file` entries.
-        variables: Values for entries that have only a name. An entry that is not found here is
-            returned without `=`, which the API treats as an empty value.
+    An entry that has only a name takes its value from `variables`, or else is not set. The other
+    arguments are those of `read_env_files`.
     """
-    found: dict[str, str | None] = dict(files)
-    for name, value in as_mapping(service.at("environment"), "=").entries().items():
-        found[name] = variables.get(name) if value.is_null else value.text()
-    return sorted(name if value is None else f"{name}={value}" for name, value in found.items())
+    own = {
+        name: variables.get(name) if value.is_null else value.text()
+        for name, value in as_mapping(service.at("environment"), "=").entries().items()
+    }
+    known = {name: value for name, value in own.items() if value is not None}
+    found = read_env_files(service.at("env_file"), {**known, **variables}, read, problems) | own
+    return sorted(f"{name}={value}" for name, value in found.items() if value is not None)

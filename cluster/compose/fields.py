@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
+import re
+from decimal import Decimal
 
-from cluster.compose.merge import as_mapping
+from cluster.compose.merge import as_list, as_mapping
 from cluster.compose.tree import YamlNode
+from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
 
 Json = dict[str, object]
 
@@ -14,6 +16,14 @@ STACK_LABEL = "com.docker.stack.namespace"
 IMAGE_LABEL = "com.docker.stack.image"
 SOURCE_LABEL = "com.docker.stack.source"
 """Marks a config that holds a file of a relative mount. The value is the file's path."""
+_WORD_PART = re.compile(
+    r"""'(?P<literal>[^']*)' | "(?P<quoted>(?:\\.|[^"\\])*)"
+    | (?P<plain>`[^`]*` | \$\([^()]*\) | \\. | [^ \t\r\n'"\\])""",
+    re.VERBOSE | re.DOTALL,
+)
+_WORD = re.compile(rf"(?:{_WORD_PART.pattern})+ | (?P<invalid>\S)", _WORD_PART.flags)
+_ESCAPES = {"n": "\n", "t": "\t"}
+_NUMERAL = re.compile(r"(?<![\d.])(^\+)?(\d++\.?\d*+|\.\d++)([eE][-+]?\d{1,2})?(?![\d.])")
 
 
 def scoped(stack: str, name: str) -> str:
@@ -46,10 +56,36 @@ def words(node: YamlNode) -> list[str]:
     """
     if isinstance(node.value, list):
         return [item.text() for item in node.value]
-    try:
-        return shlex.split(node.text())
-    except ValueError as error:
-        raise node.error(f"invalid command line: {error}") from None
+    found = list(_WORD.finditer(node.text()))
+    if any(word["invalid"] for word in found):
+        raise node.error("invalid command line: a quote is not closed, or it ends in a backslash")
+    return [_WORD_PART.sub(_unquoted, word[0]) for word in found]
+
+
+def _unquoted(part: re.Match[str]) -> str:
+    r"""Remove quotes and backslashes. Unlike a shell, Compose treats `\n` and `"\d"` as escapes."""
+    text = part["quoted"] or part["plain"] or ""
+    return part["literal"] or re.sub(r"(?s)\\(.)", lambda it: _ESCAPES.get(it[1], it[1]), text)
+
+
+def duration_ns(text: str) -> int:
+    """Parse a duration of a Compose file, or raise `ValueError`."""
+    return parse_duration_ns(_decimals(text).replace("\N{GREEK SMALL LETTER MU}", "u"))
+
+
+def size_bytes(text: str) -> int:
+    """Parse a size of a Compose file, or raise `ValueError`. -1 means no limit, and becomes 0."""
+    return 0 if text == "-1" else parse_size_bytes(_decimals(text))
+
+
+def nano_cpus(text: str) -> int:
+    """Parse a CPU count of a Compose file, or raise `ValueError`."""
+    return parse_nano_cpus(re.sub(r"(\.\d{9})\d+", r"\1", _decimals(text)))
+
+
+def _decimals(text: str) -> str:
+    """Rewrite the numerals that Go accepts, such as `.5`, `+2.` and `1e3`, as plain decimals."""
+    return _NUMERAL.sub(lambda numeral: f"{Decimal(numeral[0]):f}", text)
 
 
 def labels(node: YamlNode) -> dict[str, str]:
@@ -63,16 +99,14 @@ def extra_hosts(node: YamlNode) -> list[tuple[str, str]]:
     Raises:
         ComposeError: If an item has no address.
     """
-    if isinstance(node.value, dict):
-        return [(name, it.text()) for name, value in node.value.items() for it in texts(value)]
     hosts: list[tuple[str, str]] = []
-    for item in node.items():
+    for item in as_list(node):
         line = item.text()
         separator = "=" if "=" in line else ":"
         name, found, address = line.partition(separator)
         if not found or not address:
             raise item.error(f"invalid extra host {line!r}: expected name:address")
-        hosts.append((name, address.strip("[]")))
+        hosts += [(name, it.strip("[]")) for it in address.split(",")]
     return hosts
 
 

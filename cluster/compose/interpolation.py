@@ -9,11 +9,12 @@ import re
 from collections.abc import Mapping
 from typing import cast
 
-from cluster.compose.tree import Problems, YamlNode
+from cluster.compose.tree import Location, Problem, Problems, YamlNode
 
 _NAME = re.compile(r"[_a-zA-Z][_a-zA-Z0-9]*")
 _BRACED = re.compile(r"([_a-zA-Z][_a-zA-Z0-9]*)(?:(:?)([-?+])(.*))?", re.DOTALL)
-_BRACE = re.compile(r"\$\{|\}")
+_BRACE = re.compile(r"\{.?|[}\n]")
+"""Compose does not count a brace that directly follows an opening one."""
 _MOUNT_SOURCE = re.compile(r"services\..+\.volumes\[\d+\](\.source)?")
 DEPTH_MAX = 16
 """Maximum nesting depth of variables within default values."""
@@ -25,7 +26,8 @@ def interpolate(tree: YamlNode, variables: Mapping[str, str], problems: Problems
     Args:
         tree: The parsed file.
         variables: Variable values by name.
-        problems: Receives interpolation errors. The affected values are left unchanged.
+        problems: Receives interpolation errors, whose values are left unchanged, and a warning for
+            each variable that is not set.
     """
     value = tree.value
     if isinstance(value, dict):
@@ -36,11 +38,15 @@ def interpolate(tree: YamlNode, variables: Mapping[str, str], problems: Problems
         return tree
     if _MOUNT_SOURCE.fullmatch(tree.path) and variables.get("PWD") == tree.location.directory:
         value = re.sub(r"^\$(PWD|\{PWD\})(?=[/:]|$)", ".", value)  # a path of the client
+    unset: list[str] = []
     try:
-        return tree.with_value(substitute(value, variables))
+        value = substitute(value, variables, unset)
     except ValueError as error:
         problems.add(tree.problem(str(error)))
-        return tree
+    for name in unset:
+        message = f"variable {name} is not set, so it is empty: set it, or write $$ for a literal $"
+        problems.warnings.append(Problem(Location(tree.location.file, 0), "", message))
+    return tree.with_value(value)
 
 
 def escaped(value: object) -> object:
@@ -52,16 +58,19 @@ def escaped(value: object) -> object:
     return value.replace("$", "$$") if isinstance(value, str) else value
 
 
-def substitute(text: str, variables: Mapping[str, str], depth: int = 0) -> str:
+def substitute(text: str, variables: Mapping[str, str], unset: list[str], depth: int = 0) -> str:
     """Return a string with its variable references replaced.
+
+    A `$` that neither a name nor a brace follows is literal, as in `$1` or `$(date)`.
 
     Args:
         text: The string to interpolate.
         variables: Variable values by name. An unset variable expands to an empty string.
+        unset: Receives the names of the unset variables that have no default.
         depth: Current nesting depth, used for recursion.
 
     Raises:
-        ValueError: If a required variable is not set, or a `$` does not start a valid reference.
+        ValueError: If a required variable is not set, or a `${` does not start a valid reference.
     """
     if depth > DEPTH_MAX:
         raise ValueError(f"variables nested deeper than {DEPTH_MAX} levels")
@@ -76,41 +85,52 @@ def substitute(text: str, variables: Mapping[str, str], depth: int = 0) -> str:
             position = dollar + 2
         elif after == "{":
             end = _closing_brace(text, dollar)
-            filled.append(_braced(text[dollar + 2 : end], variables, depth))
+            filled.append(_braced(text[dollar + 2 : end], variables, unset, depth))
             position = end + 1
         elif name:
-            filled.append(variables.get(name[0], ""))
+            filled.append(_braced(name[0], variables, unset, depth))
             position = name.end()
         else:
-            raise ValueError(
-                f"invalid variable reference {text[dollar:][:12]!r}: write $$ for a literal $"
-            )
+            filled.append("$")
+            position = dollar + 1
     return "".join([*filled, text[position:]])
 
 
 def _closing_brace(text: str, start: int) -> int:
-    """Return the index of the brace that closes the `${` at `start`, allowing for nesting."""
-    depth = 0
+    """Return the index of the brace that closes the `${` at `start`.
+
+    If the braces of its line are unbalanced, that is the last closing one.
+    """
+    depth, last = 0, 0
     for mark in _BRACE.finditer(text, start):
-        depth += -1 if mark[0] == "}" else 1
-        if depth == 0:
-            return mark.start()
-    raise ValueError(f"invalid variable reference: {text[start:][:12]!r} has no closing brace")
+        if mark[0].startswith("{"):
+            depth += 1
+        elif mark[0] == "}":
+            depth -= 1
+        if mark[0].endswith("}"):
+            last = mark.end() - 1
+        if last and (depth == 0 or mark[0] == "\n"):
+            break
+    if not last:
+        raise ValueError("invalid variable reference: ${ has no closing brace")
+    return last
 
 
-def _braced(text: str, variables: Mapping[str, str], depth: int) -> str:
+def _braced(text: str, variables: Mapping[str, str], unset: list[str], depth: int) -> str:
     """Evaluate `${text}`. A default or alternative value is interpolated only if it is used."""
     parts = _BRACED.fullmatch(text)
     if parts is None:
-        raise ValueError(f"invalid variable reference '${{{text[:20]}}}': write $$ for a literal $")
+        raise ValueError("invalid variable reference after ${: write $$ for a literal $")
     name, colon, operator, word = parts.groups()
     value = variables.get(name)
     is_present = bool(value) if colon else value is not None
+    if value is None and operator is None:
+        unset.append(name)
     if operator == "+":
-        return substitute(word, variables, depth + 1) if is_present else ""
+        return substitute(word, variables, unset, depth + 1) if is_present else ""
     if is_present or operator is None:
         return value or ""
-    filled = substitute(word, variables, depth + 1)
+    filled = substitute(word, variables, unset, depth + 1)
     if operator == "?":
         raise ValueError(f"variable {name} is not set" + (f": {filled}" if filled else ""))
     return filled

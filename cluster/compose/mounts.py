@@ -6,11 +6,18 @@ import posixpath
 from collections.abc import Mapping
 from typing import cast
 
-from cluster.compose.fields import STACK_LABEL, Json, labels, non_empty, scoped, texts
+from cluster.compose.fields import (
+    STACK_LABEL,
+    Json,
+    labels,
+    non_empty,
+    scoped,
+    size_bytes,
+    texts,
+)
 from cluster.compose.merge import merge
 from cluster.compose.tree import YamlNode
 from cluster.model.container import ENGINE_SOCKETS, parse_tmpfs
-from cluster.model.units import parse_size_bytes
 
 _SHM = "/dev/shm"  # noqa: S108
 _PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
@@ -34,7 +41,7 @@ def read_mounts(
     """
     mounts = [_mount(item, volumes, stack, home) for item in service.at("volumes").items()]
     mounts += [read_tmpfs(item)[0] for item in texts(service.at("tmpfs"))]
-    shm_bytes = service.at("shm_size").read(parse_size_bytes) if service.has("shm_size") else 0
+    shm_bytes = service.at("shm_size").read(size_bytes) if service.has("shm_size") else 0
     if shm_bytes and all(posixpath.normpath(str(it["Target"])) != _SHM for it in mounts):
         mounts.append({"Type": "tmpfs", "Target": _SHM, "TmpfsOptions": {"SizeBytes": shm_bytes}})
     return mounts
@@ -126,11 +133,13 @@ def _short(node: YamlNode) -> Json:
     for option in parts[2].split(",") if len(parts) > 2 else ():  # noqa: PLR2004
         if option == "ro":
             mount["ReadOnly"] = True
+        elif option == "rw":
+            mount.pop("ReadOnly", None)
         elif option == "nocopy":
             mount["VolumeOptions"] = {"NoCopy": True}
         elif option in _PROPAGATIONS:
             mount["BindOptions"] = {"Propagation": option}
-        elif option not in ("rw", *IGNORED_OPTIONS):
+        elif option not in IGNORED_OPTIONS:
             raise node.error(
                 f"invalid mount option {option!r}: expected ro, rw, nocopy or a propagation mode "
                 "such as rslave"
@@ -164,7 +173,7 @@ def _long(node: YamlNode) -> Json:
                 Labels=labels(volume.at("labels")),
             ),
             TmpfsOptions=non_empty(
-                SizeBytes=tmpfs.at("size").read(parse_size_bytes) if tmpfs.has("size") else 0,
+                SizeBytes=tmpfs.at("size").read(size_bytes) if tmpfs.has("size") else 0,
                 Mode=tmpfs.at("mode").number(),
             ),
         ),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from cluster.compose.fields import Json, non_empty
 from cluster.compose.tree import YamlNode
@@ -19,37 +19,32 @@ PORT_MAX = 65535
 def read_ports(node: YamlNode) -> list[Json]:
     """Return the `EndpointSpec.Ports` list for a Compose `ports` key, sorted by published port.
 
-    A port that is listed once for each of several host addresses is returned once.
+    A port that is listed several times, such as once for each host address, is returned once.
     """
-    ports: list[Json] = []
-    for item in node.items():
-        ports += [port for port in _ports(item) if not _address(item) or port not in ports]
-    return sorted(ports, key=lambda port: str(port.get("PublishedPort", 0)).zfill(5))
+    ports = {(it.protocol, it.published, port["TargetPort"]): port for it, port in _bindings(node)}
+    return sorted(ports.values(), key=lambda port: str(port.get("PublishedPort", 0)).zfill(5))
 
 
 def with_host_addresses(labels: Mapping[str, str], node: YamlNode) -> dict[str, str]:
     """Return a service's labels, with those added that the host addresses in `ports` stand for."""
-    bindings = [
-        HostBinding(
-            str(port.get("Protocol", "tcp")), int(str(port.get("PublishedPort", 0))), _address(item)
-        )
-        for item in node.items()
-        for port in _ports(item)
-    ]
     try:
-        return with_addresses(labels, bindings)
+        return with_addresses(labels, [binding for binding, _ in _bindings(node)])
     except ValueError as error:
         raise node.error(str(error)) from None
 
 
+def _bindings(node: YamlNode) -> Iterator[tuple[HostBinding, Json]]:
+    for item in node.items():
+        for port in _ports(item):
+            published = int(str(port.get("PublishedPort", 0)))
+            yield HostBinding(str(port.get("Protocol", "tcp")), published, _address(item)), port
+
+
 def _address(node: YamlNode) -> str:
-    if isinstance(node.value, dict):
-        address = without_brackets(node.at("host_ip").text())
-        is_empty = node.has("host_ip") and not address
-    else:
-        address, *_ = split_short_port(node.text())
-        is_empty = not address and node.text().count(":") > 1
-    if is_empty:  # typically an unset variable, which must not open the port
+    if not isinstance(node.value, dict):
+        return split_short_port(node.text())[0]
+    address = without_brackets(node.at("host_ip").text())
+    if node.has("host_ip") and not address:  # Compose rejects only this form
         raise node.error("the host address is empty: set it, or omit it to use all addresses")
     return address
 
@@ -73,7 +68,7 @@ def _long(node: YamlNode) -> list[Json]:
 
 def _pairs(node: YamlNode, published: str, target: str, protocol: str, mode: str) -> list[Json]:
     targets = _range(node, target)
-    if not published:
+    if published in ("", "0"):
         return [_port(t, 0, protocol, mode) for t in targets]
     publisheds = _range(node, published)
     if len(targets) == 1:

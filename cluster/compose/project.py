@@ -6,13 +6,15 @@ All files are read through a `ReadFile` callback that the caller provides.
 from __future__ import annotations
 
 import posixpath
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache, reduce
 
-from cluster.compose.environment import read_env
+from cluster.compose.environment import dotenv, read_env_files
 from cluster.compose.interpolation import interpolate
 from cluster.compose.job_policies import with_inherited_policies
-from cluster.compose.merge import merge
+from cluster.compose.merge import as_list, as_mapping, merge, normalized, without_tags
 from cluster.compose.mounts import with_volumes_from
 from cluster.compose.reader import read_yaml
 from cluster.compose.schema import schema_problems
@@ -33,7 +35,7 @@ class Project:
     """The merged content of a set of Compose files, after variable interpolation."""
 
     name: str
-    """`COMPOSE_PROJECT_NAME`, or else the top-level `name`, or an empty string."""
+    """`COMPOSE_PROJECT_NAME`, or else the top-level `name`, or else the default name."""
     services: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     networks: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     volumes: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
@@ -46,6 +48,12 @@ class Project:
     """The top-level keys that are set but have no effect, such as `models`."""
     directory: str = ""
     """The directory of the first file."""
+    secret_variables: Mapping[str, Mapping[str, str]] = field(
+        default_factory=dict[str, Mapping[str, str]]
+    )
+    """For each secret of an included project, the variables of that project."""
+    warnings: tuple[Problem, ...] = ()
+    """The references to variables that are not set."""
 
 
 def load(
@@ -53,16 +61,18 @@ def load(
     variables: Mapping[str, str],
     read: ReadFile,
     profiles: Sequence[str] = (),
+    default_name: str = "",
 ) -> Project:
     """Load Compose files, resolve `include` and `extends`, and merge them into a project.
 
     Args:
-        paths: The files; later ones override earlier ones. Relative paths in the files, and `.env`,
-            are resolved against the directory of the first file.
-        variables: Values for interpolation. They override the values in `.env`.
+        paths: The files; later ones override earlier ones. Relative paths in the files are resolved
+            against the directory of the first file.
+        variables: Values for interpolation, including those from `.env`.
         read: Returns the content of a file.
-        profiles: The active profiles besides `COMPOSE_PROFILES`, or `*` for all. Services in other
-            profiles are omitted.
+        profiles: The active profiles, or `*` for all. Defaults to `COMPOSE_PROFILES`. Services in
+            other profiles are omitted.
+        default_name: The project's name, unless a variable or a file sets it.
 
     Raises:
         ComposeError: With all problems that were found.
@@ -70,26 +80,54 @@ def load(
     problems = Problems()
     loader = _Loader(read, problems)
     directory = posixpath.dirname(paths[0])
-    with problems.collect():
-        variables = {**loader.variables(directory, variables), **variables}
+    name = variables.get("COMPOSE_PROJECT_NAME") or loader.name(paths, variables)
+    name = name or _valid_name(default_name)
+    variables = {**variables, "COMPOSE_PROJECT_NAME": name}
     root = loader.project(paths, directory, variables)
     problems.check()
-    profiles = [*profiles, *map(str.strip, variables.get("COMPOSE_PROFILES", "").split(","))]
+    profiles = profiles or [*map(str.strip, variables.get("COMPOSE_PROFILES", "").split(","))]
     found = {section: root.at(section).entries() for section in SECTIONS}
     found["jobs"] = {k: with_inherited_policies(k, root, loader.job_bases) for k in found["jobs"]}
-    services = found["services"]
+    every_service = {k: normalized(it) for k, it in found["services"].items()}
+    for section, nodes in found.items():
+        found[section] = {k: normalized(it) for k, it in nodes.items() if _is_enabled(it, profiles)}
     for section in _WORKLOADS:
-        enabled = {k: it for k, it in found[section].items() if _is_enabled(it, profiles)}
-        found[section] = {k: with_volumes_from(it, services) for k, it in enabled.items()}
+        found[section] = {
+            k: _with_implied_keys(with_volumes_from(it, every_service), found["services"])
+            for k, it in found[section].items()
+        }
     ignored = tuple(
         key
         for key in root.entries()
         if key not in ("name", *SECTIONS) and not key.startswith("x-") and root.has(key)
     )
-    name = variables.get("COMPOSE_PROJECT_NAME") or root.at("name").text()
     return Project(
-        name, variables=variables, ignored_sections=ignored, directory=directory, **found
+        name,
+        variables=variables,
+        ignored_sections=ignored,
+        directory=directory,
+        secret_variables=loader.secret_variables,
+        warnings=tuple(problems.warnings),
+        **found,
     )
+
+
+def _valid_name(name: str) -> str:
+    return re.sub(r"[^a-z0-9_-]", "", name.lower()).strip("-_")
+
+
+def _with_implied_keys(service: YamlNode, services: Mapping[str, YamlNode]) -> YamlNode:
+    """Resolve `network_mode: default`, and add the dependencies of `links` and `volumes_from`."""
+    entries = dict(service.entries())
+    if service.at("network_mode").text() == "default":
+        del entries["network_mode"]
+    dependencies = as_mapping(service.at("depends_on"), "")
+    for item in (*service.at("links").items(), *service.at("volumes_from").items()):
+        if (other := item.text().partition(":")[0]) in services:
+            started = item.with_value({"condition": item.with_value("service_started")})
+            dependencies = dependencies.with_value({other: started} | dependencies.entries())
+            entries["depends_on"] = dependencies
+    return service.with_value(entries)
 
 
 def _is_enabled(service: YamlNode, profiles: Sequence[str]) -> bool:
@@ -99,19 +137,21 @@ def _is_enabled(service: YamlNode, profiles: Sequence[str]) -> bool:
 
 class _Loader:
     def __init__(self, read: ReadFile, problems: Problems) -> None:
-        self._read = read
+        self._read = cache(read)  # standard input can be read only once
         self._problems = problems
         self.job_bases: dict[str, str] = {}
         """For each job that extends a service or job in its own file, the name of that base."""
+        self.secret_variables: dict[str, Mapping[str, str]] = {}
 
-    def variables(self, directory: str, known: Mapping[str, str]) -> Mapping[str, str]:
-        """Return the variables in a directory's `.env` file, if it can be read."""
-        path = posixpath.join(directory, ".env")
-        try:
-            text = self._read(path).decode("utf-8", "replace")
-        except OSError:
-            return {}
-        return read_env(text, path, known)
+    def name(self, paths: Sequence[str], variables: Mapping[str, str]) -> str:
+        """Return the files' last top-level `name`, which their other values may refer to."""
+        name = ""
+        for path in paths:
+            with self._problems.collect():
+                for tree in self._documents(path, posixpath.dirname(paths[0]), Location(path, 0)):
+                    if isinstance(tree.at("name").value, str):
+                        name = interpolate(tree.at("name"), variables, Problems()).text() or name
+        return name if re.fullmatch(r"[a-zA-Z0-9][\w-]*", name, re.ASCII) else _valid_name(name)
 
     def project(
         self,
@@ -125,15 +165,16 @@ class _Loader:
         whole = YamlNode({}, Location(paths[0], 0, directory))
         for path in paths:
             with self._problems.collect():
-                tree = self._file(path, directory, variables, referenced_at or Location(path, 0))
-                tree = self._with_includes(tree, directory, variables, depth)
-                whole = merge(whole, self._extended(tree, variables, depth))
+                documents = self._documents(path, directory, referenced_at or Location(path, 0))
+                if not documents and path == paths[0] and not referenced_at:
+                    raise whole.error("the file is empty")
+                for document in documents:
+                    tree = self._checked(document, variables)
+                    tree = self._with_includes(tree, directory, variables, depth)
+                    whole = without_tags(merge(whole, self._extended(tree, variables, depth)))
         return whole
 
-    def _file(
-        self, path: str, directory: str, variables: Mapping[str, str], referenced_at: Location
-    ) -> YamlNode:
-        """Parse, interpolate and validate one file."""
+    def _documents(self, path: str, directory: str, referenced_at: Location) -> list[YamlNode]:
         try:
             text = self._read(path).decode()
         except OSError as error:
@@ -143,7 +184,10 @@ class _Loader:
             raise ComposeError(
                 [Problem(Location(path, 0), "", "the file is not valid UTF-8")]
             ) from None
-        tree = read_yaml(text, path, directory)
+        return read_yaml(text, path, directory)
+
+    def _checked(self, tree: YamlNode, variables: Mapping[str, str]) -> YamlNode:
+        """Interpolate and validate one document."""
         # The top-level `version` key is obsolete.
         tree = tree.with_value({k: v for k, v in tree.entries().items() if k != "version"})
         tree = interpolate(tree, variables, self._problems)
@@ -159,43 +203,24 @@ class _Loader:
         for item in tree.at("include").items():
             _check_depth(item, depth)
             is_short = isinstance(item.value, str)
-            if not is_short and not _texts(item.at("path")):
+            if not is_short and not as_list(item.at("path")):
                 raise item.error("missing key path: expected the Compose file to include")
             paths = [
-                _joined(directory, n) for n in ([item] if is_short else _texts(item.at("path")))
+                _joined(directory, n) for n in ([item] if is_short else as_list(item.at("path")))
             ]
             base = posixpath.dirname(paths[0])
             if item.has("project_directory"):
                 base = _joined(directory, item.at("project_directory"))
-            found = dict(variables)
-            for file in _texts(item.at("env_file")):
-                path = _joined(directory, file)
-                found = {**read_env(self._text(path, file), path, variables), **found}
-            if not item.has("env_file"):
-                found = {**self.variables(base, variables), **found}
+            files = item.at("env_file") if item.has("env_file") else dotenv(base)
+            found = {**read_env_files(files, variables, self._read, self._problems), **variables}
             part = self.project(paths, base, found, depth + 1, item.location)
-            self._check_clashes(included, part)
-            included = merge(included, part)
+            self.secret_variables |= dict.fromkeys(
+                part.at("secrets").entries().keys() - self.secret_variables.keys(), found
+            )
+            included = merge(_self_contained(part, base, found), included)  # the first one wins
         return merge(included, tree.with_value(
             {k: v for k, v in tree.entries().items() if k != "include"}
         ))  # fmt: skip
-
-    def _check_clashes(self, earlier: YamlNode, later: YamlNode) -> None:
-        for section in SECTIONS:
-            for name, node in later.at(section).entries().items():
-                other = earlier.at(section).entries().get(name)
-                if other is not None and other != node:
-                    self._problems.add(
-                        node.problem(
-                            f"conflicts with the definition at {other.location}: rename one of them"
-                        )
-                    )
-
-    def _text(self, path: str, reference: YamlNode) -> str:
-        try:
-            return self._read(path).decode("utf-8", "replace")
-        except OSError as error:
-            raise reference.error(f"failed to read {path}: {error.strerror}") from None
 
     def _extended(self, tree: YamlNode, variables: Mapping[str, str], depth: int) -> YamlNode:
         """Return a file's tree with the `extends` key of every service and job resolved."""
@@ -224,17 +249,43 @@ class _Loader:
         requested = _base_name(extends)
         if extends.has("file"):
             path = _joined(service.location.directory, extends.at("file"))
-            tree = self._file(path, posixpath.dirname(path), variables, extends.location)
+            documents = self._documents(path, posixpath.dirname(path), extends.location)
+            tree = reduce(
+                merge,
+                (self._checked(it, variables) for it in documents),
+                YamlNode({}, Location(path, 0)),
+            )
         bases = tree.at("services").entries()
         if service.path.startswith("jobs."):
             bases = {**tree.at("jobs").entries(), **bases}
         if requested.text() not in bases:
             raise requested.error(f"{tree.location.file} has no service {requested.text()!r}")
-        base = self._service(tree, bases[requested.text()], variables, depth + 1)
+        base = without_tags(self._service(tree, bases[requested.text()], variables, depth + 1))
         # A manual `restore` that extends `backup` must not inherit its schedule.
         base = base.with_value({key: it for key, it in base.entries().items() if key != "triggers"})
         own = {key: node for key, node in service.entries().items() if key != "extends"}
         return replace(merge(base, service.with_value(own), "services.*"), path=service.path)
+
+
+def _self_contained(part: YamlNode, directory: str, variables: Mapping[str, str]) -> YamlNode:
+    """Spell out the values that an included project takes from its own directory and variables."""
+    sections = dict(part.entries())
+    for section in filter(part.has, _WORKLOADS):
+        workloads = part.at(section).entries().items()
+        resolved = {name: _with_defaults(it, directory, variables) for name, it in workloads}
+        sections[section] = part.at(section).with_value(resolved)
+    return part.with_value(sections)
+
+
+def _with_defaults(service: YamlNode, directory: str, variables: Mapping[str, str]) -> YamlNode:
+    entries = dict(service.entries())
+    if service.has("build"):
+        context = YamlNode(".", replace(service.location, directory=directory))
+        entries["build"] = merge(context, service.at("build"), "services.*.build")
+    if own := as_mapping(service.at("environment"), "=").entries():
+        inherited = {k: it.with_value(variables.get(k)) for k, it in own.items() if it.is_null}
+        entries["environment"] = service.at("environment").with_value(own | inherited)
+    return service.with_value(entries)
 
 
 def _base_name(extends: YamlNode) -> YamlNode:
@@ -246,11 +297,6 @@ def _check_depth(node: YamlNode, depth: int) -> None:
         raise node.error(
             f"circular include or extends, or nested more than {INCLUDE_DEPTH_MAX} levels"
         )
-
-
-def _texts(node: YamlNode) -> list[YamlNode]:
-    """Normalize a string or a list of strings to a list of nodes."""
-    return [node] if isinstance(node.value, str) else node.items()
 
 
 def _joined(directory: str, path: YamlNode) -> str:

@@ -7,9 +7,11 @@ Plain scalars are resolved as in Docker's clients (YAML 1.2, plus the octal numb
 
 from __future__ import annotations
 
+import math
 import re
 
 import yaml
+from yaml.composer import Composer
 
 from cluster.compose.tree import ComposeError, Location, Problem, Scalar, YamlNode
 
@@ -28,6 +30,12 @@ DEPTH_MAX = 64
 _NUMBER_LENGTH_MAX = 1024
 """Longer numerals are strings, because Python refuses to convert very long integers."""
 MERGE_TAGS = ("!reset", "!override")
+_PLAIN = "?"
+"""The tag of a scalar that has neither quotes nor a tag of its own."""
+_TYPED = (_PLAIN, *(f"tag:yaml.org,2002:{name}" for name in ("int", "float", "bool", "null")))
+_LEADING_COLON = re.compile(r"([\[,]\s*+|:\s++):(?=[\w:/])")
+_COLON = "\ufdd0\ufdd1\ufdd2"
+"""Noncharacters that stand in for the colon of `[--listen, :80]`, which LibYAML rejects."""
 _INTEGER = re.compile(r"[-+]?(0[xX][0-9a-fA-F]+|0[oO]?[0-7]+|0[bB][01]+|[1-9][0-9]*|0)")
 _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
 _WORDS: dict[str, Scalar] = {
@@ -37,23 +45,23 @@ _WORDS: dict[str, Scalar] = {
 }
 
 
-def read_yaml(text: str, file: str, directory: str) -> YamlNode:
-    """Parse a YAML document into a tree that records the location of every value.
+def read_yaml(text: str, file: str, directory: str) -> list[YamlNode]:
+    """Parse each document of a YAML file into a tree that records the location of every value.
 
     Args:
-        text: The document.
+        text: Content of the file.
         file: Name of the file, for error messages.
         directory: Base directory for relative paths in the document.
 
     Raises:
-        ComposeError: If the document is empty, is not valid YAML, has a duplicate key, or exceeds
+        ComposeError: If the file is not valid YAML, has a duplicate key, or exceeds
             `NODES_MAX`, `CHARACTERS_MAX` or `DEPTH_MAX`.
     """
     start = Location(file, 0, directory)
     try:
-        root = yaml.compose(text, Loader=yaml.BaseLoader)
+        roots = list(yaml.compose_all(text, Loader=_Loader))
     except yaml.MarkedYAMLError as error:
-        line = error.problem_mark.line + 1 if error.problem_mark else 0
+        line = min(error.problem_mark.line, text.count("\n")) + 1 if error.problem_mark else 0
         message = f"invalid YAML: {error.problem}" + (
             f" ({error.context})" if error.context else ""
         )
@@ -62,14 +70,34 @@ def read_yaml(text: str, file: str, directory: str) -> YamlNode:
         raise ComposeError([Problem(start, "", f"invalid YAML: {error}")]) from None
     except RecursionError:
         raise ComposeError([Problem(start, "", "the file is nested too deeply")]) from None
-    if root is None:
-        raise ComposeError([Problem(start, "", "the file is empty")])
-    return _Reader(file, directory).node(root, "", 0)
+    reader = _Reader(file, directory)
+    return [reader.node(root, "", 0) for root in roots]
 
 
 def write_yaml(value: object) -> str:
     """Serialize JSON-compatible data as YAML, preserving the order of keys."""
     return yaml.dump(value, Dumper=_Writer, sort_keys=False, allow_unicode=True)
+
+
+class _Loader(Composer, yaml.CBaseLoader):
+    """Parses with LibYAML, from which Go's parser descends. PyYAML's own parser rejects tabs.
+
+    The tree is built in Python, where deep nesting raises an exception instead of crashing.
+    """
+
+    def __init__(self, stream: str) -> None:
+        yaml.CBaseLoader.__init__(self, _LEADING_COLON.sub(rf"\1{_COLON}", stream))
+        Composer.__init__(self)
+
+    def compose_node(self, parent: yaml.Node | None, index: object) -> yaml.Node:
+        event = self.peek_event()
+        if not isinstance(event, yaml.AliasEvent):
+            self.anchors.pop(event.anchor, None)  # an anchor may be defined again
+        if isinstance(event, yaml.ScalarEvent):
+            event.value = event.value.replace(_COLON, ":")
+            if not event.tag and not event.style:
+                event.tag = _PLAIN
+        return super().compose_node(parent, index)
 
 
 class _Writer(yaml.SafeDumper):
@@ -101,7 +129,11 @@ class _Reader:
                 [Problem(location, path, "the file has too many values or is nested too deeply")]
             )
         self._count_characters(path, location, path)
+        if node.tag == "tag:yaml.org,2002:binary":
+            raise ComposeError([Problem(location, path, "!!binary is not supported: use a string")])
         tag = node.tag if node.tag in MERGE_TAGS else ""
+        if tag == "!reset":
+            return YamlNode(None, location, path, tag)
         if isinstance(node, yaml.ScalarNode):
             self._count_characters(node.value, location, path)
             return YamlNode(_scalar(node), location, path, tag)
@@ -128,7 +160,7 @@ class _Reader:
             if not isinstance(key, yaml.ScalarNode):
                 raise ComposeError([Problem(line, path, "mapping keys must be strings")])
             where = f"{path}.{name}" if path else name
-            if name == "<<" and key.style is None:
+            if name == "<<" and not key.style:
                 merged = {
                     **self._merged(self.node(value, path, depth + 1, is_merged=True)),
                     **merged,
@@ -157,17 +189,16 @@ class _Reader:
 
 def _scalar(node: yaml.Node) -> Scalar:
     text = str(node.value)
-    # A scalar whose source is longer than its value is quoted, multiline or tagged `!!str`.
-    if node.style is not None or node.end_mark.index - node.start_mark.index != len(text):
-        return text if node.tag not in MERGE_TAGS else None
+    if node.tag not in _TYPED:
+        return text
     if text in _WORDS:
         return _WORDS[text]
-    if len(text) > _NUMBER_LENGTH_MAX:
+    if len(text) > _NUMBER_LENGTH_MAX or text.startswith("_"):
         return text
     number = text.replace("_", "")
-    if _INTEGER.fullmatch(number):
+    if _INTEGER.fullmatch(number) and number != "-0" and -(2**63) <= _integer(number) < 2**64:
         return _integer(number)
-    return float(number) if _FLOAT.fullmatch(number) else text
+    return float(number) if _FLOAT.fullmatch(number) and math.isfinite(float(number)) else text
 
 
 def _integer(text: str) -> int:

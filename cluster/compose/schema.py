@@ -26,6 +26,8 @@ _TYPE_NAMES: Mapping[str, str] = {
     "string": "a string", "integer": "an integer", "number": "a number", "boolean": "true or false",
     "array": "a list", "object": "a mapping (`key: value`)",
 }  # fmt: skip
+_INHERITED = ("triggers", "condition")
+"""Required keys that an override file need not repeat."""
 
 
 @cache
@@ -80,8 +82,9 @@ def _explain(tree: YamlNode, error: ValidationError) -> Iterator[Problem]:
         yield from _unknown_keys(node, cast("Schema", error.schema))
     elif error.validator == "required":
         missing = (key for key in cast("Any", error.validator_value) if key not in node.entries())
-        # An override file need not repeat a job's triggers, so `jobs` checks them after the merge.
-        yield from (node.problem(f"missing required key {k}") for k in missing if k != "triggers")
+        yield from (
+            node.problem(f"missing required key {k}") for k in missing if k not in _INHERITED
+        )
     else:
         yield node.problem(_wrong_value(node, error))
 

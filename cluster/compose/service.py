@@ -14,11 +14,14 @@ from cluster.compose.fields import (
     IMAGE_LABEL,
     STACK_LABEL,
     Json,
+    duration_ns,
     extra_hosts,
     labels,
+    nano_cpus,
     non_empty,
     scoped,
     service_name,
+    size_bytes,
     texts,
     ulimits,
     words,
@@ -30,7 +33,6 @@ from cluster.compose.project import Project
 from cluster.compose.tree import Problems, YamlNode
 from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.container import NO_ENTRY_POINT
-from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
 
 DEFAULT_NETWORK = "default"
 NODE_NETWORKS = ("host", "none", "bridge")
@@ -185,12 +187,12 @@ def _health(node: YamlNode) -> Json:
 
 
 def _duration(node: YamlNode) -> int:
-    return 0 if node.is_null else node.read(parse_duration_ns)
+    return 0 if node.is_null else node.read(duration_ns)
 
 
 def _explicit_duration(key: str, node: YamlNode) -> Json:
     """Return `{key: nanoseconds}` if a duration is set, even to 0, which is not the default."""
-    return {} if node.is_null else {key: node.read(parse_duration_ns)}
+    return {} if node.is_null else {key: node.read(duration_ns)}
 
 
 def _privileges(node: YamlNode) -> Json:
@@ -249,13 +251,13 @@ def _resources(node: YamlNode, resources: YamlNode) -> Json:
     limits, reserved = resources.at("limits"), resources.at("reservations")
     return non_empty(
         Limits=non_empty(
-            NanoCPUs=_first(parse_nano_cpus, limits.at("cpus"), node.at("cpus")),
-            MemoryBytes=_first(parse_size_bytes, limits.at("memory"), node.at("mem_limit")),
-            Pids=_first(int, limits.at("pids"), node.at("pids_limit")),
+            NanoCPUs=_first(nano_cpus, limits.at("cpus"), node.at("cpus")),
+            MemoryBytes=_first(size_bytes, limits.at("memory"), node.at("mem_limit")),
+            Pids=max(0, _first(int, limits.at("pids"), node.at("pids_limit"))),
         ),
         Reservations=non_empty(
-            NanoCPUs=_first(parse_nano_cpus, reserved.at("cpus")),
-            MemoryBytes=_first(parse_size_bytes, reserved.at("memory"), node.at("mem_reservation")),
+            NanoCPUs=_first(nano_cpus, reserved.at("cpus")),
+            MemoryBytes=_first(size_bytes, reserved.at("memory"), node.at("mem_reservation")),
             GenericResources=[
                 {"DiscreteResourceSpec": {
                     "Kind": item.at("discrete_resource_spec").at("kind").text(),

@@ -5,10 +5,11 @@ from __future__ import annotations
 import base64
 import posixpath
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import cast
 
-from cluster.compose.build import Build, build_only_secrets, read_build
+from cluster.compose.build import Build, build_only_secrets, read_build, used_files
 from cluster.compose.dependencies import (
     Dependencies,
     Dependency,
@@ -18,8 +19,8 @@ from cluster.compose.dependencies import (
     read_dependencies,
     read_pre_start,
 )
-from cluster.compose.environment import read_env, read_raw_env, service_environment
-from cluster.compose.fields import STACK_LABEL, Json, labels, non_empty, scoped, service_name, texts
+from cluster.compose.environment import service_environment
+from cluster.compose.fields import STACK_LABEL, Json, labels, non_empty, scoped, service_name
 from cluster.compose.ignored import ignored_key_notes
 from cluster.compose.jobs import with_jobs_as_services
 from cluster.compose.merge import as_mapping
@@ -31,7 +32,7 @@ from cluster.compose.service import (
     read_service,
     with_compose_defaults,
 )
-from cluster.compose.tree import Location, Problems, YamlNode
+from cluster.compose.tree import ComposeError, Location, Problem, Problems, YamlNode
 from cluster.model.templates import is_template
 
 _Definitions = dict[str, dict[str, YamlNode]]
@@ -72,6 +73,8 @@ class Stack:
     dependencies: Dependencies = field(default_factory=dict[str, Mapping[str, Dependency]])
     pre_start: Mapping[str, list[Json]] = field(default_factory=dict[str, list[Json]])
     """For each service name, the `ContainerSpec` fields that each of its steps replaces."""
+    unset_variables: tuple[Problem, ...] = ()
+    """The references to unset variables in the services' `env_file` files."""
 
 
 def translate(project: Project, name: str, read: ReadFile) -> Stack:
@@ -92,8 +95,7 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
     for key, node in _in_order(project.services, problems).items():
         environment: list[str] = []
         with problems.collect():
-            files = _env_files(node, project.variables, read)
-            environment = service_environment(node, files, project.variables)
+            environment = service_environment(node, project.variables, read, problems)
         spec = read_service(key, node, project, name, environment=environment, problems=problems)
         stack.services.append(spec)
         definitions["service"][str(spec["Name"])] = node
@@ -107,12 +109,16 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
     for kind, known, made in (
         ("secret", secrets, stack.secrets), ("config", project.configs, stack.configs)
     ):  # fmt: skip
+        used = used_files(project.services.values(), f"{kind}s")
         for key, node in known.items():
             if is_external(node):
-                stack.externals.append(ExternalObject(kind, external_name(node, key), node))
+                if key in used:
+                    stack.externals.append(ExternalObject(kind, external_name(node, key), node))
                 continue
-            with problems.collect():
-                made.append(read_file_object(key, node, name, project.variables, read))
+            variables = project.secret_variables.get(key, project.variables)
+            # An unused object is optional. It is created if possible, for other stacks to use.
+            with problems.collect() if key in used else suppress(ComposeError):
+                made.append(read_file_object(key, node, name, variables, read))
                 definitions[kind][str(made[-1]["Name"])] = node
     problems.check()
     stack.externals.extend(_external_volumes(project, stack.services))
@@ -130,6 +136,7 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
         definitions=definitions,
         dependencies=dependencies,
         pre_start=pre_start,
+        unset_variables=tuple(problems.warnings),
     )
 
 
@@ -147,8 +154,8 @@ def _pre_start_steps(
             with problems.collect():
                 if (job := pre_start_name(key, number)) in project.services:
                     raise step.error(f"its job needs the name {job}: rename that service")
-                files = _env_files(step, project.variables, read)
-                fields = read_pre_start(step, service_environment(step, files, project.variables))
+                environment = service_environment(step, project.variables, read, problems)
+                fields = read_pre_start(step, environment)
                 steps.setdefault(service_name(stack, key), []).append(fields)
                 definitions[service_name(stack, job)] = step
     return steps
@@ -225,23 +232,6 @@ def _in_order(services: Mapping[str, YamlNode], problems: Problems) -> Mapping[s
         if name not in ordered:
             visit(name)
     return ordered
-
-
-def _env_files(service: YamlNode, variables: Mapping[str, str], read: ReadFile) -> dict[str, str]:
-    found: dict[str, str] = {}
-    for item in texts(service.at("env_file")):
-        is_long = isinstance(item.value, dict)
-        reference = item.at("path") if is_long else item
-        path = posixpath.normpath(posixpath.join(reference.location.directory, reference.text()))
-        try:
-            text = read(path).decode("utf-8", "replace")
-        except OSError as error:
-            if is_long and item.has("required") and not item.at("required").flag():
-                continue
-            raise reference.error(f"failed to read {path}: {error.strerror}") from None
-        is_raw = is_long and item.at("format").text() == "raw"
-        found |= read_raw_env(text) if is_raw else read_env(text, path, {**found, **variables})
-    return found
 
 
 def read_network(name: str, node: YamlNode, stack: str) -> Json:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from decimal import Decimal
 
 Scalar = str | int | float | bool | None
 
@@ -53,6 +54,8 @@ class Problems:
     """Collects the problems in Compose files, ignoring duplicates."""
 
     found: list[Problem] = field(default_factory=list[Problem])
+    warnings: list[Problem] = field(default_factory=list[Problem])
+    """Likely mistakes, which do not prevent a deployment."""
 
     @contextmanager
     def collect(self) -> Generator[None]:
@@ -205,13 +208,15 @@ def scalar_text(value: Scalar) -> str:
         case bool():
             return "true" if value else "false"
         case float():
-            return f"{value:.0f}" if value.is_integer() and abs(value) < 1e21 else _shortest(value)  # noqa: PLR2004  (Go's own limit)
+            return _shortest(value)
         case _:
             return str(value)
 
 
 def _shortest(value: float) -> str:
-    return {"inf": "+Inf", "-inf": "-Inf", "nan": "NaN"}.get(repr(value), repr(value))
+    """Format a finite number like Go's `%v`, which uses an exponent from one million on."""
+    digits = len(Decimal(repr(value)).normalize().as_tuple().digits)
+    return f"{value:.{digits - 1}e}" if abs(value) >= 10**6 else repr(value).removesuffix(".0")
 
 
 def plain(node: YamlNode) -> object:

@@ -36,6 +36,30 @@ The keys of an `external` object, other than its name, are ignored with a note.
 The tables do not apply to `docker stack deploy`, which translates the file in the Docker CLI and
 supports fewer keys. hivewire's own settings are [labels](labels.md) under `deploy.labels`.
 """
+_COMPARISON = """
+## Differences from docker compose
+
+Variables, env files, merging, `extends`, `include`, profiles and the short syntaxes give the same
+values as in Docker Compose 5.5, with these exceptions. Some invalid files are accepted too.
+
+- **An unquoted `;`, `&`, `|`, `<` or `>` in a command** is ordinary text. Compose silently drops
+  the rest of the command. Neither runs a shell: use `sh -c`.
+- **An unquoted date**, such as `2026-01-01`, stays as written. Compose appends a time and a zone.
+- **`v:/data`** mounts the volume `v`. Compose takes a single letter for a Windows drive.
+- **`8000-8009:80`** publishes all ten ports, as in Swarm. Compose picks a free one.
+- **Of two entries for one mount, secret or port**, the last one always applies. In Compose, that
+  depends on their spelling, such as `/data/` and `/data`, and on repetitions in a base service.
+- **A variable without a value** always takes the value of its project, also in a mapping of an
+  included file and at the very end of an env file, where Compose misses it. If there is no value,
+  the image's `ENV` applies, because a service spec cannot remove a variable.
+- **An unused secret or config** is created if its content is available, as in Swarm, because
+  another stack may use it. As in Swarm, empty content is rejected.
+- **The stack's name** keeps its capital letters, and defaults to the name of the working directory
+  instead of the first file's, because another name would select other volumes. Parent directories
+  are not searched for a Compose file, so that no other stack is deployed by accident.
+- **Likely mistakes are rejected:** an unknown mount option, an empty mount `target`, bind `source`
+  or `file`, and `!!binary`.
+"""
 _TOP_LEVEL = ("name", "include", "version", *SECTIONS)
 _SECTIONS: Mapping[str, str] = {
     "": "Top-level keys",
@@ -92,7 +116,9 @@ _NOTES: Mapping[str, str] = {
     "services.*.network_mode": "`host`, `none` or `bridge`.",
     "services.*.oom_score_adj": _IMAGES_ONLY,
     "services.*.pids_limit": "`deploy.resources` takes precedence.",
-    "services.*.ports.host_ip": "An address or a CIDR. Requires `published`.",
+    "services.*.ports.host_ip": (
+        "An address or a CIDR. Requires `published`, and must be the same for TCP and UDP."
+    ),
     "services.*.ports.protocol": "`tcp` or `udp`.",
     "services.*.read_only": _IMAGES_ONLY,
     "services.*.restart": (
@@ -154,6 +180,7 @@ def blocks() -> Iterator[str]:
         if prefix:
             yield f"These keys are under `{prefix.removesuffix('.')}`."
         yield table(("Key", "Status", "Notes"), rows[prefix])
+    yield _COMPARISON
 
 
 def schema_keys(

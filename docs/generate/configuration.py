@@ -130,7 +130,11 @@ Errors in the configuration file and the log files of the sidecars are always pl
 | `XDG_CACHE_HOME` | Base of the packages that managers have built. Defaults to `~/.cache`. |
 | `HIVEWIRE_BUILDER` | Default of `hivewire stack deploy --builder`. |
 | `HIVEWIRE_JOIN_TOKEN` | Token for `hivewire swarm join`. |
-| `COMPOSE_PROFILES` | Compose profiles to enable, separated by commas. Also read from `.env`. |
+| `COMPOSE_DISABLE_ENV_FILE` | If `true` or `1`, `.env` is not read. |
+| `COMPOSE_ENV_FILES` | Default of `--env-file`, separated by commas. |
+| `COMPOSE_FILE` | Default Compose files, separated by colons. Also read from `.env`. |
+| `COMPOSE_PATH_SEPARATOR` | Another separator for `COMPOSE_FILE`. Also read from `.env`. |
+| `COMPOSE_PROFILES` | Default of `--profile`, separated by commas. Also read from `.env`. |
 | `COMPOSE_PROJECT_NAME` | Default name of the stack. Also read from `.env`. |
 | `NO_COLOR` | Disables colors. |
 | `TERM` | The value `dumb` selects plain output, as in a pipe. |

@@ -6,9 +6,7 @@ the public image.
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,13 +15,10 @@ from deploy.demo.registry.packing import Entry, PackedImage, layer, pack
 from deploy.demo.registry.server import Registry
 from tests.applications.images import NGINX, POSTGRES, Image
 from tests.applications.lab import on_host_network
+from tests.conda import conda_program
 from tests.images import libraries_of
-from tests.prerequisites import Prerequisite, program
 
 EXAMPLES = Path(__file__).parents[2] / "deploy/examples"
-MICROMAMBA = Prerequisite(
-    "micromamba", "install it from https://mamba.readthedocs.io", program("micromamba").probe
-)
 
 
 @dataclass(frozen=True)
@@ -40,15 +35,7 @@ class CondaImage:
 
     def build(self) -> PackedImage:
         """Return the image. The first call on a host downloads the package."""
-        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-        prefix = cache / "hivewire" / "conda" / f"{self.name}-{self.version}"
-        binary = prefix / "bin" / self.name
-        if not binary.exists():
-            command = [
-                "micromamba", "create", "--quiet", "--yes", "--no-deps", "--prefix", str(prefix),
-                "--override-channels", "--channel", "conda-forge", f"{self.name}=={self.version}",
-            ]  # fmt: skip
-            subprocess.run(command, check=True)
+        binary = conda_program(self.name, self.version)
         # A position-independent Go program needs the dynamic loader, although ldd lists nothing.
         files = {it[1:]: Path(it) for it in libraries_of("/bin/sh")}
         files[f"bin/{self.name}"] = binary

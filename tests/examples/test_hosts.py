@@ -20,8 +20,9 @@ import pytest
 
 from tests.applications.lab import Lab, running_lab
 from tests.applications.load import get, http_load
+from tests.conda import MICROMAMBA
 from tests.e2e.lab import wait_until
-from tests.examples.images import EXAMPLES, MICROMAMBA, serve_images
+from tests.examples.images import EXAMPLES, serve_images
 from tests.prerequisites import program, requires
 from tests.walkthrough import Walkthrough, walkthrough
 

@@ -143,7 +143,7 @@ class Cluster:
 
 
 def from_yaml(text: str) -> Json:
-    return cast("Json", plain(read_yaml(text, "row", "")))
+    return cast("Json", plain(read_yaml(text, "row", "")[0]))
 
 
 @cache

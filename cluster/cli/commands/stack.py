@@ -6,9 +6,8 @@ noticeably slow down `stack ls`, `ps` and `services`.
 
 from __future__ import annotations
 
-import os
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -29,16 +28,11 @@ from cluster.client.json_object import JsonObject
 if TYPE_CHECKING:
     from cluster.cli.stack.deploy import Deployment
     from cluster.cli.stack.images import ImageResolver
-    from cluster.compose.project import Project, ReadFile
+    from cluster.compose.project import Project
     from cluster.compose.stack import Stack
+    from cluster.compose.tree import Problem
 
 STACK_LABEL = "com.docker.stack.namespace"
-_FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml",
-          "docker-stack.yml", "docker-stack.yaml", "stack.yml", "stack.yaml")  # fmt: skip
-"""Default Compose file names. The first one that exists in the working directory is used."""
-_OVERRIDES = ("compose.override.yml", "compose.override.yaml", "docker-compose.override.yml",
-              "docker-compose.override.yaml")  # fmt: skip
-"""As in `docker compose`, the first one that exists is merged into a default Compose file."""
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_-]{0,39}")
 _HEADERS = {"Name": "NAME", "Services": "SERVICES"}
 _RELEASE_COLUMNS = ("Release", "Created", "User", "Commit", "Result", "Images")
@@ -64,14 +58,21 @@ def _file_options(function: _Function) -> _Function:
             help="Enable the services of a Compose profile. Repeatable.",
         ),
         click.option(
+            "--env-file",
+            "env_files",
+            multiple=True,
+            metavar="FILE",
+            help="Read the variables for interpolation from this file instead of .env. Repeatable.",
+        ),
+        click.option(
             "-c",
             "--compose-file",
             "files",
             multiple=True,
             metavar="FILE",
             help="Path to a Compose file, or - for standard input. Later files override "
-            "earlier ones. Defaults to compose.yaml or another standard name in the "
-            "working directory, and its compose.override.yaml.",
+            "earlier ones. Defaults to COMPOSE_FILE, then to compose.yaml or another standard "
+            "name in the working directory, and its compose.override.yaml.",
         ),
     ):
         function = option(function)
@@ -124,6 +125,7 @@ def _file_options(function: _Function) -> _Function:
 def deploy(
     *,
     files: tuple[str, ...],
+    env_files: tuple[str, ...],
     profiles: tuple[str, ...],
     name: str,
     prune: bool,
@@ -150,19 +152,17 @@ def deploy(
     from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415
     from cluster.cli.stack.progress import past_failures, wait_until_up  # noqa: PLC0415
     from cluster.cli.stack.recording import Recorder  # noqa: PLC0415
-    from cluster.compose.stack import translate  # noqa: PLC0415
 
-    project = _load(files, profiles)
-    name = _stack_name(name, project)
-    desired = _checked(translate, project, name, _reader(project.directory))
-    daemon = client() if dry_run else _locked_client(name)
+    project = _load(files, env_files, profiles, name)
+    desired = _translated(project)
+    daemon = client() if dry_run else _locked_client(desired.name)
     if not desired.services and not prune:
         raise CliError(
             "nothing to deploy: the Compose file has no services, or all of them belong to "
             "inactive profiles. To activate a profile, use --profile"
         )
     images = ImageResolver(daemon, resolve_image, has_login=with_registry_auth)
-    recorder = Recorder(daemon, desired, images, Path(files[0]).parent if files else Path())
+    recorder = Recorder(daemon, desired, images, Path(project.directory))
     builds = None
     if build is False:
         images.built = dict.fromkeys(images_to_keep(daemon, desired), "")
@@ -248,7 +248,9 @@ def rollback(
 
 @stack.command()
 @_file_options
-def config(*, files: tuple[str, ...], profiles: tuple[str, ...]) -> None:
+def config(
+    *, files: tuple[str, ...], env_files: tuple[str, ...], profiles: tuple[str, ...]
+) -> None:
     """Print the final Compose file, after merging and variable interpolation.
 
     A literal $ is printed as $$, so the output can be deployed.
@@ -259,7 +261,7 @@ def config(*, files: tuple[str, ...], profiles: tuple[str, ...]) -> None:
     from cluster.compose.reader import write_yaml  # noqa: PLC0415
     from cluster.compose.tree import plain  # noqa: PLC0415
 
-    project = _checked(printable, _load(files, profiles))
+    project = _checked(printable, _load(files, env_files, profiles))
     found: dict[str, object] = {"name": project.name} if project.name else {}
     for section in SECTIONS:
         nodes: Mapping[str, Any] = getattr(project, section)
@@ -268,20 +270,21 @@ def config(*, files: tuple[str, ...], profiles: tuple[str, ...]) -> None:
     click.echo(write_yaml(escaped(found)), nl=False)
 
 
-def _load(files: tuple[str, ...], profiles: tuple[str, ...]) -> Project:
-    from cluster.compose.project import load  # noqa: PLC0415
+def _load(
+    files: tuple[str, ...], env_files: tuple[str, ...], profiles: tuple[str, ...], name: str = ""
+) -> Project:
+    from cluster.cli.stack.loading import load_project  # noqa: PLC0415
 
-    paths = files or next(((name,) for name in _FILES if Path(name).is_file()), ())
-    if not paths:
-        raise CliError(f"no Compose file found: specify one with -c, or create {_FILES[0]}")
-    override = next((name for name in _OVERRIDES if Path(name).is_file()), "")
-    if override and not files and "compose" in paths[0]:
-        echo(f"note: {override} is merged: to omit it, use -c {paths[0]}", err=True)
-        paths = (*paths, override)
-    paths = tuple(str(Path(path).absolute()) for path in paths)
-    return _checked(
-        load, paths, dict(os.environ), _reader(str(Path(paths[0]).parent), files), profiles
-    )
+    project = _checked(load_project, files, env_files, profiles, name)
+    _warn(project.warnings)
+    return project
+
+
+def _warn(warnings: Iterable[Problem]) -> None:
+    from cluster.cli.stack.deploy import relative_location  # noqa: PLC0415
+
+    for warning in dict.fromkeys(warnings):
+        echo(f"warning: {relative_location(warning)}", err=True)
 
 
 def _locked_client(name: str) -> Client:
@@ -328,18 +331,16 @@ def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:
         raise CliError("\n".join(map(relative_location, error.problems))) from None
 
 
-def _reader(directory: str, named: tuple[str, ...] = ()) -> ReadFile:
+def _translated(project: Project) -> Stack:
     from cluster.cli.stack.project_files import read_project_file  # noqa: PLC0415
+    from cluster.compose.stack import translate  # noqa: PLC0415
 
-    return partial(read_project_file, directory, named)
-
-
-def _stack_name(name: str, project: Project) -> str:
-    """Return the stack name from the argument, the Compose file, or the working directory."""
-    name = name or project.name or re.sub(r"[^a-z0-9_-]", "", Path.cwd().name.lower()).strip("-_")
+    name = project.name
     if not _NAME.fullmatch(name):
         raise CliError(f"invalid stack name {name!r}: expected up to 40 letters, digits, - and _")
-    return name
+    desired = _checked(translate, project, name, partial(read_project_file, project.directory, ()))
+    _warn(desired.unset_variables)
+    return desired
 
 
 @stack.command("ls")

@@ -264,6 +264,44 @@ async def test_env_file_sets_the_stack_name_and_the_profiles(shell: Shell, here:
     assert "service paper_web" in planned
 
 
+async def test_env_file_option_replaces_the_default_file(shell: Shell, here: Path) -> None:
+    (here / ".env").write_text("A=default\nB=default")
+    (here / "prod.env").write_text("A=#fff")
+    (here / "compose.yaml").write_text(
+        "services: {a: {image: host, command: a, environment: [A=$A, B, COMPOSE_PROJECT_NAME]}}"
+    )
+    assert "A=#fff" in await shell.run("stack", "config", "--env-file=prod.env")
+    assert "failed to read" in await shell.run("stack", "deploy", "--env-file=typo", code=1)
+    await shell.run("stack", "deploy", "--detach", "--env-file=prod.env", "prod")
+    (service,) = json.loads(await shell.run("service", "inspect", "prod_a"))
+    container = service["Spec"]["TaskTemplate"]["ContainerSpec"]
+    assert container["Env"] == ["A=#fff", "COMPOSE_PROJECT_NAME=prod"]
+
+
+async def test_unset_variable_is_reported_without_a_password(shell: Shell, here: Path) -> None:
+    text = "services: {a: {image: host, command: [a, $TYPO, $TYPO], env_file: e}}"
+    (here / "compose.yaml").write_text(text)
+    (here / "e").write_text("\nP=top$hunter2")
+    output = await shell.run("stack", "deploy", "--detach", "--quiet")
+    assert output.count("warning: compose.yaml: variable TYPO is not set") == 1
+    assert "warning: e:2: P: a variable in the value is not set" in output
+    (here / "e").write_text("P='top$hunter2")
+    assert "hunter2" not in output + await shell.run("stack", "deploy", "--detach", code=1)
+
+    (here / "compose.yaml").write_text(text.replace("$", "$$"))
+    (here / "e").write_text("P='top$hunter2'")
+    assert "warning" not in await shell.run("stack", "deploy", "--detach")
+
+
+async def test_compose_file_variable_cannot_leave_through_a_link(shell: Shell, here: Path) -> None:
+    (here.parent / "private.yaml").write_text(FIRST)
+    (here / "link").symlink_to(here.parent)
+    (here / ".env").write_text("COMPOSE_FILE=link/private.yaml")
+    assert "if you mean ../private.yaml" in await shell.run("stack", "config", code=1)
+    (here / ".env").write_text("COMPOSE_FILE=../private.yaml")
+    assert "web:" in await shell.run("stack", "config")
+
+
 async def test_braces_in_a_variable_can_be_escaped_as_the_error_says(
     shell: Shell, here: Path
 ) -> None:

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.compose.interpolation import substitute
+from cluster.compose.interpolation import escaped, substitute
 from cluster.compose.project import Project, load
 from cluster.compose.reader import read_yaml, write_yaml
 from cluster.compose.stack import translate
@@ -32,24 +32,24 @@ def service(found: Project, name: str) -> Any:  # noqa: ANN401
 @pytest.mark.parametrize(("text", "filled"), [
     ("$A ${A} $$A $${A}", "a a $A ${A}"), ("${B}|${B-x}|${N-x}|${B:-x}", "||x|x"),
     ("${A:+y}${N:+z}${B+w}", "yw"), ("${N:-${M:-${A}}}!", "a!"), ("${N:-{}}", "{}"),
-    ("${A:?no}", "a"), ("100%", "100%"),
+    ("${A:?no}", "a"), ("100%", "100%"), ("$1", "$1"), ("cost: $", "cost: $"),
 ])  # fmt: skip
 def test_variables_are_substituted(text: str, filled: str) -> None:
-    assert substitute(text, {"A": "a", "B": ""}) == filled
+    assert substitute(text, {"A": "a", "B": ""}, []) == filled
 
 
 @pytest.mark.parametrize(("text", "why"), [
     ("${N:?give it}", "variable N is not set: give it"), ("${B:?}", "variable B is not set"),
-    ("$1", "write $$"), ("${A", "no closing"), ("${A*}", "write $$"), ("cost: $", "write $$"),
+    ("${A", "no closing"), ("${A*}", "write $$"),
 ])  # fmt: skip
 def test_invalid_interpolation_is_rejected(text: str, why: str) -> None:
     with pytest.raises(ValueError, match=why.replace("$", r"\$")):
-        substitute(text, {"A": "a", "B": ""})
+        substitute(text, {"A": "a", "B": ""}, [])
 
 
 def test_scalars_are_resolved_like_docker() -> None:
     text = "[22:22, on, no, yes, 010, 0x10, 1.50, 1_000, ~, '1', !!str 2, 2026-01-01, 089, True]"
-    read = plain(read_yaml(text, "f", ""))
+    read = plain(read_yaml(text, "f", "")[0])
     assert read == [
         "22:22",
         "on",
@@ -95,7 +95,7 @@ services:
     }
     assert service(project(files, "a.yml", "b.yml"), "web") == {
         "image": "nginx:2", "command": ["c"], "environment": {"A": "1", "B": 2}, "ports": ["81:80"],
-        "volumes": ["three:/data", "two:/more"], "labels": None, "dns": ["1.1.1.1", "8.8.8.8"],
+        "volumes": ["three:/data", "two:/more"], "dns": ["1.1.1.1", "8.8.8.8"],
     }  # fmt: skip
 
 
@@ -119,7 +119,7 @@ services:
         "c.env": "TAG=c:1",
     }
     found = project(files)
-    assert (found.name, list(found.services)) == ("shop", ["b", "c", "web"])
+    assert (found.name, sorted(found.services)) == ("shop", ["b", "c", "web"])
     assert service(found, "b")["image"] == "b:1"
     assert service(found, "c")["image"] == "c:1"
     assert service(found, "web") == {
@@ -146,6 +146,7 @@ BILLION = "x: &a [1,1,1,1,1,1,1,1]\n" + "".join(
     (BILLION, "too many values"),
     pytest.param(f"x-a: &a {'a' * 2**15}\nx-b: [{'*a,' * 2**10}]", "too large", id="long aliases"),
     pytest.param(f"? x-{'a' * 2**15}\n: [{'1,' * 2**10}]", "too large", id="long key paths"),
+    pytest.param("[" * 900, "nested too deeply", id="deep nesting"),
     pytest.param(f"services: {'1' * 5000}", "must be a mapping", id="long decimal"),
     pytest.param(f"services: 0x{'f' * 5000}", "must be a mapping", id="long hexadecimal"),
 ])  # fmt: skip
@@ -173,3 +174,11 @@ def test_any_file_is_translated_or_rejected(content: object) -> None:
     with contextlib.suppress(ComposeError):
         found = project({"a.yml": text})
         translate(found, "st", lambda _: b"A=1")
+
+
+@given(st.text("Aa0.e+=:#'\"\\${}()`- \n", max_size=30))
+def test_any_env_file_command_or_size_is_translated_or_rejected(text: str) -> None:
+    keys = {"image": "x", "env_file": "e", "command": text, "mem_limit": text, "cpus": text}
+    found = project({"a.yml": write_yaml(escaped({"services": {"a": keys}}))})
+    with contextlib.suppress(ComposeError):
+        translate(found, "st", lambda _: text.encode())

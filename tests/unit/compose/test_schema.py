@@ -35,7 +35,7 @@ def test_schema_uses_only_known_keywords() -> None:
 
 
 def messages(service: str) -> list[str]:
-    tree = read_yaml(f"services:\n  a: {service}", "f", "")
+    tree = read_yaml(f"services:\n  a: {service}", "f", "")[0]
     return [str(problem).removeprefix("f:2: services.a") for problem in schema_problems(tree)]
 
 

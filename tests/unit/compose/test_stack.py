@@ -112,6 +112,19 @@ secrets: {s: {environment: TOKEN}}
     ]  # fmt: skip
 
 
+def test_included_secret_takes_the_variable_of_its_own_project() -> None:
+    part = "services: {a: {image: x, secrets: [s]}}\nsecrets: {s: {environment: TOKEN}}"
+    stack = deploy("include: [sub/a.yaml]", {"sub/a.yaml": part, "sub/.env": "TOKEN=geheim"})
+    assert [it["Data"] for it in stack.secrets] == ["Z2VoZWlt"]
+
+
+def test_port_with_an_empty_host_address_gets_a_note() -> None:
+    stack = deploy("services: {a: {image: x, ports: ['${IP:-}:80:80', ':81', '::1:82:82']}}")
+    assert stack.notes == [
+        "port :80:80 (a) has an empty host address, so it is open at all addresses"
+    ]
+
+
 def test_services_are_ordered_by_depends_on() -> None:
     stack = deploy("""
 services:
@@ -168,9 +181,8 @@ services:
         "B=here",
         "C=1x",
         "D=d",
-        "E=",
+        "E=#",
         "F='1' # x",
-        "G",
         "HOST=h",
     ]
 
@@ -193,7 +205,7 @@ volums: {}
 services:
   web:
     build: {privileged: true}
-    ports: [":80:80"]
+    ports: [{host_ip: "", published: 80, target: 80}]
     volumes: [data:/data]
     networks: [back]
     secrets: [s]
@@ -278,7 +290,7 @@ services:
   web: {image: x, volumes_from: ["app:ro"], volumes: ["/own:/c"]}
   app: {image: x, volumes: ["/a:/a:rw", {type: bind, source: /b, target: /b}, "/c:/c", "/d:/d"]}
 """)
-    mounts = [(it["Source"], it.get("ReadOnly")) for it in container(stack)["Mounts"]]
+    mounts = [(it["Source"], it.get("ReadOnly")) for it in container(stack, 1)["Mounts"]]
     assert mounts == [("/a", True), ("/b", True), ("/own", None), ("/d", True)]
     (problem,) = problems("services: {a: {image: x, volumes_from: ['container:b']}}")
     assert "expected SERVICE" in problem

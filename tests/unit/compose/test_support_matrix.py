@@ -45,7 +45,7 @@ REJECTED_VALUES: dict[str, object] = {
 @cache
 def supported_json() -> str:
     text = Path(__file__).with_name("supported.yaml").read_text()
-    return json.dumps(plain(read_yaml(text, "supported.yaml", "/s")))
+    return json.dumps(plain(read_yaml(text, "supported.yaml", "/s")[0]))
 
 
 def deploy(document: object) -> tuple[list[object], list[str]]:

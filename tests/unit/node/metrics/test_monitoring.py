@@ -17,7 +17,7 @@ from tests.unit.node.metrics.test_metrics import SUBJECTS, Filler, everything, v
 ROOT = Path(__file__).parents[4]
 ALERTS = ROOT / "deploy/monitoring/alerts.yml"
 CASES = ROOT / "tests/data/alerts-test.yml"
-RULES = read_yaml(ALERTS.read_text(), "", "").at("groups").items()[0].at("rules").items()
+RULES = read_yaml(ALERTS.read_text(), "", "")[0].at("groups").items()[0].at("rules").items()
 DASHBOARD: Any = json.loads(ALERTS.with_name("dashboard.json").read_text())
 TARGETS = [target for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]
 PROMETHEUS_LABELS = {"job", "instance", "le", "alertname", "alertstate"}

@@ -1,0 +1,1 @@
+"""Compares the meaning of generated Compose projects with that of `docker-compose config`."""

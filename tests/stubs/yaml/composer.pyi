@@ -1,0 +1,6 @@
+from yaml import Node
+
+class Composer:
+    anchors: dict[str | None, Node]
+    def __init__(self) -> None: ...
+    def compose_node(self, parent: Node | None, index: object) -> Node: ...
