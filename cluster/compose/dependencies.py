@@ -14,6 +14,7 @@ from cluster.compose.fields import Json, non_empty, service_name, words
 from cluster.compose.merge import as_mapping
 from cluster.compose.service import entry_point, with_tag
 from cluster.compose.tree import ComposeError, YamlNode
+from cluster.model.names import fitted_name
 
 PRE_START_KEYS = "command entrypoint env_file environment image per_replica user working_dir"
 """The keys of a `pre_start` step, separated by spaces. All others are rejected."""
@@ -88,7 +89,7 @@ def as_job(spec: Json) -> Json:
 
 def pre_start_name(service: str, number: int) -> str:
     """Return the name of the job that runs a service's `pre_start` step, counted from 1."""
-    return f"{service}-pre-start-{number}"
+    return fitted_name(f"{service}-pre-start-{number}")
 
 
 def read_pre_start(step: YamlNode, environment: Sequence[str]) -> Json:

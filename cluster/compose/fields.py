@@ -7,6 +7,7 @@ from decimal import Decimal
 
 from cluster.compose.merge import as_list, as_mapping
 from cluster.compose.tree import YamlNode
+from cluster.model.names import FILE_NAME_LENGTH_MAX, fitted_name
 from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
 
 Json = dict[str, object]
@@ -33,7 +34,12 @@ def scoped(stack: str, name: str) -> str:
 
 def service_name(stack: str, key: str) -> str:
     """Return the name of a Compose service in the cluster, where it cannot contain a dot."""
-    return scoped(stack, key.replace(".", "-"))
+    return fitted_name(scoped(stack, key.replace(".", "-")))
+
+
+def file_name(stack: str, key: str) -> str:
+    """Return the default name of a secret or config in the cluster."""
+    return fitted_name(scoped(stack, key), FILE_NAME_LENGTH_MAX)
 
 
 def non_empty(**fields: object) -> Json:

@@ -16,6 +16,7 @@ from cluster.compose.fields import (
     Json,
     duration_ns,
     extra_hosts,
+    file_name,
     labels,
     nano_cpus,
     non_empty,
@@ -33,6 +34,7 @@ from cluster.compose.project import Project
 from cluster.compose.tree import Problems, YamlNode
 from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.container import NO_ENTRY_POINT
+from cluster.model.names import fitted_name
 
 DEFAULT_NETWORK = "default"
 NODE_NETWORKS = ("host", "none", "bridge")
@@ -231,7 +233,7 @@ def _files(node: YamlNode, kind: str, known: Mapping[str, YamlNode], stack: str)
             "GID": item.at("gid").text("0") if is_long else "0",
             "Mode": _file_mode(item.at("mode")) if is_long else 0o444,
         }
-        references.append({"File": file, f"{kind.capitalize()}Name": name or scoped(stack, key)})
+        references.append({"File": file, f"{kind.capitalize()}Name": name or file_name(stack, key)})
     return sorted(references, key=lambda r: str(r[f"{kind.capitalize()}Name"]))
 
 
@@ -389,7 +391,7 @@ def network_name(key: str, node: YamlNode | None, stack: str) -> str:
         stack: Name of the stack.
     """
     if node is None:
-        return scoped(stack, key)
+        return fitted_name(scoped(stack, key))
     if is_external(node):
         return external_name(node, key)
-    return node.at("name").text() or scoped(stack, key)
+    return node.at("name").text() or fitted_name(scoped(stack, key))

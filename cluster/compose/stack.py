@@ -20,7 +20,7 @@ from cluster.compose.dependencies import (
     read_pre_start,
 )
 from cluster.compose.environment import service_environment
-from cluster.compose.fields import STACK_LABEL, Json, labels, non_empty, scoped, service_name
+from cluster.compose.fields import STACK_LABEL, Json, file_name, labels, non_empty, service_name
 from cluster.compose.ignored import ignored_key_notes
 from cluster.compose.jobs import with_jobs_as_services
 from cluster.compose.merge import as_mapping
@@ -157,7 +157,7 @@ def _pre_start_steps(
                 environment = service_environment(step, project.variables, read, problems)
                 fields = read_pre_start(step, environment)
                 steps.setdefault(service_name(stack, key), []).append(fields)
-                definitions[service_name(stack, job)] = step
+                definitions[pre_start_name(service_name(stack, key), number)] = step
     return steps
 
 
@@ -285,7 +285,7 @@ def read_file_object(
     options = {name: value.text() for name, value in node.at("driver_opts").entries().items()}
     data = b"" if driver else _content(node, variables, read)
     return {
-        "Name": node.at("name").text() or scoped(stack, key),
+        "Name": node.at("name").text() or file_name(stack, key),
         "Labels": {**labels(node.at("labels")), STACK_LABEL: stack},
         "Data": base64.b64encode(data).decode(),
         **non_empty(

@@ -10,10 +10,9 @@ from datetime import UTC, datetime
 from cluster.api.docker_json.fields import INT64_MAX
 from cluster.model.container import SIGNAL_NAMES, find_signal
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.names import NAME_LENGTH_MAX
 from cluster.model.units import parse_duration_ns
 
-NAME_LENGTH_MAX = 63
-"""Maximum length of a DNS label, and therefore of a service name."""
 _RFC3339_S_MAX = 253_402_300_799
 """Unix time of the last second of the year 9999."""
 _SERVICE_NAME = re.compile(r"[a-zA-Z0-9](?:[-_]*[A-Za-z0-9])*")

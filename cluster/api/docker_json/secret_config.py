@@ -14,9 +14,9 @@ from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.request_keys import SECRET_CONFIG_SPEC, canonical
 from cluster.api.docker_json.service_view import meta_view
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
+from cluster.model.names import FILE_NAME_LENGTH_MAX
 from cluster.model.secret_config import FileKind, SecretOrConfig
 
-NAME_LENGTH_MAX = 64
 TEMPLATE_DRIVER = "golang"
 _NAME = re.compile(r"[a-zA-Z0-9](?:[-_.]*[A-Za-z0-9])*")
 _INVALID = "rpc error: code = InvalidArgument desc = "
@@ -61,10 +61,10 @@ def check_file_name(name: str) -> None:
         InvalidArgumentError: With Swarm's message, if the name is too long or has invalid
             characters.
     """
-    if len(name) > NAME_LENGTH_MAX or not _NAME.fullmatch(name):
+    if len(name) > FILE_NAME_LENGTH_MAX or not _NAME.fullmatch(name):
         raise InvalidArgumentError(
-            f"{_INVALID}invalid name, only {NAME_LENGTH_MAX} [a-zA-Z0-9-_.] characters allowed, "
-            "and the start and end character must be [a-zA-Z0-9]"
+            f"{_INVALID}invalid name, only {FILE_NAME_LENGTH_MAX} [a-zA-Z0-9-_.] characters "
+            "allowed, and the start and end character must be [a-zA-Z0-9]"
         )
 
 

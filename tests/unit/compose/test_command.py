@@ -12,6 +12,7 @@ import pytest
 from cluster.cli.stack import progress
 from cluster.client.api import Client
 from cluster.client.errors import CliError
+from cluster.model.access import AccessPolicy, access_policy, service_names
 from cluster.model.service import ServiceSpec, UpdateState, UpdateStatus
 from cluster.model.templates import expand
 from cluster.state.changes import PutService
@@ -300,6 +301,28 @@ async def test_compose_file_variable_cannot_leave_through_a_link(shell: Shell, h
     assert "if you mean ../private.yaml" in await shell.run("stack", "config", code=1)
     (here / ".env").write_text("COMPOSE_FILE=../private.yaml")
     assert "web:" in await shell.run("stack", "config")
+
+
+async def test_only_names_that_are_too_long_are_shortened(shell: Shell, here: Path) -> None:
+    fits = "a" * 56
+    (here / "compose.yaml").write_text(f"""
+x-base: &base {{image: host, command: a, networks: [{fits}-n], configs: [{fits}c, {fits}-c]}}
+services:
+  {fits}: {{<<: *base, deploy: {{labels: {{hivewire.allow: {fits}-One}}}}}}
+  {fits}-One: *base
+  {fits}-two: *base
+  {fits}-job: {{<<: *base, profiles: [p], pre_start: [{{command: b}}]}}
+networks: {{{fits}-n: }}
+configs: {{{fits}c: {{content: c}}, {fits}-c: {{content: c}}}}
+""")
+    await shell.run("stack", "deploy", "--dry-run", "--profile=p")
+    assert f"myshop_{fits}c\n" in await shell.run("stack", "deploy", "--detach")
+    services = list(shell.backend.snapshot().services.values())
+    specs = {it.spec.task.networks[0].aliases[0]: it.spec for it in services}
+    assert specs[fits].name == f"myshop_{fits}"
+    assert specs[f"{fits}-two"].name == f"myshop_{'a' * 47}-605659cc"
+    policy = access_policy(specs[fits], service_names(services))
+    assert policy == AccessPolicy((specs[f"{fits}-One"].name, specs[fits].name), ())
 
 
 async def test_braces_in_a_variable_can_be_escaped_as_the_error_says(
