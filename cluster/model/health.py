@@ -60,6 +60,7 @@ class FaultKind(StrEnum):
     """The subject is `SERVICE:VOLUME`."""
     DISK_NOT_MOUNTED = "disk-not-mounted"
     DISK_READ_ONLY = "disk-read-only"
+    BACKUP_FAILED = "backup-failed"
 
     # The node's identity.
     NODE_CLONED = "node-cloned"
@@ -75,6 +76,8 @@ class FaultKind(StrEnum):
     @property
     def since(self) -> Since | None:
         """The protocol level that the managers need to understand this kind."""
+        if self is FaultKind.BACKUP_FAILED:
+            return Since(2, "reports of failed backups")
         return RETAINED_VOLUMES if self is FaultKind.ANONYMOUS_VOLUME else None
 
 

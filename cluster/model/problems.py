@@ -145,6 +145,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
             "Then restart the daemon"
         ),
     ),
+    FaultKind.BACKUP_FAILED: (
+        ERROR,
+        "cannot write its scheduled backups",
+        "On {node}, create the backup-dir, make it writable or free space. The log has the error",
+    ),
     FaultKind.DISK_READ_ONLY: (
         ERROR,
         "starts no tasks, because the file system of its data root is read-only",

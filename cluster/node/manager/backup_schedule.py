@@ -10,17 +10,22 @@ from pathlib import Path
 
 from cluster.linux.atomic_file import write_private
 from cluster.model.errors import ClusterError
+from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.node.storage.config import BackupPlan
 
 logger = logging.getLogger(__name__)
 
 RETRY_S = 60.0
 """Delay before a failed backup is retried."""
+_SOURCE = "backups"
 _PATTERN = "hivewire-*.backup"
 
 
 async def keep_backups(
-    plan: BackupPlan, make: Callable[[], Awaitable[bytes]], clock: Callable[[], float]
+    plan: BackupPlan,
+    make: Callable[[], Awaitable[bytes]],
+    clock: Callable[[], float],
+    board: FaultBoard,
 ) -> None:
     """Write a backup whenever the newest file is older than the interval, until canceled.
 
@@ -28,21 +33,36 @@ async def keep_backups(
         plan: Directory, interval and number of backups to keep.
         make: Returns the content of an encrypted backup file.
         clock: Returns the Unix time in seconds.
+        board: Has a fault while the directory is unusable. A lost quorum is a problem of its own.
     """
-    while True:
-        wait_s = plan.every_s - (clock() - _newest_at(plan.directory))
-        if wait_s <= 0:
+    try:
+        while True:
+            wait_s = RETRY_S
             try:
-                path = plan.directory / name_of(clock())
-                write_private(path, await make())
-                for old in _files(plan.directory)[: -plan.kept]:
-                    old.unlink(missing_ok=True)
-                logger.info("backup written: path=%s", path)
-                continue
+                wait_s = await _write_if_due(plan, make, clock())
+                board.set(_SOURCE, ())
             except (ClusterError, OSError) as error:
                 logger.warning("failed to write backup, retrying: error=%s", error)
-                wait_s = RETRY_S
-        await asyncio.sleep(min(wait_s, plan.every_s))
+                if isinstance(error, OSError):
+                    board.set(_SOURCE, [Fault(FaultKind.BACKUP_FAILED)])
+            await asyncio.sleep(min(wait_s, plan.every_s))
+    finally:
+        board.set(_SOURCE, ())
+
+
+async def _write_if_due(
+    plan: BackupPlan, make: Callable[[], Awaitable[bytes]], now: float
+) -> float:
+    """Write a backup if one is due, and return the seconds until the next."""
+    wait_s = plan.every_s - (now - _newest_at(plan.directory))
+    if wait_s > 0:
+        return wait_s
+    path = plan.directory / name_of(now)
+    write_private(path, await make())
+    for old in _files(plan.directory)[: -plan.kept]:
+        old.unlink(missing_ok=True)
+    logger.info("backup written: path=%s", path)
+    return plan.every_s
 
 
 def name_of(now: float) -> str:

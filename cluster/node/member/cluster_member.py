@@ -194,7 +194,9 @@ class ClusterMember:
                 )
                 self._supervisor_task = group.create_task(self._supervisor.run())
                 if self._config.backups is not None:
-                    group.create_task(keep_backups(self._config.backups, self.backup, self._clock))
+                    group.create_task(
+                        keep_backups(self._config.backups, self.backup, self._clock, self.board)
+                    )
             else:
                 delete_manager_state(self._config.data_root)
                 self._keystore.lock_with(b"")  # a demoted manager may still have autolock on

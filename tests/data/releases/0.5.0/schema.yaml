@@ -454,7 +454,7 @@ cluster.dispatch.messages.FullAssignment:
 cluster.dispatch.messages.Heartbeat:
   allowance_s: [float(ge=0 le=30.0), true, null]
   conditions: [frozenset(Condition), true, null]
-  faults: [vartuple(Fault max_length=416), true, null]
+  faults: [vartuple(Fault max_length=432), true, null]
   is_restarting: [bool, true, null]
   number: [int, false, null]
 cluster.dispatch.messages.HeartbeatAck:
@@ -916,6 +916,7 @@ cluster.model.health.FaultKind:
   ADDRESS_HOOK_FAILED: ['''address-hook-failed''', false, null]
   ADDRESS_NOT_HELD: ['''address-not-held''', false, null]
   ANONYMOUS_VOLUME: ['''anonymous-volume''', false, null]
+  BACKUP_FAILED: ['''backup-failed''', false, null]
   DATA_PLANE_FAILED: ['''data-plane-failed''', false, null]
   DISK_NOT_MOUNTED: ['''disk-not-mounted''', false, null]
   DISK_READ_ONLY: ['''disk-read-only''', false, null]

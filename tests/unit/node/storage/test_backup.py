@@ -21,10 +21,11 @@ from cluster.control.liveness import LivenessInputs, LivenessMonitor, LivenessSa
 from cluster.control.problems import Observations, find_problems
 from cluster.model.cluster import Cluster, NextCa, RootCa
 from cluster.model.errors import InvalidArgumentError, UnavailableError
+from cluster.model.health import FaultBoard
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.volume import VolumeBinding
-from cluster.node.manager.backup_schedule import keep_backups, name_of
+from cluster.node.manager.backup_schedule import RETRY_S, keep_backups, name_of
 from cluster.node.storage.backup import Backup, encrypt_backup, format_key, open_untrusted
 from cluster.node.storage.bootstrap import RAFT_DIRECTORY, data_key
 from cluster.node.storage.config import BackupPlan
@@ -109,10 +110,35 @@ async def test_scheduled_backup_is_retried_and_old_files_are_deleted(tmp_path: P
 
     with suppress(TimeoutError):
         async with asyncio.timeout(90.0):
-            await keep_backups(plan, make, lambda: now)
+            await keep_backups(plan, make, lambda: now, FaultBoard())
     kept = {name: (tmp_path / name).exists() for name in map(name_of, (now - 200, now - 150, now))}
     assert list(kept.values()) == [False, True, True]
     assert (tmp_path / name_of(now)).read_bytes() == b"sealed"
+
+
+@virtual
+async def test_failing_backup_is_a_problem_until_one_is_written(tmp_path: Path) -> None:
+    plan, board = BackupPlan(tmp_path / "disk", every_s=1000.0), FaultBoard()
+    plan.directory.touch()
+
+    async def make() -> bytes:
+        return b"sealed"
+
+    def kinds() -> list[str]:
+        return [
+            it.kind for it in find_problems(Snapshot(), Observations(0, faults=board.current()))
+        ]
+
+    async with asyncio.TaskGroup() as group:
+        schedule = group.create_task(keep_backups(plan, make, lambda: 1e9, board))
+        await asyncio.sleep(1)
+        assert kinds() == ["backup-failed"]
+        assert board.reportable(level=1) == ()  # a manager of 0.4.0 would close the session
+        plan.directory.unlink()
+        plan.directory.mkdir()
+        await asyncio.sleep(RETRY_S)
+        assert kinds() == []
+        schedule.cancel()
 
 
 def test_backup_key_survives_ca_rotation() -> None:
