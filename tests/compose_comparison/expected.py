@@ -33,6 +33,9 @@ def expected(project: Json, variables: Mapping[str, str]) -> Json:
             found[f"build {service['image']}"] = _build(service["build"], project)
         if _has_implicit_network(service):
             found[f"network {stack}_default"] = _network({})
+        sources = [it.get("source") for it in service.get("volumes", ()) if it["type"] == "volume"]
+        volumes = [project["volumes"][it] for it in sources if it]
+        found |= {f"external volume {it['name']}": True for it in volumes if it.get("external")}
         for kind in ("network", "secret", "config"):
             for use in service.get(f"{kind}s", ()):
                 it = project[f"{kind}s"][use if kind == "network" else use["source"]]
@@ -260,6 +263,7 @@ def _build(build: Json, project: Json) -> Json:
         "extra_hosts": [it.replace("=", ":") for it in build.get("extra_hosts", ())],
         "shm_size_bytes": int(build.get("shm_size", 0)),
         "secrets": secrets,
+        "is_named": True,  # every generated service has an `image`
     }
 
 
