@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import importlib
 import os
 import sys
 from collections import Counter
@@ -10,6 +11,7 @@ from collections import Counter
 import pytest
 from hypothesis import HealthCheck, settings
 
+from cluster.node.process.memory_tuning import aiohttp_environment
 from tests.prerequisites import MARKER, require
 
 NO_SKIPS = "HIVEWIRE_NO_SKIPS"
@@ -29,6 +31,9 @@ settings.load_profile("hivewire")
 # directories from an unprivileged user's PATH.
 os.environ["PATH"] += f":{sys.prefix}/bin:/usr/sbin:/sbin"
 os.environ["HIVEWIRE_CONTEXT"] = "default"  # no test may reach the developer's own cluster
+
+with aiohttp_environment():  # test the HTTP parser that the daemon uses
+    importlib.import_module("aiohttp")
 
 gc.set_threshold(10_000)  # as in the daemon; the default of 700 slows down imports and simulations
 

@@ -385,7 +385,7 @@ def daemon(
         port_min = max(published_port_min, lowest_port())
         _enter_namespaces(config_path, config.data_root, config.run_root, port_min)
     memory_tuning.before_imports()
-    with memory_tuning.without_system_ca_bundle():
+    with memory_tuning.aiohttp_environment():
         # Slow to import; `--help` and the first stage of a rootless daemon do not need it.
         from cluster.node.daemon import run_daemon  # noqa: PLC0415
     _check_level(config)

@@ -16,8 +16,12 @@ from contextlib import contextmanager
 
 _M_ARENA_MAX = -8
 """The mallopt(3) parameter M_ARENA_MAX, from malloc.h."""
-_CA_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
-"""Environment variables that locate OpenSSL's CA bundle (SSL_CTX_set_default_verify_paths(3))."""
+_IMPORT_VARIABLES = {
+    "SSL_CERT_FILE": os.devnull,
+    "SSL_CERT_DIR": os.devnull,
+    "AIOHTTP_NO_EXTENSIONS": "1",
+}
+"""The first two locate OpenSSL's CA bundle (SSL_CTX_set_default_verify_paths(3))."""
 _YOUNG_OBJECTS_MAX = 10_000
 """Net container allocations that trigger a garbage collection. A single batch of commits exceeds
 CPython's default of 700. This value leaves about 1 MB of cyclic garbage uncollected.
@@ -42,15 +46,17 @@ def before_imports() -> None:
 
 
 @contextmanager
-def without_system_ca_bundle() -> Generator[None]:
-    """Hide the system's CA bundle from OpenSSL for the duration of the context.
+def aiohttp_environment() -> Generator[None]:
+    """Make an import of aiohttp skip its C parsers and the system's CA bundle.
+
+    Unauthenticated clients reach the parsers, so those must be memory-safe (decision 0076).
 
     aiohttp parses the bundle at import time for its default TLS contexts, which delays startup and
     uses 2 MB. The daemon never uses those contexts: it trusts only the cluster CA, and the ACME
     client loads the bundle itself.
     """
-    kept = {name: os.environ.get(name) for name in _CA_VARIABLES}
-    os.environ.update(dict.fromkeys(_CA_VARIABLES, os.devnull))
+    kept = {name: os.environ.get(name) for name in _IMPORT_VARIABLES}
+    os.environ.update(_IMPORT_VARIABLES)
     try:
         yield
     finally:

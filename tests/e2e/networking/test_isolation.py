@@ -14,6 +14,7 @@ import urllib.parse
 from collections.abc import Generator
 from functools import partial
 from ipaddress import ip_interface
+from pathlib import Path
 
 import pytest
 
@@ -355,3 +356,10 @@ def test_health_check_reaches_its_own_task_by_name(layout: Layout, mode: str, ho
         vip = str(ip_interface(vips[0]["Addr"]).ip)
         lab.wait_until("the name leads to the VIP", lambda: resolve_in_task() == vip)
     api.call("DELETE", f"/services/{name}")
+
+
+def test_daemon_loads_no_native_http_parser(layout: Layout) -> None:
+    maps = Path(f"/proc/{lab.daemon_of(layout, layout.nodes[0])}/maps").read_text()
+    assert "/msgspec/" in maps
+    assert "/aiohttp/_http_parser" not in maps
+    assert "/aiohttp/_websocket/" not in maps

@@ -13,7 +13,7 @@ import pytest
 from cluster.model.version import VERSION
 from cluster.node.process.memory_tuning import (
     after_start,
-    without_system_ca_bundle,
+    aiohttp_environment,
 )
 
 
@@ -22,7 +22,7 @@ def test_system_ca_bundle_is_hidden_only_inside_the_context(
 ) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", "/etc/mine.pem")
     monkeypatch.delenv("SSL_CERT_DIR", raising=False)
-    with without_system_ca_bundle():
+    with aiohttp_environment():
         context = ssl.create_default_context()
         assert context.cert_store_stats() == {"x509": 0, "crl": 0, "x509_ca": 0}
     assert os.environ["SSL_CERT_FILE"] == "/etc/mine.pem"
