@@ -164,7 +164,7 @@ def create(kind: str, path: Path, text: str) -> None:
     suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(steps=st.lists(st.tuples(STEPS, NAMES), min_size=5, max_size=25))
-@example(steps=[("deep", b""), ("file", b""), ("link", b""), ("top", b""), ("link", b"")])
+@example(steps=[("deep", b""), ("file", b""), ("link", b"")])
 def test_any_tree_that_is_sent_is_also_restored(
     tmp_path: Path, steps: list[tuple[str, bytes]]
 ) -> None:

@@ -131,8 +131,7 @@ def test_console_survives_arbitrary_client_data(
 
 async def test_strict_client_fails_if_it_attached_too_late(tmp_path: Path) -> None:
     supervision = Supervision(tmp_path)
-    for _ in range(100):
-        supervision.console.broadcast(console.STDOUT, bytes(1000))
+    supervision.console.broadcast(console.STDOUT, bytes(console.BACKLOG_BYTES_MAX))
     client = await attach(tmp_path, is_strict=True)
     supervision.close()
     with pytest.raises(ConnectionError, match="incomplete"):
