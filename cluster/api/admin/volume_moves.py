@@ -33,6 +33,7 @@ from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import fresh_snapshot
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, stream_written
+from cluster.api.swarm.existing_volumes import volume_names
 from cluster.control.slots import is_live, should_run
 from cluster.control.volume_moves import LEASE_S, check_move, volume_group
 from cluster.linux.file_tree import TreeUsage
@@ -74,14 +75,6 @@ class MoveProgress(msgspec.Struct, rename="pascal", omit_defaults=True):
     total_bytes: int = 0
     done: bool = False
     error: str = ""
-
-
-class _Named(msgspec.Struct, rename="pascal"):
-    name: str
-
-
-class _Listing(msgspec.Struct, rename="pascal"):
-    volumes: list[_Named]
 
 
 @routes.post("/hivewire/volume-moves")
@@ -390,8 +383,3 @@ def _starting(snapshot: Snapshot, users: Sequence[Task]) -> list[Task]:
         and should_run(task)
         and task.status.state not in (TaskState.RUNNING, TaskState.COMPLETE)
     ]
-
-
-async def volume_names(node: NodeApi) -> set[str]:
-    """Return the names of a node's volumes."""
-    return {it.name for it in (await node.get("/volumes", _Listing)).volumes}

@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 
 from aiohttp import web
 
-from cluster.api.admin.volume_moves import MoveLease, volume_names
+from cluster.api.admin.volume_moves import MoveLease
 from cluster.api.admin.volume_transfers import EXPORT_PATH, STAGING_PATH
 from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.http.lookup import find_node
@@ -24,6 +24,7 @@ from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import fresh_snapshot, json_response
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import while_connected
+from cluster.api.swarm.existing_volumes import volume_names
 from cluster.control.volume_moves import volume_group
 from cluster.control.volume_restores import plan_restore
 from cluster.model.errors import ClusterError, ConflictError

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 
-from cluster.api.admin.volume_moves import volume_names
+import msgspec
+
 from cluster.api.backend.remote_nodes import RemoteNodes
 from cluster.api.http.node_client import NodeApi
 from cluster.control.constraints import meets
@@ -24,6 +25,14 @@ from cluster.state.snapshot import Snapshot
 EXISTING = "(existing)"
 """The service of such a binding. It counts as a removed one, whose successors follow its volume."""
 LISTING_TIMEOUT_S = 5.0
+
+
+class _Named(msgspec.Struct, rename="pascal"):
+    name: str
+
+
+class _Listing(msgspec.Struct, rename="pascal"):
+    volumes: list[_Named]
 
 
 async def find_existing_volumes(
@@ -71,3 +80,8 @@ async def _volumes_of(backend: RemoteNodes, node: Node) -> set[str]:
     except* (ClusterError, OSError):
         pass
     return set()
+
+
+async def volume_names(node: NodeApi) -> set[str]:
+    """Return the names of a node's volumes."""
+    return {it.name for it in (await node.get("/volumes", _Listing)).volumes}
