@@ -60,7 +60,7 @@ async def claims(
 
     async def connect_node(node: NodeId) -> socket.socket:
         connection = socket.socket(socket.AF_UNIX)
-        connection.connect(str(tmp_path / node[0]))
+        connection.connect(str(tmp_path / node[0] if node in (OWN, VICTIM) else shell.socket))
         return connection
 
     monkeypatch.setattr(RemoteShell, "attempt", attempt)
