@@ -258,11 +258,11 @@ def restore(*, name: str, node: str, source: str, force: bool) -> None:
         body = _with_progress(chunks, f"Restoring {name}", size_bytes, draw)
         result = daemon.post(_RESTORES_PATH, query, body)
     echo(f"Restored {name} on node {node}.")
+    echo("Run `hivewire swarm backup`: an older backup may start the tasks on another node.")
     if kept := result.text("KeptAs"):
         echo(f"The data that was there before is now in the volume {kept}.")
     if others := ", ".join(result.texts("LeftBehind")):
         echo(f"Its tasks also use {others}, and wait until you restore, move or release that too.")
-    echo("Run `hivewire swarm backup`: an older backup may start the tasks on another node.")
 
 
 def _confirm_on_terminal(question: str) -> None:
