@@ -29,8 +29,8 @@ services:
     cap_drop: [CHOWN]
     command: [serve]
     entrypoint: [/init]
-    configs: [&file {source: first, target: /f, uid: "1", gid: "2", mode: "0400"}]
-    secrets: [*file]
+    configs: [&file {source: first, target: /f, uid: "1", gid: "2", mode: "0400"}, outer]
+    secrets: [*file, outer]
     depends_on:
       db: {condition: service_healthy}
       absent: {condition: service_started, required: false}
