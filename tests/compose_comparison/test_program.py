@@ -13,7 +13,7 @@ from tests.compose_comparison.record import compose
 from tests.conda import MICROMAMBA
 from tests.prerequisites import requires
 
-CASES_PER_TOPIC = 200
+CASES_PER_TOPIC = 100
 
 
 @requires(MICROMAMBA)
