@@ -13,7 +13,7 @@ import re
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from cluster.compose.build import Build, is_remote
+from cluster.compose.build import Build
 from cluster.compose.tree import ComposeError, Location, Problem
 
 _DOCKERFILES = ("Dockerfile", "dockerfile", "Containerfile")
@@ -59,7 +59,8 @@ def read_project_file(directory: str, named: Collection[str], path: str) -> byte
 def build_link_problems(build: Build, directory: str) -> Iterator[Problem]:
     """Yield a problem for each path of a build that leaves the project.
 
-    The builder itself confines the links within a context.
+    The builder itself confines the links within a context. URLs are checked too, because Docker
+    prefers a directory of the same name, such as `github.com/a/b`.
     """
     paths = [build.context, build.dockerfile, *(it.file for it in build.secrets)]
     if not (build.dockerfile or build.dockerfile_inline):
@@ -68,7 +69,7 @@ def build_link_problems(build: Build, directory: str) -> Iterator[Problem]:
     paths += (key for it in build.ssh for key in it.partition("=")[2].split(","))
     paths += _CACHE_DIRECTORY.findall(",".join((*build.cache_from, *build.cache_to)))
     for path in paths:
-        if path and not is_remote(path) and (error := link_error(path, directory)):
+        if path and (error := link_error(path, directory)):
             yield build.definition.problem(error)
 
 

@@ -54,6 +54,9 @@ def write(service: dict[str, object], **sections: object) -> None:
         ("link>.", {**BUILT, "build": {"additional_contexts": {"a": "link"}}}, {}),
         ("link>key", {**BUILT, "build": {"ssh": ["a=key,link"]}}, {}),
         ("link>.", {**BUILT, "build": {"cache_to": ["type=local,dest=link"]}}, {}),
+        ("github.com>.", {**BUILT, "build": "github.com/"}, {}),
+        ("git@a>.", {**BUILT, "build": {"cache_to": ["type=local,dest=git@a"]}}, {}),
+        ("git@a>key", {**BUILT, "build": {"ssh": ["a=git@a"]}}, {}),
         ("link>key", {**BUILT, "build": {"secrets": ["key"]}}, {"secrets": KEY}),
     ],
 )
