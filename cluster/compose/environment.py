@@ -54,7 +54,8 @@ def read_env_files(
         try:
             text = read(path).decode("utf-8-sig", "replace")
         except OSError as error:
-            if item.has("required") and not item.at("required").flag():
+            is_absent = isinstance(error, FileNotFoundError | IsADirectoryError)
+            if is_absent and item.has("required") and not item.at("required").flag():
                 continue
             raise reference.error(f"failed to read {path}: {error.strerror}") from None
         if item.at("format").text() == "raw":

@@ -9,11 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.compose.environment import dotenv, read_env_files
 from cluster.compose.interpolation import escaped, substitute
 from cluster.compose.project import Project, load
 from cluster.compose.reader import read_yaml, write_yaml
 from cluster.compose.stack import translate
-from cluster.compose.tree import ComposeError, plain
+from cluster.compose.tree import ComposeError, Problems, plain
 
 
 def project(files: dict[str, str], *paths: str, profiles: tuple[str, ...] = ()) -> Project:
@@ -45,6 +46,16 @@ def test_variables_are_substituted(text: str, filled: str) -> None:
 def test_invalid_interpolation_is_rejected(text: str, why: str) -> None:
     with pytest.raises(ValueError, match=why.replace("$", r"\$")):
         substitute(text, {"A": "a", "B": ""}, [])
+
+
+def test_optional_env_file_is_not_skipped_when_it_is_unreadable() -> None:
+    """Otherwise, `${PASSWORD:-default}` would silently get its default."""
+
+    def read(_path: str) -> bytes:
+        raise PermissionError(13, "Permission denied")
+
+    with pytest.raises(ComposeError, match=r"failed to read /app/\.env: Permission denied"):
+        read_env_files(dotenv("/app"), {}, read, Problems())
 
 
 def test_scalars_are_resolved_like_docker() -> None:
