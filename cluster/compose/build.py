@@ -10,13 +10,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from cluster.compose.fields import (
-    extra_hosts,
-    labels,
-    size_bytes,
-    texts,
-    ulimits,
-)
+from cluster.compose.fields import extra_hosts, labels, local_path, size_bytes, texts, ulimits
 from cluster.compose.merge import as_build, as_mapping
 from cluster.compose.project import Project
 from cluster.compose.tree import ComposeError, YamlNode
@@ -177,11 +171,7 @@ def _location(node: YamlNode, project: Project) -> str:
     path = node.text()
     if path.startswith("service:"):
         raise node.error("the image of another service is not supported: use a multi-stage build")
-    if is_remote(path):
-        return path
-    if path.partition("/")[0] == "~":
-        path = project.variables.get("HOME", "~") + path[1:]
-    return posixpath.normpath(posixpath.join(node.location.directory, path))
+    return path if is_remote(path) else local_path(node, project.variables)
 
 
 def _arguments(node: YamlNode, variables: Mapping[str, str]) -> tuple[str, ...]:

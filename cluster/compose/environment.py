@@ -9,7 +9,7 @@ import posixpath
 import re
 from collections.abc import Callable, Mapping
 
-from cluster.compose.fields import texts
+from cluster.compose.fields import local_path, texts
 from cluster.compose.interpolation import substitute
 from cluster.compose.merge import as_mapping
 from cluster.compose.tree import Location, Problems, YamlNode
@@ -50,7 +50,7 @@ def read_env_files(
     found: dict[str, str] = {}
     for item in texts(files):
         reference = item.at("path") if isinstance(item.value, dict) else item
-        path = posixpath.normpath(posixpath.join(reference.location.directory, reference.text()))
+        path = local_path(reference, variables)
         try:
             text = read(path).decode("utf-8-sig", "replace")
         except OSError as error:

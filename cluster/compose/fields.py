@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
+from collections.abc import Mapping
 from decimal import Decimal
 
 from cluster.compose.merge import as_list, as_mapping
@@ -25,6 +27,14 @@ _WORD_PART = re.compile(
 _WORD = re.compile(rf"(?:{_WORD_PART.pattern})+ | (?P<invalid>\S)", _WORD_PART.flags)
 _ESCAPES = {"n": "\n", "t": "\t"}
 _NUMERAL = re.compile(r"(?<![\d.])(^\+)?(\d++\.?\d*+|\.\d++)([eE][-+]?\d{1,2})?(?![\d.])")
+
+
+def local_path(node: YamlNode, variables: Mapping[str, str]) -> str:
+    """Resolve a path against its Compose file's directory, or against `HOME` after a `~`."""
+    path = node.text()
+    if path.startswith("~"):
+        path = f"{variables.get('HOME', '~')}/{path[1:]}"
+    return posixpath.normpath(posixpath.join(node.location.directory, path))
 
 
 def scoped(stack: str, name: str) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import posixpath
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -20,7 +19,15 @@ from cluster.compose.dependencies import (
     read_pre_start,
 )
 from cluster.compose.environment import service_environment
-from cluster.compose.fields import STACK_LABEL, Json, file_name, labels, non_empty, service_name
+from cluster.compose.fields import (
+    STACK_LABEL,
+    Json,
+    file_name,
+    labels,
+    local_path,
+    non_empty,
+    service_name,
+)
 from cluster.compose.ignored import ignored_key_notes
 from cluster.compose.jobs import with_jobs_as_services
 from cluster.compose.merge import as_mapping
@@ -306,7 +313,7 @@ def _content(node: YamlNode, variables: Mapping[str, str], read: ReadFile) -> by
         if source.text() not in variables:
             raise source.error(f"variable {source.text()} is not set")
         return variables[source.text()].encode()
-    path = posixpath.normpath(posixpath.join(source.location.directory, source.text()))
+    path = local_path(source, variables)
     try:
         return read(path)
     except OSError as error:

@@ -58,6 +58,18 @@ def test_optional_env_file_is_not_skipped_when_it_is_unreadable() -> None:
         read_env_files(dotenv("/app"), {}, read, Problems())
 
 
+def test_tilde_is_expanded_in_env_files_secrets_and_configs() -> None:
+    text = b"""
+    services: {a: {image: a, env_file: ~/file, secrets: [s], configs: [c]}}
+    secrets: {s: {file: ~/file}}
+    configs: {c: {file: ~/file}}
+    """
+    read = {"/app/a.yml": text, "/home/me/file": b"A=1"}.__getitem__
+    stack: Any = translate(load(["/app/a.yml"], {"HOME": "/home/me"}, read, ()), "s", read)
+    assert stack.services[0]["TaskTemplate"]["ContainerSpec"]["Env"] == ["A=1"]
+    assert [it["Data"] for it in (*stack.secrets, *stack.configs)] == ["QT0x"] * 2
+
+
 def test_scalars_are_resolved_like_docker() -> None:
     text = "[22:22, on, no, yes, 010, 0x10, 1.50, 1_000, ~, '1', !!str 2, 2026-01-01, 089, True]"
     read = plain(read_yaml(text, "f", "")[0])
