@@ -47,8 +47,9 @@ values as in Docker Compose 5.5, with these exceptions. Some invalid files are a
 - **An unquoted date**, such as `2026-01-01`, stays as written. Compose appends a time and a zone.
 - **`v:/data`** mounts the volume `v`. Compose takes a single letter for a Windows drive.
 - **`8000-8009:80`** publishes all ten ports, as in Swarm. Compose picks a free one.
-- **Of two entries for one mount, secret or port**, the last one always applies. In Compose, that
-  depends on their spelling, such as `/data/` and `/data`, and on repetitions in a base service.
+- **Of two entries for one mount, secret, port, variable or env file**, the last one always applies.
+  In Compose, that depends on their spelling, such as `/data/` and `/data`, and on whether a merged
+  list repeats an entry.
 - **A variable without a value** always takes the value of its project, also in a mapping of an
   included file and at the very end of an env file, where Compose misses it. If there is no value,
   the image's `ENV` applies, because a service spec cannot remove a variable.

@@ -303,6 +303,7 @@ EXAMPLES = (
         for value in ("#fff", r'"ab\$cd"', r'"a\d"', r"'it\'s'", "$2a$14$1")
     ),
     example("environment: [A]"),
+    example("environment: [A=1, A=2]"),
     example("hostname: h${TYPO}"),
     example("hostname: ${COMPOSE_PROJECT_NAME}"),
     example(files={".env": "COMPOSE_FILE=b.yaml", "b.yaml": _file((), service("b"))}),

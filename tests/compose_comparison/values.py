@@ -1,7 +1,7 @@
 """Generates the values of a service's keys, as YAML in flow style.
 
 The pools of names are small, so that the values of two files often collide when they are merged.
-A mount target has one spelling and occurs once in a list, or Compose's choice would be arbitrary.
+A target or name has one spelling and occurs once in a list, or Compose's choice is arbitrary.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ _CPUS = word("1 0.5 '0.25' .5 '2.' '1e-1' 0 0.001 1.50 0.3333333333")
 _SCALAR = word("x y 1 1.0 true null '' 'p=q'")
 _PAIRS = one(
     mapping(A=_SCALAR, B=_SCALAR, SET=_SCALAR, DOT=_SCALAR),
-    sequence(quoted(word("A B SET DOT EMPTY"), one("", "=", "=1", "=p=q", "= x ", '="x"'))),
+    targeted(quoted("@", one("", "=", "=1", "=p=q", "= x ", '="x"')), "A B SET DOT EMPTY"),
 )
 _COMMAND_PART = one(
     *("a", "-b=c", " ", " ", " ", "\t", "\n", "''", '""', "'c d;'", '"e f|"', "#", "$$X", "é"),
@@ -163,7 +163,7 @@ KEYS: Mapping[str, Value] = {
     "dns_search": _one_or_more(word("p.test q.test")),
     "entrypoint": _COMMAND,
     "env_file": one(_ENV_FILE, sequence(
-        _ENV_FILE, "{path: absent.env, required: false}", "{path: two.env, format: raw}")),
+        _ENV_FILE, "{path: absent.env, required: false}", "{path: .env, format: raw}")),
     "environment": _PAIRS,
     "extra_hosts": _HOSTS,
     "group_add": one("[10]", "[mail, '11']"),
