@@ -139,7 +139,7 @@ class ServiceVolumes:
             f"{self.name} has data in an anonymous volume at "
             f"{', '.join(sorted({it.target for it in volumes}))}, which this deployment would hide."
             f"\n  To keep it, {remedy}\n  To discard it, run:\n{_script(stop + remove)}"
-            "\n  Then deploy again."
+            "\n  Then deploy again, which starts the service even if it has completed."
         )
 
     def _volume(self, path: str, slot: int | str = _SLOT) -> str:
