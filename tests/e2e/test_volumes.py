@@ -98,8 +98,8 @@ def test_data_in_an_image_volume_is_kept_by_the_remedy_and_by_updates(
         assert done.returncode == code, done.stderr
         return done.stdout + done.stderr
 
-    def deploy(delay_s: int, code: int = 0, **keys: object) -> str:
-        command = ["sh", "-c", SCRIPT.replace("0.3", str(delay_s))]
+    def deploy(code: int = 0, **keys: object) -> str:
+        command = ["sh", "-c", SCRIPT]
         services = {"db": {"image": "test/volume", "command": command, **keys}}
         (tmp_path / "compose.yaml").write_text(json.dumps({"services": services}))
         return shell(f"hivewire stack deploy -d -c {tmp_path}/compose.yaml kept", code)
@@ -109,12 +109,11 @@ def test_data_in_an_image_volume_is_kept_by_the_remedy_and_by_updates(
         read = "hivewire exec kept_db -- cat /data/log || true"
         wait_until(f"the log has {number} starts", lambda: shell(read) == expected)
 
-    # The task writes while it stops, which takes longer than the monitor period.
-    assert "loses its data" in deploy(4, deploy={"update_config": {"monitor": "1ms"}})
+    assert "loses its data" in deploy(deploy={"update_config": {"monitor": "1ms"}})
     wait_for_start(1)
-    refusal = deploy(0, code=1)
+    refusal = deploy(code=1)
     shell(refusal.partition("To keep it, run:")[2].partition("To discard it")[0])
-    deploy(0)
+    deploy()
     wait_for_start(2)
     shell("hivewire service update -d --force kept_db")
     wait_for_start(3)

@@ -85,6 +85,13 @@ async def test_failed_lookup_gets_a_warning_and_listed_volumes_are_kept(client: 
     assert await client.mounts("db") == KEPT
 
 
+async def test_volumes_of_an_uploaded_image_are_read_on_the_manager(client: Client) -> None:
+    await client.shell.run("image", "pull", "test/volume")
+    await client.shell.run("image", "tag", "test/volume", "missing/own:1")
+    await deploy(client, image="missing/own:1")
+    assert await client.mounts("db") == KEPT
+
+
 async def test_deployment_is_refused_while_a_retained_volume_exists(client: Client) -> None:
     await client.shell.backend.volumes.create("a" * 64, LABELS, {})
     assert "which this deployment would hide" in await deploy(client, code=1)
