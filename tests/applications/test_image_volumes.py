@@ -75,7 +75,9 @@ class Shop:
             self.shell(f"hivewire exec shop_{service} -- {command}")
 
     def read(self, service: str) -> str:
-        return self.shell(f"hivewire exec shop_{service} -- {ACCESS[service][1]} || true")
+        return self.shell(
+            f"hivewire exec shop_{service} -- {ACCESS[service][1]} 2>/dev/null || true"
+        )
 
     def assert_has_data(self, *services: str) -> None:
         for service in services or ACCESS:
