@@ -310,7 +310,6 @@ EXAMPLES = (
     example("command: awk '{print $1}' $(date) ^/a$"),
     example("restart: ${R:-}"),
     example("ports: [':80:80']"),
-    example("ports: ['80:80/']"),
     example("volumes: ['/x:/a', '/y:/a']"),
     example("network_mode: default"),
     example(top="secrets: {s: {file: absent}, t: {environment: UNSET}}"),

@@ -96,7 +96,7 @@ def _service(key: str, service: Json, project: Json) -> Json:
     return {
         "Labels": labels,
         "Mode": {"Replicated": {"Replicas": deploy.get("replicas", service.get("scale"))}},
-        "EndpointSpec": {"Mode": deploy.get("endpoint_mode"), "Ports": list(_ports(ports))},
+        "EndpointSpec": {"Mode": deploy.get("endpoint_mode"), "Ports": _ports(ports)},
         **{k: _update(v) for k, v in _renamed(deploy, "update_config rollback_config").items()},
         "TaskTemplate": {
             "ContainerSpec": _container(service, project),
@@ -115,15 +115,14 @@ def _service(key: str, service: Json, project: Json) -> Json:
     }
 
 
-def _ports(ports: list[Json]) -> Iterator[Json]:
-    bound: list[Json] = []
+def _ports(ports: list[Json]) -> list[Json]:
+    """Return each port once. Compose repeats it for each address, and for some spellings."""
+    found: dict[object, Json] = {}
     for it in ports:
         port = _renamed(it, "name protocol", TargetPort="target", PublishMode="mode")
         port["PublishedPort"] = int(it.get("published", 0))
-        if port not in bound:
-            yield port
-        if "host_ip" in it:  # one port stands for all of its addresses
-            bound.append(port)
+        found[port["PublishedPort"], it["target"], it.get("protocol", "tcp")] = port
+    return list(found.values())
 
 
 def _update(config: Json) -> Json:
