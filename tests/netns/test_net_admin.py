@@ -42,19 +42,29 @@ channel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW)
 channel.send(struct.pack("IHHII", 16 + len(body), RTM_DELLINK, REQUEST_AND_ACK, 1, 0) + body)
 sys.exit(-struct.unpack_from("i", channel.recv(4096), 16)[0])
 """
+ADD_MACVLAN = """
+import socket, struct, sys
+RTM_NEWLINK, CREATE_AND_ACK, IFLA_LINK, IFLA_LINKINFO, IFLA_LINK_NETNSID = 16, 0x405, 5, 18, 37
+body = bytes(16) + struct.pack("HHiHHi", 8, IFLA_LINK, 2, 8, IFLA_LINK_NETNSID, int(sys.argv[1]))
+body += struct.pack("HHHH8s", 16, IFLA_LINKINFO, 12, 1, b"macvlan")
+channel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW)
+channel.send(struct.pack("IHHII", 16 + len(body), RTM_NEWLINK, CREATE_AND_ACK, 1, 0) + body)
+sys.exit(-struct.unpack_from("i", channel.recv(4096), 16)[0])
+"""
+"""Newer versions of `ip` give up before they send this request."""
 ATTACK = f"""
 ip link show >/dev/null  # assigns an ID to the namespace of each veth peer
 for id in $(ip netns list-id | cut -d' ' -f2); do
     ip link add t$id link-netnsid $id type vxlan id 7$id dstport 4790 2>/dev/null
     echo vxlan $?
-    ip link add link if2 name lan$id link-netnsid $id type macvlan 2>/dev/null
+    {PYTHON} {shlex.quote(ADD_MACVLAN)} $id
     echo macvlan $?
     {PYTHON} {shlex.quote(DELETE_LINK)} $id
     echo delete $?
 done
 """
 """Link 2 is the node's uplink, and the bridge of the network."""
-DENIED = "vxlan 2\nmacvlan 2\ndelete 13\n" * 2
+DENIED = "vxlan 2\nmacvlan 1\ndelete 13\n" * 2
 ADMINISTER = """
 set -e
 ip tuntap add tun$$ mode tun
