@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -21,7 +22,9 @@ def send_input(hijacked: Hijacked, read: Callable[[int], bytes]) -> None:
         while True:
             try:
                 data = read(INPUT_BYTES_MAX)
-            except OSError:
+            except OSError as error:
+                if error.errno == errno.EBADF:  # there is no input, as under nohup(1)
+                    break
                 connection.shutdown(socket.SHUT_RDWR)
                 return
             if not data:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -64,3 +66,10 @@ async def test_unreadable_input_has_no_eof(tmp_path: Path) -> None:
     with ours, theirs:
         send_input(Hijacked(ours, is_confirmed=True), lambda _: tmp_path.read_bytes())
         assert await input_of(theirs.recv(100)) is None
+
+
+def test_input_that_nohup_has_disabled_is_empty() -> None:
+    ours, theirs = socket.socketpair()
+    with ours, theirs, Path(os.devnull).open("wb") as stdin:
+        send_input(Hijacked(ours, is_confirmed=True), partial(os.read, stdin.fileno()))
+        assert theirs.recv(100) == END
