@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster.local.lifecycle import start, stop
 from tests import previous_release
 from tests.e2e import lab
 from tests.prerequisites import CLUSTER_CONTAINERS, requires
@@ -28,7 +29,8 @@ def test_service_run_is_refused_and_its_remedy_works(tmp_path: Path) -> None:
     with ExitStack() as stack:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(sys, "executable", str(python))
-            layout = stack.enter_context(lab.local_cluster(lab.short_directory(), 1, 1))
+            layout = start(lab.short_directory(), 1, 1, progress=lambda _: None, shared=[code])
+        stack.callback(stop, layout)
         assert previous_release.VERSION in run("version").stdout
         run("service create --name db --constraint node.role==worker host sleep 999")
         refused = run("service run db true")
