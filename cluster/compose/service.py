@@ -377,7 +377,7 @@ def _network_mode(node: YamlNode) -> str:
             f"invalid network_mode {mode.text()!r}: expected host, none or bridge. Services cannot "
             "share a network namespace: use `networks`, and connect to the other service's name"
         )
-    if node.has("networks"):
+    if node.at("networks").value:
         raise mode.error("network_mode cannot be combined with `networks`")
     return mode.text()
 

@@ -50,6 +50,8 @@ values as in Docker Compose 5.5, with these exceptions. Some invalid files are a
 - **Of two entries for one mount, secret, port, variable or env file**, the last one always applies.
   In Compose, that depends on their spelling, such as `/data/` and `/data`, and on whether a merged
   list repeats an entry.
+- **`!reset` on a single variable or label** always removes it. Compose keeps it if the earlier
+  value is a list, or the result of a merge.
 - **A variable without a value** always takes the value of its project, also in a mapping of an
   included file and at the very end of an env file, where Compose misses it. If there is no value,
   the image's `ENV` applies, because a service spec cannot remove a variable.

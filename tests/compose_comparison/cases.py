@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, cast
@@ -40,6 +41,8 @@ _OBJECTS = {
     "secrets": "{first: {file: one.env}, second: {environment: SET}, outer: {external: true}}",
     "configs": "{first: {file: ./two.env}, second: {content: $SET}, outer: {external: true}}",
 }
+_ONLY_MAPPINGS = ("deploy", "healthcheck", "logging", "ulimits")
+"""Keys without a short form, within which Compose applies a tag reliably."""
 _ENV_FILES = {
     ".env": "DOT=top\n",
     "one.env": "A=one\nC=${B:-none}\n",
@@ -72,7 +75,7 @@ def _lines(rng: Random, keys: Sequence[str], *, has_tags: bool = False) -> list[
         value = KEYS[key](rng)
         if has_tags and rng.random() < 0.35:
             tag = rng.choice(["!reset", "!override"])
-            inner = value.replace(": ", f": {tag} ", 1)
+            inner = value.replace(": ", f": {tag} ", 1) if key in _ONLY_MAPPINGS else value
             outer = f"{tag} {value}"
             value = inner if key == "deploy" else rng.choice([inner, outer, outer, "null"])
         lines.append(f"{key}: {value}")
@@ -201,7 +204,7 @@ def _template(rng: Random, depth: int = 0) -> str:
         one(joined("${", name, "}"), "${SET:?no}", "${EMPTY?}"),
     ]
     if depth < 2:
-        inner = one("", *[lambda rng: _template(rng, depth + 1)] * 4)
+        inner = one("", *[partial(_template, depth=depth + 1)] * 4)
         parts += [joined("${", name, word(":- - :+ +"), inner, "}")] * 2
     return repeated(one(*parts), 3)(rng)
 
@@ -311,6 +314,7 @@ EXAMPLES = (
     example("restart: ${R:-}"),
     example("ports: [':80:80']"),
     example("volumes: ['/x:/a', '/y:/a']"),
+    example("network_mode: host", "networks: []"),
     example("network_mode: default"),
     example(top="secrets: {s: {file: absent}, t: {environment: UNSET}}"),
     example("user: &a u", "hostname: &a h", "working_dir: *a"),
@@ -353,6 +357,7 @@ DELIBERATE: Mapping[str, Case] = {
     "'Source': 'app_v'": example("volumes: ['v:/data']", top="volumes: {v: }"),
     "hivewire ['B=sub']": included("environment: {B: }"),
     "hivewire ['SET=set']": example("env_file: e", files={"e": "SET"}),
+    "hivewire None": overridden("labels: [A=1]", "labels: {A: !reset null}"),
     "service Shop_a": example(top="name: Shop"),
     "invalid mount option 'r0'": example("volumes: ['/a:/a:r0']"),
     "!!binary is not supported": example("user: !!binary YQ=="),

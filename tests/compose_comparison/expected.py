@@ -213,13 +213,17 @@ def _mount(it: Json, project: Json) -> Json:
     return mount
 
 
+def _split(items: list[str], separator: str) -> dict[str, str]:
+    return {key: value for key, _, value in (it.partition(separator) for it in items)}
+
+
 def _tmpfs(service: Json) -> Iterator[Json]:
     """Yield the tmpfs mounts. Compose sends them as a mapping from the path to the options."""
-    mounts = dict(it.partition(":")[::2] for it in _set_items(service, "tmpfs"))
+    mounts = _split(_set_items(service, "tmpfs"), ":")
     if size := _limit(service.get("shm_size", 0)):
         mounts["/dev/shm"] = f"size={size}"  # noqa: S108
     for target, text in mounts.items():
-        words = dict(it.partition("=")[::2] for it in text.split(","))
+        words = _split(text.split(","), "=")
         options = {"SizeBytes": int(words.get("size", 0)), "Mode": int(words.get("mode", "0"), 8)}
         yield {
             "Type": "tmpfs",
