@@ -204,3 +204,8 @@ def _is_local_storage(mount: Mount, *, includes_bind_mounts: bool) -> bool:
 
 def _is_per_task(source: str) -> bool:
     return not source or (is_template(source) and (".Task.ID" in source or ".Task.Name" in source))
+
+
+def slot_key(service_id: str, slot: int) -> str:
+    """Identify a slot to a node's volume store. A service that is created again has other keys."""
+    return f"{service_id}.{slot}"

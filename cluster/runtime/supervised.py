@@ -540,7 +540,7 @@ class SupervisedRuntime:
             await self._mounts.prepare(task_id, others, ImageFiles())
             self._standbys.add(task_id)
             return
-        mounts = await self._mounts.prepare(task_id, _with_tun(run_spec), files)
+        mounts = await self._mounts.prepare(task_id, _with_tun(run_spec), files, run_spec.slot)
         prepare.save_mounts(directory, mounts)  # even if empty, so that a missing file is a loss
         self._standbys.discard(task_id)
 

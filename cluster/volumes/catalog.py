@@ -14,6 +14,8 @@ Invariants:
   migrating from Docker or restoring a backup.
 - The anonymous volumes that were created for a task are deleted with it, unless they are marked as
   kept. No other volume is ever deleted automatically.
+- A named volume that a task has mounted is not created again if its directory disappears, and a
+  slot does not mount a volume that was moved away from it. `create` overrides both.
 - If the JSON file is damaged or lost, the options of all volumes are unknown. Such a volume is only
   listed, until `create` declares it again. The first declaration renames the damaged file, and
   nothing is written before it.
@@ -25,7 +27,7 @@ from __future__ import annotations
 
 import secrets
 import threading
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -97,11 +99,15 @@ class VolumeRequest:
     """Name of the volume, or empty for a new anonymous volume."""
     labels: Mapping[str, str] = field(default_factory=dict[str, str])
     options: Mapping[str, str] = field(default_factory=dict[str, str])
+    slot: str = ""
+    """The `slot_key` of the task."""
 
 
 class _File(msgspec.Struct):
     volumes: list[Volume]
     uses: dict[str, list[VolumeRef]]
+    expected: list[str] = []
+    departed: dict[str, list[str]] = {}
 
 
 class _TaskMounts(msgspec.Struct):
@@ -135,6 +141,10 @@ class Catalog:
         self._now = now
         self._volumes: dict[str, Volume] = {}
         self._uses: dict[str, list[VolumeRef]] = {}
+        self._expected: set[str] = set()
+        """The named volumes whose directories may hold a task's data, until they are removed."""
+        self._departed: dict[str, list[str]] = {}
+        """The slots whose data is now on another node, by volume. An entry outlives its volume."""
         self._is_loaded = self._is_damaged = False
         self._impostors: list[Path] = []
         """The paths that exist and should be directories, but are not."""
@@ -202,8 +212,20 @@ class Catalog:
             self._volumes[name] = Volume(name, found.created_at, dict(labels), dict(options))
         volume = self._added(VolumeRequest("", name, labels, options))
         self._disown(name)
+        self._departed.pop(name, None)
+        if self._is_lost(name):
+            self._expected.remove(name)
         self.save()
         return volume
+
+    def set_departed(self, name: str, slots: list[str]) -> None:
+        """Replace the list of the slots whose data in the volume `name` is now on another node."""
+        self._load()
+        previous = self._departed.pop(name, [])
+        if slots:
+            self._departed[name] = slots
+        if slots != previous:
+            self.save()
 
     def retain(self, tasks: Sequence[Task]) -> None:
         """Label the volumes that `volumes_to_retain` selects, and exempt them from deletion."""
@@ -243,6 +265,9 @@ class Catalog:
             NotFoundError: If the volume does not exist.
             ConflictError: If another task uses it.
         """
+        self._load()
+        if self._is_lost(name) and set(self.users(name)).issubset(ended):
+            self.create(name, {}, {})
         self.find(name)
         if users := [task for task in self.users(name) if task not in ended]:
             raise ConflictError(f"remove {name}: volume is in use - [{', '.join(users)}]")
@@ -258,10 +283,15 @@ class Catalog:
         Missing volumes are created. Repeating the call for the same task returns the same volumes.
         """
         self._load()
+        for one in requested:
+            self._check_current(one)
         held = {use.target: use for use in self._uses.get(task, ())}
         uses = [self._use(one, held.get(one.target)) for one in requested]
         if uses != self._uses.get(task, []):
             self._uses[task] = uses
+            self.save()
+        if new := self._with_data(uses) - self._expected:  # only now do their directories exist
+            self._expected |= new
             self.save()
         return {use.target: self._volumes[use.volume] for use in uses}
 
@@ -277,8 +307,7 @@ class Catalog:
             return ()
         idle = [use for use in uses if not self.users(use.volume)]
         if self._impostors and not self._is_damaged:  # `save` would omit the hidden volumes
-            noted = read_json(self._path, _File).volumes
-            write_private(self._path, encode_json(_File(noted, self._uses)))
+            self._write(read_json(self._path, _File).volumes)
             return [use.volume for use in idle]
         own = {use.volume for use in idle if use.is_own and not use.is_kept}
         self._move_to_trash(sorted(own & self._volumes.keys()))
@@ -355,8 +384,8 @@ class Catalog:
         staged, final = self.staged(move, volume.name).parent, self._directories / volume.name
         if volume.name in self._volumes or final.exists():
             raise ConflictError(f"volume {volume.name} already exists")
-        kept = _File([*self._volumes.values(), volume], self._uses)
-        write_private(self._path, encode_json(kept))
+        self._departed.pop(volume.name, None)
+        self._write([*self._volumes.values(), volume])
         staged.rename(final)
         self._volumes[volume.name] = volume
         sync_directory(final.parent)
@@ -377,6 +406,8 @@ class Catalog:
         """
         check_name(new_name)
         self._load()
+        if self._is_lost(name):
+            self.create(name, {}, {})
         if name not in self._volumes:
             return False
         if new_name in self._volumes or not set(self.users(name)).issubset(ended):
@@ -384,6 +415,31 @@ class Catalog:
         (self._directories / name).rename(self._directories / new_name)
         self._volumes[new_name] = Volume(new_name, self._volumes.pop(name).created_at)
         return True
+
+    def _with_data(self, uses: Iterable[VolumeRef]) -> set[str]:
+        """Return the named volumes among `uses` that store their files in the data root."""
+        named = {use.volume for use in uses if not use.is_own} & self._volumes.keys()
+        return {name for name in named if not self._volumes[name].options}
+
+    def _is_lost(self, name: str) -> bool:
+        return name in self._expected and not self.data(name).is_dir()
+
+    def _check_current(self, requested: VolumeRequest) -> None:
+        """Refuse to give a task an empty or outdated volume in place of its data."""
+        name = requested.name
+        self._check_known(name)
+        if requested.slot in self._departed.get(name, ()):
+            raise ConflictError(
+                f"volume {name} was moved to another node, which a restored cluster does not know. "
+                "Scale the service to 0, and run `hivewire volume export --from` and `hivewire "
+                "volume restore` for that node. To start without that data, run "
+                f"`hivewire volume create {name}` on the task's node"
+            )
+        if self._is_lost(name):
+            raise ConflictError(
+                f"the directory of volume {name} is missing: put {self.data(name)} back or, to "
+                f"start without its data, run `hivewire volume create {name}` on the task's node"
+            )
 
     def _use(self, requested: VolumeRequest, held: VolumeRef | None) -> VolumeRef:
         if (
@@ -412,6 +468,7 @@ class Catalog:
             self._deleted.mkdir(mode=0o700, exist_ok=True)
             (self._directories / name).rename(self._deleted / secrets.token_hex(_NAME_BYTES))
             del self._volumes[name]
+            self._expected.discard(name)
 
     def _load(self) -> None:
         with self._loading:
@@ -433,6 +490,8 @@ class Catalog:
             for name, path in found.items()
         }
         self._uses, self._is_damaged = kept.uses, is_damaged
+        self._expected = set(kept.expected).union(*map(self._with_data, kept.uses.values()))
+        self._departed = kept.departed
         paths = [self.docker_root, self._directories]
         paths += [it for data in map(self.data, {*noted, *found}) for it in (data.parent, data)]
         self._impostors = list(filter(is_not_a_directory, paths))
@@ -470,21 +529,24 @@ class Catalog:
                 "`hivewire doctor` shows the remedy"
             )
 
+    def _write(self, volumes: list[Volume]) -> None:
+        kept = _File(volumes, self._uses, sorted(self._expected), self._departed)
+        write_private(self._path, encode_json(kept))
+
     def save(self) -> None:
         """Write the loaded catalog to disk, and create missing directories."""
         if self._is_frozen:
             return
-        kept = _File(list(self._volumes.values()), self._uses)
         self._directories.mkdir(mode=0o711, parents=True, exist_ok=True)
         self.docker_root.chmod(_ROOT_MODE)
         if self._is_damaged and self._path.exists():
             self._deleted.mkdir(mode=0o700, exist_ok=True)  # so that a crash shows a lost file
             remove_tree(self._path.with_name(_DAMAGED_FILE))
             self._path.rename(self._path.with_name(_DAMAGED_FILE))
-        write_private(self._path, encode_json(kept))
+        self._write(list(self._volumes.values()))
         self._is_damaged = False
         self._deleted.mkdir(mode=0o700, exist_ok=True)  # impossible later, on a full disk
-        for name in self._volumes:
+        for name in self._volumes.keys() - self._expected:
             data = self.data(name)
             if not data.is_dir():
                 data.mkdir(mode=_MODE, parents=True)

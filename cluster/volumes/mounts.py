@@ -72,7 +72,7 @@ class TaskMounts:
         self._private = tuple(private)
 
     async def prepare(
-        self, task: str, mounts: Sequence[Mount], image: ImageFiles
+        self, task: str, mounts: Sequence[Mount], image: ImageFiles, slot: str = ""
     ) -> tuple[MountPoint, ...]:
         """Create and fill a task's volumes, check its bind sources, and return the mounts in order.
 
@@ -82,6 +82,7 @@ class TaskMounts:
             task: ID of the task.
             mounts: The mounts in the task's spec.
             image: Layers and declared volumes of the task's image.
+            slot: The `slot_key` of the task.
 
         Raises:
             ClusterError: If a mount is invalid or unavailable. The message is Docker's where
@@ -91,7 +92,7 @@ class TaskMounts:
         mounts = with_volumes_of(image.volumes, mounts, self._store.used_by(task))
         if not mounts:
             return ()
-        requested = [_volume_request(mount) for mount in mounts if mount.kind is MountKind.VOLUME]
+        requested = [_volume_request(it, slot) for it in mounts if it.kind is MountKind.VOLUME]
         volumes = await self._store.attach(task, requested) if requested else {}
         points = await asyncio.to_thread(partial(self._plan, mounts, volumes))
         for mount in mounts:  # copy only after all validation has passed
@@ -186,8 +187,10 @@ def _make_directories(volume: Path, names: Sequence[str]) -> None:
                 os.fchown(parent, status.st_uid, status.st_gid)
 
 
-def _volume_request(mount: Mount) -> VolumeRequest:
-    return VolumeRequest(mount.target, mount.source, dict(mount.labels), dict(mount.driver_options))
+def _volume_request(mount: Mount, slot: str) -> VolumeRequest:
+    return VolumeRequest(
+        mount.target, mount.source, dict(mount.labels), dict(mount.driver_options), slot
+    )
 
 
 def _as_bind(mount: Mount, volume: AttachedVolume | None) -> Mount:

@@ -193,6 +193,10 @@ class VolumeStore:
         """Rename a volume, and return whether it existed. See `Catalog.set_aside`."""
         return await self._change(partial(self._catalog.set_aside, name, new_name, ended))
 
+    async def set_departed(self, name: str, slots: list[str]) -> None:
+        """Replace the list of the slots whose data in the volume `name` is now on another node."""
+        await self._in_thread(partial(self._catalog.set_departed, name, slots))
+
     async def delete_leftovers(self) -> None:
         """Try to delete the files that interrupted volume moves and removals left on disk."""
         with suppress(OSError):

@@ -12,6 +12,7 @@ import pytest
 
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
+from cluster.volumes.catalog import data_directory
 from deploy.demo.api import Api
 from tests.e2e.lab import (
     api_of,
@@ -22,6 +23,7 @@ from tests.e2e.lab import (
     states,
     wait_until,
 )
+from tests.e2e.test_damage import hivewire as run
 from tests.e2e.test_lost_quorum import join_tokens, preserved_state
 from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.recovery import assert_recovered
@@ -85,3 +87,36 @@ def test_node_that_exists_only_in_the_backup_is_named_at_once(tmp_path: Path) ->
 
         assert "does not report to any manager" in api.call("GET", "/nodes/w1").decode()
         assert_recovered(layout, without={"w1"})
+
+
+def test_older_backup_does_not_start_a_replica_on_its_stale_copy(tmp_path: Path) -> None:
+    with local_cluster(short_directory(), managers=1, workers=1) as layout:
+        manager = partial(run, layout, "m1")
+
+        def starts(node: str) -> int:
+            log = data_directory(layout.data_root(layout.node(node)), "data") / "log"
+            return len(log.read_text()) if log.exists() else 0
+
+        manager("node update --availability pause m1")
+        create = "service create -d --name db --stop-grace-period 0s --mount src=data,dst=/mnt"
+        manager(f"{create} host sh -c", "echo >>/mnt/log; exec sleep 600")
+        wait_until("it starts", lambda: starts("w1") == 1)
+        manager("node update --availability active m1")
+        file, key = tmp_path / "hive.backup", tmp_path / "key"
+        key.write_text(swarm(layout, "m1", "backup", str(file)))
+        manager("volume move data m1")
+        wait_until("it has moved", lambda: starts("m1") == 2)
+        manager("swarm leave --force")
+        manager(f"swarm restore {file} --key-file {key}")
+        wait_until(
+            "it is tried",
+            lambda: starts("w1") > 1 or "was moved" in manager("service ps --no-trunc db"),
+        )
+        assert starts("w1") == 1
+        manager("service scale db=0")
+        socket = layout.socket(layout.node("m1"))
+        volume = f"{sys.executable} -m cluster.cli.main -H unix://{socket} volume"
+        remedy = f"{volume} export data --from m1 >$0 && {volume} restore -f data --node m1 <$0"
+        subprocess.run(["sh", "-c", remedy, tmp_path / "data.tar"], check=True)
+        manager("service scale -d db=1")
+        wait_until("it starts with the current data", lambda: starts("m1") == 3)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -121,6 +122,21 @@ def test_data_in_an_image_volume_is_kept_by_the_remedy_and_by_updates(
 
 
 @pytest.mark.slow
+def test_service_waits_for_a_volume_that_was_deleted_by_hand(layout: Layout) -> None:
+    data = data_directory(layout.data_root(layout.node("w1")), "gone")
+    create = "service create -d --name gone --constraint node.role==worker --restart-delay 100ms"
+    hivewire(layout, "m1", f"{create} --mount src=gone,dst=/data alpine sh -c", SCRIPT)
+    wait_until("it starts", (data / "log").exists)
+    shutil.rmtree(data.parent)
+    hivewire(layout, "m1", "service update -d --force gone")
+    remedy, tasks = "volume create gone", "service ps --no-trunc gone"
+    wait_until("it is tried", lambda: data.exists() or remedy in hivewire(layout, "m1", tasks))
+    assert not data.exists()
+    hivewire(layout, "w1", remedy)
+    wait_until("it starts without data", (data / "log").exists)
+    hivewire(layout, "m1", "service rm gone")
+
+
 def test_volumes_of_a_lost_node_are_restored_or_replaced(layout: Layout) -> None:
     """Runs last, because it removes the worker."""
 

@@ -12,6 +12,7 @@ from cluster.model.generic_resources import environment
 from cluster.model.service import TaskSpec
 from cluster.model.task import SlotHistory, Task, hostname, is_standalone, task_name
 from cluster.model.templates import Value, expand, values_of
+from cluster.model.volume import slot_key
 from cluster.runtime.base import RunSpec
 
 CLUSTER_DNS = "127.0.0.11"
@@ -77,6 +78,7 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         stop_signal=spec.stop_signal,
         stop_grace_s=spec.stop_grace_s,
         mounts=spec.mounts,
+        slot=slot_key(task.service, task.slot),
         options=spec.options,
         allows_socketcall=task.service_settings.allows_socketcall,
         log_driver=spec.log_driver,

@@ -33,7 +33,7 @@ from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import fresh_snapshot
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, stream_written
-from cluster.api.swarm.existing_volumes import volume_names
+from cluster.api.swarm.existing_volumes import report_departure, volume_names
 from cluster.control.slots import is_live, should_run
 from cluster.control.volume_moves import LEASE_S, check_move, volume_group
 from cluster.linux.file_tree import TreeUsage
@@ -43,11 +43,12 @@ from cluster.model.ids import new_id
 from cluster.model.local_image import digest_of
 from cluster.model.node import Availability, Node, NodeState, node_name
 from cluster.model.task import Task, TaskState, slot_name
-from cluster.model.volume import VolumeMove
+from cluster.model.volume import VolumeMove, slot_key
 from cluster.state.changes import AdvanceMove, BeginMove, GrantImage, MoveStep
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volume_moves import running_users
+from cluster.state.volumes import bindings_of
 from cluster.volumes.catalog import Volume
 from cluster.volumes.driver import check_name
 
@@ -124,7 +125,9 @@ class MoveLease:
                 supervisor = group.create_task(self._supervise())
                 yield
                 supervisor.cancel()
+            before = self._backend.snapshot()
             await self._complete()
+            await self._inform_source(before)
         finally:
             if self._is_held:
                 with suppress(ClusterError):  # the lease then expires
@@ -186,6 +189,17 @@ class MoveLease:
                         "the cluster aborted the volume move because this manager did not renew "
                         "its lease in time; try again"
                     )
+
+    async def _inform_source(self, before: Snapshot) -> None:
+        """Tell the source which slots have left it, because older backups still bind them to it."""
+        source = before.nodes.get(self.move.source)
+        if source is None or source.id == self.move.target:
+            return
+        ids = {it.spec.name: it.id for it in before.services.values()}
+        for name in self.move.volumes:
+            moved = (it for it in bindings_of(before, name) if it.node == source.id and it.slot)
+            slots = [slot_key(ids[it.service], it.slot) for it in moved if it.service in ids]
+            await report_departure(self._backend, source, name, slots)
 
     async def _complete(self) -> None:
         move = self.move
@@ -347,7 +361,7 @@ class _Mover:
         result = (
             f"Moved {', '.join(names)} to node {self._target.name}. To delete the stale copy on "
             f"node {source}, run `hivewire volume rm --node {source} {' '.join(names)}`\n"
-            f"Run `hivewire swarm backup`: an older backup would start the tasks on node {source}"
+            f"Run `hivewire swarm backup`: an older backup would bind the tasks to node {source}"
         )
         if users:
             await self._report(MoveProgress(f"Starting {_slots(users)}"))

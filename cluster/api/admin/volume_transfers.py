@@ -21,7 +21,7 @@ from aiohttp import web
 
 from cluster.api.backend.interfaces import Backend
 from cluster.api.backend.local_node import LocalNode
-from cluster.api.docker_json.fields import UINT64_MAX
+from cluster.api.docker_json.fields import UINT64_MAX, Fields
 from cluster.api.docker_json.formats import parse_bounded_int
 from cluster.api.engine.volumes import ended_tasks
 from cluster.api.http.request import json_response, read_body_untrusted
@@ -140,6 +140,15 @@ async def list_users(backend: LocalNode, request: web.Request) -> web.Response:
     """Respond with the IDs of the tasks that mount a volume: `All`, and those that are `Active`."""
     users = set(await backend.volumes.users((await _find(backend, request)).name))
     return json_response({"All": sorted(users), "Active": sorted(users - _ended(backend))})
+
+
+@routes.post(EXPORT_PATH + "/{name}/departed")
+@_reporting_disk_errors
+async def set_departed(backend: LocalNode, request: web.Request) -> web.Response:
+    """Record that the `Slots` in the body, and no others, now have the volume on another node."""
+    slots = Fields(await read_body_untrusted(request)).texts("Slots")
+    await backend.volumes.set_departed(request.match_info["name"], list(slots))
+    return json_response(None)
 
 
 @routes.post(IMAGE_PATH)

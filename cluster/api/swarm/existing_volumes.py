@@ -9,6 +9,7 @@ Invariant: a node can claim a volume only for a service that the scheduler could
 from __future__ import annotations
 
 import asyncio
+from urllib.parse import quote
 
 import msgspec
 
@@ -80,6 +81,17 @@ async def _volumes_of(backend: RemoteNodes, node: Node) -> set[str]:
     except* (ClusterError, OSError):
         pass
     return set()
+
+
+async def report_departure(backend: RemoteNodes, node: Node, volume: str, slots: list[str]) -> None:
+    """Try to tell a node which slots must not mount its volume, even after `swarm restore`."""
+    path = f"/hivewire/volume-exports/{quote(volume, safe='')}/departed"
+    try:
+        async with asyncio.timeout(LISTING_TIMEOUT_S):
+            if node.state is NodeState.READY:
+                await NodeApi(backend, node).post(path, {"Slots": slots})
+    except* (ClusterError, OSError):
+        pass  # the node is unreachable, or runs release 0.4.0
 
 
 async def volume_names(node: NodeApi) -> set[str]:

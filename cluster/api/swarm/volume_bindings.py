@@ -6,12 +6,16 @@ are scheduled only on that node.
 
 from __future__ import annotations
 
+import asyncio
+
 from aiohttp import web
 
 from cluster.api.backend.cluster_store import ClusterStore
+from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.docker_json.fields import Json
 from cluster.api.http.request import fresh_snapshot, json_response
 from cluster.api.http.routes import RouteTable
+from cluster.api.swarm.existing_volumes import report_departure
 from cluster.control.moves import is_displaced
 from cluster.control.replacement import down_node
 from cluster.control.slots import is_live
@@ -66,7 +70,7 @@ async def list_stale(backend: ClusterStore, _: web.Request) -> web.Response:
 
 
 @routes.delete("/hivewire/volume-bindings")
-async def release(backend: ClusterStore, request: web.Request) -> web.Response:
+async def release(backend: StoreAndRemote, request: web.Request) -> web.Response:
     """Release the bindings of a volume.
 
     The tasks that use it can then be scheduled elsewhere.
@@ -85,6 +89,8 @@ async def release(backend: ClusterStore, request: web.Request) -> web.Response:
     if not is_stale and all(it.node != node for it in bindings_of(snapshot, volume)):
         raise NotFoundError(f"volume {volume!r} is not bound to node {node!r}")
     await backend.propose(release_changes(snapshot, volume, node))
+    nodes = snapshot.nodes.values()  # the slots may now return to a node that they have left
+    await asyncio.gather(*(report_departure(backend, it, volume, []) for it in nodes))
     return web.Response(status=204)
 
 

@@ -258,7 +258,7 @@ def restore(*, name: str, node: str, source: str, force: bool) -> None:
         body = _with_progress(chunks, f"Restoring {name}", size_bytes, draw)
         result = daemon.post(_RESTORES_PATH, query, body)
     echo(f"Restored {name} on node {node}.")
-    echo("Run `hivewire swarm backup`: an older backup may start the tasks on another node.")
+    echo("Run `hivewire swarm backup`: an older backup may bind the tasks to another node.")
     if kept := result.text("KeptAs"):
         echo(f"The data that was there before is now in the volume {kept}.")
     if others := ", ".join(result.texts("LeftBehind")):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 import time
@@ -240,3 +241,33 @@ def test_task_removed_while_a_directory_is_something_else_frees_and_keeps_its_vo
     catalog = open_catalog(tmp_path)
     assert catalog.users("db") == []
     assert {it: catalog.find(volumes[it].name) for it in volumes} == volumes
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("is_whole", [False, True])
+@pytest.mark.parametrize("remedy", ["put back", "create", "remove", "restore"])
+def test_used_volume_is_not_replaced_by_an_empty_one(
+    tmp_path: Path, remedy: str, *, is_whole: bool, is_restarted: bool
+) -> None:
+    catalog, wanted = open_catalog(tmp_path), [VolumeRequest("/data", "db")]
+    catalog.attach("first", wanted)
+    data = catalog.data("db")
+    shutil.rmtree(data.parent if is_whole else data)
+    catalog.release("first")
+    if is_restarted:
+        catalog = open_catalog(tmp_path)
+    with pytest.raises(ConflictError, match="volume db is missing"):
+        catalog.attach("second", wanted)
+    if remedy == "put back":
+        data.mkdir(parents=True)
+    elif remedy == "create":
+        catalog.create("db", {}, {})
+    elif remedy == "remove":
+        catalog.remove("db")
+    else:
+        catalog.open_staging("move", 0)
+        catalog.staged("move", "db").mkdir(parents=True)
+        catalog.set_aside("db", "db-before", ())
+        catalog.install("move", Volume("db", 1.0))
+    catalog.attach("second", wanted)
+    assert data.is_dir()

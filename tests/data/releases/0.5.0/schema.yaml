@@ -1735,6 +1735,8 @@ cluster.volumes.catalog.VolumeRef:
   target: [str, false, null]
   volume: [str, false, null]
 cluster.volumes.catalog._File:
+  departed: [dict(str list(str)), true, null]
+  expected: [list(str), true, null]
   uses: [dict(str list(VolumeRef)), false, null]
   volumes: [list(Volume), false, null]
 cluster.volumes.catalog._TaskMounts:

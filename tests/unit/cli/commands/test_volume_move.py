@@ -21,14 +21,15 @@ from cluster.cli.terminal.console import progress_bars
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.linux.confinement import helper_command
-from cluster.model.errors import UnavailableError
+from cluster.model.errors import ConflictError, UnavailableError
+from cluster.model.volume import slot_key
 from cluster.state.changes import (
     AdvanceMove,
     BeginMove,
     Change,
     MoveStep,
 )
-from cluster.volumes.catalog import Volume, data_directory
+from cluster.volumes.catalog import Volume, VolumeRequest, data_directory
 from cluster.volumes.record import Record
 from cluster.volumes.store import VolumeStore
 from tests.fakes.backend import MemoryBackend
@@ -88,6 +89,23 @@ async def test_move_reports_the_outcome_of_an_interrupted_commit(
     monkeypatch.setattr(shell.backend, "propose", propose)
     await shell.run("volume", "release", "-f", "--node", stale, "data")
     assert "stale" not in await shell.run("volume", "ls")
+
+
+@requires(NAMESPACES)
+@pytest.mark.usefixtures("target")
+@pytest.mark.parametrize("way_back", ["move data n1", "release -f data", "create data"])
+async def test_source_refuses_only_the_slot_that_has_left(shell: Shell, way_back: str) -> None:
+    (service,) = shell.backend.snapshot().services
+    source = shell.backend.volumes
+    moved, other = ([VolumeRequest("/data", "data", slot=slot_key(service, it))] for it in (1, 2))
+    await shell.run("volume", "move", "data", "w1")
+    await source.attach("other", other)
+    await source.release("other")
+    await shell.run("volume", "rm", "data")
+    with pytest.raises(ConflictError, match="was moved"):
+        await source.attach("task", moved)
+    await shell.run("volume", *way_back.split())
+    await source.attach("task", moved)
 
 
 @pytest.mark.usefixtures("target")
