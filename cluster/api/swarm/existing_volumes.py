@@ -19,6 +19,7 @@ from cluster.control.constraints import meets
 from cluster.model.errors import ClusterError
 from cluster.model.node import Availability, Node, NodeState, node_name
 from cluster.model.service import ServiceSpec
+from cluster.model.templates import is_template
 from cluster.model.volume import VolumeBinding, local_mounts
 from cluster.state.changes import PutVolumeBinding
 from cluster.state.snapshot import Snapshot
@@ -30,6 +31,7 @@ LISTING_TIMEOUT_S = 5.0
 
 class _Named(msgspec.Struct, rename="pascal"):
     name: str
+    options: dict[str, str] | None = None
 
 
 class _Listing(msgspec.Struct, rename="pascal"):
@@ -73,14 +75,37 @@ async def find_existing_volumes(
     return bindings, warnings
 
 
-async def _volumes_of(backend: RemoteNodes, node: Node) -> set[str]:
-    """Return the names of a node's volumes. A silent worker must not block deployments."""
+async def option_warnings(backend: RemoteNodes, spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
+    """Return a warning for each existing volume that ignores the driver options in `spec`.
+
+    A mount without options accepts any volume, unless this update removes them.
+    """
+    versions = [spec, *(it.spec for it in snapshot.services.values() if it.spec.name == spec.name)]
+    names = {it.source for one in versions for it in one.task.mounts if it.driver_options}
+    if not names:
+        return []
+    nodes = [it for it in snapshot.nodes.values() if it.state is NodeState.READY]
+    listings = await asyncio.gather(*(_volumes_of(backend, it) for it in nodes))
+    wanted = {it.source: dict(it.driver_options) for it in spec.task.mounts if it.source in names}
+    return [
+        f"the volume {name} already exists with other driver options on {node_name(node)}, and "
+        "keeps them. To apply the new options, give the volume another name. No data is copied"
+        for name, options in wanted.items()
+        if not any(map(is_template, options.values()))
+        for node, listed in zip(nodes, listings, strict=True)
+        if listed.get(name, options) != options
+    ]
+
+
+async def _volumes_of(backend: RemoteNodes, node: Node) -> dict[str, dict[str, str]]:
+    """Return the options of a node's volumes. A silent worker must not block deployments."""
     try:
         async with asyncio.timeout(LISTING_TIMEOUT_S):
-            return await volume_names(NodeApi(backend, node))
+            listing = await NodeApi(backend, node).get("/volumes", _Listing)
+            return {it.name: it.options or {} for it in listing.volumes}
     except* (ClusterError, OSError):
         pass
-    return set()
+    return {}
 
 
 async def report_departure(backend: RemoteNodes, node: Node, volume: str, slots: list[str]) -> None:

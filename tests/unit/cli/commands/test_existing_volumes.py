@@ -70,3 +70,15 @@ volumes:
     assert BOUND in await shell.run(*deploy, "--dry-run")
     assert bound_nodes(shell) == []
     assert BOUND in await shell.run(*deploy)
+
+
+async def test_options_that_a_volume_lacks_get_a_warning(shell: Shell, target: VolumeStore) -> None:
+    options = {"type": "tmpfs", "device": "tmpfs", "o": "size=1m"}
+    mount = ",".join([MOUNT, *(f"volume-opt={key}={value}" for key, value in options.items())])
+    update, warning = ("service", "update", "-d", "db", "--mount-add"), "other driver options on w1"
+    await target.create("filled", {}, options)
+    assert warning not in await shell.run(*update, mount)
+    assert warning in await shell.run(*update, MOUNT)
+    changed = mount.replace("1m", "2m")
+    assert warning in await shell.run(*update, changed)
+    assert warning not in await shell.run(*update, changed.replace("filled", "renamed"))
