@@ -212,10 +212,13 @@ class Rollout:
 
     def _complete(self, status: UpdateStatus) -> SetUpdateStatus:
         is_rollback = _is_rollback(self._service)
+        message = "rollback completed" if is_rollback else "update completed"
+        if pending := sum(it.newest.status.state < TaskState.ASSIGNED for it in self._slots):
+            message += f" without {pending} of {len(self._slots)} tasks, which had no node"
         completed = replace(
             status,
             state=UpdateState.ROLLBACK_COMPLETED if is_rollback else UpdateState.COMPLETED,
-            message="rollback completed" if is_rollback else "update completed",
+            message=message,
             completed_at=self._clock.now,
         )
         return SetUpdateStatus(self._service.id, completed, status)

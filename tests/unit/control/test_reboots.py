@@ -179,6 +179,18 @@ def test_update_waits_for_a_rebooting_node_and_does_not_fail() -> None:
     assert [it.spec.image for it in cluster.tasks() if is_live(it)] == ["new", "new"]
 
 
+def test_update_that_stops_waiting_for_a_node_says_so() -> None:
+    cluster = Cluster("volumes=data", nodes="ab")
+    cluster.handle("node a state=down\nrun\nservice web volumes=data image=new\nrun\nat 700\nrun")
+    (service,) = cluster.snapshot.services.values()
+    assert service.update_status is not None
+    assert (
+        service.update_status.message == "update completed without 1 of 1 tasks, which had no node"
+    )
+    cluster.handle("node a\nrun")
+    assert [it.spec.image for it in cluster.on("a")] == ["new"]
+
+
 @pytest.mark.parametrize("options", ["volumes=data", "volumes=data restart=none"])
 @pytest.mark.parametrize("is_orderly", [True, False], ids=["shutdown", "failure"])
 def test_update_that_begins_while_a_bound_node_is_away_is_still_monitored(
