@@ -137,6 +137,23 @@ def test_service_waits_for_a_volume_that_was_deleted_by_hand(layout: Layout) -> 
     hivewire(layout, "m1", "service rm gone")
 
 
+def test_bound_replica_returns_after_the_remedy_for_a_shut_down_node(layout: Layout) -> None:
+    def is_reported() -> bool:
+        return remedy in hivewire(layout, "m1", "node inspect w1")
+
+    remedy = "node shutdown --cancel"
+    log = data_directory(layout.data_root(layout.node("w1")), "back") / "log"
+    create = "service create -d --name back --constraint node.role==worker"
+    hivewire(layout, "m1", f"{create} --mount src=back,dst=/data alpine sh -c", SCRIPT)
+    wait_until("it starts", log.exists)
+    hivewire(layout, "w1", "node shutdown")
+    wait_until("the problem is reported", is_reported)
+    hivewire(layout, "w1", remedy)
+    wait_until("it starts again", lambda: log.read_text() == "start\nstop\nstart\n")
+    wait_until("the problem is gone", lambda: not is_reported())
+    hivewire(layout, "m1", "service rm back")
+
+
 def test_volumes_of_a_lost_node_are_restored_or_replaced(layout: Layout) -> None:
     """Runs last, because it removes the worker."""
 
