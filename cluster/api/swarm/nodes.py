@@ -85,7 +85,10 @@ async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
     node = find_node(snapshot, request.match_info["id"])
     tls = node_tls_info(require_cluster(snapshot), node.description)
     problems = _problems(backend, snapshot).get(node.id, ())
-    return json_response(node_view(node, backend.raft_view(), tls, problems))
+    view = node_view(node, backend.raft_view(), tls, problems)
+    if images := _sole_images(snapshot, node):
+        view["SoleImages"] = images
+    return json_response(view)
 
 
 @routes.post("/nodes/{id}/update")
@@ -164,10 +167,15 @@ async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
     return json_response({"Warnings": warnings}) if warnings else web.Response()
 
 
+def _sole_images(snapshot: Snapshot, node: Node) -> list[str]:
+    """Return the local images of services and stack releases that no other node has."""
+    sole = (it for it in snapshot.image_copies.values() if it.confirmed == (node.id,))
+    return sorted({it.image.partition("@")[0] for it in sole})
+
+
 def _check_image_copies(snapshot: Snapshot, node: Node) -> None:
     """Refuse to remove the only node that has a local image."""
-    sole = (it for it in snapshot.image_copies.values() if it.confirmed == (node.id,))
-    if images := sorted({it.image.partition("@")[0] for it in sole}):
+    if images := _sole_images(snapshot, node):
         raise FailedPreconditionError(
             f"node {node_name(node)} has the only copy of the images {', '.join(images)}. Start it "
             "so that another node can fetch them, or use --force and load them again"

@@ -63,12 +63,15 @@ def _uncopied_image(daemon: Client, node: str) -> str:
     """Describe a local image that may exist only on a node, or return an empty string."""
     found = daemon.get(f"/nodes/{segment(node)}")
     name = found.text("Spec.Name") or found.text("Description.Hostname")
+    images = list(found.texts("SoleImages"))
     for service in daemon.get("/services").items():
         for copies in service.items("ImageCopies"):
             holders = copies.texts("Nodes")
             if holders == [name] or (not holders and name in copies.texts("Pending")):
-                return (
-                    f"no other node has a copy of the image {copies.text('Image')} yet. Use "
-                    "--force to remove the host anyway, and load the image again"
-                )
-    return ""
+                images.append(copies.text("Image"))
+    if not images:
+        return ""
+    return (
+        f"no other node has a copy of the image {images[0]} yet. Use --force to remove the host "
+        "anyway, and load the image again"
+    )

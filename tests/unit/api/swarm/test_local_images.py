@@ -6,6 +6,8 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from cluster.api.local_images.tags import tag_changes
 from cluster.api.server import serve
 from cluster.cli.provision import drain
@@ -119,6 +121,23 @@ async def test_machine_rm_waits_for_another_copy(
     api: Caller, backend: MemoryBackend, tmp_path: Path
 ) -> None:
     await deploy_with_one_copy(api, backend)
+    down = make_node(NodeId("d" * 25), "down", Role.WORKER, 3)
+    await backend.commit([PutNode(down), SetNodeState(down.id, NodeState.DOWN, "", backend.now())])
+    daemon = Client(f"unix://{tmp_path}/m.sock")
+    async with serve(backend, tmp_path / "m.sock"):
+        assert "image web:1" in await asyncio.to_thread(drain.obstacle, daemon, LOADER)
+        await keep_image_on(backend, LOADER, down.id)
+        assert "image web:1" in await asyncio.to_thread(drain.obstacle, daemon, LOADER)
+        await keep_image_on(backend, *backend.snapshot().nodes)
+        assert not await asyncio.to_thread(drain.obstacle, daemon, LOADER)
+
+
+@pytest.mark.usefixtures("api")
+async def test_machine_rm_waits_for_an_image_that_no_service_uses(
+    backend: MemoryBackend, tmp_path: Path
+) -> None:
+    await backend.commit([PutNode(make_node(LOADER, "loader", Role.WORKER, 2))])
+    await keep_image_on(backend, LOADER)  # as for a stack's earlier release
     daemon = Client(f"unix://{tmp_path}/m.sock")
     async with serve(backend, tmp_path / "m.sock"):
         assert "image web:1" in await asyncio.to_thread(drain.obstacle, daemon, LOADER)
