@@ -277,6 +277,9 @@ class SlotUpdates:
             return SlotAction.FINISHED
         if not should_run(task) or task.status.state not in SELF_TERMINATED:
             return SlotAction.REPLACE
+        has_outlived_update = task.status.timestamp > self._service.meta.updated_at
+        if task.spec.restart.condition is RestartCondition.ANY and has_outlived_update:
+            policy = task.spec.restart  # its node does not tell a stop from a completion
         due_at = restart_at(policy, slot, self._clock.now)
         if due_at is None:
             return SlotAction.FINISHED

@@ -96,6 +96,12 @@ def test_compose_defaults_replace_no_task_of_an_earlier_deployment(event: str) -
     assert len(world.tasks()) == 1
 
 
+def test_server_of_an_earlier_deployment_runs_again_after_status_0() -> None:
+    world = started("restart=any")
+    world.handle(f"service seed {SEED}\nrun\nat 50\n{COMPLETE}\nrun\nat 99\nrun")
+    assert live(world)
+
+
 def test_completed_service_with_a_port_is_a_problem() -> None:
     world = started(f"{SEED} ports=80:80/tcp/host")
     world.handle(f"{COMPLETE}\nrun")

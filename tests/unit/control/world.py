@@ -265,6 +265,7 @@ class World:
         service = Service(service_id, _service_spec(names[0], options))
         if old is not None:
             service = replace(old, spec=service.spec, previous_spec=old.spec, update_status=None)
+            service = replace(service, meta=replace(old.meta, updated_at=self.now))
         self.apply([c.PutService(service)])
         return ""
 
