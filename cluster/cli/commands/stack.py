@@ -305,17 +305,31 @@ def _planner(
     """Return a function that plans with the current images, and prints each message only once."""
     from cluster.cli.stack.deploy import Deployment  # noqa: PLC0415
     from cluster.cli.stack.local_sources import with_storage  # noqa: PLC0415
+    from cluster.cli.stack.service_writes import completed_services  # noqa: PLC0415
+    from cluster.compose.service import is_written_for_compose  # noqa: PLC0415
 
     shown: set[str] = set()
 
     def plan() -> Deployment:
+        completed = completed_services(daemon, desired.name)
+        services = desired.definitions["service"].items()
+        images.frozen = {name for name, it in services if is_written_for_compose(it)} & completed
+        deployment = attempt(completed)
+        if images.frozen & deployment.restarted:  # those run anyway, and need their volumes
+            images.frozen -= deployment.restarted
+            deployment = attempt(completed)
+        return deployment
+
+    def attempt(completed: frozenset[str]) -> Deployment:
         stored = _checked(with_storage, daemon, desired, project, images)
         notes = [] if quiet else [f"note: {it}" for it in stored.notes]
         for line in (*notes, *(f"warning: {it}" for it in stored.warnings)):
             if line not in shown:
                 shown.add(line)
                 echo(line, err=True)
-        return Deployment(daemon, stored, images, is_pruned=prune, is_detached=detach).plan()
+        return Deployment(
+            daemon, stored, images, is_pruned=prune, is_detached=detach, completed=completed
+        ).plan()
 
     return plan
 

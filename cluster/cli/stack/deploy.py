@@ -54,6 +54,7 @@ class Deployment:
         *,
         is_pruned: bool,
         is_detached: bool = False,
+        completed: frozenset[str] = frozenset(),
     ) -> None:
         """Prepare a deployment without contacting the daemon.
 
@@ -63,6 +64,7 @@ class Deployment:
             images: Resolver that pins the services' images.
             is_pruned: Remove services that are no longer in the stack.
             is_detached: Only warn about services that could not start yet.
+            completed: Result of `completed_services`.
         """
         self._daemon = daemon
         self._stack = with_pre_start_jobs(
@@ -74,6 +76,9 @@ class Deployment:
         self._images = images
         self._is_pruned = is_pruned
         self._is_detached = is_detached
+        self._completed = completed
+        self.restarted: set[str] = set()
+        """The existing services that the plan gives new tasks."""
         self._steps: list[Step] = []
         self._problems: list[str] = []
         self.applied: list[StackChange] = []
@@ -136,6 +141,9 @@ class Deployment:
         for it in self._findings:
             if is_dry_run or it.outcome is Outcome.BLOCKED:
                 self._warn(it.change.name, it.text)
+        for name, tag in self._images.held_back.items():
+            if name in self._images.frozen:
+                self._warn(name, _HELD_BACK.format(tag=tag, service=name))
 
     def _warn(self, service: str, text: str) -> None:
         """Print a warning once for all the services for which it was predicted."""
@@ -358,7 +366,9 @@ class Deployment:
         if stored is None:
             self._add(StackAction.CREATE, "service", name, perform)
         elif is_recreated:
-            self._add(StackAction.UPDATE, "service", name, perform, (_RECREATED,))
+            self._add(
+                StackAction.UPDATE, "service", name, perform, (_RECREATED, *self._restart(name))
+            )
         elif validated is not None:
             changed = self._changes(stored, validated, spec) + (_REPEATED,) * is_repeated
             if changed:
@@ -465,7 +475,14 @@ class Deployment:
             in self._bodies.keys() & self._ids.keys()
         ]
         after = {**new, "TaskTemplate": task, "EndpointSpec": endpoint}
+        if replaced or differences(stored.raw(), {**stored.fields(), "TaskTemplate": task}):
+            replaced += self._restart(stored.text("Name"))
         return (*differences(stored.raw(), after), *replaced)
+
+    def _restart(self, name: str) -> list[str]:
+        """Record that a service gets new tasks, and return the plan's line if it has completed."""
+        self.restarted.add(name)
+        return ["runs again, although it has completed"] if name in self._completed else []
 
     def _removal(self, service: JsonObject) -> Step:
         path = f"/services/{segment(service.text('ID'))}"
@@ -477,6 +494,11 @@ _REPLICAS = "Mode.Replicated.Replicas"
 _RECREATED = "Mode: changes to or from a job, so the service is removed and created again"
 _DEPLOY_ANYWAY = "to deploy anyway, use --detach"
 _REPEATED = "runs again, because its last run failed"
+_HELD_BACK = (
+    "it has completed, and does not run again although {tag} has changed. To run it, use "
+    "`hivewire service update --image {tag} {service}`. A migration runs for each new image if "
+    "another service depends on it with service_completed_successfully"
+)
 _WOULD_LOOP = (
     "it has completed, but with a `deploy` section it would run again and again. Add "
     "`restart: on-failure`, or that condition to its restart_policy. For a server, add "

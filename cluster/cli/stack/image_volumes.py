@@ -101,8 +101,6 @@ class ServiceVolumes:
                 f"{path} ({self.name}) loses its data with each restart or update. To keep it, add "
                 f"`volumes: [{json.dumps(f'{key}:{path}')}]`, and `{key}:` to the file's `volumes`"
             )
-        if self._named:  # an unchanged file must give an unchanged spec
-            container_of(self._spec, "Mounts").sort(key=self._position)
 
     def notes(self) -> Iterator[str]:
         """Describe the volumes that were added to the spec."""
@@ -179,6 +177,7 @@ class ServiceVolumes:
         mount["VolumeOptions"] = options.fields() | {"Labels": options.fields("Labels") | labels}
         mount["Source"] = self._volume(path)
         self._named.append(path)
+        mounts.sort(key=self._position)  # an unchanged file must give an unchanged spec
 
 
 def _is_anonymous(mount: Mount) -> bool:

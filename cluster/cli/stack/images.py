@@ -66,6 +66,10 @@ class ImageResolver:
         self._errors: dict[str, ApiError] = {}
         self.built: dict[str, str] = {}
         """The digest of each image that the stack builds, or an empty string before its upload."""
+        self.frozen: set[str] = set()
+        """The completed services, which no result of a lookup may change and thereby run again."""
+        self.held_back: dict[str, str] = {}
+        """The tag of each frozen service that has moved to another digest."""
 
     def pinned(self, spec: Json, stored: JsonObject | None = None) -> tuple[Json, dict[str, str]]:
         """Return a copy of a service spec whose image reference includes a digest.
@@ -92,6 +96,10 @@ class ImageResolver:
             return _with_image(document, self._uploaded(image) or before or _Pinned(image)), {}
         should_resolve = self._resolve == "always" or (self._resolve == "changed" and not before)
         found = self._resolved(image, headers) if should_resolve else None
+        if found and before and stored and stored.text("Name") in self.frozen:
+            if "@" in before.image and found.image != before.image:
+                self.held_back[stored.text("Name")] = image
+            found = before
         return _with_image(document, found or before or _Pinned(image)), headers
 
     def volumes(self, image: str, headers: dict[str, str]) -> list[str] | None:

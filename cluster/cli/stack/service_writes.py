@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cluster.cli.terminal.progress import is_completion_expected, is_job, status_of
+from cluster.cli.terminal.progress import is_completion_expected, is_job, is_published, status_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import Json
+from cluster.compose.fields import STACK_LABEL, Json
 from cluster.compose.plan import differences
 from cluster.model.compose_defaults import has_compose_defaults
 
@@ -34,6 +34,20 @@ def has_failed(daemon: Client, job: JsonObject) -> bool:
     """Return whether the latest run of a job has ended without success."""
     query = {"filters": {"service": [job.text("ID")], "_up-to-date": ["true"]}}
     return bool(status_of(job, daemon.get("/tasks", query).items(), {}).failure)
+
+
+def completed_services(daemon: Client, stack: str) -> frozenset[str]:
+    """Return the names of a stack's services that have done their work and are not jobs."""
+    filters = {"label": [f"{STACK_LABEL}={stack}"]}
+    tasks = daemon.get("/tasks", {"filters": {**filters, "_up-to-date": ["true"]}}).items()
+    names: set[str] = set()
+    for it in daemon.get("/services", {"filters": filters}).items():
+        status = status_of(it, [t for t in tasks if t.text("ServiceID") == it.text("ID")], {})
+        is_final = it.text("Spec.TaskTemplate.RestartPolicy.Condition") in ("none", "on-failure")
+        is_done = status.desired and set(status.slots.values()) == {"complete"}
+        if is_final and is_done and not (is_job(it) or is_published(it)):
+            names.add(it.text("Spec.Name"))
+    return frozenset(names)
 
 
 def would_loop(daemon: Client, service: JsonObject, spec: Json) -> bool:

@@ -68,7 +68,8 @@ class VolumeSurvey:
                 service = ServiceVolumes(
                     stack, spec, self._deployed.services.get(str(spec["Name"]))
                 )
-                warnings += self._resolve(service)
+                if service.name not in self._images.frozen:
+                    warnings += self._resolve(service)
                 notes += service.notes()
         problems.check()
         return replace(stack, notes=notes, warnings=warnings)

@@ -18,9 +18,11 @@ from cluster.model.image_volumes import SERVICE_LABEL, SLOT_LABEL, TARGET_LABEL
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import PutVolumeBinding
 from cluster.volumes.store import VolumeStore
+from deploy.demo.registry.server import Registry
 from tests.prerequisites import IMAGES, requires
 from tests.unit.cli.conftest import Shell
 from tests.unit.cli.stack.test_relative_mounts import Client
+from tests.unit.cli.stack.test_stages import end, running, specs
 
 pytestmark = requires(IMAGES)
 VOLUME = "s_db-data-5e7d950e76"
@@ -90,6 +92,42 @@ async def test_volumes_of_an_uploaded_image_are_read_on_the_manager(client: Clie
     await client.shell.run("image", "tag", "test/volume", "missing/own:1")
     await deploy(client, image="missing/own:1")
     assert await client.mounts("db") == KEPT
+
+
+async def test_completed_service_gets_its_volume_only_with_another_change(client: Client) -> None:
+    await deploy(client, "--resolve-image=never")
+    await end(client.shell, "s_db")
+    before = specs(client.shell)
+    assert "warning" not in await deploy(client)
+    assert specs(client.shell) == before
+    assert "runs again" in await deploy(client, "--dry-run", command="new")
+    await deploy(client, command="new")
+    assert await client.mounts("db") == KEPT
+
+
+async def test_retained_volume_of_a_completed_service_blocks_only_a_new_run(client: Client) -> None:
+    await deploy(client, "--resolve-image=never")
+    await end(client.shell, "s_db")
+    await client.shell.backend.volumes.create("a" * 64, LABELS, {})
+    await deploy(client)
+    assert not running(client.shell, "s_db")
+    assert "which this deployment would hide" in await deploy(client, restart="always", code=1)
+
+
+async def test_completed_service_keeps_its_image_when_the_tag_moves(
+    client: Client, registry: Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await deploy(client)
+    await end(client.shell, "s_db")
+    before = specs(client.shell)
+    moved = registry.manifest("library/nginx", "latest")
+    assert moved
+    for name in ("test/volume:latest", "docker.io/test/volume:latest"):
+        monkeypatch.setitem(registry.pushed, name, moved)
+    output = await deploy(client)
+    assert specs(client.shell) == before
+    await client.shell.run(*re.findall("`hivewire (service .*?)`", output)[0].split(), "--detach")
+    assert moved.digest in await client.shell.run("service", "inspect", "s_db")
 
 
 async def test_deployment_is_refused_while_a_retained_volume_exists(client: Client) -> None:
