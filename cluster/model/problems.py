@@ -133,8 +133,8 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "keeps the anonymous volume {subject} from release 0.4.0, which no new task will mount",
         (
             "Run `hivewire stack deploy` for the commands that keep its data. If it prints none, "
-            "save the data with `hivewire volume export`, or discard it: replace the task, and run "
-            "`hivewire volume rm --node {node}` with the name after the colon"
+            "save the data with `hivewire volume export`, or discard it: once its task has ended, "
+            "run `hivewire volume rm --node {node}` with the name after the colon"
         ),
     ),
     FaultKind.DISK_NOT_MOUNTED: (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 from aiohttp import web
@@ -25,6 +25,7 @@ from cluster.model.errors import (
     UnavailableError,
     UnimplementedError,
 )
+from cluster.model.image_volumes import is_random_name
 from cluster.model.task import Task, is_ended, is_standalone
 from cluster.volumes.catalog import ANONYMOUS, Volume
 from cluster.volumes.driver import DRIVER, check_driver
@@ -105,8 +106,11 @@ async def delete(backend: LocalNode, request: web.Request) -> web.Response:
         ConflictError: If the volume is in use.
         UnavailableError: If the managers cannot be reached.
     """
+    name = request.match_info["id"]
+    # A completed service keeps its task forever, and would run again if that were replaced.
+    ended = _history(backend) if is_random_name(name) else ()
     try:
-        await _remove(backend, request.match_info["id"], is_offline=query_flag(request, "offline"))
+        await _remove(backend, name, ended, is_offline=query_flag(request, "offline"))
     except NotFoundError:
         if not query_flag(request, "force"):
             raise
@@ -141,15 +145,21 @@ async def _delete_unused(backend: LocalNode, candidates: Sequence[Volume]) -> Js
     return {"VolumesDeleted": deleted or None, "SpaceReclaimed": reclaimed}
 
 
-async def _remove(backend: LocalNode, name: str, *, is_offline: bool = False) -> None:
+def _history(backend: LocalNode) -> set[str]:
+    """Return the IDs of this node's service tasks that will never start again."""
+    return {task.id for task in ended_tasks(backend) if not is_standalone(task)}
+
+
+async def _remove(
+    backend: LocalNode, name: str, ended: Collection[str] = (), *, is_offline: bool = False
+) -> None:
     skips_managers = is_offline or backend.membership().state is LocalState.INACTIVE
     if skips_managers or not (await _permit(backend, name)).is_stale:
-        await backend.volumes.remove(name)
+        await backend.volumes.remove(name, ended)
         return
     # The tasks that the move stopped remain in the service's history.
-    history = {task.id for task in ended_tasks(backend) if not is_standalone(task)}
     with suppress(NotFoundError):
-        await backend.volumes.remove(name, history)
+        await backend.volumes.remove(name, _history(backend))
     await backend.request_removal(VolumeRemoval(name, is_done=True))
 
 

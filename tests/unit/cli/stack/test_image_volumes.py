@@ -17,6 +17,7 @@ from cluster.images.store import ImageStore
 from cluster.model.image_volumes import SERVICE_LABEL, SLOT_LABEL, TARGET_LABEL
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import PutVolumeBinding
+from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.store import VolumeStore
 from deploy.demo.registry.server import Registry
 from tests.prerequisites import IMAGES, requires
@@ -112,6 +113,18 @@ async def test_retained_volume_of_a_completed_service_blocks_only_a_new_run(clie
     await deploy(client)
     assert not running(client.shell, "s_db")
     assert "which this deployment would hide" in await deploy(client, restart="always", code=1)
+
+
+async def test_retained_volume_can_be_removed_once_its_task_has_ended(client: Client) -> None:
+    shell = client.shell
+    await deploy(client, "--resolve-image=never")
+    (task,) = running(shell, "s_db")
+    await shell.backend.volumes.create("b" * 64, LABELS, {})
+    await shell.backend.volumes.attach(task.id, [VolumeRequest("/data", "b" * 64)])
+    assert "in use" in await shell.run("volume", "rm", "b" * 64, code=1)
+    await end(shell, "s_db")
+    await shell.run("volume", "prune", "--all", "--force")
+    await shell.run("volume", "rm", "b" * 64)
 
 
 async def test_completed_service_keeps_its_image_when_the_tag_moves(
