@@ -19,6 +19,7 @@ from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
+from cluster.compose.service import is_written_for_compose
 from cluster.compose.stack import Stack
 from cluster.compose.tree import Problems
 from cluster.model.container import is_container_image
@@ -28,6 +29,11 @@ from cluster.model.volume import RESTORED
 from cluster.runtime.shim.rootfs import is_kernel_path
 
 _TASK_LABEL = "com.docker.swarm.task.id"
+_OLD_NODES = (
+    "a task that starts on a node of release 0.4 gets no time for a slow start, and counts as "
+    "completed if a stop signal makes it exit with status 0. Upgrade all nodes first, or give each "
+    "server without `deploy` a healthcheck.start_period and `restart: always`"
+)
 
 
 def plain_paths(paths: Iterable[str]) -> list[str]:
@@ -72,6 +78,9 @@ class VolumeSurvey:
                     warnings += self._resolve(service)
                 notes += service.notes()
         problems.check()
+        has_defaults = any(map(is_written_for_compose, stack.definitions["service"].values()))
+        if has_defaults and not self._is_upgraded(self._nodes):
+            warnings.append(_OLD_NODES)
         return replace(stack, notes=notes, warnings=warnings)
 
     def _resolve(self, service: ServiceVolumes) -> Iterator[str]:

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,7 @@ from cluster.cli.stack.volume_survey import plain_paths
 from cluster.images.store import ImageStore
 from cluster.model.image_volumes import SERVICE_LABEL, SLOT_LABEL, TARGET_LABEL
 from cluster.model.volume import VolumeBinding
-from cluster.state.changes import PutVolumeBinding
+from cluster.state.changes import PutNode, PutVolumeBinding
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.store import VolumeStore
 from deploy.demo.registry.server import Registry
@@ -125,6 +126,14 @@ async def test_retained_volume_can_be_removed_once_its_task_has_ended(client: Cl
     await end(shell, "s_db")
     await shell.run("volume", "prune", "--all", "--force")
     await shell.run("volume", "rm", "b" * 64)
+
+
+async def test_defaults_that_an_older_node_lacks_get_a_warning(client: Client) -> None:
+    (node,) = client.shell.backend.snapshot().nodes.values()
+    description = replace(node.description, engine_version="0.4.0")
+    await client.shell.backend.commit([PutNode(replace(node, description=description))])
+    assert "`restart: always`" in await deploy(client, "--quiet")
+    assert "warning" not in await deploy(client, deploy={"replicas": 1})
 
 
 async def test_completed_service_keeps_its_image_when_the_tag_moves(
