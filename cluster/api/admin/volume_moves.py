@@ -360,7 +360,7 @@ class _Mover:
         users, source, names = self._users, self._source.name, self._lease.move.volumes
         result = (
             f"Moved {', '.join(names)} to node {self._target.name}. To delete the stale copy on "
-            f"node {source}, run `hivewire volume rm --node {source} {' '.join(names)}`\n"
+            f"node {source}, run `hivewire volume rm --node {source} {' '.join(names)}`. "
             f"Run `hivewire swarm backup`: an older backup would bind the tasks to node {source}"
         )
         if users:
