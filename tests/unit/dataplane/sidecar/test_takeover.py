@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import socket
 import subprocess
 import sys
@@ -18,7 +17,6 @@ import pytest
 from dataplane.dns.server import Sockets, open_listening_sockets
 from dataplane.dns.sidecar.client import DnsClient, socket_path
 from dataplane.dns.sidecar.controller import DnsController
-from dataplane.dns.sidecar.messages import NO_NAMES, encode_names
 from dataplane.ingress.client import ProxyClient
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.routes import ProcessLimits, ProtocolMode, ProxyPort, ProxyRoute
@@ -26,7 +24,6 @@ from dataplane.sidecar.spawn import kill, process_id
 from dataplane.wireguard.client import WireGuardClient
 from dataplane.wireguard.messages import WireGuardPeer
 from tests import previous_release
-from tests.unit.dataplane.dns.names import names_of
 from tests.unit.dataplane.dns.test_zone import PLAN
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import LOOPBACK, Site, answering, replica
@@ -35,18 +32,19 @@ from tests.unit.polling import wait_until
 TIMEOUT_S = 30.0
 # These scripts run in the previous release, so they use its module and class names.
 PROLOGUE = """
-import importlib, json, random, socket, sys
+import importlib, random, socket, sys
 from pathlib import Path
 directory, descriptors = Path(sys.argv[1]), [int(number) for number in sys.argv[2:]]
 def module(name):
     return importlib.import_module(f"dataplane.{name}")
 """
 START_DNS = """
+from tests.unit.dataplane.dns.names import names_of
+from tests.unit.dataplane.dns.test_zone import PLAN
 client, messages = module("dns.sidecar.client"), module("dns.sidecar.messages")
 with client.DnsClient.start_at(client.socket_path(directory, "old")) as sidecar:
     names = module("sidecar.sync").Sender(messages.NO_NAMES, messages.encode_names, random.Random())
-    changes = json.loads((directory / "names").read_text())
-    names.set(messages.decode_names(messages.NO_NAMES, changes))
+    names.set(names_of(PLAN))
     sidecar.set_names(names)
     sidecar.serve("in-red", [socket.socket(fileno=it) for it in descriptors])
 """
@@ -81,7 +79,6 @@ def run_in(release: Path, script: str, directory: Path, *sockets: socket.socket)
 async def test_dns_sidecar_is_replaced_without_losing_a_query(
     release: Path, directory: Path
 ) -> None:
-    (directory / "names").write_text(json.dumps(encode_names(NO_NAMES, names_of(PLAN))))
     udp, tcp = open_listening_sockets((LOOPBACK, 0))
     with udp, tcp:
         port = udp.getsockname()[1]
