@@ -594,6 +594,14 @@ ROWS = [
         "--mode replicated-job --label hivewire.job-of=st_db",
         "deploy: {mode: replicated-job, labels: {hivewire.job-of: st_db}}",
     ),
+    Row(
+        {"labels": {"hivewire.attached": "true"}, "settings.is_attached": True}
+        | under("task.restart", condition="on-failure", attempts_max=12)
+        | {"mode": "replicated-job"},
+        {"Labels": {"hivewire.attached": "true"}, "Mode.ReplicatedJob": {}},
+        "--mode replicated-job --label hivewire.attached=true",
+        "deploy: {mode: replicated-job, labels: {hivewire.attached: 'true'}}",
+    ),
     labeled({"hivewire.allow-socketcall": "true"}, under("settings", allows_socketcall=True)),
     labeled(
         _HTTPS | {"hivewire.balance": "local"},

@@ -24,6 +24,8 @@ from cluster.compose.tree import plain
 from cluster.images.reference import parse_reference
 from cluster.migration.bundle import ImportBundle, bundle_untrusted
 from cluster.model.service import ServiceSpec
+from cluster.model.volume import VolumeBinding
+from cluster.state.changes import PutVolumeBinding
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, auth, call_with, serving
 from tests.unit.api.round_trip import with_values
@@ -221,6 +223,9 @@ async def test_import_preserves_fields(cluster: Cluster, row: Row) -> None:
     bundle = await cluster.export()
     assert [note for note in bundle.notes if note.is_blocking or " -> " in note.text] == []
     await cluster.api.delete("/services/st_web")
+    (node,) = cluster.shell.backend.snapshot().nodes
+    copied = VolumeBinding("data", "st_web", 1, node, "n1")  # an external volume must exist
+    await cluster.shell.backend.commit([PutVolumeBinding(copied)])
     await cluster.deploy(bundle.files["st.yml"].decode())
     cluster.check(row)
 
