@@ -37,7 +37,7 @@ class BoundedHeader(tarfile.TarInfo):
         This is tarfile's hook for subclasses. Recent versions no longer call `frombuf`.
         """
         if self.type in _PAX_TYPES + _NAME_TYPES and not 0 <= self.size <= self.size_bytes_max:
-            raise ValueError("a tar header is too long")
+            raise ValueError("a tar header is too large")
         stream = archive.fileobj
 
         def read_records(size_bytes: int) -> bytes:

@@ -35,7 +35,7 @@ def read(content: bytes) -> None:
 
 
 def test_bombs_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(ArchiveError, match="too long"):
+    with pytest.raises(ArchiveError, match="too large"):
         read(gzip.compress(archive([Entry("x", pax={"comment": "x" * 2**20})])))
     with pytest.raises(ArchiveError, match="expands to"):
         read(archive([Entry("x", pax={"GNU.sparse.realsize": str(2**60)})]))

@@ -128,7 +128,7 @@ HOSTILE = {
     "device": ([Entry("index.json", kind=tarfile.BLKTYPE)], "has neither"),
     "fifo": ([*OCI, Entry(OCI[0].name, kind=tarfile.FIFOTYPE)][1:], "is missing"),
     "duplicate": ([*OCI, Entry(f"./{OCI[-2].name}", b"x")], "is corrupt"),
-    "huge header": ([Entry("x", pax={"comment": "x" * 2**20}), *DOCKER], "too long"),
+    "huge header": ([Entry("x", pax={"comment": "x" * 2**20}), *DOCKER], "too large"),
     "huge file": ([Entry("x", pax={"size": str(2**50)})], "no space left"),
     "huge index": ([Entry("index.json", bytes(MANIFEST_BYTES_MAX + 1))], "is larger than"),
     "config outside": (docker_index(Config="/etc/passwd"), "file does not exist"),
