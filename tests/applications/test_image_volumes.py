@@ -83,7 +83,7 @@ class Shop:
         for service in services or ACCESS:
             wait_until(
                 f"{service} has its data",
-                lambda service=service: self.read(service) == "precious",
+                lambda service=service: self.read(service) == "precious",  # type: ignore[misc]
                 seconds=CONVERGENCE_TIMEOUT_S,
             )
 

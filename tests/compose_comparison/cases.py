@@ -390,6 +390,6 @@ def _emptied(value: object) -> Iterator[object]:
         keys = [key for key in entries if key not in ("x-required", *kept)]
         yield from (entries | {key: it} for key in keys for it in _emptied(entries[key]))
     elif isinstance(value, list):
-        yield from ([it] for item in cast("list[Any]", value) for it in _emptied(item))
+        yield from ([it] for item in cast("list[object]", value) for it in _emptied(item))
     else:
         yield ""

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.examples.images import MICROMAMBA
+from tests.conda import MICROMAMBA
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
 CHECKOUT = Path(__file__).parents[2]

@@ -326,7 +326,12 @@ def test_stalled_reader_gets_all_data(site: Site, position: int) -> None:
 def test_cut_client_connection_is_a_failure(site: Site, position: int) -> None:
     names = [name for name, it in COMMANDS.items() if it.sees_late_cut or position == EARLY]
     transfers = [Transfer(site, name, position, stalls_stdout=False) for name in names]
-    disturb(transfers, lambda: [it.relay.cut() for it in transfers])
+
+    def cut_all() -> None:
+        for transfer in transfers:
+            transfer.relay.cut()
+
+    disturb(transfers, cut_all)
     assert_verdicts(transfers, "failed")
 
 

@@ -68,8 +68,11 @@ def _acquire(daemon: Client, stack: str) -> _Lease:
     deadline = time.monotonic() + WAIT_MAX_S
     while time.monotonic() < deadline:
         sent_at = _wall_time()
-        with _ignoring(HTTPStatus.CONFLICT):
+        try:
             return _Lease(daemon, daemon.post("/configs/create", body=spec).text("ID"), sent_at)
+        except ApiError as error:
+            if error.status != HTTPStatus.CONFLICT:
+                raise
         with _ignoring(HTTPStatus.NOT_FOUND):
             _wait_for_holder(daemon, stack, name, deadline)
     raise CliError(f"failed to lock stack {stack}: it is still in use\nNothing was changed.")
