@@ -54,6 +54,8 @@ class Project:
     """For each secret of an included project, the variables of that project."""
     warnings: tuple[Problem, ...] = ()
     """The references to variables that are not set."""
+    uses_name: bool = False
+    """Whether a Compose file mentions `COMPOSE_PROJECT_NAME`."""
 
 
 def load(
@@ -108,6 +110,7 @@ def load(
         directory=directory,
         secret_variables=loader.secret_variables,
         warnings=tuple(problems.warnings),
+        uses_name=loader.uses_name,
         **found,
     )
 
@@ -137,11 +140,17 @@ def _is_enabled(service: YamlNode, profiles: Sequence[str]) -> bool:
 
 class _Loader:
     def __init__(self, read: ReadFile, problems: Problems) -> None:
-        self._read = cache(read)  # standard input can be read only once
+        self._read_once = cache(read)  # standard input can be read only once
         self._problems = problems
         self.job_bases: dict[str, str] = {}
         """For each job that extends a service or job in its own file, the name of that base."""
         self.secret_variables: dict[str, Mapping[str, str]] = {}
+        self.uses_name = False
+
+    def _read(self, path: str) -> bytes:
+        content = self._read_once(path)
+        self.uses_name |= b"COMPOSE_PROJECT_NAME" in content
+        return content
 
     def name(self, paths: Sequence[str], variables: Mapping[str, str]) -> str:
         """Return the files' last top-level `name`, which their other values may refer to."""

@@ -14,6 +14,7 @@ from cluster.cli.stack.relative_mounts import Deployed, resolve_mounts
 from cluster.cli.stack.shipping import LocalFile, LocalSource, Shipper
 from cluster.cli.stack.volume_survey import VolumeSurvey
 from cluster.client.api import Client
+from cluster.client.json_object import JsonObject
 from cluster.compose.fields import STACK_LABEL
 from cluster.compose.project import Project
 from cluster.compose.stack import Stack
@@ -24,6 +25,7 @@ ENTRIES_MAX = 200
 """Maximum number of files and subdirectories in a shipped directory. Each file is one mount."""
 DIRECTORY_BYTES_MAX = 4 * 1024 * 1024
 """Maximum size of a shipped directory. Every manager keeps all configs in memory."""
+_MOUNTS = "TaskTemplate.ContainerSpec.Mounts"
 _PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".DS_Store")
 """Files that are not shipped, and that do not make a directory's content worth keeping."""
 
@@ -43,9 +45,26 @@ def with_storage(daemon: Client, stack: Stack, project: Project, images: ImageRe
     shipper = Shipper(stack.name, configs, secrets.token_bytes())
     inspect = partial(_inspect, daemon, project.directory)
     survey = VolumeSurvey(daemon, stack, deployed, images)
-    return survey.resolve(
-        resolve_mounts(stack, project, deployed, shipper, inspect, declared=survey.declared)
-    )
+    stack = resolve_mounts(stack, project, deployed, shipper, inspect, declared=survey.declared)
+    if project.uses_name:
+        for spec in map(JsonObject, stack.services):
+            _check_renamed_sources(stack, spec, services.get(spec.text("Name"), spec))
+    return survey.resolve(stack)
+
+
+def _check_renamed_sources(stack: Stack, spec: JsonObject, deployed: JsonObject) -> None:
+    """Reject a mount that moves because release 0.4 gave `COMPOSE_PROJECT_NAME` another value."""
+    name = spec.text("Name")
+    sources = {it.text("Target"): it.text("Source") for it in spec.items(_MOUNTS)}
+    for mount in deployed.items(_MOUNTS):
+        old = mount.text("Source")
+        new = sources.get(mount.text("Target"), "")
+        if old and not mount.flag("ReadOnly") and new.count(stack.name) > old.count(stack.name):
+            raise stack.definitions["service"][name].error(
+                f"{new} would hide the data in {old}, because COMPOSE_PROJECT_NAME is now the "
+                "stack's name. To keep the data, write the old source without that variable. "
+                f"To switch, run `hivewire service rm {name}` first"
+            )
 
 
 def _inspect(daemon: Client, directory: str, path: str) -> LocalSource:

@@ -336,3 +336,26 @@ async def test_replicas_see_the_same_directory(
     await client.shell.run("stack", "deploy", "--detach", "s")
     inspected = await client.shell.run("service", "inspect", "s_web")
     assert ("hivewire.shared-volumes" in inspected) is is_shared
+
+
+@pytest.mark.parametrize(
+    ("source", "volume"),
+    [("named", "${COMPOSE_PROJECT_NAME}_db"), ("/srv/${COMPOSE_PROJECT_NAME}/db", "unused")],
+)
+async def test_new_value_of_the_project_name_hides_no_data(
+    client: Client, source: str, volume: str
+) -> None:
+    async def deploy(text: str, code: int = 0) -> str:
+        client.write({"compose.yaml": text.encode()})
+        return await client.shell.run("stack", "deploy", "--detach", "shop", code=code)
+
+    service = {"image": "host", "command": "true", "volumes": [f"{source}:/data"]}
+    text = json.dumps({"services": {"db": service}, "volumes": {"named": {"name": volume}}})
+    as_read_by_0_4 = text.replace("${COMPOSE_PROJECT_NAME}", "old")
+    await deploy(as_read_by_0_4)
+
+    assert "would hide" in await deploy(text, code=1)
+    assert "unchanged" in await deploy(as_read_by_0_4)
+    await client.shell.run("service", "rm", "shop_db")
+    await deploy(text)
+    await deploy(text)
