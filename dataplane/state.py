@@ -527,7 +527,7 @@ class _ServicesByNetworks:
 
     def of(self, sandbox: Sandbox) -> tuple[VirtualService, ...]:
         """Return the services that the sandbox can reach by VIP."""
-        networks = tuple(interface.network for interface in sandbox.interfaces)
+        networks = tuple([interface.network for interface in sandbox.interfaces])
         chosen = {
             service.vip: min(service.backends, key=partial(score, int(interface.address)))
             for interface in sandbox.interfaces
