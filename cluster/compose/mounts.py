@@ -184,6 +184,8 @@ def _path(node: YamlNode, source: str, home: str) -> str:
     if not source:
         raise node.error("missing key source: a bind mount requires a path on the host")
     if source.startswith("~"):
+        if source.partition("/")[0] != "~":
+            raise node.error(f"invalid source {source!r}: expected an absolute path, or ~/PATH")
         source = home + source[1:]
     if source.startswith("/"):
         return source

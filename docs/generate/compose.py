@@ -61,7 +61,7 @@ values as in Docker Compose 5.5, with these exceptions. Some invalid files are a
   instead of the first file's, because another name would select other volumes. Parent directories
   are not searched for a Compose file, so that no other stack is deployed by accident.
 - **Likely mistakes are rejected:** an unknown mount option, an empty mount `target`, bind `source`
-  or `file`, and `!!binary`.
+  or `file`, a bind source such as `~user/data`, and `!!binary`.
 """
 _TOP_LEVEL = ("name", "include", "version", *SECTIONS)
 _SECTIONS: Mapping[str, str] = {

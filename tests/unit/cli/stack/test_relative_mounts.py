@@ -359,3 +359,7 @@ async def test_new_value_of_the_project_name_hides_no_data(
     await client.shell.run("service", "rm", "shop_db")
     await deploy(text)
     await deploy(text)
+
+
+async def test_home_of_another_user_is_rejected(client: Client) -> None:
+    assert "expected an absolute path" in await client.deploy(db="~ada/data:/data", code=1)
