@@ -105,6 +105,7 @@ def test_every_parsed_field_is_a_known_field() -> None:
     known |= {"Kind", "Path", "Interface", "PublicKey", "PortsReserved"}  # guests
     known |= {"Address", "Hook"}  # floating addresses
     known |= {"Stack", "Steps", "Action", "Paths"}  # the prediction of a deployment
+    known |= {"Slots"}  # the departure of a volume
     while trees:
         for key, subtree in trees.pop().children.values():
             known.add(key)
