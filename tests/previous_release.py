@@ -17,7 +17,7 @@ from cluster.model import version
 
 RELEASE = "0.4.0"
 """The oldest release from which an upgrade is tested."""
-VERSION = "0.3.99" if version.VERSION == RELEASE else RELEASE
+VERSION = RELEASE
 """The version that its code reports in tests. It is always lower than the current one."""
 CHECKOUT = Path(__file__).parents[1]
 
