@@ -261,8 +261,15 @@ async def test_keeper_repairs_a_corrupt_copy_and_survives_any_error(
     content = blob.read_bytes()
     blob.write_bytes(b"rot")
     peers.errors = [RuntimeError("unexpected")]
+
+    def is_repaired() -> bool:
+        try:
+            return blob.read_bytes() == content
+        except FileNotFoundError:  # A thread removes the corrupt copy first.
+            return False
+
     async with node.keeping(entry.name):
-        await wait_until(lambda: blob.exists() and blob.read_bytes() == content)
+        await wait_until(is_repaired)
 
 
 async def test_image_of_a_service_by_id_stays_usable_when_it_gets_a_name(
