@@ -6,26 +6,22 @@ It runs in a lab node, whose `/run` and mounts are private. The plugins are the 
 from __future__ import annotations
 
 import json
-import os
 import shlex
 import shutil
-import subprocess
 import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
 from tests.applications.lab import Node, on_host_network
+from tests.conda import MICROMAMBA, conda_prefix
 from tests.guests.guest import NETWORK, Guest, web_server
-from tests.prerequisites import Prerequisite, program, require
+from tests.prerequisites import program, require
 
 CONDA_VERSION = "5.8.2"
 """Debian 12's podman is too old for netavark plugins."""
 HOME = "/run/podman-test"
 _PACKAGE = Path(__file__).parents[2] / "deploy/package"
-_MICROMAMBA = Prerequisite(
-    "micromamba", "install it from https://mamba.readthedocs.io", program("micromamba").probe
-)
 _CNI_CONFIGURATION = {
     "cniVersion": "0.4.0",
     "name": NETWORK,
@@ -49,7 +45,7 @@ class Podman:
     def __init__(self, node: Node, backend: str) -> None:
         # Unlike crun, runc also works on hosts with both versions of cgroups.
         require(program("conmon"), program("runc"))
-        require(program("podman") if backend == "cni" else _MICROMAMBA)
+        require(program("podman") if backend == "cni" else MICROMAMBA)
         self._node, self._home = node, f"{HOME}/{backend}"
         prefix = None if backend == "cni" else on_host_network(_conda_prefix)
         self._program = shutil.which("podman") if prefix is None else prefix / "bin/podman"
@@ -114,13 +110,4 @@ def running_container(node: Node, backend: str, port: int) -> Generator[Guest]:
 
 def _conda_prefix() -> Path:
     """Return a directory with conda-forge's podman and netavark, which the first call downloads."""
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    prefix = cache / "hivewire" / "conda" / f"podman-{CONDA_VERSION}"
-    if not (prefix / "bin/podman").exists():
-        command = [
-            "micromamba", "create", "--quiet", "--yes", "--prefix", str(prefix),
-            "--override-channels", "--channel", "conda-forge", f"podman=={CONDA_VERSION}",
-            "netavark",
-        ]  # fmt: skip
-        subprocess.run(command, check=True)
-    return prefix
+    return conda_prefix("podman", CONDA_VERSION, "netavark")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.conda import MICROMAMBA
+from tests.conda import MICROMAMBA, conda_install
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
 CHECKOUT = Path(__file__).parents[2]
@@ -33,11 +33,7 @@ def test_demo_passes_and_every_module_imports(version: str) -> None:
         directory.chmod(0o755)  # tasks and sidecars run this Python as other users
         prefix = directory / "python"
         clone = directory / "checkout"
-        install = [
-            "micromamba", "create", "--quiet", "--yes", "--prefix", str(prefix),
-            "--override-channels", "--channel", "conda-forge", f"python={version}",
-        ]  # fmt: skip
-        subprocess.run(install, check=True)
+        conda_install(prefix, f"python={version}")
         subprocess.run(["git", "clone", "--quiet", CHECKOUT, clone], check=True)
 
         subprocess.run(["make", f"PYTHON={prefix}/bin/python", "demo"], cwd=clone, check=True)
