@@ -1,7 +1,6 @@
 """The release from which tests upgrade: the code of `RELEASE`, taken from the Git history.
 
 Its commit is the one that dated its heading in the changelog, so no tag is needed (decision 0072).
-Until that commit exists, the current code stands in for it, but only while it has the same version.
 """
 
 from __future__ import annotations
@@ -13,12 +12,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from cluster.model import version
-
 RELEASE = "0.4.0"
 """The oldest release from which an upgrade is tested."""
-VERSION = RELEASE
-"""The version that its code reports in tests. It is always lower than the current one."""
 CHECKOUT = Path(__file__).parents[1]
 
 
@@ -28,11 +23,11 @@ def is_released(checkout: Path, release: str) -> bool:
     return re.search(_dated_heading(release), changelog, re.MULTILINE) is not None
 
 
-def release_commit(checkout: Path = CHECKOUT, current: str = version.VERSION) -> str | None:
-    """Return the commit of `RELEASE`, or None if the current code stands in for it.
+def release_commit(checkout: Path = CHECKOUT) -> str:
+    """Return the commit of `RELEASE`.
 
     Raises:
-        LookupError: If the `current` version is a later one, and the history lacks that commit.
+        LookupError: If the history lacks that commit.
     """
 
     def git(*arguments: str) -> str:
@@ -44,8 +39,6 @@ def release_commit(checkout: Path = CHECKOUT, current: str = version.VERSION) ->
     for commit in git("log", *search, "--", "CHANGELOG.md").split()[:1]:
         if f'\nVERSION = "{RELEASE}"\n' in git("show", f"{commit}:cluster/model/version.py"):
             return commit
-    if current == RELEASE:
-        return None
     raise LookupError(
         f"failed to find release {RELEASE}: no commit with that version dates it in CHANGELOG.md. "
         "Use a full clone, or run `git fetch --unshallow`"
@@ -57,8 +50,12 @@ def unpack(directory: Path) -> Path:
 
     The code of its sidecars always differs from the current code, so an upgrade replaces them.
     """
-    commit = release_commit()
-    return _marked(_extract(directory, commit) if commit else copy_checkout(directory))
+    command = ["git", "-C", str(CHECKOUT), "archive", release_commit(), "--", ".", ":!bench"]
+    archive = subprocess.run(command, capture_output=True, check=True)
+    directory.mkdir()
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+    patch(directory / "dataplane/sidecar/ipc.py", r"\Z", "# changes every sidecar's digest\n")
+    return directory
 
 
 def build_package(directory: Path, python: str) -> Path:
@@ -66,11 +63,11 @@ def build_package(directory: Path, python: str) -> Path:
 
     `python` is a version such as `3.11`. `make package` must have run before.
     """
+    code = unpack(directory)
     # The release's build script reads the version from this file.
-    code = _marked(_extract(directory, release_commit() or "HEAD"))
     metadata = code / "hivewire.dist-info/METADATA"
     metadata.parent.mkdir()
-    metadata.write_text(f"Name: hivewire\nVersion: {VERSION}\n")
+    metadata.write_text(f"Name: hivewire\nVersion: {RELEASE}\n")
     environment = os.environ | {
         "PATH": f"{sys.prefix}/bin:{os.environ['PATH']}",
         "PYTHONPATH": str(directory),
@@ -98,18 +95,3 @@ def patch(path: Path, pattern: str, replacement: str) -> None:
 
 def _dated_heading(release: str) -> str:
     return rf"^## {re.escape(release)} \([0-9]{{4}}-"
-
-
-def _extract(directory: Path, commit: str) -> Path:
-    command = ["git", "-C", str(CHECKOUT), "archive", commit, "--", ".", ":!bench"]
-    archive = subprocess.run(command, capture_output=True, check=True)
-    directory.mkdir()
-    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-    return directory
-
-
-def _marked(directory: Path) -> Path:
-    patch(directory / "cluster/model/version.py", r"^VERSION = .*", f'VERSION = "{VERSION}"')
-    patch(directory / "pyproject.toml", r"^version = .*", f'version = "{VERSION}"')
-    patch(directory / "dataplane/sidecar/ipc.py", r"\Z", "# changes every sidecar's digest\n")
-    return directory

@@ -158,7 +158,7 @@ def test_data_survives_a_kill_an_update_and_a_reboot(tmp_path: Path) -> None:
 def test_data_survives_an_upgrade(tmp_path: Path) -> None:
     old = previous_release.unpack(tmp_path / "old")
     with running_shop(tmp_path, PYTHONPATH=str(old)) as shop:
-        assert shop.shell("hivewire node ls").count(previous_release.VERSION) == 2
+        assert shop.shell("hivewire node ls").count(previous_release.RELEASE) == 2
         override = shop.directory / "compose.override.yaml"
         override.write_text("services: {scratch: {image: redis}}")
         with shop.lab.scheduling_only_on("w1"):  # that release has no patience for a slow start

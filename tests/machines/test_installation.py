@@ -247,7 +247,7 @@ def test_machine_add_upgrades_node_with_newer_package(
     shutil.copy(package, f"/proc/{manager.pid}/root/root/old.deb")
     with site.host("old") as old:
         add = f"hivewire machine add {old.address} --package"
-        assert f"installed {previous_release.VERSION}" in manager.run(f"{add} /root/old.deb")
+        assert f"installed {previous_release.RELEASE}" in manager.run(f"{add} /root/old.deb")
         manager.run(f"hivewire service create --name kept --constraint node.hostname==old {WEB}")
         tasks = manager.run("hivewire service ps -q kept")
         command = "hivewire exec kept -- echo hello"

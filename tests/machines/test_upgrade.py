@@ -110,7 +110,7 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_rolling_upgrade_fails_no_request(installed: Path) -> None:
     with lab.local_cluster(lab.short_directory(), managers=3, workers=1) as layout:
         api = lab.api_of(layout, "m1")
-        assert set(versions(api).values()) == {previous_release.VERSION}
+        assert set(versions(api).values()) == {previous_release.RELEASE}
         deploy(layout, api)
         before = tasks(api)
         installed.write_text(str(Path.cwd() / "next"))

@@ -31,7 +31,7 @@ def test_service_run_is_refused_and_its_remedy_works(tmp_path: Path) -> None:
             patch.setattr(sys, "executable", str(python))
             layout = start(lab.short_directory(), 1, 1, progress=lambda _: None, shared=[code])
         stack.callback(stop, layout)
-        assert previous_release.VERSION in run("version").stdout
+        assert previous_release.RELEASE in run("version").stdout
         run("service create --name db --constraint node.role==worker host sleep 999")
         refused = run("service run db true")
         assert refused.returncode == 1

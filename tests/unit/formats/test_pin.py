@@ -36,26 +36,25 @@ def checkout(tmp_path: Path) -> Path:
     return path
 
 
-def test_current_code_stands_in_until_the_release_is_dated(checkout: Path) -> None:
+def test_release_is_the_commit_that_dates_it(checkout: Path) -> None:
     assert not is_released(checkout, RELEASE)
-    assert release_commit(checkout, RELEASE) is None
     dated = commit(checkout, RELEASE, DATE)
     assert is_released(checkout, RELEASE)
-    assert release_commit(checkout, RELEASE) == dated
+    assert release_commit(checkout) == dated
 
 
 def test_pin_survives_later_versions_and_a_corrected_date(checkout: Path) -> None:
     dated = commit(checkout, RELEASE, DATE)
     commit(checkout, RELEASE, "2027-01-03")
     commit(checkout, LATER, "2027-01-03")
-    assert release_commit(checkout, LATER) == dated
+    assert release_commit(checkout) == dated
 
 
 @pytest.mark.parametrize("date", ["unreleased", DATE])
 def test_later_version_fails_if_no_commit_has_the_released_code(checkout: Path, date: str) -> None:
     commit(checkout, LATER, date)
     with pytest.raises(LookupError, match="failed to find release"):
-        release_commit(checkout, LATER)
+        release_commit(checkout)
 
 
 def test_later_version_fails_in_a_shallow_clone(checkout: Path, tmp_path: Path) -> None:
@@ -64,4 +63,4 @@ def test_later_version_fails_in_a_shallow_clone(checkout: Path, tmp_path: Path) 
     commit(checkout, LATER, "2027-01-03")
     git(tmp_path, "clone", "--quiet", "--depth=2", checkout.as_uri(), "shallow")
     with pytest.raises(LookupError, match="unshallow"):
-        release_commit(tmp_path / "shallow", LATER)
+        release_commit(tmp_path / "shallow")
