@@ -17,6 +17,7 @@ from cluster.node.storage.directories import (
     REPLACEABLE_RUN_DIRECTORIES,
     REPLACEABLE_RUN_FILES,
 )
+from tests.live_files import matching
 
 IDENTITY = ("node.json", "certificates/ca.crt", "certificates/node.crt", "certificates/node.key")
 RAFT = ("raft.key", "raft/log", "raft/snapshot-*[0-9]")
@@ -31,10 +32,6 @@ NOT_STATE_IN_RUN = ("netns/*", "node", "haproxy/*")  # mount points and pipes
 KEPT_DIRECTORIES = ("certificates", "raft", "docker")
 
 
-def matching(root: Path, *patterns: str) -> set[Path]:
-    return {path for pattern in patterns for path in root.glob(pattern)}
-
-
 def replaceable(data_root: Path, run_root: Path, image_root: Path) -> set[Path]:
     """Return the regular files that the daemon claims to rebuild, or to do without."""
     paths = matching(data_root, *REPLACEABLE_FILES) | matching(run_root, *REPLACEABLE_RUN_FILES)
@@ -43,7 +40,7 @@ def replaceable(data_root: Path, run_root: Path, image_root: Path) -> set[Path]:
 
 def unclassified(data_root: Path, run_root: Path, image_root: Path) -> set[Path]:
     """Return a node's files and directories that have no defined response to damage."""
-    files = {it for root in (data_root, run_root, image_root) for it in root.rglob("*")}
+    files = {it for root in (data_root, run_root, image_root) for it in matching(root, "**/*")}
     files -= replaceable(data_root, run_root, image_root) | matching(data_root, *KEPT, *NOT_STATE)
     files -= matching(run_root, *NOT_STATE_IN_RUN) | matching(image_root, *NOT_STATE_IN_IMAGES)
     files -= matching(data_root, *KEPT_DIRECTORIES, *REPLACEABLE_DIRECTORIES) | {run_root}

@@ -15,6 +15,8 @@ from cluster.client.objects import Node, Task
 from cluster.model.errors import ClusterError
 
 RESPONSE_TIMEOUT_S = 30.0
+UPDATES_MAX = 5
+"""Attempts to update an object, whose version also changes when a manager records its status."""
 
 
 class Api:
@@ -72,6 +74,13 @@ class Api:
             name: Name or ID of the object.
             **changes: New values, keyed by Engine API field name.
         """
-        found = decode(self.call("GET", f"/{kind}/{name}"))
-        path = f"/{kind}/{found.text('ID')}/update?version={found.number('Version.Index')}"
-        self.call("POST", path, {**found.fields("Spec"), **changes})
+        for attempts_left in reversed(range(UPDATES_MAX)):
+            found = decode(self.call("GET", f"/{kind}/{name}"))
+            path = f"/{kind}/{found.text('ID')}/update?version={found.number('Version.Index')}"
+            try:
+                self.call("POST", path, {**found.fields("Spec"), **changes})
+            except ClusterError as error:
+                if not attempts_left or "out of sequence" not in str(error):  # Docker's wording
+                    raise
+            else:
+                return

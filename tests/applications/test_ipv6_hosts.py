@@ -222,10 +222,16 @@ def test_dns_queries_are_forwarded_to_an_ipv6_resolver(lab: Lab, upstream: str) 
 
 def test_restarted_daemon_serves_remote_api_and_metrics(lab: Lab, tmp_path: Path) -> None:
     node = lab["m1"]
-    node.stop_daemon(signal.SIGKILL)
     wait_for_replicas(lab["m2"], 3)
+    lookup = "import socket; print(*socket.gethostbyname_ex('tasks.web')[2])"
+    addresses = in_task(lab["m2"], PYTHON, "-ISc", lookup).split()
+    assert len(addresses) == 3
+    node.stop_daemon(signal.SIGKILL)
+    for address in addresses:  # the VIP avoids m1 as soon as gossip suspects it
+        wait_for_replicas(lab["m2"], 1, f"http://{address}")
     node.start_daemon("--api-listen=[::]:2376", "--metrics-listen=[::]:9323")
     wait_for_managers(node)
+    wait_for_replicas(lab["m2"], 3)
     url = f"tcp://[{node.address}]:2376"
     printed = node.hivewire(f"user add ada --role admin --output {tmp_path}/ada")
     assert f"DOCKER_HOST='{url}'" in printed

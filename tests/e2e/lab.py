@@ -24,6 +24,7 @@ from cluster.model.cluster import REPLACEMENT_DELAY_S
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from deploy.demo.traffic import fetch_whoami
+from tests import live_files
 
 T = TypeVar("T")
 WAIT_S = 30.0
@@ -307,7 +308,7 @@ def process_of(matches: Callable[[bytes], bool], environment: bytes = b"") -> in
     """
     found = [
         int(entry.parent.name)
-        for entry in Path("/proc").glob("[0-9]*/cmdline")
+        for entry in live_files.matching(Path("/proc"), "[0-9]*/cmdline")
         if matches(_read(entry)) and environment in _read(entry.with_name("environ"))
     ]
     if len(found) > 1:  # a child has its parent's command line until it calls execve(2)

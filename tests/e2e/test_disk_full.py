@@ -22,6 +22,7 @@ from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
+from tests import live_files
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, NAMESPACES, requires
 from tests.recovery import assert_recovered
@@ -149,7 +150,7 @@ def test_manager_keeps_working_while_a_task_fills_a_volume(single_manager: Layou
     (task,) = lab.wait_until("the manager is back", lambda: api.running("filler"))
     api.call("DELETE", "/services/filler")
     lab.wait_until("the task is removed", lambda: not (root / "tasks" / task.id).exists())
-    (kept,) = root.glob("**/volumes/data/_data/fill")
+    (kept,) = live_files.matching(root, "**/volumes/data/_data/fill")
     assert kept.stat().st_size > 32 << 20
     lab.fill(root)
     api.call("DELETE", "/volumes/data")

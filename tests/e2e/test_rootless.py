@@ -13,6 +13,7 @@ from stat import S_IMODE
 import pytest
 
 from cluster.node.process.rootless import HOLDER_FILE, NODE_FILE
+from tests import live_files
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, program, requires
 
@@ -54,4 +55,5 @@ def _holder(run: Path) -> Path:
 
 
 def _is_alive(process: Path) -> bool:
-    return process.exists() and " Z " not in (process / "stat").read_text()
+    status = live_files.content(process / "stat")
+    return bool(status) and b" Z " not in status

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster.local.layout import Layout
+from tests import live_files
 from tests.e2e.clients.test_docker_cli import FAST, Docker
 from tests.e2e.lab import wait_until
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, LOCAL_CLUSTER, requires
@@ -78,5 +79,4 @@ def hivewire(layout: Layout, *arguments: str, stdin: str = "") -> str:
 
 def written_below(directory: Path, data: bytes) -> list[Path]:
     """Return the files that hold `data`."""
-    files = (it for it in directory.rglob("*") if it.is_file() and not it.is_symlink())
-    return [it for it in files if data in it.read_bytes()]
+    return [path for path, content in live_files.contents(directory).items() if data in content]

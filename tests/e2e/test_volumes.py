@@ -16,6 +16,7 @@ from cluster.linux import state_version
 from cluster.local.layout import Layout
 from cluster.node.storage.directories import VERSIONED_FILES
 from cluster.volumes.catalog import data_directory
+from tests import live_files
 from tests.e2e.lab import wait_until
 from tests.e2e.test_damage import hivewire, stopped
 from tests.prerequisites import CLUSTER_CONTAINERS, requires
@@ -26,7 +27,7 @@ SCRIPT = (
 )
 
 WITHOUT_OWN_VERSION = (
-    "certificates/*", "gossip.secret", "raft.key", "docker/**/*", "run/**/*", "**/*.next",
+    "certificates/*", "gossip.secret", "raft.key", "docker/**/*", "run/**/*",
     "tasks/*/layer/**/*", "tasks/*/hosts", "tasks/*/hostname", "tasks/*/resolv.conf",
     "tasks/*/output", "tasks/*/alive", "tasks/*/exit",
 )  # fmt: skip
@@ -35,12 +36,14 @@ WITHOUT_OWN_VERSION = (
 
 def assert_files_have_versions(root: Path) -> None:
     """Fail if a daemon has written a file that the check at its start would not notice."""
-    files = {path for path in root.rglob("*") if path.is_file() and path.stat().st_size}
-    known = {path for it in (*VERSIONED_FILES, *WITHOUT_OWN_VERSION) for path in root.glob(it)}
-    assert not {path for path in files - known if path.exists()}
-    for pattern in VERSIONED_FILES:
-        for path in root.glob(pattern):
-            state_version.check(path)
+    files = live_files.matching(root, "**/*")
+    files -= live_files.matching(root, *VERSIONED_FILES, *WITHOUT_OWN_VERSION)
+    # A temporary file can vanish between the two scans, and then appear again.
+    assert not {
+        it for it in files if it.suffix != ".next" and it.is_file() and live_files.content(it)
+    }
+    for path in live_files.matching(root, *VERSIONED_FILES):
+        state_version.check(path)
 
 
 def test_service_keeps_its_volume_through_update_and_redeployment(layout: Layout) -> None:

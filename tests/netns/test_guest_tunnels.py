@@ -24,6 +24,7 @@ from dataplane.sidecar.spawn import kill, process_id
 from dataplane.wireguard.client import WireGuardClient
 from dataplane.wireguard.messages import WireGuardPeer
 from dataplane.wireguard.noise import Identity
+from tests import live_files
 from tests.prerequisites import TUN, requires
 from tests.unit.dataplane.ingress.workers.test_processes import has_exited
 from tests.unit.polling import wait_until
@@ -110,7 +111,7 @@ async def test_tunnel_starts_with_its_key_and_accepts_only_the_guests_address(ri
         send(inner, FORGED, b"forged")
         send(inner, ADDRESS, b"own")
         assert rig.server.recv(100) == b"own"
-    assert not any(KEY in it.read_bytes() for it in rig.directory.glob("wg-*/*") if it.is_file())
+    assert not any(KEY in it for it in live_files.contents(rig.directory, "wg-*/*").values())
     await tunnels.apply(NodePlan())
     assert not list(rig.directory.glob("wg-*"))
 

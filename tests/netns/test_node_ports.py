@@ -103,14 +103,14 @@ async def site(tmp_path: Path) -> AsyncGenerator[Site]:
 async def test_task_keeps_only_source_ports_that_its_node_does_not_need(site: Site) -> None:
     for lan in FAMILIES:
         for kind in Protocol:
+            # First, because NAT may pick this port for one of the other connections.
+            assert site.send_from(NEIGHBOR, lan, FREE, kind) == FREE
             for port in (22, 443, VXLAN_PORT, GOSSIP, PUBLISHED, UDP_PORT, HIGH, HOSTS, 61_000):
                 seen = site.send_from(HOSTILE, lan, port, kind)
                 assert seen in EPHEMERAL, (lan, kind, port)
                 assert seen not in {HIGH, HOSTS}, (lan, kind, port)
         for port in (PUBLISHED, HIGH):
             assert (await udp_request(site.lab.client, lan(1), port, PEER_PORT))[0] == SERVER.name
-        for kind in Protocol:
-            assert site.send_from(NEIGHBOR, lan, FREE, kind) == FREE
 
 
 async def test_task_cannot_take_a_port_toward_a_backend_on_its_node(site: Site) -> None:

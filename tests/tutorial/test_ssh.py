@@ -14,6 +14,7 @@ from typing import IO
 import pytest
 
 from cluster.client.errors import EXIT_UNREACHABLE
+from tests import live_files
 from tests.e2e.lab import wait_until
 from tests.tutorial.site import HARDENED_PORT, HOST, NODE, Site
 
@@ -36,8 +37,10 @@ def running(site: Site, command: str) -> Generator[IO[str]]:
         try:
             yield it.stdout
             children = Path(f"/proc/{it.pid}/task/{it.pid}/children").read_text().split()
-            arguments = " ".join(Path(f"/proc/{pid}/cmdline").read_text() for pid in children)
-            directory = Path(re.findall(r"-L(\S+)/api:", arguments)[0])
+            arguments = b" ".join(
+                live_files.content(Path(f"/proc/{pid}/cmdline")) for pid in children
+            )
+            directory = Path(re.findall(r"-L(\S+)/api:", arguments.decode())[0])
             assert directory.stat().st_mode & 0o777 == 0o700
         finally:
             it.terminate()

@@ -19,6 +19,7 @@ from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
 from cluster.volumes.mounts import TaskMounts
 from cluster.volumes.store import VolumeStore
+from tests import live_files
 from tests.images import DirectoryImages, copy_programs, directory_image
 from tests.prerequisites import CONTAINERS, NAMESPACES, OTHER_USERS, require, requires
 from tests.unit.trees import nest
@@ -98,8 +99,7 @@ def bind(
 
 
 def written_below(directory: Path) -> bytes:
-    files = (path for path in directory.rglob("*") if path.is_file() and not path.is_symlink())
-    return b"".join(path.read_bytes() for path in files)
+    return b"".join(live_files.contents(directory).values())
 
 
 def volume(name: str, target: str) -> Mount:

@@ -8,6 +8,7 @@ import pytest
 
 from cluster.model.task import Health, HealthReport, Task, container_id, hostname, task_name
 from cluster.runtime.base import Streams, TaskRuntimeError
+from tests.deadlines import DEADLINE_S
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, container, filters
 
@@ -128,7 +129,7 @@ async def test_attach_streams_output_without_upgrade(
     """Clients such as curl and docker-java do not upgrade, and receive only the output."""
     query = {"stream": "1", "stdout": "1", "logs": "1", "stdin": "1"}
     async with (
-        asyncio.timeout(5),
+        asyncio.timeout(DEADLINE_S),
         api.client.post("/containers/web.1/attach", params=query) as response,
     ):
         assert await response.content.readexactly(14) == b"\1\0\0\0\0\0\0\6hello\n"
@@ -168,7 +169,7 @@ async def test_kill_only_sends_the_given_signal(api: Caller, backend: MemoryBack
     await api.post("/services/create", spec, 201)
     (task,) = backend.snapshot().tasks.values()
     await backend.start(task)
-    async with asyncio.timeout(1):
+    async with asyncio.timeout(8):  # a stop would wait for the grace period of 10 s
         await api.post("/containers/web.1/kill", expect=204, signal="HUP")
     assert backend.runtime.pid(task.id)
     assert "SIGSTOP" in await api.refused("POST", "/containers/web.1/kill", 501, signal="STOP")

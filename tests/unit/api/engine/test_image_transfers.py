@@ -22,6 +22,7 @@ from cluster.images.store import ImageStore
 from cluster.images.transfer.layout import read_names_untrusted
 from deploy.demo.registry.packing import Blob, Entry, Layer, archive, symlink
 from deploy.demo.registry.server import Registry
+from tests import live_files
 from tests.fakes.backend import MemoryBackend
 from tests.image_archives import config_of, docker_entries, leftovers, oci_entries, text_layer
 from tests.prerequisites import IMAGES, requires
@@ -157,7 +158,7 @@ async def test_interrupted_client_leaves_nothing_behind(
 
     async with asyncio.timeout(30), TaskGroup() as group:
         sending = group.create_task(send())
-        await wait_until(lambda: list(image_store.directory.glob("staging/*/*.part")))
+        await wait_until(lambda: live_files.matching(image_store.directory, "staging/*/*.part"))
         sending.cancel()
         await wait_until(lambda: not leftovers(image_store))
 

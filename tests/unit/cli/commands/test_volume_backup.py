@@ -22,6 +22,7 @@ from cluster.state.changes import BeginMove, Change, DeleteNode, PutVolumeBindin
 from cluster.state.volumes import bindings_of
 from cluster.volumes.catalog import Catalog, VolumeRequest, data_directory
 from cluster.volumes.store import VolumeStore
+from tests import live_files
 from tests.prerequisites import NAMESPACES, requires
 from tests.unit.cli.commands.conftest import WORKER
 from tests.unit.cli.conftest import Shell
@@ -45,7 +46,7 @@ def files(root: Path) -> dict[str, str]:
 
 
 async def assert_unchanged(shell: Shell, tmp_path: Path) -> None:
-    await wait_until(lambda: not any(tmp_path.glob("*/docker/.staging/*")))
+    await wait_until(lambda: not live_files.matching(tmp_path, "*/docker/.staging/*"))
     await wait_until(lambda: not shell.backend.snapshot().moves)
     snapshot = shell.backend.snapshot()
     assert not files(tmp_path / "w1")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import selectors
 import socket
 from collections.abc import Generator
 from contextlib import ExitStack, closing
@@ -16,6 +17,7 @@ from dataplane.ingress.messages import Command, ProxyRequest
 from dataplane.ingress.proxy import Proxy
 from dataplane.ingress.routes import UDP, ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX
+from tests.deadlines import DEADLINE_S
 from tests.unit.dataplane.ingress.site import LOOPBACK
 
 
@@ -62,17 +64,17 @@ def udp_site(tmp_path: Path) -> Generator[UdpSite]:
 def exchange(client: socket.socket, *replicas: socket.socket) -> socket.socket:
     """Send a datagram, reply from the replica that receives it, and return that replica."""
     client.send(b"question")
-    for replica in replicas:
-        replica.settimeout(0.5)
-        try:
-            asked, address = replica.recvfrom(100)
-        except TimeoutError:
-            continue
-        assert asked == b"question"
-        replica.sendto(b"answer", address)
-        assert client.recv(100) == b"answer"
-        return replica
-    raise AssertionError("no replica received the datagram")
+    with selectors.DefaultSelector() as selector:
+        for index, replica in enumerate(replicas):
+            selector.register(replica, selectors.EVENT_READ, index)
+        ready: list[int] = [key.data for key, _ in selector.select(DEADLINE_S)]
+    assert ready, "no replica received the datagram"
+    replica = replicas[min(ready)]
+    asked, address = replica.recvfrom(100)
+    assert asked == b"question"
+    replica.sendto(b"answer", address)
+    assert client.recv(100) == b"answer"
+    return replica
 
 
 def test_clients_are_balanced_and_keep_their_replica(udp_site: UdpSite) -> None:

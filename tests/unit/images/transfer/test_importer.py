@@ -19,6 +19,7 @@ from cluster.images.store import ImageStore
 from cluster.images.transfer.importer import NewImage, add_images
 from deploy.demo.registry import packing
 from deploy.demo.registry.server import Registry
+from tests import live_files
 from tests.image_archives import text_layer
 from tests.prerequisites import IMAGES, requires
 from tests.unit.images.test_gc import now
@@ -39,7 +40,7 @@ async def add(store: ImageStore, *layers: packing.Layer) -> Entry:
 
 def contents(store: ImageStore) -> list[Path]:
     """Return all files of the store except its lock files."""
-    return [it for it in store.directory.glob("*/**/*") if it.is_file()]
+    return [it for it in live_files.matching(store.directory, "*/**/*") if it.is_file()]
 
 
 async def test_local_name_is_not_resolved_in_registry_until_it_is_pulled(

@@ -179,7 +179,8 @@ async def test_manager_starts_once_its_file_is_readable_again(
     async with AsyncExitStack() as stack:
         with patch.object(Path, "read_bytes", Mock(side_effect=failure)):
             await stack.enter_async_context(running(supervisor.run()))
-            await asyncio.sleep(0.05)
+            await wait_until(board.current)
+            await asyncio.sleep(0.05)  # the fault outlasts the retries
             assert board.current() == (Fault(FaultKind.RAFT_DAMAGED, DATA_KEY),)
         await wait_until(supervisor.ready.is_set)
         assert (board.current(), supervisor.error) == ((), "")

@@ -19,6 +19,7 @@ from cluster.model.task import LogStream
 from cluster.runtime.console_client import ConsoleClient, attach
 from cluster.runtime.shim import console
 from cluster.runtime.shim.console import Console
+from tests.deadlines import DEADLINE_S
 
 
 class Supervision:
@@ -56,7 +57,7 @@ def serving(supervision: Supervision) -> Generator[None]:
     thread = threading.Thread(target=supervision.run)
     thread.start()
     yield
-    thread.join(5)
+    thread.join(DEADLINE_S)
     assert not thread.is_alive()
 
 
