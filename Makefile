@@ -152,7 +152,7 @@ streams: setup-test
 
 # The netavark plugin needs a newer podman than Debian 12's, so its tests need micromamba on PATH.
 guests: setup-guests
-	$(BIN)/python -m pytest tests/guests --timeout 300
+	$(BIN)/python -m pytest tests/guests
 
 # Debian has no Traefik package. It comes from conda-forge, so its test needs micromamba on PATH.
 examples: setup-examples
@@ -163,7 +163,7 @@ compose-comparison: setup
 	$(BIN)/python -m pytest tests/compose_comparison -n 2 -rP --timeout 1800
 
 tutorial: setup-tutorial
-	$(BIN)/python -m pytest tests/tutorial -n 3 --dist loadfile --timeout 300
+	$(BIN)/python -m pytest tests/tutorial -n 3 --dist loadfile
 
 postgres: setup-applications
 	$(BIN)/python -m pytest tests/applications/test_postgres.py --log-cli-level INFO
@@ -212,7 +212,7 @@ chaos-status: setup-applications
 	HIVEWIRE_MINUTES=$(MINUTES) $(BIN)/python -m pytest tests/status -k test_random_faults --log-cli-level INFO
 
 injected-faults: setup-applications
-	$(BIN)/python -m pytest tests/status -k test_table --log-cli-level INFO --timeout 600
+	$(BIN)/python -m pytest tests/status -k test_table --log-cli-level INFO
 
 # Each shard, such as vm-rules.1, runs a third of a target's tests, which fits a stage on a slow host.
 SHARDS := $(foreach target,vm-rules chaos-seeds chaos-examples,$(target).1 $(target).2 $(target).3)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import importlib
 import os
+import signal
 import sys
 from collections import Counter
 
@@ -34,6 +35,10 @@ os.environ["HIVEWIRE_CONTEXT"] = "default"  # no test may reach the developer's 
 
 with aiohttp_environment():  # test the HTTP parser that the daemon uses
     importlib.import_module("aiohttp")
+
+# A shell starts its background jobs with SIGINT ignored, which the tests' children would inherit.
+if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 gc.set_threshold(10_000)  # as in the daemon; the default of 700 slows down imports and simulations
 

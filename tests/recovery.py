@@ -21,7 +21,6 @@ from deploy.demo.api import Api
 from tests.applications.lab import Lab
 from tests.e2e.lab import api_of, namespaces, supervisor_of, wait_until
 
-STEP_TIMEOUT_S = 60.0
 _CLIENT_SCRIPT = """
 import socket, sys
 for _ in range(int(sys.argv[3])):
@@ -45,9 +44,7 @@ def assert_recovered(
         network: An existing overlay network to attach the tasks to.
     """
     api = wait_until("a manager answers", partial(_manager, cluster, without))
-    addresses = wait_until(
-        "all active nodes are ready", partial(_addresses, api, without), seconds=STEP_TIMEOUT_S
-    )
+    addresses = wait_until("all active nodes are ready", partial(_addresses, api, without))
     name = f"recovered-{uuid.uuid4().hex[:8]}"
     spec = {
         "Name": name,
@@ -62,23 +59,19 @@ def assert_recovered(
     wait_until("the probe is created", partial(api.call, "POST", "/services/create", spec))
     try:
         tasks = wait_until(
-            "a new task runs on each node",
-            partial(_tasks, api, name, addresses.keys()),
-            seconds=STEP_TIMEOUT_S,
+            "a new task runs on each node", partial(_tasks, api, name, addresses.keys())
         )
         (port,) = json.loads(api.call("GET", f"/services/{name}"))["Endpoint"]["Ports"]
         for address in addresses.values():
             wait_until(
                 f"all new tasks answer through {address}",
                 partial(_all_answer, cluster, address, port["PublishedPort"], tasks),
-                seconds=STEP_TIMEOUT_S,
             )
     finally:
         api.call("DELETE", f"/services/{name}")
     wait_until(
         "the new tasks are removed",
         lambda: tasks.isdisjoint(it["ID"] for it in json.loads(api.call("GET", "/tasks"))),
-        seconds=STEP_TIMEOUT_S,
     )
 
 

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.applications.lab import CONVERGENCE_TIMEOUT_S, Lab, Node, run
+from tests.applications.lab import Lab, Node, run
 from tests.e2e.lab import wait_until
 
 SERVICE = "shop_db"
@@ -74,7 +74,7 @@ class Database:
             except AssertionError as error:
                 raise OSError(error) from error
 
-        return wait_until("PostgreSQL answers", attempt, seconds=CONVERGENCE_TIMEOUT_S)[0]
+        return wait_until("PostgreSQL answers", attempt)[0]
 
     def assert_invariants(self) -> None:
         """Check both invariants, and that the writers still commit rows."""
@@ -83,11 +83,7 @@ class Database:
         assert not self.overlaps, self.overlaps
         lost = set(committed).difference(stored)
         assert not lost, f"{len(lost)} of {len(committed)} committed rows are lost"
-        wait_until(
-            "a writer commits",
-            lambda: len(self.committed) > len(committed),
-            seconds=CONVERGENCE_TIMEOUT_S,
-        )
+        wait_until("a writer commits", lambda: len(self.committed) > len(committed))
 
 
 @contextmanager

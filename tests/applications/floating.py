@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from tests.applications.lab import SUBNET, Lab, Node
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 
 ADDRESS = f"{SUBNET}.50"
@@ -49,7 +50,7 @@ def wait_for_holder(lab: Lab, address: str, *, other_than: Node | None = None) -
         is_settled = len(found) == 1 and found != [other_than] and responds(address)
         return found[0] if is_settled else None
 
-    node = wait_until(f"one node holds {address}", holder)
+    node = wait_until(f"one node holds {address}", holder, seconds=PROMPT_S)
     assert node is not None
     return node
 
@@ -71,7 +72,7 @@ def measured_outage(address: str) -> Generator[Outage]:
     client.start()
     try:
         yield outage
-        wait_until(f"{address} responds", lambda: responds(address))
+        wait_until(f"{address} responds", lambda: responds(address), seconds=PROMPT_S)
     finally:
         stop.set()
         client.join()

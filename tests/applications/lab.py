@@ -45,7 +45,6 @@ IPV6_GATEWAY = f"{IPV6_PREFIX}1"
 IPV6_REGISTRY = "registry.test"
 """The name of `IPV6_GATEWAY` on the nodes, because skopeo takes no IPv6 address as a registry."""
 COMMAND_TIMEOUT_S = 240.0
-CONVERGENCE_TIMEOUT_S = 120.0
 _HOST_NETWORK = os.open("/proc/self/ns/net", os.O_RDONLY)
 T = TypeVar("T")
 DISK_BYTES = 16 << 30
@@ -170,7 +169,7 @@ class Node:
             rows = [it for it in self.tasks(service) if it.state == it.desired_state == "running"]
             return rows if len(rows) == count else []
 
-        return wait_until(f"{service} has {count} tasks", running, seconds=CONVERGENCE_TIMEOUT_S)
+        return wait_until(f"{service} has {count} tasks", running)
 
     def power_on(self) -> None:
         """Boot the node and start its daemon."""
@@ -266,7 +265,7 @@ class Node:
             )
         ping = partial(self.api.call, "GET", "/_ping")
         try:
-            wait_until(f"{self.name} answers", ping, seconds=CONVERGENCE_TIMEOUT_S)
+            wait_until(f"{self.name} answers", ping)
         except AssertionError as error:
             error.add_note(self.describe_daemon())
             raise

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dataplane.kernel.netns import open_socket_in
-from tests.applications.lab import CONVERGENCE_TIMEOUT_S, Lab
+from tests.applications.lab import Lab
 from tests.e2e.lab import wait_until
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import client_context
@@ -85,7 +85,6 @@ def wait_until_balanced(paths: list[ServicePath], nodes: set[str]) -> None:
     wait_until(
         f"all paths reach {sorted(nodes)}",
         lambda: all(path.reached_nodes(len(nodes) ** 2) == nodes for path in paths),
-        seconds=CONVERGENCE_TIMEOUT_S,
     )
 
 

@@ -11,8 +11,6 @@ from tests.applications.lab import SUBNET, Lab, Node, running_lab
 from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered
 
-pytestmark = pytest.mark.timeout(600)
-
 
 @pytest.fixture(scope="module")
 def lab() -> Generator[Lab]:
@@ -44,11 +42,10 @@ def assert_moved(lab: Lab) -> None:
         listed = json.loads(manager.api.call("GET", "/nodes"))
         return sorted(node["Status"]["Addr"] for node in listed) == sorted(expected)
 
-    wait_until("all addresses are registered", is_registered, seconds=60)
+    wait_until("all addresses are registered", is_registered)
     wait_until(
         "each node runs its task",
         lambda: all(node.docker("ps --quiet --filter name=db") for node in lab.nodes),
-        seconds=60,
     )
     assert_recovered(lab, network="safe")
 
@@ -74,12 +71,12 @@ def test_join_reconnects_workers_after_all_addresses_have_changed(lab: Lab) -> N
 def test_join_rejects_a_manager_that_was_demoted_while_it_was_off(lab: Lab) -> None:
     m1, worker, former = lab.nodes
     m1.docker("node promote w1 w2")
-    wait_until("all are managers", lambda: m1.docker("node ls").count("Reachable") == 2, seconds=60)
+    wait_until("all are managers", lambda: m1.docker("node ls").count("Reachable") == 2)
     former.stop_daemon()
     m1.docker("node demote w2 w1")
     record = worker.path(worker.data_root / "node.json")
     wait_until("w1 knows one manager", lambda: len(json.loads(record.read_text())["managers"]) == 1)
-    wait_until("w1 is a worker", lambda: ":2377" not in worker.run("ss -Hltn"), seconds=60)
+    wait_until("w1 is a worker", lambda: ":2377" not in worker.run("ss -Hltn"))
     m1.stop_daemon()
     former.start_daemon()
 
@@ -87,7 +84,7 @@ def test_join_rejects_a_manager_that_was_demoted_while_it_was_off(lab: Lab) -> N
         output = worker.docker(f"swarm join {former.address}:2377", status=1)
         return "was demoted or removed" in output
 
-    wait_until("the former manager is rejected", is_rejected, seconds=60, interval_s=2)
+    wait_until("the former manager is rejected", is_rejected, interval_s=2)
     m1.start_daemon()
     assert_recovered(lab)
 
@@ -95,7 +92,7 @@ def test_join_rejects_a_manager_that_was_demoted_while_it_was_off(lab: Lab) -> N
 def test_join_restores_the_quorum_after_all_addresses_have_changed(lab: Lab) -> None:
     m1, *others = lab.nodes
     m1.docker("node promote w1 w2")
-    wait_until("all are managers", lambda: m1.docker("node ls").count("Reachable") == 2, seconds=60)
+    wait_until("all are managers", lambda: m1.docker("node ls").count("Reachable") == 2)
     boot_elsewhere(lab.nodes)
     wait_until(
         "doctor names the remedy",

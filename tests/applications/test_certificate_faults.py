@@ -7,8 +7,6 @@ import ssl
 from functools import partial
 from pathlib import Path
 
-import pytest
-
 from deploy.demo.api import Api
 from tests.applications.test_server_errors import doctor
 from tests.e2e.lab import local_cluster, short_directory, wait_until
@@ -17,10 +15,7 @@ from tests.e2e.pebble import running_pebble_without_records
 from tests.prerequisites import LOCAL_CLUSTER, program, requires
 from tests.recovery import assert_recovered
 
-pytestmark = [
-    requires(LOCAL_CLUSTER, *map(program, ("pebble", "pebble-challtestsrv", "openssl"))),
-    pytest.mark.timeout(400),
-]
+pytestmark = requires(LOCAL_CLUSTER, *map(program, ("pebble", "pebble-challtestsrv", "openssl")))
 GOOD, LATE, MOVED, OLD = "good.test", "late.test", "moved.test", "old.test"
 PUBLIC = "public.test"
 """The cluster's resolver hides this name."""

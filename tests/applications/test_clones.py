@@ -13,11 +13,10 @@ import pytest
 from tests.applications.database import SERVICE, running_database
 from tests.applications.images import POSTGRES
 from tests.applications.lab import GATEWAY, Lab, Node, running_lab
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.prerequisites import program, requires
 from tests.recovery import assert_recovered
-
-pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.fixture
@@ -55,7 +54,9 @@ def wait_until_registered(moved: Node, manager: Node) -> None:
             json.loads(manager.api.call("GET", f"/nodes/{moved.hostname}"))["Status"]["Addr"]
         )
 
-    wait_until("the new address is registered", lambda: address() == moved.address)
+    wait_until(
+        "the new address is registered", lambda: address() == moved.address, seconds=PROMPT_S
+    )
 
 
 def sessions_started(node: Node) -> str:

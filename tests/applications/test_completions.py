@@ -5,12 +5,9 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
-import pytest
-
 from tests.applications.lab import running_lab
 from tests.e2e.lab import wait_until
 
-pytestmark = pytest.mark.timeout(600)
 STACK = """
 services:
   seed: {image: alpine, command: "true"}
@@ -42,7 +39,7 @@ def test_only_the_server_runs_again(tmp_path: Path) -> None:
             def new_servers() -> set[str]:
                 return {it.id for it in m1.tasks("s_server") if it.state == "running"} - servers
 
-            servers.update(wait_until(f"the server runs after {event}", new_servers, seconds=120))
+            servers.update(wait_until(f"the server runs after {event}", new_servers))
             for name, task in (("s_seed", seed), ("s_late", late)):
                 assert [(it.id, it.state) for it in m1.tasks(name)] == [(task.id, "complete")]
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.applications.lab import Lab, Node, running_lab
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 
 MIB = 1 << 20
@@ -36,7 +37,7 @@ def fill(node: Node, *, free_share: float) -> None:
 
 def empty(lab: Lab) -> None:
     lab["w1"].run(f"rm {lab['w1'].data_root}/ballast")
-    wait_until("the condition ends", lambda: not conditions(lab))
+    wait_until("the condition ends", lambda: not conditions(lab), seconds=PROMPT_S)
 
 
 def test_node_gets_no_new_replicas_under_disk_pressure(lab: Lab) -> None:

@@ -29,8 +29,6 @@ from tests.prerequisites import (
 from tests.recovery import assert_recovered
 from tests.state_files import DAMAGES, NOT_DIRECTORIES
 
-pytestmark = pytest.mark.timeout(240)
-
 
 @pytest.mark.parametrize(
     ("name", "damage"), [("raft/log", "missing"), ("certificates/ca.crt", "directory")]
@@ -65,7 +63,7 @@ def test_one_of_two_managers_rejoins_a_forced_cluster(is_wiped: bool) -> None:
         assert "raft.key is damaged" in refusal
         hivewire(layout, "m1", "swarm init --force-new-cluster")
         hivewire(layout, "m1", "node demote m2")
-        wait_until("the problem is gone", lambda: not damage_reports(layout, "m2"), seconds=60)
+        wait_until("the problem is gone", lambda: not damage_reports(layout, "m2"))
         hivewire(layout, "m1", "node promote m2")
         wait_until("it is a manager", lambda: swarm_info(layout, "m2")["ControlAvailable"])
         assert_recovered(layout)

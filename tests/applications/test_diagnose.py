@@ -79,7 +79,7 @@ def wait_reachable(lab: Lab, *questions: str) -> None:
         steps = json.loads(lab["m1"].api.call("POST", "/hivewire/diagnose", body))["Steps"]
         return {step["Result"] for step in steps} == {"ok"}
 
-    wait_until(f"{questions} succeed", lambda: all(map(is_reachable, questions)), seconds=60)
+    wait_until(f"{questions} succeed", lambda: all(map(is_reachable, questions)))
 
 
 @contextmanager
@@ -204,7 +204,7 @@ def test_guest_is_named_instead_of_the_tunnel(lab: Lab) -> None:
         steps = json.loads(lab["m1"].api.call("POST", "/hivewire/diagnose", body))["Steps"]
         return {step["Check"]: step["Result"] for step in steps}
 
-    wait_until("the MTU causes a warning", lambda: results().get("mtu") == "warning", seconds=60)
+    wait_until("the MTU causes a warning", lambda: results().get("mtu") == "warning")
     chain = "chain input { type filter hook input priority 0; drop; }"
     w1.run(f"ip netns exec vm nft 'table ip fault {{ {chain}; }}'")
     step, text = failure(lab, "client vm:80")

@@ -12,10 +12,9 @@ from functools import partial
 import pytest
 
 from tests.applications.lab import IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, run, running_lab
-from tests.applications.test_ipv6_hosts import PYTHON, WAIT_S, in_task
+from tests.applications.test_ipv6_hosts import PYTHON, in_task
 from tests.e2e.lab import wait_until
 
-pytestmark = pytest.mark.timeout(600)
 SERVER = """
 import os, socket, sys
 is_ipv6 = sys.argv[1] == "::"
@@ -75,7 +74,7 @@ def wait_for_client_address(node: Node) -> None:
         answers = {ask(node, 8080) for _ in range(4)}
         return len(answers) == 2 and {it[1:] for it in answers} == {(IPV6_GATEWAY,)}
 
-    wait_until(f"both replicas see the client through {node.name}", is_complete, seconds=WAIT_S)
+    wait_until(f"both replicas see the client through {node.name}", is_complete)
 
 
 def test_replicas_that_listen_on_ipv6_see_the_client_address(lab: Lab) -> None:
@@ -129,6 +128,4 @@ def test_removing_the_last_dual_stack_network_turns_forwarding_off(lab: Lab) -> 
     show = "cat /proc/sys/net/ipv6/conf/all/forwarding"
     assert lab["w1"].run(show) == "1"
     lab["m1"].hivewire("stack rm app")
-    wait_until(
-        "forwarding is off", lambda: {it.run(show) for it in lab.nodes} == {"0"}, seconds=WAIT_S
-    )
+    wait_until("forwarding is off", lambda: {it.run(show) for it in lab.nodes} == {"0"})

@@ -19,10 +19,10 @@ from dataplane.floating.election import LEASE_S
 from tests.applications.floating import ADDRESS, has_address, responds, wait_for_holder
 from tests.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, run, running_lab
 from tests.applications.paths import ServicePath, deploy, wait_until_balanced
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered
 
-pytestmark = pytest.mark.timeout(600)
 ADDRESS6 = f"{IPV6_PREFIX}50"
 ROUTED = "203.0.113.7"
 HEALTH_PORT = 9324
@@ -155,7 +155,7 @@ def test_planned_stop_hands_over_and_fails_health_checks_first(lab: Lab) -> None
     holder, standby = settled(lab)
     with ThreadPoolExecutor() as pool:
         stopped = pool.submit(holder.stop_daemon)
-        wait_until("the health check fails", lambda: ready(holder) == 503)
+        wait_until("the health check fails", lambda: ready(holder) == 503, seconds=PROMPT_S)
         stopped.result()
     assert (has_address(holder, ADDRESS), has_address(standby, ADDRESS)) == (False, True)
     holder.start_daemon()
@@ -189,7 +189,7 @@ def test_hung_holder_loses_address(lab: Lab) -> None:
 def test_two_holders_resolve_after_partition(lab: Lab) -> None:
     holder, standby = settled(lab)
     holder.disconnect()
-    wait_until("the standby takes over", lambda: has_address(standby, ADDRESS))
+    wait_until("the standby takes over", lambda: has_address(standby, ADDRESS), seconds=PROMPT_S)
     holder.reconnect()
     settled(lab)
 
@@ -208,7 +208,11 @@ def test_leader_moves_routed_address_with_hook(lab: Lab) -> None:
     assert has_address(first, ROUTED), "the provider may still route to the former holder"
     m1.docker(f"node update --availability active {first.name}")
     m1.hivewire(f"address rm {ROUTED}")
-    wait_until("it is removed", lambda: not any(has_address(it, ROUTED) for it in lab.nodes))
+    wait_until(
+        "it is removed",
+        lambda: not any(has_address(it, ROUTED) for it in lab.nodes),
+        seconds=PROMPT_S,
+    )
 
 
 @pytest.mark.parametrize("address", [ADDRESS, ADDRESS6])
@@ -231,4 +235,4 @@ def test_leave_hands_over_and_removal_releases(lab: Lab) -> None:
     assert [has_address(holder, it) for it in (ADDRESS, ADDRESS6)] == [False, False]
     assert has_address(standby, ADDRESS)
     lab["m1"].hivewire(f"address rm {ADDRESS} {ADDRESS6}")
-    wait_until("it is released", lambda: not has_address(standby, ADDRESS))
+    wait_until("it is released", lambda: not has_address(standby, ADDRESS), seconds=PROMPT_S)

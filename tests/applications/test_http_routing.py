@@ -37,7 +37,7 @@ from tests.prerequisites import Prerequisite, program, requires, succeeds
 from tests.unit.dataplane.ingress.authority import authority
 
 GRPC = Prerequisite("grpcio for Python", probe=succeeds(f"{PYTHON} -Ic 'import grpc'"))
-pytestmark = [requires(program("haproxy"), program("curl")), pytest.mark.timeout(600)]
+pytestmark = requires(program("haproxy"), program("curl"))
 PROTOCOLS = {"--http1.1": "HTTP/1.1", "--http2": "HTTP/2"}
 FORGED = ("-H", "X-Forwarded-For: 6.6.6.6", "-H", "X-Forwarded-Proto: gopher")
 

@@ -13,11 +13,9 @@ import pytest
 
 from deploy.demo.registry.images import base
 from deploy.demo.registry.packing import Layer, archive
-from tests.applications.lab import CONVERGENCE_TIMEOUT_S, Lab, Node, running_lab
+from tests.applications.lab import Lab, Node, running_lab
 from tests.e2e.lab import wait_until
 from tests.image_archives import docker_entries, text_layer
-
-pytestmark = pytest.mark.timeout(600)
 
 ROOT = Path(__file__).parents[2]
 CREATE = "service create --detach --restart-delay 1s --stop-grace-period 0s"
@@ -47,7 +45,7 @@ def wait_for_copies(manager: Node, service: str, *nodes: str) -> None:
         copies = json.loads(manager.api.call("GET", f"/services/{service}"))["ImageCopies"]
         return all(it["Nodes"] == list(nodes) for it in copies)
 
-    wait_until(f"{nodes} have copies", is_settled, seconds=CONVERGENCE_TIMEOUT_S)
+    wait_until(f"{nodes} have copies", is_settled)
 
 
 def wait_for_content(node: Node, service: str, content: str) -> None:
@@ -57,7 +55,7 @@ def wait_for_content(node: Node, service: str, content: str) -> None:
         containers = node.docker(f"ps -q -f label=com.docker.swarm.service.name={service}")
         return any(content in node.docker(f"logs {it}") for it in containers.split())
 
-    wait_until(f"{node.name} runs {content}", has_content, seconds=CONVERGENCE_TIMEOUT_S)
+    wait_until(f"{node.name} runs {content}", has_content)
 
 
 def create(manager: Node, service: str, image: str, node: str) -> None:
@@ -197,7 +195,6 @@ def test_corrupt_copy_does_not_count_and_task_recovers_with_its_source(lab: Lab)
     wait_until(
         "the task explains its failure",
         lambda: any("no reachable node has the image" in it.error for it in m1.tasks("app")),
-        seconds=CONVERGENCE_TIMEOUT_S,
     )
     w2.start_daemon()
     wait_for_content(w1, "app", "precious")

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests import previous_release
 from tests.applications.images import NGINX, POSTGRES, REDIS
-from tests.applications.lab import CONVERGENCE_TIMEOUT_S, Lab, Node, run, running_lab
+from tests.applications.lab import Lab, Node, run, running_lab
 from tests.e2e.lab import wait_until
 
 WEB = replace(NGINX, config={**NGINX.config, "Volumes": {"/uploads": {}}})
@@ -84,7 +84,6 @@ class Shop:
             wait_until(
                 f"{service} has its data",
                 lambda service=service: self.read(service) == "precious",  # type: ignore[misc]
-                seconds=CONVERGENCE_TIMEOUT_S,
             )
 
     def running(self, services: tuple[str, ...]) -> set[str]:
@@ -95,11 +94,7 @@ class Shop:
         """Wait after the block until each service runs another task."""
         before = self.running(services)
         yield
-        wait_until(
-            "the tasks are replaced",
-            lambda: before.isdisjoint(self.running(services)),
-            seconds=CONVERGENCE_TIMEOUT_S,
-        )
+        wait_until("the tasks are replaced", lambda: before.isdisjoint(self.running(services)))
 
     def kill(self, *services: str) -> None:
         with self.replacing(*services):

@@ -35,9 +35,7 @@ from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered
 from tests.unit.dataplane.ingress.authority import authority
 
-pytestmark = pytest.mark.timeout(600)
 PORT = 8080
-WAIT_S = 90.0
 PYTHON = str(Path(sys.executable).resolve())
 """The interpreter itself, outside the virtual environment, which tasks do not see."""
 WHOAMI = shlex.join(["host", PYTHON, "-ISc", Path(whoami.__file__).read_text(), "80"])
@@ -80,7 +78,7 @@ def wait_for_replicas(node: Node, count: int, url: str = "http://web") -> None:
             return len(set(in_task(node, PYTHON, "-ISc", FETCH, url).split())) == count
         return False
 
-    wait_until(f"{node.name} reaches {count} replicas at {url}", is_complete, seconds=WAIT_S)
+    wait_until(f"{node.name} reaches {count} replicas at {url}", is_complete)
 
 
 def wait_for_managers(node: Node) -> None:
@@ -89,7 +87,7 @@ def wait_for_managers(node: Node) -> None:
         found = [(it["Status"]["State"], it["ManagerStatus"]["Reachability"]) for it in listed]
         return found == [("ready", "reachable")] * 3
 
-    wait_until("three managers are ready", is_complete, seconds=WAIT_S)
+    wait_until("three managers are ready", is_complete)
 
 
 def get(address: str, port: int, path: str = "/") -> bytes:
@@ -262,7 +260,7 @@ def test_manager_follows_its_new_address(lab: Lab) -> None:
         listed = json.loads(lab["m1"].api.call("GET", "/nodes"))
         return f"[{new}]:2377" in [it["ManagerStatus"]["Addr"] for it in listed]
 
-    wait_until("the managers know the new address", is_known, seconds=WAIT_S)
+    wait_until("the managers know the new address", is_known)
     wait_for_managers(lab["m1"])
     wait_for_replicas(node, 3)
     assert_recovered(lab)

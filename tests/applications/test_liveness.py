@@ -11,10 +11,10 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 from tests.applications.lab import Lab, Node, TaskRow, running_lab
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered
 
-pytestmark = pytest.mark.timeout(300)
 STACK = """
 version: "3.8"
 services:
@@ -103,7 +103,7 @@ def test_tasks_are_kept_when_all_nodes_are_partitioned(lab: Lab) -> None:
     assert m1.docker("service ls --format {{.Replicas}}").split() == ["1/1", "0/1", "1/3"]
     for node in lab.nodes:
         node.reconnect()
-    wait_until("the same tasks run", lambda: all_tasks(lab) == before, seconds=60)
+    wait_until("the same tasks run", lambda: all_tasks(lab) == before)
     wait_for_state(m1, "ready", "w1", "w2")
     assert_recovered(lab)
 
@@ -118,7 +118,11 @@ def test_replicas_stay_spread_when_workers_boot_late(lab: Lab) -> None:
     assert "on hold" in m1.docker("node inspect -f {{.Status.Message}} w1")
     old = {task.id for task in m1.tasks("web") if task.node == "w1"}
     lab["w1"].power_on()
-    wait_until("w1 reports", lambda: old.isdisjoint(it.id for it in m1.wait_running("web", 3)))
+    wait_until(
+        "w1 reports",
+        lambda: old.isdisjoint(it.id for it in m1.wait_running("web", 3)),
+        seconds=PROMPT_S,
+    )
     assert {task.node for task in m1.wait_running("web", 3)} == {"m1", "w1", "w2"}
     assert_recovered(lab)
 
@@ -150,9 +154,7 @@ def three_managers(lab: Lab) -> None:
     m1 = lab["m1"]
     m1.docker("node promote w1 w2")
     wait_until(
-        "all three managers are reachable",
-        lambda: m1.docker("node ls").count("Reachable") == 2,
-        seconds=60,
+        "all three managers are reachable", lambda: m1.docker("node ls").count("Reachable") == 2
     )
 
 

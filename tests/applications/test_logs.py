@@ -59,9 +59,7 @@ def test_first_failure_of_a_crash_loop_is_kept() -> None:
         script = "echo >>/data/runs; echo run $(wc -l </data/runs).; exit 1"
         options = "--restart-delay 100ms --mount source=data,target=/data"
         m1.docker(f"service create -d --name worker {options} busybox sh -c '{script}'")
-        wait_until(
-            "it crashes often", lambda: "run 10." in m1.hivewire("service logs worker"), seconds=120
-        )
+        wait_until("it crashes often", lambda: "run 10." in m1.hivewire("service logs worker"))
         output = m1.hivewire("service logs worker")
         assert "run 1." in output
         assert "run 2." not in output

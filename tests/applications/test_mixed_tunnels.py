@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.applications.lab import running_lab
 from tests.chaos.traffic_faults import broken_tunnel
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.e2e.networking.test_encryption import encrypted_ingress
 from tests.prerequisites import TUN, requires
 from tests.recovery import assert_recovered
 
-pytestmark = [requires(TUN), pytest.mark.timeout(240)]
+pytestmark = requires(TUN)
 
 
 def test_blocked_vxlan_is_named_although_ingress_is_encrypted() -> None:
@@ -32,5 +31,7 @@ def test_blocked_vxlan_is_named_although_ingress_is_encrypted() -> None:
                 seconds=30,
                 interval_s=2,
             )
-        wait_until("it is repaired", lambda: "cannot reach" not in doctor(), interval_s=2)
+        wait_until(
+            "it is repaired", lambda: "cannot reach" not in doctor(), interval_s=2, seconds=PROMPT_S
+        )
         assert_recovered(lab, network="plain")

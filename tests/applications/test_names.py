@@ -113,7 +113,7 @@ def test_nginx_starts_at_first_try_before_its_upstream_has_a_task(lab: Lab, tmp_
     deploy(lab, "site", services=services, configs={"nginx": {"file": str(config)}})
     lab["m1"].wait_running("site_proxy", 1)
     lab["m1"].docker("service scale -d site_app=1")
-    wait_until("nginx reaches the application", lambda: get(lab["m1"].address, 8080), seconds=60)
+    wait_until("nginx reaches the application", lambda: get(lab["m1"].address, 8080))
     assert len(lab["m1"].tasks("site_proxy")) == 1
     lab["m1"].docker("service rm site_proxy site_app")
 
@@ -126,9 +126,7 @@ def test_first_task_of_a_stack_resolves_a_service_that_is_created_after_its_own(
         time.sleep(1)  # the Docker CLI queries the registry before it creates each service
         lab["m1"].api.call("POST", "/services/create", {"Name": name, **spec})
     ended = {"complete", "failed"}
-    states = wait_until(
-        "the task exits", lambda: {lab["m1"].tasks("first")[0].state} & ended, seconds=60
-    )
+    states = wait_until("the task exits", lambda: {lab["m1"].tasks("first")[0].state} & ended)
     lab["m1"].docker("service rm first second")
     assert states == {"complete"}
 
@@ -195,7 +193,7 @@ def test_service_without_tasks_keeps_its_vip_and_refuses_connections(lab: Lab) -
         client.send(b"ping")
         assert "refused" in shell(node, "client", script)
         manager.docker("service scale -d db=1")
-        wait_until("the port answers", lambda: client.send(b"ping") and client.recv(4), seconds=60)
+        wait_until("the port answers", lambda: client.send(b"ping") and client.recv(4))
         wait_until("the VIP answers", lambda: shell(node, "client", script) == "ping")
 
     lab["w2"].power_off()

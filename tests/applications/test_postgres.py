@@ -22,7 +22,7 @@ import pytest
 from cluster.model.cluster import REPLACEMENT_DELAY_S
 from tests.applications.database import SERVICE, STACK_FILE, VOLUME, Database, running_database
 from tests.applications.images import POSTGRES
-from tests.applications.lab import CONVERGENCE_TIMEOUT_S, Lab, Node, running_lab
+from tests.applications.lab import Lab, Node, running_lab
 from tests.e2e.lab import wait_until
 from tests.prerequisites import program, requires
 from tests.recovery import assert_recovered
@@ -215,8 +215,8 @@ def play_and_check(database: Database, round_: Round, rng: random.Random) -> Non
     lab = database.lab
     play(lab, round_, rng)
     ended_at = time.monotonic()
-    wait_until("all nodes are back", partial(is_recovered, lab), seconds=CONVERGENCE_TIMEOUT_S)
-    wait_until("the update ends", partial(is_settled, lab["m1"]), seconds=CONVERGENCE_TIMEOUT_S)
+    wait_until("all nodes are back", partial(is_recovered, lab))
+    wait_until("the update ends", partial(is_settled, lab["m1"]))
     database.assert_invariants()
     logger.info(
         "recovered_s=%.0f rows=%d servers=%d",
@@ -256,4 +256,4 @@ def test_postgres_keeps_its_rows_and_never_runs_twice(database: Database) -> Non
 def test_observer_notices_two_servers_without_the_protection(database: Database) -> None:
     options = "--label-add hivewire.at-most-one=false --force"
     database.lab["m1"].docker(f"service update --detach {options} {SERVICE}")
-    wait_until("two servers run", lambda: database.overlaps, seconds=CONVERGENCE_TIMEOUT_S)
+    wait_until("two servers run", lambda: database.overlaps)

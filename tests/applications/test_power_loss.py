@@ -33,5 +33,5 @@ def test_new_task_image_and_volume_survive_a_power_cut(lab: Lab) -> None:
     with lab.registry_down():
         worker.power_on()
         assert worker.run(checksums) == before
-        wait_until("nginx answers", lambda: get(manager.address, 8080), seconds=90)
+        wait_until("nginx answers", lambda: get(manager.address, 8080))
     assert_recovered(lab)

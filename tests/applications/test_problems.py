@@ -13,6 +13,7 @@ import pytest
 
 from tests.applications.lab import Lab, Node, running_lab
 from tests.chaos.traffic_faults import broken_link
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered
 
@@ -75,11 +76,17 @@ def test_sidecar_that_cannot_start_and_occupied_port_are_named(lab: Lab) -> None
         lab["m1"].docker("service update -d --publish-add 8090:80 web")
         w1.run(f"rm {log}; mkdir {log}")
         dns_sidecar(w1).kill()
-        wait_until("both are known", lambda: kinds(w1) >= {"sidecar-failed", "port-taken"})
+        wait_until(
+            "both are known",
+            lambda: kinds(w1) >= {"sidecar-failed", "port-taken"},
+            seconds=PROMPT_S,
+        )
         assert "w1 cannot start or configure its DNS" in assert_named(
             lab, "sidecar-failed", "node ls"
         )
-        wait_until("the manager knows the port", lambda: "port-taken" in kinds(lab["m1"]))
+        wait_until(
+            "the manager knows the port", lambda: "port-taken" in kinds(lab["m1"]), seconds=PROMPT_S
+        )
         w1.run(f"rmdir {log}")
     assert_no_problem(lab)
     assert_recovered(lab)

@@ -19,8 +19,6 @@ from tests.applications.paths import ServicePath, deploy, wait_until_balanced
 from tests.e2e.lab import wait_until
 from tests.prerequisites import SOCKET_DESTROY, Prerequisite, require
 
-pytestmark = pytest.mark.timeout(400)
-
 CLIENTS = 16
 TWO_CPUS = Prerequisite(
     "two CPUs", "use a larger machine", lambda: len(os.sched_getaffinity(0)) > 1
@@ -68,11 +66,11 @@ def test_worker_starts_under_load_and_outlives_the_daemon_and_a_peer(lab: Lab) -
     wait_until_balanced([path], {"m1", "w1", "w2"})
     assert metric(w1, "processes") == 1
     with handshake_load(path):
-        wait_until("a worker runs", lambda: metric(w1, "processes") > 1, seconds=90)
+        wait_until("a worker runs", lambda: metric(w1, "processes") > 1)
         counted = wait_until("clients are counted", lambda: metric(w1, "connections_total"))
         w1.stop_daemon(signal.SIGKILL)
         w1.start_daemon()
-        wait_until("the worker is found", lambda: metric(w1, "processes") > 1, seconds=60)
+        wait_until("the worker is found", lambda: metric(w1, "processes") > 1)
         assert wait_until("counters are read", lambda: metric(w1, "connections_total")) >= counted
 
     wait_until_balanced([path], {"m1", "w1", "w2"})

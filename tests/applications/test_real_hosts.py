@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 
 from tests.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, run, running_lab
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered
 
@@ -131,7 +132,11 @@ def test_node_recovers_from_a_reload(lab: Lab, script: str) -> None:
     m1.docker(f"{ON_W1} --name old -p 8014:80 nginx")
     wait_until("the port is served", lambda: answer(m1.address, 8014))
     w1.run(script)
-    wait_until("it is served again", lambda: all(answer(it.address, 8014) for it in lab.nodes))
+    wait_until(
+        "it is served again",
+        lambda: all(answer(it.address, 8014) for it in lab.nodes),
+        seconds=PROMPT_S,
+    )
     assert_recovered(lab)
 
 

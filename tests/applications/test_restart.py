@@ -72,7 +72,7 @@ def test_crashed_task_restarts_in_place_without_a_quorum(lab: Lab) -> None:
         wait_for_traffic(m1)
     assert not w1.docker("ps --quiet --filter name=single")
     lab["m2"].reconnect()
-    wait_until("the managers replace the task", lambda: answers(m1, "single"), seconds=60)
+    wait_until("the managers replace the task", lambda: answers(m1, "single"))
     assert [name for name in PORTS if m1.wait_running(name, 1) != before[name]] == ["single"]
     assert_recovered(lab)
 
@@ -87,7 +87,7 @@ def test_rebooted_worker_starts_its_tasks_without_a_manager(lab: Lab) -> None:
     assert not w1.docker("ps --quiet --filter name=single")
     m1.power_on()
     lab["m2"].power_on()
-    wait_until("all services respond", lambda: all(answers(m1, name) for name in PORTS), seconds=90)
+    wait_until("all services respond", lambda: all(answers(m1, name) for name in PORTS))
     wait_until(
         "each service has one container",
         lambda: sum(len(node.docker("ps --quiet").split()) for node in lab.nodes) == len(PORTS),

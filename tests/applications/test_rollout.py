@@ -8,6 +8,7 @@ import pytest
 
 from tests.applications.lab import Lab, Node, running_lab
 from tests.applications.load import get, http_load
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 
 CREATE = "service create --detach --no-resolve-image --update-monitor 1s --restart-delay 1s"
@@ -44,7 +45,9 @@ def test_drain_and_rebalance_fail_no_request(lab: Lab, order: str, port: int) ->
         m1.wait_running("web", 3)
         m1.docker("node update --availability active w1")
         assert m1.hivewire("service rebalance web").count("->") == 1
-        wait_until("web is spread", lambda: running_on(m1, "web") == ["m1", "w1", "w2"])
+        wait_until(
+            "web is spread", lambda: running_on(m1, "web") == ["m1", "w1", "w2"], seconds=PROMPT_S
+        )
         assert "nothing to move" in m1.hivewire("service rebalance web")
     m1.docker("service rm web")
     assert not results.failures
@@ -71,7 +74,9 @@ def test_bound_task_serves_during_pulls_and_restarts_on_its_drained_node(lab: La
     wait_for_update(m1, "db", "completed")
     w1.docker(f"kill {w1.docker('ps -q --filter name=db')}")
     log = w1.path(w1.data_root / "docker/volumes/data/_data/log")
-    wait_until("db has started three times", lambda: log.read_text() == "up\n" * 3)
+    wait_until(
+        "db has started three times", lambda: log.read_text() == "up\n" * 3, seconds=PROMPT_S
+    )
     m1.docker("node update --availability active w1")
 
 

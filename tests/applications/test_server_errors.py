@@ -8,8 +8,6 @@ import ssl
 import sys
 from contextlib import suppress
 
-import pytest
-
 from cluster.local.layout import Layout
 from deploy.demo.api import Api
 from tests.e2e.lab import local_cluster, short_directory, wait_until
@@ -18,7 +16,7 @@ from tests.prerequisites import HAPROXY, LOCAL_CLUSTER, requires
 from tests.recovery import assert_recovered
 from tests.unit.dataplane.ingress.authority import authority
 
-pytestmark = [requires(LOCAL_CLUSTER, HAPROXY), pytest.mark.timeout(240)]
+pytestmark = requires(LOCAL_CLUSTER, HAPROXY)
 SERVER = """
 import http.server, sys
 

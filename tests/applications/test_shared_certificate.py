@@ -14,10 +14,9 @@ from tests.e2e.networking.test_acme import LABELS, NAMES, SERVICE, configure_acm
 from tests.e2e.pebble import running_pebble
 from tests.prerequisites import LOCAL_CLUSTER, program, requires
 
-pytestmark = [
-    requires(LOCAL_CLUSTER, *map(program, ("haproxy", "pebble", "pebble-challtestsrv", "openssl"))),
-    pytest.mark.timeout(180),
-]
+pytestmark = requires(
+    LOCAL_CLUSTER, *map(program, ("haproxy", "pebble", "pebble-challtestsrv", "openssl"))
+)
 
 
 def test_hostname_stays_served_when_the_service_that_ordered_its_certificate_is_removed(

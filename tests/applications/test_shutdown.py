@@ -14,7 +14,6 @@ from tests.applications.load import get, http_load
 from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered
 
-pytestmark = pytest.mark.timeout(600)
 PORT = 8080
 POLICY = "--restart-condition on-failure --restart-max-attempts 1"
 GRACE_S = 14
@@ -46,8 +45,8 @@ def placement(manager: Node, service: str, count: int) -> list[str]:
 
 def wait_until_back(manager: Node, node: Node) -> None:
     status = f"node inspect -f '{{{{.Status.State}}}} {{{{.Status.Message}}}}' {node.name}"
-    wait_until(f"{node.name} is back", lambda: manager.docker(status) == "ready", seconds=60)
-    wait_until(f"{node.name} forwards", lambda: get(node.address, PORT), seconds=60)
+    wait_until(f"{node.name} is back", lambda: manager.docker(status) == "ready")
+    wait_until(f"{node.name} forwards", lambda: get(node.address, PORT))
 
 
 @pytest.mark.parametrize("parallelism", [3, 1], ids=["together", "one-by-one"])
@@ -58,7 +57,7 @@ def test_replicas_run_and_are_spread_after_all_nodes_reboot(lab: Lab, parallelis
         list(executor.map(Node.shut_down, lab.nodes))
     m1.power_on()
     m2.power_on()
-    wait_until("a replica answers", lambda: get(m1.address, PORT), seconds=60)
+    wait_until("a replica answers", lambda: get(m1.address, PORT))
     time.sleep(10)
     m3.power_on()
     wait_until_back(m1, m3)

@@ -18,7 +18,6 @@ from tests.e2e.lab import wait_until
 from tests.prerequisites import program, requires
 from tests.recovery import assert_recovered
 
-pytestmark = pytest.mark.timeout(300)
 IDLE = "--init alpine sleep 1000"
 COMPOSE_FILE = """
 services:
@@ -218,10 +217,10 @@ def test_restart_policies_survive_outages(lab: Lab) -> None:
     for interrupt in (w1.power_off, w1.shut_down):
         interrupt()
         w1.power_on()
-        wait_until("it runs without a manager", lambda: answers(w1, 8084), seconds=60)
+        wait_until("it runs without a manager", lambda: answers(w1, 8084))
         assert w1.docker("exec web cat /file") == "kept"
     m1.start_daemon()
-    wait_until("it starts", lambda: field(w1, "always", ".State.Running") == "true", seconds=60)
+    wait_until("it starts", lambda: field(w1, "always", ".State.Running") == "true")
     assert field(w1, "unless", ".State.Status") == "exited"
     assert_recovered(lab)
 

@@ -17,8 +17,6 @@ from tests.e2e.lab import wait_until
 from tests.prerequisites import SOCKET_DESTROY, require
 from tests.recovery import assert_recovered
 
-pytestmark = pytest.mark.timeout(240)
-
 NODES = {"m1", "w1", "w2"}
 ROUND = len(NODES) ** 2
 """Number of connections needed to reach every replica, even through two load balancers."""

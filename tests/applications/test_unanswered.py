@@ -24,7 +24,7 @@ import pytest
 from cluster.model.host_port import host_port
 from dataplane.kernel.netns import open_socket_in
 from tests.applications.http_servers import PYTHON
-from tests.applications.lab import CONVERGENCE_TIMEOUT_S, Lab, powered_off_lab
+from tests.applications.lab import Lab, powered_off_lab
 from tests.chaos.traffic_faults import broken_link, broken_tunnel, closable, closed_listener
 from tests.e2e.lab import wait_until
 from tests.prerequisites import HAPROXY, TUN, USER_NAMESPACES, program, require, requires
@@ -33,7 +33,7 @@ from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import client_context
 
 logger = logging.getLogger(__name__)
-pytestmark = [requires(HAPROXY, TUN), pytest.mark.timeout(400)]
+pytestmark = requires(HAPROXY, TUN)
 
 NODES = {"m1", "w1", "w2", "w3"}
 ENTRIES = ("w1", "w2")
@@ -135,7 +135,7 @@ def cluster(request: pytest.FixtureRequest) -> Generator[Cluster]:
         for node in workers:
             node.docker(f"swarm join --token {token} {host_port(m1.address, 2377)}")
         made = Cluster(lab, kind, deploy(lab, is_dual_stack=kind != "rootless"))
-        wait_until("all routes reach all replicas", made.is_balanced, seconds=CONVERGENCE_TIMEOUT_S)
+        wait_until("all routes reach all replicas", made.is_balanced)
         yield made
         for node in lab.nodes:
             assert "Traceback" not in node.log.read_text()

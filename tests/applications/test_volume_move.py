@@ -14,7 +14,6 @@ from tests.applications.lab import HIVEWIRE, Lab, Node, running_lab
 from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered
 
-pytestmark = pytest.mark.timeout(280)
 WRITER = "trap 'echo stop >>/log/log; exit' TERM; echo start >>/log/log; sleep 9999 & wait"
 
 
@@ -45,7 +44,7 @@ def in_volumes(node: Node, script: str) -> str:
 def wait_for_nodes(lab: Lab) -> None:
     for node in lab.nodes:
         path = f"/hivewire/nodes/{node.name}/_ping"
-        wait_until(path, partial(lab["m1"].api.call, "GET", path), seconds=90)
+        wait_until(path, partial(lab["m1"].api.call, "GET", path))
     wait_until("nodes are ready", lambda: lab["m1"].docker("node ls").count("Ready") == 5)
 
 

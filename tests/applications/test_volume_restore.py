@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from collections.abc import Generator
@@ -12,11 +11,11 @@ import pytest
 
 from cluster.local.layout import Layout
 from cluster.volumes.catalog import data_directory
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.e2e.test_damage import hivewire, stopped
 from tests.unit.volumes.test_tar_format import archive_of, member
 
-pytestmark = pytest.mark.timeout(240)
 ROWS = b"rows" * 2**22
 ARCHIVE = archive_of(member("data/rows", content=ROWS))
 
@@ -58,9 +57,13 @@ def test_interrupted_restore_changes_nothing(cluster: Layout, victim: str) -> No
         with suppress(BrokenPipeError):
             client.communicate(ARCHIVE[len(ARCHIVE) // 2 :])
         assert client.wait()
-    wait_until("the copy is deleted", lambda: not os.listdir(root / "docker/.staging"))  # noqa: PTH208
+    wait_until(
+        "the copy is deleted",
+        lambda: not any((root / "docker/.staging").iterdir()),
+        seconds=PROMPT_S,
+    )
     assert [it.name for it in data_directory(root, name).iterdir()] == ["old"]
-    wait_until("another restore succeeds", lambda: restore(cluster, name), seconds=90)
+    wait_until("another restore succeeds", lambda: restore(cluster, name))
     assert (data_directory(root, name) / "rows").read_bytes() == ROWS
     assert any(root.glob(f"docker/volumes/{name}-before-*/_data/old"))
 

@@ -66,7 +66,6 @@ def test_wildcard_and_unreachable_hostnames_are_served(tmp_path: Path) -> None:
         wait_until(
             "the hostnames are served",
             lambda: {name: served_by(m1, name, trusted) for name in expected} == expected,
-            seconds=90,
         )
         error = "acme-dns-hook present _acme-challenge.broken.test failed: exit status 7"
         assert error in m1.hivewire("service inspect broken")

@@ -85,7 +85,7 @@ FIRST_ROUNDS: list[tuple[list[Fault], float]] = [
 
 pytestmark = [
     requires(LOCAL_CLUSTER, program("nft"), program("cc")),
-    pytest.mark.timeout(300 + 60 * MINUTES),
+    pytest.mark.timeout(600 + 60 * MINUTES),
 ]
 
 

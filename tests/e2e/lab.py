@@ -25,9 +25,9 @@ from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from deploy.demo.traffic import fetch_whoami
 from tests import live_files
+from tests.deadlines import DEADLINE_S
 
 T = TypeVar("T")
-WAIT_S = 30.0
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 0.3
 DNS_QUERY_SCRIPT = """
 import sys, dns.message, dns.query
@@ -171,7 +171,7 @@ def wait_until(
     description: str,
     condition: Callable[[], T],
     *,
-    seconds: float = WAIT_S,
+    seconds: float = DEADLINE_S,
     interval_s: float | None = None,
 ) -> T:
     """Poll `condition` and return its first true result, retrying on cluster and OS errors.
@@ -179,7 +179,7 @@ def wait_until(
     Args:
         description: The awaited state, for the failure message.
         condition: The function to poll.
-        seconds: Timeout.
+        seconds: Timeout. Set it only for a promised duration, or to rule out a slower fallback.
         interval_s: Pause between attempts. By default it grows with the time waited, because
             polling takes CPU time from the cluster.
 

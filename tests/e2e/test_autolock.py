@@ -24,7 +24,7 @@ from tests.e2e.lab import (
 from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.recovery import assert_recovered
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 KEY = re.compile(r"SWMKEY-1-[A-Za-z0-9+/]{43}")
 
 

@@ -14,6 +14,7 @@ from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from cluster.volumes.catalog import data_directory
 from deploy.demo.api import Api
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import (
     api_of,
     create_web,
@@ -29,7 +30,7 @@ from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.recovery import assert_recovered
 
 REPLICAS = 3
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 
 
 def serves(layout: Layout, api: Api) -> bool:
@@ -59,7 +60,9 @@ def test_only_manager_is_restored_on_another_host(tmp_path: Path) -> None:
         tokens = join_tokens(api_of(layout, "m1"))
         hivewire("w2", "leave")
         # A restored manager would wait three minutes for a node that is Ready in the backup.
-        wait_until("w2 is down", lambda: states(api_of(layout, "m1"))["w2"] == "down")
+        wait_until(
+            "w2 is down", lambda: states(api_of(layout, "m1"))["w2"] == "down", seconds=PROMPT_S
+        )
         file, key = tmp_path / "hive.backup", tmp_path / "key"
         key.write_text(hivewire("m1", "backup", str(file)))
         restore = ("restore", str(file), "--key-file", str(key))

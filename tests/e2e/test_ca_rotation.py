@@ -22,7 +22,7 @@ from tests.e2e.lab import (
 from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.recovery import assert_recovered
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 
 
 def test_ca_rotation_reissues_all_node_certificates(tmp_path: Path) -> None:
@@ -69,7 +69,7 @@ def test_ca_rotation_reissues_all_node_certificates(tmp_path: Path) -> None:
             expected = root.certificate.decode().strip()
             # Poll the API, because `docker` would fail while m2 and m3 restart and no leader
             # exists.
-            wait_until("the root CA is replaced", lambda: trusted() == expected, seconds=60)
+            wait_until("the root CA is replaced", lambda: trusted() == expected)
         wait_until("all nodes have dropped the second root", lambda: has_dropped_roots(2))
         wait_until("all managers are back", lambda: managers(api) == {"m1", "m2", "m3"})
         wait_until("all replicas run", lambda: len(api.running("web")) == 3)

@@ -30,7 +30,7 @@ from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 from tests.recovery import assert_recovered
 from tests.state_files import DAMAGES, put_back, replaceable, unclassified
 
-pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow]
 VICTIM = "m3"
 SCRIPT = "trap exit TERM; echo start >>/data/log; echo hello; sleep 900 & wait"
 ON_VICTIM = f"--constraint node.hostname=={VICTIM}"

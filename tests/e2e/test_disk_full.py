@@ -23,11 +23,12 @@ from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from tests import live_files
+from tests.deadlines import PROMPT_S
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, NAMESPACES, requires
 from tests.recovery import assert_recovered
 
-pytestmark = [requires(LOCAL_CLUSTER, NAMESPACES), pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [requires(LOCAL_CLUSTER, NAMESPACES), pytest.mark.slow]
 DISK_MB = 24
 REPLICAS = 4
 
@@ -70,7 +71,7 @@ def test_manager_stops_and_recovers_when_disk_reserve_is_exhausted(layout: Layou
     assert "No space left on device" in reported
     with pytest.raises(ClusterError, match="No space left on device"):
         m1.call("GET", "/nodes")
-    lab.wait_until("m2 accepts a write", lambda: write(m2, "meanwhile"))
+    lab.wait_until("m2 accepts a write", lambda: write(m2, "meanwhile"), seconds=PROMPT_S)
     assert lab.leader(m2) in {"m2", "m3"}
     assert acknowledged <= lab.networks(m2)
 

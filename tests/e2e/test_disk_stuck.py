@@ -15,11 +15,12 @@ import pytest
 
 from cluster.local.layout import Layout
 from deploy.demo.api import Api
+from tests.deadlines import PROMPT_S
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, LOOP_DEVICES, requires
 from tests.recovery import assert_recovered
 
-pytestmark = [requires(LOCAL_CLUSTER, LOOP_DEVICES), pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [requires(LOCAL_CLUSTER, LOOP_DEVICES), pytest.mark.slow]
 DISK_BYTES = 64 << 20
 REPLICAS = 4
 SESSIONS_CLOSED = (
@@ -63,13 +64,17 @@ def test_leader_is_replaced_and_recovers_when_its_disk_hangs(layout: Layout) -> 
 
     assert lab.leader(m1) == "m1"
     with frozen(layout.data_root(layout.node("m1"))):
-        lab.wait_until("m2 accepts a write", write)
+        lab.wait_until("m2 accepts a write", write, seconds=PROMPT_S)
         assert lab.leader(m2) in {"m2", "m3"}
-        lab.wait_until("m1 closes its sessions", lambda: SESSIONS_CLOSED in log.read_text())
+        lab.wait_until(
+            "m1 closes its sessions", lambda: SESSIONS_CLOSED in log.read_text(), seconds=PROMPT_S
+        )
         assert lab.states(m2) == all_ready
         m2.scale("web", 2 * REPLICAS)
         lab.wait_until(
-            "m1 forwards requests", lambda: lab.responding_task(layout, layout.node("m1"))
+            "m1 forwards requests",
+            lambda: lab.responding_task(layout, layout.node("m1")),
+            seconds=PROMPT_S,
         )
     lab.wait_until("m1 has caught up", lambda: "meanwhile" in lab.networks(m1))
     lab.wait_until("all replicas run", lambda: len(m1.running("web")) == 2 * REPLICAS)

@@ -15,6 +15,7 @@ from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import (
     create_web,
     daemon_of,
@@ -26,7 +27,7 @@ from tests.e2e.lab import (
 from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.recovery import assert_recovered
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
+pytestmark = requires(LOCAL_CLUSTER)
 REPLICAS = 4
 
 
@@ -69,7 +70,7 @@ def test_node_is_reachable_after_address_change(layout: Layout) -> None:
 
     for old, new in ((usual, other), (other, usual)):
         replace_address(layout, "w1", old, new)
-        wait_until("the new address is registered", partial(has_address, new))
+        wait_until("the new address is registered", partial(has_address, new), seconds=PROMPT_S)
         wait_until(
             "every replica answers",
             lambda: len({responding_task(layout, entry) for _ in range(REPLICAS)}) == REPLICAS,
@@ -82,8 +83,8 @@ def test_worker_with_tasks_leaves_and_rejoins(layout: Layout) -> None:
     api, worker = api_of(layout, "m1"), api_of(layout, "w1")
     token = json.loads(api.call("GET", "/swarm"))["JoinTokens"]["Worker"]
     worker.call("POST", "/swarm/leave")
-    wait_until("the node is down", lambda: ("w1", "down") in states(api))
-    wait_until("the tasks are rescheduled", lambda: all_run(api))
+    wait_until("the node is down", lambda: ("w1", "down") in states(api), seconds=PROMPT_S)
+    wait_until("the tasks are rescheduled", lambda: all_run(api), seconds=PROMPT_S)
     assert not list(layout.tasks(layout.node("w1")).iterdir())
 
     join = {
@@ -144,7 +145,7 @@ def test_node_detects_removal_that_happened_while_it_was_down(layout: Layout) ->
     wait_until("w1 has tasks", lambda: list(layout.tasks(layout.node("w1")).iterdir()))
     # The node's tasks keep running.
     send_request(layout.control_socket, ControlRequest(command="kill", node="w1"))
-    wait_until("the node is down", lambda: ("w1", "ready") not in states(api))
+    wait_until("the node is down", lambda: ("w1", "ready") not in states(api), seconds=PROMPT_S)
     nodes = json.loads(api.call("GET", "/nodes"))
     for node in nodes:
         if node["Description"]["Hostname"] == "w1":
@@ -173,8 +174,8 @@ def test_manager_that_leaves_is_down_and_removed_from_raft(layout: Layout) -> No
         shown = [n for n in nodes if n["Description"]["Hostname"] == "m3"]
         return sorted((n["Status"]["State"], "ManagerStatus" in n) for n in shown)
 
-    wait_until("the node is down", lambda: standing() == [("down", False)])
-    wait_until("all tasks run", lambda: all_run(api))
+    wait_until("the node is down", lambda: standing() == [("down", False)], seconds=PROMPT_S)
+    wait_until("all tasks run", lambda: all_run(api), seconds=PROMPT_S)
     join = {
         "ListenAddr": "0.0.0.0:2377",
         "AdvertiseAddr": layout.node("m3").address,
@@ -193,7 +194,7 @@ def test_write_fails_without_quorum(layout: Layout) -> None:
         api.call("POST", "/networks/create", {"Name": "late", "Driver": "overlay"})
     for name in ("m2", "m3"):
         send_request(layout.control_socket, ControlRequest(command="start", node=name))
-    wait_until("all tasks run", lambda: all_run(api))
+    wait_until("all tasks run", lambda: all_run(api), seconds=PROMPT_S)
     assert_recovered(layout)
 
 
@@ -205,7 +206,7 @@ def test_cluster_recovers_when_all_daemons_and_tasks_are_killed(layout: Layout) 
     for node in layout.nodes:
         send_request(layout.control_socket, ControlRequest(command="start", node=node.name))
     api = api_of(layout, "m1")
-    wait_until("all tasks run again", lambda: all_run(api), seconds=60.0)
+    wait_until("all tasks run again", lambda: all_run(api))
     logs = "".join(layout.log(node).read_text() for node in layout.nodes)
     assert "Traceback" not in logs
     assert_recovered(layout)

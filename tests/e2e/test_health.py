@@ -15,7 +15,7 @@ from cluster.local.layout import Layout
 from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.prerequisites import DOCKER, LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER, DOCKER), pytest.mark.timeout(180)]
+pytestmark = requires(LOCAL_CLUSTER, DOCKER)
 PORT = 8080
 RETRIES = 2
 REACTION_S = 1.0

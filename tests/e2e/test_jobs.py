@@ -12,7 +12,7 @@ from cluster.cli.main import main
 from cluster.local.layout import Layout
 from tests.prerequisites import CLUSTER_CONTAINERS, requires
 
-pytestmark = [requires(CLUSTER_CONTAINERS), pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [requires(CLUSTER_CONTAINERS), pytest.mark.slow]
 STACK = """
 jobs:
   backup:

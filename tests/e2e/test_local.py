@@ -22,8 +22,8 @@ from cluster.local.layout import Layout, LocalNode
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import (
-    WAIT_S,
     create_web,
     daemon_of,
     default_replacement_delay,
@@ -36,7 +36,7 @@ from tests.e2e.lab import (
 from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.recovery import assert_recovered
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 CLI = (sys.executable, "-m", "cluster.cli.main")
 PORT = 8080
 BAD_PACKETS = 'hivewire_gossip_packets_bad_total{reason="malformed"}'
@@ -198,7 +198,7 @@ def test_service_stays_available_during_update(layout: Layout) -> None:
         version = json.loads(api.call("GET", "/services/slow"))["Version"]["Index"]
         spec["TaskTemplate"] = {"ContainerSpec": {**container, "Env": ["REV=2"]}}
         api.call("POST", f"/services/slow/update?version={version}", spec)
-        deadline = time.monotonic() + WAIT_S
+        deadline = time.monotonic() + PROMPT_S
         while len(query_all_nodes() - old) < 2:  # a failed request raises an exception
             assert time.monotonic() < deadline
     finally:
@@ -242,7 +242,7 @@ def test_node_keeps_forwarding_without_its_daemon(layout: Layout) -> None:
     api, node = Api(layout.socket(layout.nodes[0])), layout.node("w1")
     wait_until("all replicas answer", lambda: has_all(layout, node))
     send_request(layout.control_socket, ControlRequest(command="kill", node="w1"))
-    wait_until("w1 is down", lambda: not _all_ready(api))
+    wait_until("w1 is down", lambda: not _all_ready(api), seconds=PROMPT_S)
     try:
         seen = {fetch(layout, node)["task"] for _ in range(8)}
         assert len(seen) == 4

@@ -11,6 +11,7 @@ import pytest
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from deploy.demo.api import Api
+from tests.deadlines import PROMPT_S
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import (
     api_of,
@@ -24,7 +25,7 @@ from tests.e2e.lab import (
 from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.recovery import assert_recovered
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 FORCE = ("swarm", "init", "--force-new-cluster")
 
 
@@ -71,7 +72,11 @@ def test_force_new_cluster_recovers_from_lost_quorum(layout: Layout, tmp_path: P
     assert "does not have a leader" in docker("node", "ls", code=1)
     assert "does not have a leader" in docker("info", "--format", "{{.Swarm.Error}}")
     assert "state is 'without quorum'" in docker("image", "prune", "--force", code=1)
-    wait_until("doctor names it", lambda: b'"no-leader"' in api.call("GET", "/hivewire/doctor"))
+    wait_until(
+        "doctor names it",
+        lambda: b'"no-leader"' in api.call("GET", "/hivewire/doctor"),
+        seconds=PROMPT_S,
+    )
     with assert_no_outage(layout, "w1"):
         docker(*FORCE)
         assert preserved_state(api) == before

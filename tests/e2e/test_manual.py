@@ -25,7 +25,6 @@ from tests.walkthrough import CHECKOUT, Walkthrough, walkthrough
 
 pytestmark = [
     requires(CLUSTER_CONTAINERS, program("curl")),
-    pytest.mark.timeout(240),
     pytest.mark.slow,
 ]
 DOCUMENTED_DIRECTORY = "/tmp/hive"  # noqa: S108

@@ -36,6 +36,7 @@ from dataplane.kernel.netns import create_namespace, delete_namespace, run_in_na
 from dataplane.kernel.rules import vip_rules
 from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import Interface, Name, Network, NodePlan, Sandbox
+from tests.deadlines import DEADLINE_S
 from tests.images import DirectoryImages, copy_programs
 from tests.prerequisites import CGROUPS, NAMESPACES, OTHER_USERS, require, requires
 from tests.unit.dataplane.dns.names import names_of
@@ -577,11 +578,11 @@ async def test_oom_kill_is_reported(runtime: SupervisedRuntime) -> None:
 
 async def test_thirty_tasks_start_together(runtime: SupervisedRuntime) -> None:
     tasks = [run_spec("sleep", "1000") for _ in range(30)]
-    async with asyncio.timeout(10), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
         for task in tasks:
             await runtime.prepare(task)
             group.create_task(runtime.start(task, None))
-    async with asyncio.timeout(10), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
         for task in tasks:
             group.create_task(runtime.stop(task.task_id, signal="SIGTERM", grace_s=5))
     assert {(await runtime.wait(task.task_id)).code for task in tasks} == {143}

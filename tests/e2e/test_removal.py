@@ -13,6 +13,7 @@ from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
+from tests.deadlines import PROMPT_S
 from tests.e2e import malicious_worker
 from tests.e2e.lab import (
     compromised_node,
@@ -24,7 +25,7 @@ from tests.e2e.lab import (
 )
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 REPLICAS = 4
 MANAGERS = ("m1", "m2", "m3")
 WATCHED_S = 3.0
@@ -111,6 +112,7 @@ def test_removed_node_stays_excluded_until_it_rejoins(layout: Layout) -> None:
             wait_until(
                 "w1 is removed from gossip",
                 lambda name=name: gone not in members(layout, name),  # type: ignore[misc]
+                seconds=PROMPT_S,
             )
         wait_until("the other nodes serve all replicas", lambda: serves(layout))
         check_node_is_excluded(layout, gone)
@@ -132,7 +134,9 @@ def test_removed_node_stays_excluded_until_it_rejoins(layout: Layout) -> None:
     wait_until("w1 has stopped its tasks", lambda: not list(tasks.iterdir()))
     swarm = json.loads(worker.call("GET", "/info"))["Swarm"]
     assert "was removed from the swarm: run `docker swarm leave --force`" in swarm["Error"]
-    wait_until("w1 has left gossip", lambda: members(layout, "w1")[gone] == "left")
+    wait_until(
+        "w1 has left gossip", lambda: members(layout, "w1")[gone] == "left", seconds=PROMPT_S
+    )
     check_node_is_excluded(layout, gone)
 
     worker.call("POST", "/swarm/leave?force=1")

@@ -10,14 +10,12 @@ import sys
 from pathlib import Path
 from stat import S_IMODE
 
-import pytest
-
 from cluster.node.process.rootless import HOLDER_FILE, NODE_FILE
 from tests import live_files
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, program, requires
 
-pytestmark = [requires(LOCAL_CLUSTER, USER_NAMESPACES, program("pasta")), pytest.mark.timeout(60)]
+pytestmark = requires(LOCAL_CLUSTER, USER_NAMESPACES, program("pasta"))
 # Root's daemon would use /var/lib/hivewire, so root takes another ID in a user namespace.
 _AS_UNPRIVILEGED_USER = [] if os.geteuid() else ["unshare", "--map-user=1000", "--map-group=1000"]
 

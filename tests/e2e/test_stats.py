@@ -15,9 +15,7 @@ from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import api_of, wait_until
 from tests.prerequisites import CGROUPS, CLUSTER_CONTAINERS, DOCKER, requires
 
-pytestmark = [
-    requires(CLUSTER_CONTAINERS, DOCKER, CGROUPS), pytest.mark.timeout(180), pytest.mark.slow,
-]  # fmt: skip
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER, CGROUPS), pytest.mark.slow]
 BUSY = "dd if=/dev/zero of=/file bs=1M count=8 conv=fsync; while :; do :; done"
 
 

@@ -128,7 +128,7 @@ def test_encrypted_network_hides_backend_requests_from_lan(lab: Lab, tmp_path: P
 def test_traefik_loses_no_request_during_update(lab: Lab, tmp_path: Path) -> None:
     with following("traefik", lab, tmp_path) as reader:
         reader.run("stack deploy")
-        wait_until("Traefik routes to nginx", reader.poll("curl"), seconds=60)
+        wait_until("Traefik routes to nginx", reader.poll("curl"))
         with pytest.raises(OSError, match="status 404"):
             get(lab["w2"].address, 8000)
 
@@ -164,12 +164,10 @@ def test_monitoring_scrapes_all_nodes_and_alerts_on_stopped_daemon(
     with following("monitoring", lab, tmp_path) as reader:
         reader.run("stack deploy")
         with reader.running("port-forward"):
-            wait_until(
-                "all nodes are scraped", lambda: scraped_nodes() == {"m1", "w1", "w2"}, seconds=90
-            )
+            wait_until("all nodes are scraped", lambda: scraped_nodes() == {"m1", "w1", "w2"})
 
             lab["w1"].stop_daemon()
-            wait_until("the alert is pending", lambda: nodes_reported_down() == ["w1"], seconds=90)
+            wait_until("the alert is pending", lambda: nodes_reported_down() == ["w1"])
             lab["w1"].start_daemon()
 
             rule_count = (tmp_path / "alerts.yml").read_text().count("- alert:")

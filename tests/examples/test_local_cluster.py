@@ -49,7 +49,7 @@ def test_https_serves_with_acme_certificate(
                 )
 
                 reader.run("stack deploy")
-                wait_until("the certificate is issued", reader.poll("service inspect"), seconds=60)
+                wait_until("the certificate is issued", reader.poll("service inspect"))
                 output = wait_until("the site responds", reader.poll("curl"))
                 assert "https://app.example.com/" in output
                 assert "Server: nginx" in output

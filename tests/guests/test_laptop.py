@@ -7,6 +7,7 @@ from collections.abc import Generator
 import pytest
 
 from tests.applications.lab import Lab, run
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.guests.guest import NETWORK, Guest, attachment, attachment_names
 from tests.guests.laptop import running_laptop
@@ -24,7 +25,7 @@ def resolves(laptop: Guest) -> bool:
 
 
 def test_inspect_shows_the_handshake(lab: Lab, laptop: Guest) -> None:
-    wait_until("the tunnel works", lambda: resolves(laptop))
+    wait_until("the tunnel works", lambda: resolves(laptop), seconds=PROMPT_S)
     wait_until("it is shown", lambda: attachment(lab["w1"], "alice")["Tunnel"]["LastHandshake"])
     tunnel = attachment(lab["w1"], "alice")["Tunnel"]
     assert tunnel["PublicKey"] == laptop.run("wg show wg0 peers")
@@ -32,20 +33,20 @@ def test_inspect_shows_the_handshake(lab: Lab, laptop: Guest) -> None:
 
 
 def test_configuration_works_after_the_node_loses_power(lab: Lab, laptop: Guest) -> None:
-    wait_until("the tunnel works", lambda: resolves(laptop))
+    wait_until("the tunnel works", lambda: resolves(laptop), seconds=PROMPT_S)
     lab["w1"].power_off()
     lab["w1"].power_on()
     wait_until("the tunnel works again", lambda: resolves(laptop), seconds=90)
 
 
 def test_attaching_a_new_key_revokes_the_old_one(lab: Lab, laptop: Guest) -> None:
-    wait_until("the tunnel works", lambda: resolves(laptop))
+    wait_until("the tunnel works", lambda: resolves(laptop), seconds=PROMPT_S)
     private_key = run("wg", "genkey")
     public_key = run("wg", "pubkey", stdin=private_key)
     lab["w1"].hivewire(f"network attach {NETWORK} --name alice --wireguard {public_key}")
     assert not resolves(laptop)
     laptop.run(f"echo {private_key} | wg set wg0 private-key /dev/stdin")
-    wait_until("the new key works", lambda: resolves(laptop))
+    wait_until("the new key works", lambda: resolves(laptop), seconds=PROMPT_S)
 
 
 def test_tunnel_port_can_be_published_on_all_nodes(lab: Lab, laptop: Guest) -> None:
@@ -54,7 +55,7 @@ def test_tunnel_port_can_be_published_on_all_nodes(lab: Lab, laptop: Guest) -> N
     command = f"network attach {NETWORK} --name alice --wireguard {key} -p 51900:51820/udp"
     assert f"Endpoint = {lab['w1'].address}:51900" in lab["w1"].hivewire(command)
     laptop.run(f"wg set wg0 peer $(wg show wg0 peers) endpoint {manager.address}:51900")
-    wait_until("the tunnel works through the manager", lambda: resolves(laptop))
+    wait_until("the tunnel works through the manager", lambda: resolves(laptop), seconds=PROMPT_S)
     assert manager.address in laptop.run("wg show wg0 endpoints")
 
 

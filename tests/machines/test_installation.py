@@ -21,7 +21,6 @@ from tests.e2e.lab import wait_until
 from tests.machines.hosts import CHECKOUT, DEPLOY, PACKAGES, Host, Site
 from tests.unit.dataplane.ingress.authority import authority
 
-pytestmark = pytest.mark.timeout(600)
 PASSWORD = "it's a $ecret"  # noqa: S105
 WEB = "host python3 -m http.server 8000"
 DOCKER_PATHS = "/usr/lib/hivewire/docker-paths"

@@ -201,7 +201,7 @@ def _deploy(world: World, reader: Walkthrough) -> None:
     reader.run("cp -r")
     reader.run("stack deploy")
     assert "Failed" not in world.laptop.run("hivewire stack ps notes")
-    wait_until("the application responds", reader.poll("curl"), seconds=90)
+    wait_until("the application responds", reader.poll("curl"))
     reader.run("list.txt")
     wait_until("the worker has counted", reader.poll("curl"))
 

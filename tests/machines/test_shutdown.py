@@ -7,7 +7,7 @@ import pytest
 from tests.e2e.lab import wait_until
 from tests.machines.hosts import PACKAGES, Site
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.thorough]
+pytestmark = pytest.mark.thorough
 INSTALL = f"apt-get install -qq --reinstall --no-install-recommends {PACKAGES}/*.deb"
 UNIT_STATE = "systemctl show --property ActiveState --value hivewire-shutdown"
 SIGNALS = "/var/lib/hivewire/docker/volumes/data/_data/signals"

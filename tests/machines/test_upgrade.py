@@ -53,10 +53,7 @@ from tests.prerequisites import LOCAL_CLUSTER, TUN, program, requires
 from tests.unit.dataplane.ingress.authority import authority
 
 logger = logging.getLogger(__name__)
-pytestmark = [
-    requires(LOCAL_CLUSTER, TUN, program("haproxy")),
-    pytest.mark.timeout(600),
-]
+pytestmark = requires(LOCAL_CLUSTER, TUN, program("haproxy"))
 PYTHON = (sys.executable, "-I", "-S")
 """The command with which tasks run Python."""
 WHOAMI = (*PYTHON, whoami.__file__, "80")

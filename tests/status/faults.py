@@ -138,7 +138,7 @@ def _other_role(at: Target) -> Generator[None]:
 
     def change(role: str) -> None:
         update = partial(at.manager.api.update, "nodes", at.node.name, Role=role)
-        wait_until(f"{at.node.name} is a {role}", lambda: update() or True, seconds=60)
+        wait_until(f"{at.node.name} is a {role}", lambda: update() or True)
 
     change(roles[0])
     yield

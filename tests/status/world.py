@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from cluster.model.errors import ClusterError
 from cluster.model.problems import KINDS
 from tests.applications.http_servers import PYTHON
-from tests.applications.lab import CONVERGENCE_TIMEOUT_S, Lab, Node
+from tests.applications.lab import Lab, Node
 from tests.chaos.traffic_faults import closable
 from tests.e2e.lab import wait_until
 from tests.unit.dataplane.ingress.authority import authority
@@ -76,7 +76,7 @@ class World:
         self.workers = [node for node in lab.nodes if node not in self.managers]
         self._deploy()
         self._about_the_host: set[tuple[str, str]] = set()
-        wait_until("all routes work", self.is_serving, seconds=CONVERGENCE_TIMEOUT_S, interval_s=1)
+        wait_until("all routes work", self.is_serving, interval_s=1)
         lines = [line for node in lab.nodes for line in self.doctor(node)]
         self._about_the_host = {(it.node, it.check) for it in lines if it.check not in KINDS}
 

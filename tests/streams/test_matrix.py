@@ -191,7 +191,7 @@ def cluster() -> Generator[Site]:
 def site(cluster: Site) -> Site:
     """Return the cluster once it has recovered from the previous fault."""
     script = "docker exec source.1 true; test $(hivewire job ls | grep -c idle) = 3"
-    lab.wait_until("the cluster is idle", lambda: cluster.succeeds(script), seconds=120)
+    lab.wait_until("the cluster is idle", lambda: cluster.succeeds(script))
     return cluster
 
 
@@ -362,7 +362,7 @@ def test_killed_daemon_never_shortens_data_silently(site: Site, node: str) -> No
     def restart() -> None:
         send_request(site.layout.control_socket, ControlRequest(command="kill", node=node))
         send_request(site.layout.control_socket, ControlRequest(command="start", node=node))
-        lab.wait_until("exec works", lambda: site.succeeds("docker exec source.1 true"), seconds=90)
+        lab.wait_until("exec works", lambda: site.succeeds("docker exec source.1 true"))
 
     transfers = [Transfer(site, name, EARLY, stalls_stdout=True) for name in COMMANDS]
     disturb(transfers, restart)

@@ -14,7 +14,7 @@ from tests import previous_release
 from tests.e2e import lab
 from tests.prerequisites import CLUSTER_CONTAINERS, requires
 
-pytestmark = [requires(CLUSTER_CONTAINERS), pytest.mark.timeout(300)]
+pytestmark = requires(CLUSTER_CONTAINERS)
 
 
 def test_service_run_is_refused_and_its_remedy_works(tmp_path: Path) -> None:

@@ -62,7 +62,7 @@ def test_tutorial_works_from_source_code_to_https(site: Site) -> None:
         assert len(holders) >= 2
         reader.run("export")
 
-        assert "HTTP/2" in wait_until("the shop responds", reader.poll("curl"), seconds=60)
+        assert "HTTP/2" in wait_until("the shop responds", reader.poll("curl"))
         page = browse(site, entry)
         assert "Honey costs 7 euros." in page
         assert "Served over h2." in page

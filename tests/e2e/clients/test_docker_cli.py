@@ -15,7 +15,7 @@ from cluster.local.layout import Layout
 from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.prerequisites import DOCKER, LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER, DOCKER), pytest.mark.timeout(180)]
+pytestmark = requires(LOCAL_CLUSTER, DOCKER)
 
 FAST = ("--detach", "--quiet", "--no-resolve-image")
 SLEEP = ("host", "sleep", "1000")

@@ -14,7 +14,7 @@ from cluster.local.layout import Layout
 from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

@@ -16,10 +16,11 @@ from cluster.client.errors import ApiError
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.local.layout import Layout
 from deploy.demo.registry.server import Registry, write_registries_conf
+from tests.deadlines import PROMPT_S
 from tests.e2e import lab
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
-pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow]
 CLIENTS = pytest.mark.parametrize("client", ["docker", "hivewire"])
 
 
@@ -131,7 +132,9 @@ def test_exec_is_killed_when_client_disconnects(laptop: Laptop) -> None:
         kill -9 $COPROC_PID
     """)
     lab.wait_until(
-        "the exec process has exited", lambda: "sleep 999" not in laptop("docker top web.1")
+        "the exec process has exited",
+        lambda: "sleep 999" not in laptop("docker top web.1"),
+        seconds=PROMPT_S,
     )
 
 
@@ -188,7 +191,9 @@ def test_port_forward_fails_when_process_has_left_its_namespaces(laptop: Laptop)
             manager.upgrade("/containers/ending.1/port-forward", {"port": "1"})
         return refused.value.reason
 
-    lab.wait_until("the request is rejected", lambda: "failed to enter" in refusal())
+    lab.wait_until(
+        "the request is rejected", lambda: "failed to enter" in refusal(), seconds=PROMPT_S
+    )
 
 
 def test_challenge_is_readable_only_on_the_node_that_received_it(laptop: Laptop) -> None:

@@ -22,7 +22,6 @@ from tests.prerequisites import LOCAL_CLUSTER, program, requires
 
 pytestmark = [
     requires(LOCAL_CLUSTER, *map(program, ("pebble", "pebble-challtestsrv", "openssl"))),
-    pytest.mark.timeout(180),
     pytest.mark.slow,
 ]
 NAMES = ["app.example.com", "www.example.com"]

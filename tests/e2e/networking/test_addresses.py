@@ -14,6 +14,7 @@ import pytest
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
+from tests.deadlines import PROMPT_S
 from tests.e2e.lab import (
     api_of,
     create_web,
@@ -32,7 +33,7 @@ from tests.e2e.test_failures import replace_address
 from tests.prerequisites import LOCAL_CLUSTER, TUN, requires
 from tests.recovery import assert_recovered
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 
 
 @contextmanager
@@ -113,6 +114,7 @@ def test_encrypted_cluster_recovers_when_running_nodes_change_address() -> None:
             wait_until(
                 f"{name} has registered {address}",
                 lambda: json.loads(api.call("GET", f"/nodes/{name}"))["Status"]["Addr"] == address,
+                seconds=PROMPT_S,
             )
 
         for name, new in (("w1", "198.18.0.42"), ("m1", "198.18.0.41")):

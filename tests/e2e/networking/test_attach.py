@@ -11,11 +11,12 @@ import pytest
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
+from tests.deadlines import PROMPT_S
 from tests.e2e import lab
 from tests.e2e.networking.guests import Place, attach, hivewire, new_namespace, sandbox_of
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 MANAGER, WORKER = "m1", "w1"
 SUBNET, GATEWAY = "10.77.0.0/24", "10.77.0.1"
 
@@ -110,18 +111,25 @@ def test_guest_keeps_its_address_through_restart_drift_and_new_namespace(layout:
     for damage in ("ip link delete guest", "nft flush ruleset", "ip link set eth0 down"):
         reads = wait_for_kernel_read(layout, reads)
         router.run(damage)
-        assert lab.wait_until(f"repair of {damage}", lambda: guest.fetch(vip))["client"] == address
+        assert (
+            lab.wait_until(f"repair of {damage}", lambda: guest.fetch(vip), seconds=PROMPT_S)[
+                "client"
+            ]
+            == address
+        )
     assert "hivewire_guest" in router.run("nft list tables")
 
     guest = new_namespace(layout, WORKER, "kept")  # the same path, but not the same guest
-    lab.wait_until("it is disconnected", lambda: state_of(layout, "kept") == "disconnected")
+    lab.wait_until(
+        "it is disconnected", lambda: state_of(layout, "kept") == "disconnected", seconds=PROMPT_S
+    )
     assert "eth0" not in guest.run("ip -br link")
     assert attach(*command) == address
     assert guest.fetch(vip)["client"] == address
 
     assert attach(*command, "--rm") == address
     Place(layout, WORKER).run(f"umount {guest.namespace}")
-    lab.wait_until("it ends with its guest", lambda: not state_of(layout, "kept"))
+    lab.wait_until("it ends with its guest", lambda: not state_of(layout, "kept"), seconds=PROMPT_S)
 
 
 def test_worker_attaches_only_while_it_meets_the_networks_constraint(layout: Layout) -> None:
@@ -153,7 +161,9 @@ def test_worker_attaches_only_while_it_meets_the_networks_constraint(layout: Lay
     run(MANAGER, f"node update --label-rm trusted {WORKER}")
     lab.wait_until("the guest is detached", lambda: "eth0" not in guest.run("ip -br link"))
     lab.wait_until(
-        "it is disconnected", lambda: "eth0" not in run(WORKER, "exec box cat /proc/net/dev")
+        "it is disconnected",
+        lambda: "eth0" not in run(WORKER, "exec box cat /proc/net/dev"),
+        seconds=PROMPT_S,
     )
     assert "lo:" in run(WORKER, "exec box cat /proc/net/dev")
     worker.call("DELETE", "/containers/box?force=1")
@@ -176,7 +186,7 @@ def test_host_is_a_guest_but_lets_nobody_else_in(layout: Layout) -> None:
         seen = lab.wait_until("its port is published", lambda: neighbor.fetch(worker, 5434))
         assert seen == {"task": "machine", "client": GATEWAY}
         host.run("nft delete table inet hivewire_guest_hwg-shop; ip address flush dev hwg-shop")
-        lab.wait_until("the drift is repaired", lambda: host.fetch(vip))
+        lab.wait_until("the drift is repaired", lambda: host.fetch(vip), seconds=PROMPT_S)
         for stranger in (foreign, neighbor):
             assert (stranger.fetch(vip), stranger.fetch(address, 82)) == ({}, {})
 

@@ -22,7 +22,7 @@ from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import api_of, wait_until
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
-pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow]
 FETCH = "timeout 5 wget -qO-"
 FIRST_SUBNET = '[{"Subnet":"192.168.10.0/25"'
 

@@ -15,11 +15,12 @@ import pytest
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import UNDERLAY_GATEWAY, Layout
 from deploy.demo.api import Api
+from tests.deadlines import PROMPT_S
 from tests.e2e import lab
 from tests.e2e.networking.guests import Place
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 NAME, PUBLIC, PUBLIC6 = "api.example.com", "93.184.0.1", "2606:2800::1"
 
 INTERNET = """
@@ -203,7 +204,11 @@ def test_label_applies_to_running_tasks_and_to_their_commands(site: Site) -> Non
     lookup = f"import socket; print(socket.gethostbyname({NAME!r}))"
     cached = site.hivewire("exec", "app.1", sys.executable, "-c", lookup).strip()
     site.hivewire("service", "update", "-d", "--label-add", f"hivewire.egress={NAME}:443", "app")
-    lab.wait_until("the label is in effect", lambda: "unknown" in connect("other.example.com"))
+    lab.wait_until(
+        "the label is in effect",
+        lambda: "unknown" in connect("other.example.com"),
+        seconds=PROMPT_S,
+    )
     assert connect(cached) == "open\n"
     assert "refused" in connect(PUBLIC, command="service run app")
     diagnosis = site.hivewire("network", "diagnose", "app", "other.example.com:443")
@@ -211,7 +216,7 @@ def test_label_applies_to_running_tasks_and_to_their_commands(site: Site) -> Non
 
     # A reload of the host's firewall deletes the rules and their grants.
     Place(site.layout, "w1").run("nft flush ruleset")
-    lab.wait_until("the rules are restored", lambda: "open" in connect(cached))
+    lab.wait_until("the rules are restored", lambda: "open" in connect(cached), seconds=PROMPT_S)
     assert connect(PUBLIC) == "refused\n"
 
 

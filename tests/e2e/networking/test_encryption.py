@@ -14,7 +14,7 @@ from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, TUN, requires
 
-pytestmark = [requires(LOCAL_CLUSTER, TUN), pytest.mark.timeout(180)]
+pytestmark = requires(LOCAL_CLUSTER, TUN)
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from tests.e2e import lab
 from tests.e2e.networking.guests import sandbox_of
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 NODES = {"web": "m1", "api": "w1", "worker": "m1", "db": "w2", "intruder": "w1"}
 CALLS = {("web", "api"): 20, ("api", "db"): 7, ("worker", "db"): 3}
 PYTHON = [sys.executable, "-I", "-S"]

@@ -25,7 +25,7 @@ from tests.e2e import lab
 from tests.prerequisites import HAPROXY, LOCAL_CLUSTER, requires
 from tests.unit.dataplane.ingress.authority import authority
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
+pytestmark = requires(LOCAL_CLUSTER)
 NAME = "app.example.com"
 IMPOSTOR = """
 import contextlib, ipaddress, os, socket, sys

@@ -20,11 +20,12 @@ import pytest
 
 from cluster.local.layout import Layout
 from deploy.demo.api import Api
+from tests.deadlines import PROMPT_S
 from tests.e2e import lab
 from tests.e2e.networking.guests import attach, new_namespace
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
+pytestmark = requires(LOCAL_CLUSTER)
 NETWORKS = ("red", "blue")
 FIRST_NAME_S_MAX = 4.0
 """Limit for the first lookup of an unknown name, before the node detects that no upstream resolver
@@ -186,7 +187,11 @@ def test_policy_admits_only_listed_services(layout: Layout) -> None:
         service = json.loads(api.call("GET", "/services/db"))
         path = f"/services/db/update?version={service['Version']['Index']}"
         api.call("POST", path, {**service["Spec"], "Labels": label})
-        lab.wait_until("the nodes have applied the label", lambda: restricted() == 2 * len(label))
+        lab.wait_until(
+            "the nodes have applied the label",
+            lambda: restricted() == 2 * len(label),
+            seconds=PROMPT_S,
+        )
 
     def restricted() -> float:
         pages = (Api(layout.socket(node)).call("GET", "/metrics") for node in layout.nodes)

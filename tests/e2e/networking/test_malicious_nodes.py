@@ -27,7 +27,7 @@ from tests.e2e.lab import (
 )
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
+pytestmark = requires(LOCAL_CLUSTER)
 PORT = 8080
 REPLICAS = 3
 WATCHED_S = 2.0

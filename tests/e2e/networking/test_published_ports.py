@@ -21,11 +21,12 @@ from cluster.cli.main import main
 from cluster.local import whoami
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout
 from deploy.demo.api import Api
+from tests.deadlines import PROMPT_S
 from tests.e2e import lab, port_probe
 from tests.prerequisites import LOCAL_CLUSTER, program, requires
 from tests.unit.dataplane.ingress.authority import authority
 
-pytestmark = [requires(LOCAL_CLUSTER, program("ip")), pytest.mark.timeout(180)]
+pytestmark = requires(LOCAL_CLUSTER, program("ip"))
 Request = tuple[str, str, str, int]
 """Protocol or HTTPS hostname, source, destination and port."""
 NAME = "app.example.com"
@@ -112,7 +113,7 @@ def expect(pid: int, requests: list[Request], is_admitted: Callable[[str, str, i
         return not wrong
 
     try:
-        lab.wait_until("exactly the admitted clients are answered", matches)
+        lab.wait_until("exactly the admitted clients are answered", matches, seconds=PROMPT_S)
     finally:
         assert not wrong
 

@@ -27,7 +27,6 @@ from tests.unit.dataplane.ingress.authority import authority
 
 pytestmark = [
     requires(LOCAL_CLUSTER, USER_NAMESPACES, TUN, program("pasta"), program("ip")),
-    pytest.mark.timeout(120),
     pytest.mark.slow,
 ]
 IPV4, IPV6 = ("192.0.2.1", "192.0.2.2"), ("2001:db8::1", "2001:db8::2")

@@ -10,6 +10,7 @@ import pytest
 from cluster.local import whoami
 from cluster.local.layout import Layout
 from tests.chaos.traffic_faults import broken_tunnel, closable, closed_listener
+from tests.deadlines import PROMPT_S
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, program, requires
 from tests.recovery import assert_recovered
@@ -22,13 +23,16 @@ def wait_until_served_by(layout: Layout, *tasks: str) -> None:
     lab.wait_until(
         f"exactly {tasks} answer",
         lambda: {lab.responding_task(layout, entry) for _ in range(6)} == set(tasks),
+        seconds=PROMPT_S,
     )
 
 
 def wait_until_reported(layout: Layout, text: str) -> None:
     api = lab.api_of(layout, "m1")
     lab.wait_until(
-        f"doctor says {text}", lambda: text in api.call("GET", "/hivewire/doctor").decode()
+        f"doctor says {text}",
+        lambda: text in api.call("GET", "/hivewire/doctor").decode(),
+        seconds=PROMPT_S,
     )
 
 
@@ -58,6 +62,7 @@ def test_replica_that_cannot_answer_is_avoided_and_named() -> None:
                     json.loads(api.call("GET", f"/tasks/{remote}"))["Status"].get("Err")
                     == "not listening on 80/tcp"
                 ),
+                seconds=PROMPT_S,
             )
         wait_until_served_by(layout, local, remote)
 

@@ -16,12 +16,7 @@ def test_interrupted_command_exits_with_130(tmp_path: Path) -> None:
         silent.listen()
         silent.settimeout(60)
         command = [sys.executable, "-m", "cluster.cli.main", "-H", f"unix://{path}", "node", "ls"]
-        # A background test run ignores SIGINT, and the child process would inherit that.
-        before = signal.signal(signal.SIGINT, signal.default_int_handler)
-        try:
-            process = subprocess.Popen(command, stderr=subprocess.PIPE)
-        finally:
-            signal.signal(signal.SIGINT, before)
+        process = subprocess.Popen(command, stderr=subprocess.PIPE)
         with process, silent.accept()[0]:
             process.send_signal(signal.SIGINT)
             _, errors = process.communicate(timeout=60)

@@ -199,7 +199,7 @@ async def test_network_cannot_be_removed_while_container_uses_it(
     (network,) = (n for n in backend.snapshot().networks.values() if n.spec.name == "shop")
     attachment = Attachment(network.id, "10.0.1.3")
     await backend.commit([DeleteTask(task.id), PutTask(replace(task, attachments=(attachment,)))])
-    async with asyncio.timeout(1):  # the request must not wait for the container
+    async with asyncio.timeout(15):  # waiting for the container would take 20 s
         assert "in use" in await api.refused("DELETE", "/networks/shop", 400)
 
 
