@@ -8,11 +8,13 @@ import os
 import signal
 import sys
 from collections import Counter
+from collections.abc import Generator
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from cluster.node.process.memory_tuning import aiohttp_environment
+from tests import daemon_logs
 from tests.prerequisites import MARKER, require
 
 NO_SKIPS = "HIVEWIRE_NO_SKIPS"
@@ -58,6 +60,14 @@ def pytest_collection_finish() -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     for mark in item.iter_markers(MARKER):
         require(*mark.args)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if report.failed:
+        report.sections += [("Daemons", text) for text in daemon_logs.keep_running()]
+    return report
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

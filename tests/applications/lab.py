@@ -34,6 +34,7 @@ from dataplane.kernel.netns import run_in_namespace
 from deploy.demo.api import Api
 from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
 from tests.applications.images import Image
+from tests.daemon_logs import kept_on_failure
 from tests.e2e.lab import short_directory, wait_until
 
 SUBNET = "192.168.77"
@@ -434,6 +435,7 @@ def powered_off_lab(
         ]
         for node in nodes:
             stack.callback(node.power_off)
+        stack.enter_context(kept_on_failure(directory))
         yield Lab(nodes, registry)
 
 

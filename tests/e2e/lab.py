@@ -25,6 +25,7 @@ from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from deploy.demo.traffic import fetch_whoami
 from tests import live_files
+from tests.daemon_logs import kept_on_failure
 from tests.deadlines import DEADLINE_S
 
 T = TypeVar("T")
@@ -49,7 +50,8 @@ def local_cluster(
         is_host_writable=is_host_writable,
     )
     try:
-        yield layout
+        with kept_on_failure(directory):
+            yield layout
     finally:
         stop(layout)
 
