@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Mapping
+from collections.abc import Awaitable, Callable, Collection, Container, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from ipaddress import IPv6Address
@@ -265,6 +265,11 @@ class Driver(Protocol):
         """This node's 32-byte WireGuard public key, or empty if the plan uses no encryption."""
         ...
 
+    @property
+    def is_wireguard_failing(self) -> bool:
+        """Whether the WireGuard sidecar keeps exiting, even if each restart succeeds."""
+        ...
+
     async def tunnels(self, now: float) -> TunnelStats | None:
         """Return the status of the WireGuard tunnels, or None if the plan uses no encryption.
 
@@ -298,6 +303,13 @@ class Driver(Protocol):
 
     async def run(self) -> None:
         """Run background work such as drift repair until cancelled, concurrently with `apply`."""
+        ...
+
+    async def watch_tables(self, evict: Callable[[str, str], Awaitable[None]]) -> None:
+        """Keep sandboxes from filling the host's neighbor and conntrack tables, until cancelled.
+
+        `evict` is called with the ID of a task that must end, and the error to report for it.
+        """
         ...
 
     async def apply(self, plan: NodePlan) -> ApplyResult:

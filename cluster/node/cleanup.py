@@ -13,7 +13,7 @@ from pathlib import Path
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.state_version import StateVersionError
 from cluster.node.daemon import hold_data_root
-from cluster.node.member.agent import tear_down
+from cluster.node.linux_host import tear_down
 from cluster.node.storage import config_file, directories
 from cluster.node.storage.config import NodeConfig
 from cluster.runtime.cgroups import Cgroups

@@ -26,7 +26,7 @@ from cluster.api.server import serve
 from cluster.images.gc import GarbageCollector
 from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.health import Fault, FaultKind
-from cluster.node.member.agent import TASKS_DIRECTORY
+from cluster.node.linux_host import TASKS_DIRECTORY, LinuxHost
 from cluster.node.node import Node
 from cluster.node.process import egress, http_log, memory_tuning, open_files, rootless, systemd
 from cluster.node.storage import directories, state_file
@@ -85,11 +85,17 @@ async def _run(config: NodeConfig, files_max: int) -> None:
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    node = Node(config, files_max - (tcp_port.DESCRIPTORS_MAX if config.api_listen else 0))
-    links = directories.dangling_links(config.data_root)
-    node.board.set("links", [Fault(FaultKind.DISK_NOT_MOUNTED, name) for name in links])
+    files_max -= tcp_port.DESCRIPTORS_MAX if config.api_listen else 0
+    node = Node(config, LinuxHost(config), files_max)
     http_log.install_filters()
     memory_tuning.after_start()
+    await serve_node(config, node, stop)
+
+
+async def serve_node(config: NodeConfig, node: Node, stop: asyncio.Event) -> None:
+    """Run a node and its API until `stop` is set. Its tasks keep running afterwards."""
+    links = directories.dangling_links(config.data_root)
+    node.board.set("links", [Fault(FaultKind.DISK_NOT_MOUNTED, name) for name in links])
     serving = serve(
         node,
         config.api_socket,

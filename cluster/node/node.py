@@ -9,12 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
 import socket
-import time
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -38,13 +35,13 @@ from cluster.model.ids import NodeId
 from cluster.model.node import Condition, Finding, describe_conditions
 from cluster.model.protocol_level import check_features
 from cluster.node.doctor.connectivity_checks import check_cluster
-from cluster.node.doctor.host_checks import check_before_joining, check_host
 from cluster.node.doctor.service_checks import diagnose_policies
 from cluster.node.manager.runner import Manager
-from cluster.node.member import conditions, description
+from cluster.node.member import conditions
 from cluster.node.member.agent import Agent
 from cluster.node.member.clones import CloneGuard
 from cluster.node.member.cluster_member import ClusterMember
+from cluster.node.member.host_system import HostSystem
 from cluster.node.member.lifecycle import MembershipLifecycle
 from cluster.node.metrics.catalog import families
 from cluster.node.metrics.process import read_process
@@ -54,39 +51,31 @@ from cluster.node.storage.backup import format_key
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
-from cluster.runtime.cgroups import Cgroups
-from cluster.runtime.features import find_features, missing_programs
 from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot
 from cluster.volumes.store import VolumeStore
-from dataplane.kernel.host import firewalls
-from dataplane.kernel.netns import run_in_namespace
 
 
 class Node:
     """The API backend of a daemon, whether or not it is in a cluster."""
 
-    def __init__(self, config: NodeConfig, files_max: int) -> None:
-        """Detect the host's features and open the image and volume stores.
+    def __init__(self, config: NodeConfig, system: HostSystem, files_max: int) -> None:
+        """Open the image and volume stores.
 
         Args:
             config: The daemon's settings.
+            system: The host that the node runs on.
             files_max: Number of file descriptors that the node may use.
         """
         self._config = config
+        self._system = system
         self.board = FaultBoard()
         self._files_max = files_max
-        self._cgroups = Cgroups.detect()
-        features = find_features(self._cgroups, is_rootless=config.node_namespace is not None)
-        self._engine_info = description.describe(config, features=features)
         self.local_events = LocalEvents()
         self.images = ImageStore(config.image_root, _registry(config.registry_relay))
-        self._rng = secrets.SystemRandom()
         self.volumes = VolumeStore(config.data_root, self.now, self.local_events)
-        self._guard = CloneGuard(config, self.board)
-        self._lifecycle = MembershipLifecycle(
-            config, self._engine_info, self._new_member, self.now, self._rng, board=self.board
-        )
+        self._guard = CloneGuard(config, system, self.board)
+        self._lifecycle = MembershipLifecycle(config, system, self._new_member, board=self.board)
 
     async def run(self) -> None:
         """Run the node's cluster components whenever it is in a cluster, until canceled."""
@@ -107,13 +96,11 @@ class Node:
 
     def engine_info(self) -> EngineInfo:
         """Return the host information, which is constant while the daemon runs."""
-        return self._engine_info
+        return self._system.engine
 
     async def warnings(self) -> Sequence[str]:
         """Return warnings about missing programs, firewall rules and resource pressure."""
-        node = self._config.node_namespace
-        dropping = await asyncio.to_thread(run_in_namespace, node, firewalls.find_conflicts)
-        warnings = [*missing_programs(), *dropping]
+        warnings = await asyncio.to_thread(self._system.warnings)
         if shortages := describe_conditions(self._conditions):
             warnings.append(f"this node {shortages}: see `hivewire doctor`")
         return warnings
@@ -225,23 +212,13 @@ class Node:
 
     async def run_diagnostics(self) -> list[Finding]:
         """Run the checks of `hivewire doctor` and return their findings."""
-        found = await asyncio.to_thread(
-            check_host, self._engine_info.hostname, self._config.node_namespace
-        )
-        found += await asyncio.to_thread(
-            check_before_joining, self._engine_info.hostname, self._config
-        )
-        samples = await asyncio.to_thread(
-            conditions.measure, self._config.data_root, self._config.node_namespace
-        )
-        found += conditions.diagnose_samples(self._engine_info.hostname, samples, self._conditions)
-        member = self._member
-        if member is not None:
-            found += diagnose_policies(self._engine_info.hostname, self.snapshot())
-            device = member.record.data_device
-            found += await check_cluster(
-                member, self._engine_info.hostname, device, self.now, self._config.node_namespace
-            )
+        hostname = self._system.engine.hostname
+        found = await asyncio.to_thread(self._system.diagnose)
+        samples = await asyncio.to_thread(self._system.measure)
+        found += conditions.diagnose_samples(hostname, samples, self._conditions)
+        if (member := self._member) is not None:
+            found += diagnose_policies(hostname, self.snapshot())
+            found += await check_cluster(member, self._system)
         return found
 
     async def prepare_shutdown(self, move_timeout_s: float) -> None:
@@ -333,12 +310,12 @@ class Node:
 
     def now(self) -> float:
         """Return the Unix time in seconds."""
-        return time.time()  # noqa: TID251  (the one place where the wall clock is read)
+        return self._system.now()
 
     @property
     def rng(self) -> Random:
         """The node's cryptographically secure random number generator."""
-        return self._rng
+        return self._system.rng
 
     @property
     def _member(self) -> ClusterMember | None:
@@ -371,16 +348,11 @@ class Node:
             fd_budget=divide_fd_limit(self._files_max),
             record=record,
             keystore=keystore,
-            describe=partial(
-                description.describe_node, self._engine_info, is_behind_nat=record.is_behind_nat
-            ),
-            cgroups=self._cgroups,
+            system=self._system,
             images=self.images,
             volumes=self.volumes,
             events=self.local_events,
             board=self.board,
-            clock=self.now,
-            rng=self._rng,
             backend=self,
             guard=self._guard,
             restart_member=restart_member,

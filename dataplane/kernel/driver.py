@@ -200,10 +200,7 @@ class KernelDriver:
             group.create_task(self._share_conntrack())
 
     async def watch_tables(self, evict: Callable[[str, str], Awaitable[None]]) -> None:
-        """Keep sandboxes from filling the host's neighbor and conntrack tables, until cancelled.
-
-        `evict` is called with the ID of a task that must end, and the error to report for it.
-        """
+        """See `Driver.watch_tables`."""
         for number in count():
             started = time.perf_counter()
             victims = await asyncio.to_thread(self._shares.check, number)
@@ -324,7 +321,7 @@ class KernelDriver:
 
     @property
     def is_wireguard_failing(self) -> bool:
-        """Whether the WireGuard sidecar keeps exiting, even if each restart succeeds."""
+        """See `Driver.is_wireguard_failing`."""
         return time.monotonic() < self._key_losses[0] + CRASH_LOOP_S
 
     def _read_tunnel_key(self) -> bytes:

@@ -8,7 +8,7 @@ fails (see `obstacles`) does not affect the others.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Container, Mapping
+from collections.abc import Awaitable, Callable, Collection, Container, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from ipaddress import IPv4Address
@@ -54,6 +54,7 @@ class MemoryDriver:
         """Ports that other programs on the host listen on."""
         self.has_reachable_ports = True
         """See `Driver.has_reachable_ports`."""
+        self.is_wireguard_failing = False
         self.tunnel_key = b""
         """See `Driver.tunnel_key`; a dummy key while the plan uses encryption."""
         self.blocked: set[PeerPath] = set()
@@ -121,6 +122,9 @@ class MemoryDriver:
     async def run(self) -> None:
         """See `Driver.run`. There is no background work."""
         await asyncio.Event().wait()
+
+    async def watch_tables(self, evict: Callable[[str, str], Awaitable[None]]) -> None:
+        """Do nothing, because there are no tables to fill."""
 
     def sandbox_path(self, sandbox_id: str) -> Path:
         """See `Driver.sandbox_path`. The path does not exist."""

@@ -17,6 +17,7 @@ import signal as signals
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from contextvars import Context
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -162,6 +163,14 @@ class MemoryRuntime:
         except TimeoutError:
             task.end(_KILLED)
 
+    async def evict(self, task_id: str, reason: str) -> None:
+        """See `Runtime.evict`."""
+        if self.pid(task_id):
+            self.finish(task_id, _KILLED.code, reason)
+
+    async def watch_disk(self) -> None:
+        """Do nothing, because simulated tasks have no writable layers."""
+
     def send_signal(self, task_id: str, signal: str) -> None:
         """See `Runtime.send_signal`."""
         number = signal_number(signal)
@@ -271,7 +280,8 @@ class _Task:
                 case _Sleep(duration_s=duration_s):
                     if duration_s != float("inf"):
                         loop = asyncio.get_running_loop()
-                        self._timer = loop.call_later(duration_s, self._run)
+                        # In its own context, the task outlives a simulated daemon.
+                        self._timer = loop.call_later(duration_s, self._run, context=Context())
                     return
                 case _Echo(stream=stream, data=data):
                     self.lines.append(LogLine(stream, self._clock_ns(), data))

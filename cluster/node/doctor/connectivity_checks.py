@@ -12,7 +12,6 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from ipaddress import IPv4Network
-from pathlib import Path
 
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.local_node import LocalTunnels, TunnelState
@@ -23,12 +22,10 @@ from cluster.model.errors import ClusterError
 from cluster.model.host_port import split_host_port
 from cluster.model.ids import NodeId
 from cluster.model.node import Finding, Severity
-from cluster.node.doctor.firewall_checks import check_firewall
 from cluster.node.member.agent import Agent
 from cluster.node.member.cluster_member import ClusterMember
+from cluster.node.member.host_system import HostSystem
 from dataplane.driver import PathMtus
-from dataplane.kernel.host import tailscale
-from dataplane.kernel.netns import run_in_namespace
 from gossip.peer import MemberState, MemberView
 
 CheckResult = tuple[str, Severity, str]
@@ -46,22 +43,9 @@ HANDSHAKE_S, HANDSHAKE_POLL_S = 2.0, 0.1
 SESSION_S, SESSION_POLL_S = 2.0, 0.05
 
 
-async def check_cluster(
-    member: ClusterMember,
-    hostname: str,
-    device: str,
-    now: Callable[[], float],
-    namespace: Path | None,
-) -> list[Finding]:
-    """Probe all other nodes and return findings about this node's connectivity to them.
-
-    Args:
-        member: This node's running membership.
-        hostname: This node's name.
-        device: Interface that has the data-path address, or "" if none has it.
-        now: Returns the Unix time in seconds.
-        namespace: The node's network namespace, or None for that of this process.
-    """
+async def check_cluster(member: ClusterMember, system: HostSystem) -> list[Finding]:
+    """Probe all other nodes and return findings about this node's connectivity to them."""
+    hostname, device = system.engine.hostname, member.record.data_device
     found: list[Finding] = []
     agent = member.agent
     if agent is None:
@@ -77,15 +61,13 @@ async def check_cluster(
     views = {view.node_id: view for view in agent.peer.members()}
     alive = {n.id: n for n in others if n.id in views and views[n.id].state is MemberState.ALIVE}
     pool = IPv4Network(agent.info.gateway_pool)
-    blocked = await asyncio.to_thread(
-        run_in_namespace, namespace, lambda: tailscale.find_conflicts(pool)
-    )
+    blocked = await asyncio.to_thread(system.find_pool_conflicts, pool)
     found += [Finding(hostname, "firewall", Severity.ERROR, text) for text in blocked]
-    if namespace is None and (plan := agent.tasks.network.plan) is not None:
-        found += await asyncio.to_thread(check_firewall, hostname, plan, agent.info, device)
+    if (plan := agent.tasks.network.plan) is not None:
+        found += await asyncio.to_thread(system.check_firewall, plan, agent.info, device)
     await agent.driver.probe_tunnels()
     async with TaskGroup() as group:
-        clocks = group.create_task(_check_managers(agent, others, now))
+        clocks = group.create_task(_check_managers(agent, others, system.now))
         streams = group.create_task(_try_streams(alive.values()))
         measuring = group.create_task(agent.driver.measure_paths())
         handshakes = group.create_task(_wait_for_tunnels(agent, alive.keys()))

@@ -9,13 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import platform
-import socket
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
-from random import Random
 
-from cluster.agent.endpoints.flow_history import FlowHistory
 from cluster.agent.plan.readiness import Serving
 from cluster.agent.task_manager import TaskManager, TaskManagerStats
 from cluster.agent.tasks.container_runner import start_stopped
@@ -52,8 +48,8 @@ from cluster.node.member.conditions import ConditionMonitor, ConditionStats
 from cluster.node.member.description import Describer
 from cluster.node.member.floating import FloatingAddresses, FloatingStats
 from cluster.node.member.gossip_peer import create_peer, probe_host
+from cluster.node.member.host_system import HostSystem
 from cluster.node.member.https_proxy import (
-    HttpsProxy,
     ProxyStats,
     RoutingStats,
     routing_stats,
@@ -65,32 +61,19 @@ from cluster.node.storage import gossip_keys
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
-from cluster.runtime.cgroups import Cgroups
-from cluster.runtime.supervised import SupervisedRuntime
 from cluster.volumes.mounts import TaskMounts
 from cluster.volumes.store import VolumeStore
 from dataplane.dns.server import (
     DnsStats,
-    Sockets,
-    open_listening_sockets,
 )
-from dataplane.dns.sidecar.controller import DnsController
 from dataplane.driver import DriverStats, GuestTunnel
-from dataplane.floating.driver import remove_floating_addresses
 from dataplane.ingress.client import proxy_ports
-from dataplane.kernel.counters import KernelMeter
-from dataplane.kernel.driver import KernelDriver
-from dataplane.kernel.guests.devices import open_dhcp_socket
-from dataplane.kernel.guests.tunnels import SIDECAR_SOCKETS, GuestTunnels
-from dataplane.kernel.names import RESOLVER_LISTENER
 from dataplane.plan import NodePlan
-from dataplane.sidecar.spawn import kill
 from gossip.peer import MemberState, PeerStats
 
 logger = logging.getLogger(__name__)
 
 WORKER_DIRECTORY = "worker"
-TASKS_DIRECTORY = "tasks"
 COPIES_FILE = "image-copies.json"
 REGISTER_AGAIN_S = 10.0
 """Minimum interval at which a node reconnects to a manager to send its changed description.
@@ -99,8 +82,6 @@ The rate is limited because each such registration causes a Raft write.
 """
 RECONNECT_S = 10.0
 """Time for which a node that has lost its session still counts as connected."""
-KEEPALIVE_S = 25
-"""WireGuard's recommended keepalive interval behind NAT, where mappings last at least 30 s."""
 FIRST_RECORDS_S = 2.0
 """Maximum time that a restarted daemon delays gossip until it can advertise its running tasks.
 
@@ -142,7 +123,7 @@ class Agent:
         keystore: KeyStore,
         record: MembershipRecord,
         describe: Callable[[], NodeDescription],
-        cgroups: Cgroups,
+        system: HostSystem,
         images: ImageStore,
         volumes: VolumeStore,
         events: LocalEvents,
@@ -150,8 +131,6 @@ class Agent:
         contexts: TlsContexts,
         peers: ManagerClient,
         on_cluster_info: Callable[[ClusterInfo], None],
-        clock: Callable[[], float],
-        rng: Random,
     ) -> None:
         """Create the components and load the saved state, without starting anything.
 
@@ -160,7 +139,7 @@ class Agent:
             keystore: Holds the gossip secret.
             record: This node's membership.
             describe: Returns the current description of this node.
-            cgroups: The cgroup hierarchy for tasks.
+            system: This node's host.
             images: This node's image store.
             volumes: This node's volume store.
             events: Receives the events of this node's containers.
@@ -168,53 +147,36 @@ class Agent:
             contexts: This node's TLS contexts.
             peers: Client for the managers.
             on_cluster_info: Called with each update of the cluster information.
-            clock: Returns the Unix time in seconds.
-            rng: Cryptographically secure random number generator.
         """
         self._config = config
         self._volumes, self._events, self._barrier = volumes, events, FaultBarrier("events")
         self._record = record
         self.board, self._fault_timer = board, FaultTimer()
-        self.managers = ManagerConnections(peers, record, self._gossip_address, rng)
+        self.managers = ManagerConnections(peers, record, self._gossip_address, system.rng)
         self._needs_registration = asyncio.Event()
         """Set when the node's description has changed since it last registered."""
-        self._describer = Describer(describe, config.run_root)
+        self._describer = Describer(describe, system)
         self._address_error = ""
         """The reason why other nodes cannot reach this node, or "" if they can."""
         self._on_cluster_info = on_cluster_info
-        self._clock = clock
-        fetcher = PeerFetcher(images, self.managers, go_architecture(platform.machine()))
+        self._clock = system.now
+        fetcher = PeerFetcher(images, self.managers, go_architecture(system.engine.architecture))
         state_directory = config.data_root / WORKER_DIRECTORY
         self._copies = CopyKeeper(images, fetcher, record.node, state_directory / COPIES_FILE)
         self._images = ClusterImages(images, fetcher)
-        self.runtime = SupervisedRuntime(
-            config.data_root / TASKS_DIRECTORY,
-            images=self._images,
-            mounts=TaskMounts(volumes, socket=config.api_socket, private=config.private),
-            hidden=config.private,
-            shared=config.shared,
-            is_host_writable=config.is_host_writable,
-            cgroups=cgroups,
-        )
-        self.driver = KernelDriver(
-            config.run_root,
-            node=config.node_namespace,
-            keepalive_s=KEEPALIVE_S if record.is_behind_nat else 0,
+        mounts = TaskMounts(volumes, socket=config.api_socket, private=config.private)
+        self.runtime = system.create_runtime(self._images, mounts)
+        self._data_plane = system.create_data_plane(
+            record,
             on_new_key=self._needs_registration.set,
+            https=lambda: self.info.https,
+            guest_key=lambda task: self.tasks.tunnel_key(task),  # noqa: PLW0108  (not created yet)
         )
+        self.driver = self._data_plane.driver
+        self._proxy = self._data_plane.proxy
         keys = gossip_keys.load(keystore)
-        self.peer = create_peer(record, config.profile, keys, contexts, rng)
-        self._dns = DnsController(
-            config.run_root,
-            self._open_resolver,
-            open_dhcp_socket=self._open_dhcp_socket,
-            kernel=self.driver,
-        )
-        self._flows = FlowHistory(config.run_root, config.node_namespace, self._dns.lookups, clock)
-        self._proxy = HttpsProxy(
-            config.run_root, config.node_namespace, config.proxy_processes, lambda: self.info.https
-        )
-        self.monitor = ConditionMonitor(config.data_root, config.node_namespace)
+        self.peer = create_peer(record, config.profile, keys, contexts, system.rng)
+        self.monitor = ConditionMonitor(system.measure)
         self.client = SessionClient(
             agent=self,
             connect=self._open_session,
@@ -232,11 +194,11 @@ class Agent:
                 control_port=record.control_port,
             ),
             managers=[ManagerAddress(node, address) for node, address in record.managers],
-            rng=rng,
+            rng=system.rng,
         )
-        self.tasks = TaskManager(
+        self.tasks: TaskManager = TaskManager(
             node_id=record.node,
-            architecture=platform.machine(),
+            architecture=system.engine.architecture,
             runtime=self.runtime,
             driver=self.driver,
             gossip=self.peer,
@@ -247,14 +209,11 @@ class Agent:
             state_directory=state_directory,
             boot_id=boot_id(config.run_root),
             probe_host=probe_host,
-            now=clock,
+            now=system.now,
             proxy_ports=self._proxy_ports(),
             on_yield=self.announce,
-            before_apply=self._flows.prepare,
+            before_apply=self._data_plane.flows.prepare,
             on_event=self._emit,
-        )
-        self._guest_tunnels = GuestTunnels(
-            config.run_root, self.driver.sandbox_path, self.tasks.tunnel_key, clock
         )
         saved = self.tasks.saved
         self.info = saved.info or ClusterInfo(record.cluster)
@@ -265,12 +224,17 @@ class Agent:
         self._network_names = _network_names(saved.assignment or Assignment())
         self._running = asyncio.Event()
         self._session: asyncio.Task[None] | None = None
-        self._disconnected_at: float | None = clock()
+        self._disconnected_at: float | None = system.now()
         self.has_session = asyncio.Event()
         """Set once the first assignment has arrived from a manager."""
         self.readiness = Readiness(record.node, lambda: self.info, self._serving, self._alive_nodes)
         self.floating = FloatingAddresses(
-            config, record.node, self.info, self.readiness, lambda: self._disconnected_at is None
+            config,
+            record.node,
+            self.info,
+            self.readiness,
+            lambda: self._disconnected_at is None,
+            driver=self._data_plane.floating,
         )
 
     @property
@@ -295,8 +259,8 @@ class Agent:
             is_restart = self.tasks.saved.assignment is not None
             self._apply_cluster_info(self.info)
             group.create_task(self.floating.run())
-            group.create_task(self._dns.run())
-            group.create_task(self._guest_tunnels.run())
+            group.create_task(self._data_plane.dns.run())
+            group.create_task(self._data_plane.guest_tunnels.run())
             group.create_task(self._proxy.run(self.board, self._clock))
             group.create_task(self.tasks.run())
             group.create_task(
@@ -374,9 +338,9 @@ class Agent:
 
     def _report_health(self, conditions: frozenset[Condition]) -> None:
         faults = [*self.tasks.network.faults(), *self._proxy.faults(), *self.floating.faults()]
-        if self._dns.is_failing:
+        if self._data_plane.dns.is_failing:
             faults.append(Fault(FaultKind.SIDECAR_FAILED, "DNS"))
-        if self._guest_tunnels.is_failing or self.driver.is_wireguard_failing:
+        if self._data_plane.guest_tunnels.is_failing or self.driver.is_wireguard_failing:
             faults.append(Fault(FaultKind.SIDECAR_FAILED, "WireGuard"))
         if not os.access(self._config.data_root, os.W_OK):
             faults.append(Fault(FaultKind.DISK_READ_ONLY))
@@ -409,7 +373,7 @@ class Agent:
         return AgentStats(
             session=self.client.stats(),
             driver=self.driver.stats(),
-            dns=self._dns.stats(),
+            dns=self._data_plane.dns.stats(),
             proxy=self._proxy.stats(),
             conditions=self.monitor.stats,
             gossip=self.peer.stats() if self.is_started else None,
@@ -448,20 +412,20 @@ class Agent:
 
     def view(self) -> AgentView:
         """Return the agent's state for the dashboard."""
-        config, network = self._config, self.tasks.network
+        network = self.tasks.network
         scopes = network.reading.endpoints
         return AgentView(
             self.info,
             self._disconnected_at,
             lambda: ((scope, e.owner, e.record) for scope in scopes for e in scopes[scope]),
-            KernelMeter(config.run_root, config.node_namespace, network.plan or NodePlan()),
+            self._data_plane.create_meter(network.plan or NodePlan()),
             self._proxy.routes,
             self._proxy.stats().expiries,
             self.floating,
             self.readiness.problem,
             self._proxy.current_traffic,
             self._proxy.haproxy.access_log,
-            lambda with_open: self._flows.read(with_open=with_open),
+            lambda with_open: self._data_plane.flows.read(with_open=with_open),
             self.monitor.stats.conditions,
         )
 
@@ -479,7 +443,10 @@ class Agent:
             tasks.containers,
             tasks.subnet,
             LocalGuests(
-                guests, self.driver, tasks.network.guest_status, self._guest_tunnels.tunnels
+                guests,
+                self.driver,
+                tasks.network.guest_status,
+                self._data_plane.guest_tunnels.tunnels,
             ),
             tasks.network.sandbox,
             has_networks=tasks.network.has_networks,
@@ -550,23 +517,14 @@ class Agent:
             await asyncio.sleep(REGISTER_AGAIN_S)
 
     async def _apply_names(self, plan: NodePlan, *, is_early: bool) -> None:
-        await self._dns.apply(plan, is_early=is_early)
+        await self._data_plane.dns.apply(plan, is_early=is_early)
         if not is_early:
-            await self._guest_tunnels.apply(plan)
-
-    def _open_dhcp_socket(self, sandbox_id: str) -> tuple[socket.socket, int]:
-        return self.driver.run_in_sandbox(sandbox_id, open_dhcp_socket)
+            await self._data_plane.guest_tunnels.apply(plan)
 
     def _tunnels_by_name(self) -> dict[str, GuestTunnel]:
-        tunnels = self._guest_tunnels.tunnels
+        tunnels = self._data_plane.guest_tunnels.tunnels
         tasks = self.tasks.assignment().tasks if tunnels else {}
         return {task.service_name: tunnels[key] for key, task in tasks.items() if key in tunnels}
-
-    def _open_resolver(self, sandbox_id: str) -> Sockets:
-        """Open the DNS sockets in a sandbox, whose nftables rules redirect queries to them."""
-        return self.driver.run_in_sandbox(
-            sandbox_id, lambda: open_listening_sockets(RESOLVER_LISTENER)
-        )
 
     def _apply_cluster_info(self, info: ClusterInfo) -> None:
         """Pass the cluster information to gossip and the task manager."""
@@ -574,30 +532,6 @@ class Agent:
         self.info = info
         self.tasks.set_cluster_info(info)
         self.floating.update(info)
-
-
-async def tear_down(config: NodeConfig, grace_s: float) -> Sequence[str]:
-    """Stop the tasks and remove the networks of a node whose agent is not running.
-
-    No other node is notified. The tasks keep their files and cgroups, and their IDs are returned.
-
-    Raises:
-        DriverError: If some networks could not be removed.
-    """
-    if config.node_namespace is None:
-        remove_floating_addresses()
-    runtime = SupervisedRuntime(config.data_root / TASKS_DIRECTORY)
-    tasks = await runtime.adopt()
-    async with TaskGroup() as group:
-        for task in tasks:
-            group.create_task(runtime.stop(task, signal="", grace_s=grace_s))
-    await runtime.close()
-    await KernelDriver(config.run_root, node=config.node_namespace).apply(NodePlan())
-    if config.run_root == NodeConfig().run_root:  # a custom one may hold other programs' sockets
-        for path in (*config.run_root.iterdir(), *config.run_root.glob(SIDECAR_SOCKETS)):
-            if path.is_socket():
-                kill(path)
-    return tasks
 
 
 def _network_names(assignment: Assignment) -> dict[str, str]:

@@ -33,13 +33,13 @@ from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.model.host_port import host_port
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState
-from cluster.node.member.addresses import is_behind_nat
-from cluster.node.member.agent import tear_down
+from cluster.node.member.addresses import Interfaces, is_behind_nat
+from cluster.node.member.host_system import HostSystem
 from cluster.node.process.boot import boot_id
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.state_file import Host, MembershipRecord
 from dataplane.driver import DriverError
-from dataplane.kernel.host.uplink import default_device, device_macs, node_addresses
+from dataplane.kernel.host.uplink import default_device, device_macs
 
 logger = logging.getLogger(__name__)
 
@@ -119,8 +119,9 @@ def is_abandoned(
 class CloneGuard:
     """Decides whether this host may run its node, and reports copies. It outlives the members."""
 
-    def __init__(self, config: NodeConfig, board: FaultBoard) -> None:
+    def __init__(self, config: NodeConfig, system: HostSystem, board: FaultBoard) -> None:
         self._config = config
+        self._system = system
         self._board = board
         self._refused: NodeId | None = None
         """The node that this host is a copy of, in case the membership file cannot be written."""
@@ -167,9 +168,8 @@ class CloneGuard:
                     known = replace(known, is_copy=True)
                     self._refused = record.node
                     store(known)
-                if may_start(
-                    known, found, has_manager=bool(replies), has_address=_has_address(record)
-                ):
+                has_address = _has_address(record, self._system.addresses())
+                if may_start(known, found, has_manager=bool(replies), has_address=has_address):
                     now = clock()
                     if not has_booted or is_abandoned(record, found, states, now - state_known_at):
                         return
@@ -205,7 +205,7 @@ class CloneGuard:
         """Stop the tasks and networks that run without an agent, and return whether that worked."""
         try:
             async with self._clearing:
-                await tear_down(self._config, STOP_GRACE_S)
+                await self._system.tear_down(STOP_GRACE_S)
         except (OSError, DriverError) as error:
             logger.warning("failed to stop this host's tasks and networks: error=%s", error)
             return False
@@ -225,8 +225,8 @@ class CloneGuard:
         self._refused = record.node
 
 
-def _has_address(record: MembershipRecord) -> bool:
-    return record.is_behind_nat or not is_behind_nat(record.address, node_addresses())
+def _has_address(record: MembershipRecord, interfaces: Interfaces) -> bool:
+    return record.is_behind_nat or not is_behind_nat(record.address, interfaces)
 
 
 async def _find_original(

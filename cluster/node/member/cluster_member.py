@@ -8,7 +8,6 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from random import Random
 
 from cluster.aio.local_events import LocalEvents
 from cluster.aio.task_group import TaskGroup
@@ -29,7 +28,8 @@ from cluster.node.manager.backup_schedule import keep_backups
 from cluster.node.manager.runner import Manager
 from cluster.node.manager.supervisor import ManagerSupervisor
 from cluster.node.member.agent import Agent
-from cluster.node.member.clones import CloneGuard, host_id, read_host
+from cluster.node.member.clones import CloneGuard, host_id
+from cluster.node.member.host_system import HostSystem
 from cluster.node.member.shutdown import ShutdownCoordinator
 from cluster.node.member.trust import TrustManager
 from cluster.node.process.boot import boot_id
@@ -40,7 +40,6 @@ from cluster.node.storage.bootstrap import delete_manager_state
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
 from cluster.node.storage.state_file import Host, MembershipRecord
-from cluster.runtime.cgroups import Cgroups
 from cluster.volumes.store import VolumeStore
 
 logger = logging.getLogger(__name__)
@@ -69,14 +68,11 @@ class ClusterMember:
         fd_budget: FdBudget,
         record: MembershipRecord,
         keystore: KeyStore,
-        describe: Callable[[], NodeDescription],
-        cgroups: Cgroups,
+        system: HostSystem,
         images: ImageStore,
         volumes: VolumeStore,
         events: LocalEvents,
         board: FaultBoard,
-        clock: Callable[[], float],
-        rng: Random,
         backend: Backend,
         guard: CloneGuard,
         restart_member: Callable[[], None],
@@ -88,14 +84,11 @@ class ClusterMember:
             fd_budget: Limits on a manager's connections and sessions.
             record: This node's membership.
             keystore: This node's certificates and keys, unlocked.
-            describe: Returns the current description of this node.
-            cgroups: The cgroup hierarchy for tasks.
+            system: This node's host.
             images: This node's image store.
             volumes: This node's volume store.
             events: Receives the events of this node's containers.
             board: This node's faults.
-            clock: Returns the Unix time in seconds.
-            rng: Cryptographically secure random number generator.
             backend: On a manager, serves the API requests that workers forward.
             guard: Decides whether this host may run the node.
             restart_member: Called when this instance must be replaced, because the node's role has
@@ -110,14 +103,11 @@ class ClusterMember:
         self._fd_budget = fd_budget
         self._keystore = keystore
         self._certificates = keystore.certificates
-        self._describe = describe
-        self._cgroups = cgroups
+        self._system = system
         self._images = images
         self._volumes = volumes
         self._events = events
         self.board = board
-        self._clock = clock
-        self._rng = rng
         self._backend = backend
         self._guard = guard
         self._restart_member = restart_member
@@ -160,15 +150,15 @@ class ClusterMember:
                 renew=partial(self._renew, peers, identity),
                 announce=self._announce,
                 restart_member=self._restart_member,
-                clock=self._clock,
-                rng=self._rng,
+                clock=self._system.now,
+                rng=self._system.rng,
             )
             self.agent = Agent(
                 config=self._config,
                 keystore=self._keystore,
                 record=self.record,
                 describe=lambda: shutdown.annotate(trust.annotate(describe())),
-                cgroups=self._cgroups,
+                system=self._system,
                 images=self._images,
                 volumes=self._volumes,
                 events=self._events,
@@ -176,8 +166,6 @@ class ClusterMember:
                 contexts=contexts,
                 peers=peers,
                 on_cluster_info=partial(self._update_cluster_info, trust, host),
-                clock=self._clock,
-                rng=self._rng,
             )
             if self._keystore.has(GOSSIP_SECRET) and not self._keystore.read(GOSSIP_SECRET):
                 self.board.set(GOSSIP_SECRET, [Fault(FaultKind.GOSSIP_KEY_DAMAGED, GOSSIP_SECRET)])
@@ -195,7 +183,9 @@ class ClusterMember:
                 self._supervisor_task = group.create_task(self._supervisor.run())
                 if self._config.backups is not None:
                     group.create_task(
-                        keep_backups(self._config.backups, self.backup, self._clock, self.board)
+                        keep_backups(
+                            self._config.backups, self.backup, self._system.now, self.board
+                        )
                     )
             else:
                 delete_manager_state(self._config.data_root)
@@ -285,7 +275,7 @@ class ClusterMember:
         secret = self._keystore.read(GOSSIP_SECRET)
 
         def make() -> bytes:
-            made = Backup(self._clock(), self.record, credentials, secret, remains, encode())
+            made = Backup(self._system.now(), self.record, credentials, secret, remains, encode())
             return encrypt_backup(made, cluster.backup_key)
 
         return await asyncio.to_thread(make)
@@ -357,7 +347,7 @@ class ClusterMember:
             self.error = HELD
             self.started.set()
 
-        host = read_host(self.record)
+        host = self._system.identify(self.record)
         await self._guard.admit(self.record, host, peers, store=store, on_hold=hold)
         if host != self.record.host:  # one that looks unchanged may yet get a new address
             self.update_record(replace(self.record, boot=self._boot))
@@ -366,7 +356,7 @@ class ClusterMember:
         return host
 
     def _describe_host(self, host: bytes) -> NodeDescription:
-        return replace(self._describe(), host_id=host)
+        return replace(self._system.describe(is_behind_nat=self.record.is_behind_nat), host_id=host)
 
     async def _restart_when_refused(self, agent: Agent) -> None:
         await self._guard.watch(self.record, agent.client)
@@ -397,8 +387,8 @@ class ClusterMember:
             dead=agent.dead_nodes,
             unseen=agent.unseen_nodes,
             locate=agent.managers.locate,
-            clock=self._clock,
-            rng=self._rng,
+            clock=self._system.now,
+            rng=self._system.rng,
             backend=self._backend,
             acme_dns_hook=self._config.acme_dns_hook,
         )
@@ -427,7 +417,7 @@ class ClusterMember:
         managers = tuple((m.node, m.address) for m in managers_in(info))
         record = replace(self.record, managers=managers, host=host, boot=self._boot)
         if managers and record != self.record:
-            self.update_record(replace(record, managers_at=self._clock()))
+            self.update_record(replace(record, managers_at=self._system.now()))
         trust.update(info)
 
     async def _save_record(self) -> None:

@@ -76,13 +76,12 @@ class ConditionMonitor:
             so even the node's first registration with a manager reports any shortage.
     """
 
-    def __init__(self, data_root: Path, namespace: Path | None) -> None:
-        """Take the first samples. The arguments are those of `measure`."""
-        self._data_root = data_root
-        self._namespace = namespace
+    def __init__(self, sample: Callable[[], tuple[ResourceSample, ...]]) -> None:
+        """Take the first samples. `sample` returns the result of `measure`."""
+        self._sample = sample
         self._tracker = ConditionTracker()
         self.stats = ConditionStats()
-        self._observe(measure(data_root, namespace))
+        self._observe(sample())
 
     async def run(self, report: Callable[[frozenset[Condition]], None]) -> None:
         """Measure resource usage periodically, until canceled.
@@ -92,7 +91,7 @@ class ConditionMonitor:
         while True:
             report(self.stats.conditions)
             await asyncio.sleep(SAMPLE_INTERVAL_S)
-            self._observe(await asyncio.to_thread(measure, self._data_root, self._namespace))
+            self._observe(await asyncio.to_thread(self._sample))
 
     def _observe(self, samples: tuple[ResourceSample, ...]) -> None:
         conditions = self._tracker.observe(samples, asyncio.get_running_loop().time())

@@ -15,6 +15,7 @@ from cluster.dispatch.messages import MACHINE_FACTS_MAX
 from cluster.model.node import Feature, ListeningPort, NodeDescription
 from cluster.model.protocol_level import LEVEL
 from cluster.model.version import VERSION
+from cluster.node.member.host_system import HostSystem
 from cluster.node.storage.config import NodeConfig
 from dataplane.haproxy.program import find_haproxy
 from dataplane.ingress.client import proxy_ports
@@ -121,8 +122,8 @@ def _operating_system() -> str:
 class Describer:
     """Describes the node for registrations, and detects that HAProxy was installed or removed."""
 
-    def __init__(self, describe: Callable[[], NodeDescription], run_root: Path) -> None:
-        self._describe, self._run_root = describe, run_root
+    def __init__(self, describe: Callable[[], NodeDescription], system: HostSystem) -> None:
+        self._describe, self._system = describe, system
         self._has_haproxy: bool | None = None
         self._listening: tuple[ListeningPort, ...] = ()
         self._listing = asyncio.Lock()
@@ -130,7 +131,7 @@ class Describer:
     async def list_ports(self) -> None:
         """Update the listening ports that `describe` reports, without blocking the event loop."""
         async with self._listing:  # an older result must not replace a newer one
-            self._listening = await asyncio.to_thread(listening_ports, self._run_root)
+            self._listening = await asyncio.to_thread(self._system.listening_ports)
 
     def describe(self) -> NodeDescription:
         """Return the node's description for a registration."""
@@ -142,7 +143,7 @@ class Describer:
         """Call `on_change` while the last description is outdated, until canceled."""
         while True:
             await asyncio.sleep(HAPROXY_CHECK_S)
-            is_installed = await asyncio.to_thread(find_haproxy) is not None
+            is_installed = await asyncio.to_thread(self._system.has_haproxy)
             if self._has_haproxy not in (None, is_installed):
                 self._has_haproxy = None
                 on_change()

@@ -8,12 +8,9 @@ only one of these operations runs at a time.
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
 from dataclasses import replace
-from random import Random
 
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
-from cluster.api.backend.node_context import EngineInfo
 from cluster.ca.certificates import CertificateRequest, issue, new_request, new_root_ca
 from cluster.ca.files import Credentials
 from cluster.consensus.errors import StorageError
@@ -30,13 +27,12 @@ from cluster.model.host_port import host_port, split_host_port
 from cluster.model.ids import ID_LENGTH, ClusterId, NodeId
 from cluster.model.node import ENCRYPTION_NEEDS, ROOTLESS_IPV6, Feature, NodeDescription, Role
 from cluster.node.member import addresses
-from cluster.node.member import description as facts
+from cluster.node.member.host_system import HostSystem
 from cluster.node.storage import bootstrap, gossip_keys, recovery, state_file
 from cluster.node.storage.backup import open_untrusted
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
 from cluster.node.storage.state_file import MembershipRecord
-from dataplane.kernel.host.uplink import node_addresses, own_networks
 
 _NOBODY = MembershipRecord(
     cluster=ClusterId("0" * ID_LENGTH), node=NodeId("0" * ID_LENGTH), listen="127.0.0.1:1",
@@ -49,29 +45,12 @@ _NOBODY = MembershipRecord(
 class Enrollment:
     """Creates and deletes this node's membership file, key and certificates."""
 
-    def __init__(
-        self,
-        config: NodeConfig,
-        keystore: KeyStore,
-        engine: EngineInfo,
-        clock: Callable[[], float],
-        rng: Random,
-    ) -> None:
-        """Store the dependencies without accessing the disk.
-
-        Args:
-            config: The daemon's settings.
-            keystore: Storage for this node's certificates and keys.
-            engine: Host information for the node's description.
-            clock: Returns the Unix time in seconds.
-            rng: Generates the IDs of a new cluster.
-        """
+    def __init__(self, config: NodeConfig, keystore: KeyStore, system: HostSystem) -> None:
+        """Store the dependencies without accessing the disk."""
         self._config = config
         self._keystore = keystore
         self._certificates = keystore.certificates
-        self._engine = engine
-        self._clock = clock
-        self._rng = rng
+        self._system = system
         self._pending_request: CertificateRequest | None = None
 
     def create_cluster(self, request: InitRequest) -> NodeId:
@@ -82,7 +61,7 @@ class Enrollment:
             ConflictError: If a required port is in use.
             FailedPreconditionError: If encryption is required but this host does not support it.
         """
-        interfaces = node_addresses()
+        interfaces = self._system.addresses()
         listen = addresses.split_address(request.listen_address, interfaces, label="listen address")
         address, port = addresses.choose_advertised(request.advertise_address, listen, interfaces)
         listen = addresses.listen_for(listen, address)
@@ -102,7 +81,7 @@ class Enrollment:
         if request.encrypts_networks and Feature.ENCRYPTION not in description.features:
             raise FailedPreconditionError(f"this node cannot encrypt networks: {ENCRYPTION_NEEDS}")
         pool = addresses.choose_gateway_pool(
-            request.gateway_pool, request.address_pool, own_networks()
+            request.gateway_pool, request.address_pool, self._system.networks()
         )
         made = bootstrap.new_cluster(
             replace(request, gateway_pool=pool),
@@ -111,8 +90,8 @@ class Enrollment:
             control_port=port,
             data_address=data_address,
             gossip_port=self._config.gossip_port,
-            now=self._clock(),
-            rng=self._rng,
+            now=self._system.now(),
+            rng=self._system.rng,
         )
         self.clear_leftovers()
         bootstrap.save_bootstrap(self._config.data_root, made.changes)
@@ -142,7 +121,7 @@ class Enrollment:
             ForbiddenError: If the node created by an earlier attempt has been removed.
             UnavailableError: If no manager responds.
         """
-        interfaces: addresses.Interfaces = node_addresses()
+        interfaces = self._system.addresses()
         # Unless told otherwise, a node uses the family of the manager's address.
         remotes = [split_host_port(with_port(it))[0] for it in request.remote_addresses]
         if any(map(addresses.is_ipv6, remotes)):
@@ -177,7 +156,7 @@ class Enrollment:
                     control_port=port,
                 ),
                 availability=request.availability,
-                clock=self._clock,
+                clock=self._system.now,
             )
         except ForbiddenError:  # the earlier attempt's node was removed, so use a new key
             self._pending_request = None
@@ -223,7 +202,7 @@ class Enrollment:
             InvalidArgumentError: If an address is invalid.
             FailedPreconditionError: If no manager of this node's cluster responds.
         """
-        interfaces = node_addresses()
+        interfaces = self._system.addresses()
         if not request.advertise_address:
             record = addresses.follow(record, interfaces)
         own = InitRequest(
@@ -257,7 +236,7 @@ class Enrollment:
             FailedPreconditionError: If the Raft state cannot be written.
         """
         backup = open_untrusted(request.data, request.key)
-        interfaces = node_addresses()
+        interfaces = self._system.addresses()
         record, advertise = replace(backup.record, host=None), request.advertise_address
         if not advertise and addresses.is_behind_nat(record.address, interfaces):
             listen = addresses.listen_for(("::", record.control_port), record.address)
@@ -270,7 +249,7 @@ class Enrollment:
         self.clear_leftovers()
         data_root = self._config.data_root
         try:
-            credentials = recovery.restore(self._keystore, record, backup, self._clock())
+            credentials = recovery.restore(self._keystore, record, backup, self._system.now())
         except StorageError as failure:
             raise FailedPreconditionError(f"failed to restore the backup: {failure}") from failure
         if backup.gossip_secret:
@@ -291,7 +270,8 @@ class Enrollment:
         except DamagedFileError:
             state_file.delete(root)
             state_file.save(root, record)
-        throwaway_ca, request, now = new_root_ca(self._clock()), new_request(), self._clock()
+        now = self._system.now()
+        throwaway_ca, request = new_root_ca(now), new_request()
         certificate = issue(
             throwaway_ca,
             request.csr,
@@ -317,9 +297,9 @@ class Enrollment:
         bootstrap.delete_manager_state(self._config.data_root)
 
     def _describe(self, address: str) -> NodeDescription:
-        is_behind_nat = bool(address) and addresses.is_behind_nat(address, node_addresses())
-        described = facts.describe_node(self._engine, is_behind_nat=is_behind_nat)
-        listening = facts.listening_ports(self._config.run_root)
+        is_behind_nat = bool(address) and addresses.is_behind_nat(address, self._system.addresses())
+        described = self._system.describe(is_behind_nat=is_behind_nat)
+        listening = self._system.listening_ports()
         return replace(
             described, listening=listening, gossip_key=gossip_keys.load(self._keystore).public
         )

@@ -69,6 +69,8 @@ class FloatingAddresses:
         info: ClusterInfo,
         readiness: Readiness,
         is_connected: Callable[[], bool],
+        *,
+        driver: FloatingDriver,
     ) -> None:
         """Store the dependencies without starting anything.
 
@@ -78,6 +80,7 @@ class FloatingAddresses:
             info: The saved cluster information.
             readiness: Tells whether the node can serve the traffic.
             is_connected: Returns whether the cluster information is current.
+            driver: Configures the addresses and holds the elections.
         """
         self._config = config
         self._node = node
@@ -85,7 +88,7 @@ class FloatingAddresses:
         self._readiness = readiness
         self._is_connected = is_connected
         self._is_rootless = config.node_namespace is not None
-        self._driver = FloatingDriver(info.cluster)
+        self._driver = driver
         self._hook: AddressHook | None = None
         self._changed = asyncio.Event()
         self._stepped = asyncio.Condition()

@@ -17,12 +17,11 @@ import logging
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import replace
 from functools import partial
-from random import Random
 
 from cluster.aio.task_group import TaskGroup, causes
 from cluster.aio.waiting import wait_for_event
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
-from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
+from cluster.api.backend.node_context import LocalState, ManagerPeer, Membership
 from cluster.api.http.errors import ALREADY_IN_SWARM, BUSY, NOTHING_TO_RECOVER, NodeRoleError
 from cluster.ca.errors import CertificateError
 from cluster.dispatch.admission import check_networks
@@ -38,12 +37,12 @@ from cluster.model.ids import NodeId
 from cluster.node.member import addresses
 from cluster.node.member.cluster_member import ClusterMember
 from cluster.node.member.enrollment import Enrollment
+from cluster.node.member.host_system import HostSystem
 from cluster.node.storage import state_file
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.recovery import force_new_cluster
 from cluster.node.storage.state_file import MembershipRecord
-from dataplane.kernel.host.uplink import address_changes, node_addresses, own_networks
 
 logger = logging.getLogger(__name__)
 
@@ -75,23 +74,14 @@ class MembershipLifecycle:
     """Implements init, join and leave, and runs a `ClusterMember` while in a cluster."""
 
     def __init__(
-        self,
-        config: NodeConfig,
-        engine: EngineInfo,
-        new_member: NewMember,
-        clock: Callable[[], float],
-        rng: Random,
-        *,
-        board: FaultBoard,
+        self, config: NodeConfig, system: HostSystem, new_member: NewMember, *, board: FaultBoard
     ) -> None:
         """Initialize the lifecycle without accessing the disk.
 
         Args:
             config: The daemon's settings.
-            engine: Host information for the node's description.
+            system: This node's host.
             new_member: Creates the member for each start or restart.
-            clock: Returns the Unix time in seconds.
-            rng: Generates the IDs of a new cluster.
             board: Receives the faults of a locked manager and of a damaged identity.
         """
         self.member: ClusterMember | None = None
@@ -99,9 +89,9 @@ class MembershipLifecycle:
         """Set while `member` is not None."""
         self._config = config
         self._new_member = new_member
-        self._clock = clock
+        self._system = system
         self._keystore = KeyStore(config.data_root)
-        self._enrollment = Enrollment(config, self._keystore, engine, clock, rng)
+        self._enrollment = Enrollment(config, self._keystore, system)
         self._board = board
         self._damage = ""
         """Why this node's identity is unusable, or "" if it is intact."""
@@ -312,7 +302,7 @@ class MembershipLifecycle:
         """Run a member with the host's current addresses, until it must stop or restart."""
         record = stored
         with contextlib.suppress(InvalidArgumentError):  # `_follow_addresses` reports it
-            record = addresses.follow(stored, node_addresses())
+            record = addresses.follow(stored, self._system.addresses())
         member = self._new_member(record, self._keystore, self._restart_member)
         if record != stored:
             member.save_record()
@@ -347,9 +337,9 @@ class MembershipLifecycle:
                 "--force` to remove a dead one"
             )
 
-        record = addresses.move(member.record, request, node_addresses())
+        record = addresses.move(member.record, request, self._system.addresses())
         await self._run_while_stopped(
-            partial(force_new_cluster, self._keystore, record, self._clock())
+            partial(force_new_cluster, self._keystore, record, self._system.now())
         )
         return record.node
 
@@ -363,10 +353,10 @@ class MembershipLifecycle:
     async def _follow_addresses(self, member: ClusterMember) -> None:
         """Restart the member whenever its addresses on this host change."""
         await member.started.wait()
-        async for _ in address_changes():
+        async for _ in self._system.address_changes():
             await asyncio.sleep(ADDRESSES_SETTLE_S)
             try:
-                record = addresses.follow(member.record, node_addresses())
+                record = addresses.follow(member.record, self._system.addresses())
             except InvalidArgumentError as error:
                 await member.set_address_error(str(error), is_cut_off=True)
                 continue
@@ -404,7 +394,7 @@ class MembershipLifecycle:
         pool = "" if member.agent is None else member.agent.gateway_pool
         try:
             if pool:
-                check_networks(pool, map(str, own_networks()))
+                check_networks(pool, map(str, self._system.networks()))
         except FailedPreconditionError as error:
             return str(error)
         return ""

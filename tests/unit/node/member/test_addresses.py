@@ -13,6 +13,7 @@ from cluster.api.backend.membership import InitRequest, JoinRequest
 from cluster.api.backend.node_context import LocalState
 from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError
 from cluster.model.ids import ClusterId, NodeId
+from cluster.node.linux_host import LinuxHost
 from cluster.node.member import addresses
 from cluster.node.node import Node
 from cluster.node.process.open_files import LIMIT_MIN
@@ -174,7 +175,8 @@ def check_unchanged(node: Node, data_root: Path) -> None:
 async def test_init_with_nonlocal_address_changes_nothing(
     tmp_path: Path, request_: InitRequest, why: str
 ) -> None:
-    node = Node(NodeConfig(data_root=tmp_path, run_root=tmp_path), LIMIT_MIN)
+    config = NodeConfig(data_root=tmp_path, run_root=tmp_path)
+    node = Node(config, LinuxHost(config), LIMIT_MIN)
     with pytest.raises(InvalidArgumentError, match=why):
         await node.swarm_init(request_)
     check_unchanged(node, tmp_path)
@@ -189,10 +191,8 @@ async def test_init_with_port_in_use_changes_nothing(tmp_path: Path, kind: str) 
             other.listen()
         taken, free = int(other.getsockname()[1]), free_port()
         control, gossip = (taken, free) if kind == "control" else (free, taken)
-        node = Node(
-            NodeConfig(data_root=tmp_path, run_root=tmp_path, gossip_port=gossip),
-            LIMIT_MIN,
-        )
+        config = NodeConfig(data_root=tmp_path, run_root=tmp_path, gossip_port=gossip)
+        node = Node(config, LinuxHost(config), LIMIT_MIN)
         request = InitRequest(
             listen_address=f"127.0.0.1:{control}", advertise_address=f"127.0.0.1:{control}"
         )
@@ -217,12 +217,13 @@ async def test_init_fails_when_data_path_port_is_in_use(tmp_path: Path, is_rootl
             else replace(free, data_path_port=taken)
         )
         with pytest.raises(ConflictError, match=f"port {taken}/udp .* is unavailable"):
-            await Node(config, LIMIT_MIN).swarm_init(request)
-    check_unchanged(Node(config, LIMIT_MIN), tmp_path)
+            await Node(config, LinuxHost(config), LIMIT_MIN).swarm_init(request)
+    check_unchanged(Node(config, LinuxHost(config), LIMIT_MIN), tmp_path)
 
 
 async def test_join_with_nonlocal_address_contacts_no_manager(tmp_path: Path) -> None:
-    node = Node(NodeConfig(data_root=tmp_path, run_root=tmp_path), LIMIT_MIN)
+    config = NodeConfig(data_root=tmp_path, run_root=tmp_path)
+    node = Node(config, LinuxHost(config), LIMIT_MIN)
     with socket.create_server(("127.0.0.1", 0)) as manager:
         manager.setblocking(False)
         remote = (f"127.0.0.1:{manager.getsockname()[1]}",)

@@ -100,26 +100,23 @@ class Daemon:
         self.record = replace(record, boot="earlier" if has_booted else boot_id(run_root))
         self.state = NodeState.UNKNOWN
         self.board = FaultBoard()
-        self.guard = CloneGuard(NodeConfig(run_root=run_root), self.board)
         self.replies: dict[str, str] = {}
         self.challenges = 0
         self.tear_down = AsyncMock()
         self.addresses: dict[str, tuple[str, ...]] = {"eth0": (record.address,)}
+        self.system = Mock(tear_down=self.tear_down, addresses=lambda: self.addresses)
+        self.guard = CloneGuard(NodeConfig(run_root=run_root), self.system, self.board)
 
     @asynccontextmanager
     async def starting_on(self, host: Host) -> AsyncGenerator[asyncio.Task[None]]:
         peers = Mock(challenge=self._challenge)
-        with (
-            patch.object(clones, "tear_down", self.tear_down),
-            patch.object(clones, "node_addresses", lambda: self.addresses),
-        ):
-            async with asyncio.TaskGroup() as group:
-                admission = group.create_task(
-                    self.guard.admit(self.record, host, peers, store=self._store, on_hold=Mock())
-                )
-                await asyncio.sleep(0.1)
-                yield admission
-                admission.cancel()
+        async with asyncio.TaskGroup() as group:
+            admission = group.create_task(
+                self.guard.admit(self.record, host, peers, store=self._store, on_hold=Mock())
+            )
+            await asyncio.sleep(0.1)
+            yield admission
+            admission.cancel()
 
     def _store(self, host: Host) -> None:
         self.record = replace(self.record, host=host)
@@ -313,21 +310,19 @@ async def test_host_that_is_admitted_while_it_leaves_starts_nothing(tmp_path: Pa
     keystore.certificates.load_at_any_time.return_value = Mock(), Mock()
     member = ClusterMember(
         config=NodeConfig(data_root=tmp_path, run_root=tmp_path), record=RECORD, keystore=keystore,
-        guard=daemon.guard, board=daemon.board, fd_budget=Mock(), describe=Mock(), cgroups=Mock(),
-        images=Mock(), volumes=Mock(), events=Mock(), clock=Mock(), rng=Mock(), backend=Mock(),
-        restart_member=Mock(),
+        guard=daemon.guard, board=daemon.board, fd_budget=Mock(), system=daemon.system,
+        images=Mock(), volumes=Mock(), events=Mock(), backend=Mock(), restart_member=Mock(),
     )  # fmt: skip
 
     async def tear_down(*_: object) -> None:
         await daemon.guard.accept()
         await asyncio.sleep(1)
 
+    daemon.tear_down.side_effect = tear_down
+    daemon.system.identify.return_value = OTHER
     with (
-        patch.object(clones, "tear_down", tear_down),
-        patch.object(clones, "node_addresses", lambda: daemon.addresses),
         patch.multiple(
             cluster_member,
-            read_host=Mock(return_value=OTHER),
             tls_contexts=Mock(),
             ManagerClient=Mock(return_value=Mock(challenge=AsyncMock(return_value={}))),
             Agent=Mock(side_effect=AssertionError("the agent was created")),

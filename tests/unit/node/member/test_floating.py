@@ -20,6 +20,7 @@ from cluster.node.member.address_hook import AddressHook
 from cluster.node.member.floating import FloatingAddresses
 from cluster.node.member.readiness import Readiness
 from cluster.node.storage.config import NodeConfig
+from dataplane.floating.driver import FloatingDriver
 from dataplane.floating.election import Fitness
 
 SERVING = Serving(Reachable(), has_tls_keys=True, has_all_ports=True)
@@ -61,6 +62,7 @@ async def test_rootless_node_says_that_it_needs_root() -> None:
         ClusterInfo(ClusterId("c")),
         readiness(SERVING, "abc", NodeState.READY),
         lambda: True,
+        driver=FloatingDriver("c"),
     )
     assert "need root" in (await floating.check(FloatingAddress("192.0.2.50"))).detail
     floating.update(

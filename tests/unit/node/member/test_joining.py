@@ -14,6 +14,7 @@ from cluster.ca.certificates import certificate_digest_untrusted
 from cluster.ca.rotation import next_root
 from cluster.ca.tokens import parse_token_untrusted
 from cluster.model.errors import ForbiddenError, UnavailableError
+from cluster.node.linux_host import LinuxHost
 from cluster.node.node import Node
 from cluster.node.process.open_files import LIMIT_MIN
 from cluster.node.storage.config import NodeConfig
@@ -40,10 +41,8 @@ class LosingProposer(Proposer):
 async def test_join_uses_new_key_after_its_node_was_removed(tmp_path: Path) -> None:
     world = World(tmp_path / "world", lambda: datetime.now(UTC).timestamp())
     world.proposer = proposer = LosingProposer(LocalConsensus(world.replica), world.replica)
-    node = Node(
-        NodeConfig(data_root=tmp_path, run_root=tmp_path, gossip_port=free_port()),
-        LIMIT_MIN,
-    )
+    config = NodeConfig(data_root=tmp_path, run_root=tmp_path, gossip_port=free_port())
+    node = Node(config, LinuxHost(config), LIMIT_MIN)
     async with running(Manager(world)) as manager:
         request = JoinRequest(
             (manager.address,), world.cluster.join_tokens.worker, listen_address="127.0.0.1:2377"
@@ -63,6 +62,7 @@ async def test_join_uses_new_key_after_its_node_was_removed(tmp_path: Path) -> N
 def test_new_token_pins_the_signing_root(tmp_path: Path) -> None:
     """During a CA rotation, managers present the signing root to joining nodes."""
     following = replace(next_root(b"", b"", MADE.cluster.meta.created_at), is_signing=True)
-    node = Node(NodeConfig(data_root=tmp_path, run_root=tmp_path), LIMIT_MIN)
+    config = NodeConfig(data_root=tmp_path, run_root=tmp_path)
+    node = Node(config, LinuxHost(config), LIMIT_MIN)
     token = parse_token_untrusted(node.new_join_token(replace(MADE.cluster, next_ca=following)))
     assert token.ca_digest == certificate_digest_untrusted(following.root.certificate)

@@ -7,7 +7,6 @@ from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from random import Random
 from types import SimpleNamespace
 from typing import cast
 
@@ -22,13 +21,14 @@ from cluster.model.errors import FailedPreconditionError
 from cluster.model.health import Fault, FaultBoard, FaultKind
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
-from cluster.node.member import lifecycle
+from cluster.node.linux_host import LinuxHost
 from cluster.node.member.cluster_member import ClusterMember
 from cluster.node.member.lifecycle import MembershipLifecycle
 from cluster.node.storage import state_file
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
+from dataplane.kernel.host import uplink
 from tests.unit.dispatch.control_plane import Manager, World, running
 from tests.unit.free_port import free_port
 from tests.unit.polling import wait_until
@@ -104,10 +104,9 @@ class Daemon:
 
     def _new_lifecycle(self) -> MembershipLifecycle:
         config = NodeConfig(data_root=self.root, run_root=self.root, gossip_port=free_port())
-        engine = EngineInfo("engine", "n1", "1.0.0")
-        return MembershipLifecycle(
-            config, engine, self._new_member, now, Random(1), board=self.board
-        )
+        system = LinuxHost(config)
+        system.engine = EngineInfo("engine", "n1", "1.0.0")
+        return MembershipLifecycle(config, system, self._new_member, board=self.board)
 
     def _new_member(
         self, record: MembershipRecord, _keystore: KeyStore, restart: Callable[[], None]
@@ -214,7 +213,7 @@ async def test_member_is_built_with_the_current_address(
     await daemon.stop()
     old = replace(daemon.members[0].record, address="192.0.2.1", device="eth0")
     state_file.save(daemon.root, old)
-    monkeypatch.setattr(lifecycle, "node_addresses", lambda: {"eth0": ("192.0.2.2",)})
+    monkeypatch.setattr(uplink, "node_addresses", lambda: {"eth0": ("192.0.2.2",)})
     daemon.start()
     await wait_until(lambda: len(daemon.members) == 2)
     assert (daemon.members[1].record.address, daemon.members[1].is_saved) == ("192.0.2.2", True)

@@ -9,14 +9,13 @@ from collections.abc import AsyncGenerator, Coroutine, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from random import Random
-from typing import NoReturn, cast
+from typing import NoReturn
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
 from cluster.api.backend.membership import InitRequest
-from cluster.api.backend.node_context import EngineInfo, LocalState
+from cluster.api.backend.node_context import LocalState
 from cluster.ca.unlock_keys import format_unlock_key
 from cluster.consensus.bootstrap import Bootstrap, InitialState
 from cluster.consensus.node import RaftNode
@@ -81,8 +80,8 @@ def new_lifecycle(root: Path, board: FaultBoard) -> MembershipLifecycle:
     def new_member(*_: object) -> NoReturn:
         raise AssertionError("no member may start")
 
-    config, engine = NodeConfig(root, root / "run"), cast("EngineInfo", None)
-    return MembershipLifecycle(config, engine, new_member, lambda: 0.0, Random(0), board=board)
+    config = NodeConfig(root, root / "run")
+    return MembershipLifecycle(config, Mock(now=lambda: 0.0), new_member, board=board)
 
 
 def open_raft(keystore: KeyStore, initial: InitialState | None = None) -> RaftNode:
