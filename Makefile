@@ -12,6 +12,7 @@ AUDIT_VENV := $(VENV)/audit
 NAME ?=
 SECONDS ?= 600
 MINUTES ?= 30
+SEED ?= 1
 SEEDS ?= 300
 PYTHONS ?= 3.11 3.12 3.13
 MODE ?= root
@@ -22,13 +23,14 @@ MARKERS ?= not slow
 .PHONY: applications streams guests examples tutorial postgres smoke machines machines-all life-cycle
 .PHONY: rootless pythons release release-files release-check audit formats
 .PHONY: vm vm-quick vm-clusters vm-package vm-reboot vm-rules
-.PHONY: chaos chaos-seeds chaos-examples chaos-daemons chaos-status injected-faults
+.PHONY: simulate chaos chaos-seeds chaos-examples chaos-daemons chaos-status injected-faults
 .PHONY: compose-comparison fuzz mutations bench ui browser package lock clean
 
 help:
 	@echo "make demo          Run a five-node cluster on this host, send traffic and kill nodes"
 	@echo "make test          Run the unit, simulation, network, end-to-end and chaos tests (all: MARKERS=)"
 	@echo "make check         Run the formatter, linters, type checkers, unit tests and simulations"
+	@echo "make simulate      Run a cluster under random faults in virtual time (SEED=7, or SEED=1-100)"
 	@echo "make docs          Build the manual in docs/_build/html"
 	@echo "make reference     Regenerate the pages in docs/reference that are derived from the code"
 	@echo "make formats       Record the wire and disk formats of this version in tests/data/releases"
@@ -69,7 +71,7 @@ demo: setup-demo
 	@$(BIN)/python -m deploy.demo
 
 # These tests run in virtual time and depend on neither the user nor the host's load.
-PURE_TESTS := tests/sim $(addprefix tests/unit/,agent allocation ca control model state)
+PURE_TESTS := tests/scenarios tests/sim $(addprefix tests/unit/,agent allocation ca control model state)
 # End-to-end tests are often idle, so several files run in parallel, each with its own cluster.
 RUN_HOST_TESTS := \
 	$(BIN)/python -m pytest tests/netns tests/unit $(PURE_TESTS:%=--ignore %) \
@@ -109,7 +111,10 @@ unit netns e2e: setup-test
 	$(BIN)/python -m pytest tests/$@
 
 sim: setup
-	$(BIN)/python -m pytest tests/sim -n auto
+	$(BIN)/python -m pytest tests/scenarios tests/sim -n auto
+
+simulate: setup
+	@$(BIN)/python -m tests.simulator $(SEED) $(SCENARIO) $(if $(VERBOSE),--verbose)
 
 # The end-to-end tests are not measured: their daemons are killed, and their helpers are confined.
 coverage: setup-test

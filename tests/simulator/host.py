@@ -1,0 +1,295 @@
+"""The `HostSystem` of a simulated machine.
+
+The driver and the runtime belong to the machine, and outlive its daemon. Sidecars, floating
+addresses and counters are not simulated: they accept every plan and do nothing.
+"""
+# ruff: noqa: ARG002  (the arguments belong to the interfaces)
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Collection,
+    Container,
+    Iterable,
+    Mapping,
+    Sequence,
+)
+from ipaddress import IPv4Network
+from pathlib import Path
+from random import Random
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from cluster.agent.endpoints.flow_history import FlowHistory
+from cluster.api.backend.node_context import EngineInfo
+from cluster.images.peers.provider import ClusterImages
+from cluster.model.assignment import ClusterInfo, HttpsInfo
+from cluster.model.errors import ClusterError
+from cluster.model.node import Finding, ListeningPort, NodeDescription, ResourceSample
+from cluster.model.protocol_level import LEVEL
+from cluster.model.version import VERSION
+from cluster.node.member.addresses import Interfaces
+from cluster.node.member.host_system import DataPlane
+from cluster.node.member.https_proxy import HttpsProxy
+from cluster.node.storage.state_file import Host, MembershipRecord
+from cluster.runtime.base import RunSpec, Runtime, TaskRuntimeError, ignore
+from cluster.runtime.eviction import sample_disk
+from cluster.volumes.mounts import ImageFiles, TaskMounts
+from dataplane.dns.sidecar.controller import DnsController
+from dataplane.driver import ApplyResult, Counters, FilteredPackets, PeerPath
+from dataplane.floating.driver import FloatingDriver
+from dataplane.kernel.guests.tunnels import GuestTunnels
+from dataplane.plan import NodePlan
+from tests.fakes.dataplane import MemoryDriver
+from tests.fakes.runtime import MemoryRuntime
+from tests.simulator.system.network import LOOPBACK
+
+if TYPE_CHECKING:
+    from tests.simulator.machine import Machine
+
+LAN = IPv4Network("192.0.2.0/24")
+APPLY_S, PREPARE_S, STOP_S = (0.002, 0.05), (0.01, 0.3), (0.01, 1.0)
+"""Ranges of the time that it takes to apply a plan, to prepare a task, and for a task to exit."""
+
+
+class SimulatedDriver(MemoryDriver):
+    """Applies plans after a delay, and probes paths through the simulated network."""
+
+    def __init__(self, machine: Machine) -> None:
+        super().__init__()
+        self.listening = {("tcp", 80)}
+        self.on_new_key: Callable[[], object] = bool
+        self._machine = machine
+        self._key = machine.rng.randbytes(32)
+
+    async def apply(self, plan: NodePlan) -> ApplyResult:
+        if plan != self.plan:
+            await asyncio.sleep(self._machine.rng.uniform(*APPLY_S))
+        previous_key = self.tunnel_key
+        result = await super().apply(plan)
+        self.tunnel_key = self._key if plan.encryption else b""
+        if self.tunnel_key != previous_key:
+            self.on_new_key()
+        return result
+
+    async def probe_paths(
+        self, paths: Collection[PeerPath], wait_s: float
+    ) -> Mapping[PeerPath, bool]:
+        self.blocked = {it for it in paths if self._machine.tunnel_peer(it.node_index) is None}
+        return await super().probe_paths(paths, wait_s)
+
+
+class SimulatedRuntime(MemoryRuntime):
+    """Runs tasks that take time to start and stop, with the node's real volumes."""
+
+    def __init__(self, machine: Machine) -> None:
+        super().__init__(clock_ns=time.time_ns)
+        self.mounts: TaskMounts | None = None
+        self._machine = machine
+        self._started: dict[str, RunSpec] = {}
+
+    def running(self) -> list[RunSpec]:
+        return [spec for task, spec in self._started.items() if self.pid(task)]
+
+    def task_ids(self) -> list[str]:
+        return list(self._tasks)
+
+    def kill_all(self) -> None:
+        for spec in self.running():
+            self.finish(spec.task_id, 137, "the task was killed together with its shim")
+
+    async def prepare(self, run_spec: RunSpec, on_progress: Callable[[str], None] = ignore) -> None:
+        await super().prepare(run_spec, on_progress)
+        await asyncio.sleep(self._machine.rng.uniform(*PREPARE_S))
+        if not run_spec.is_standby:
+            await self._mount(run_spec)
+
+    async def start(self, run_spec: RunSpec, sandbox: Path | None) -> int:
+        is_new = run_spec.task_id not in self._started
+        if is_new:
+            await self._mount(run_spec)
+        pid = await super().start(run_spec, sandbox)
+        self._started[run_spec.task_id] = run_spec
+        if is_new and self._machine.is_on:
+            world = self._machine.world
+            world.timeline.note(
+                f"process started: {run_spec.name}", self._machine.name, logging.INFO
+            )
+            for observer in world.start_observers:
+                observer(self._machine, run_spec)
+        return pid
+
+    async def stop(self, task_id: str, *, signal: str, grace_s: float) -> None:
+        if self.pid(task_id):
+            await asyncio.sleep(min(grace_s, self._machine.rng.uniform(*STOP_S)))
+        await super().stop(task_id, signal=signal, grace_s=grace_s)
+
+    async def reset(self, run_spec: RunSpec) -> None:
+        await super().reset(run_spec)
+        self._started.pop(run_spec.task_id, None)
+
+    async def remove(self, task_id: str) -> None:
+        self.send_signal(task_id, "SIGKILL")
+        if self.mounts is not None:
+            await self.mounts.release(task_id)
+        await super().remove(task_id)
+        self._started.pop(task_id, None)
+
+    async def _mount(self, run_spec: RunSpec) -> None:
+        assert self.mounts is not None
+        files = ImageFiles(owner=(-1, -1))  # chown(2) then needs no privileges
+        try:
+            self._machine.disk.allocate()
+            await self.mounts.prepare(run_spec.task_id, run_spec.mounts, files, run_spec.slot)
+        except (ClusterError, OSError) as error:
+            raise TaskRuntimeError(f"failed to prepare the task: {error}") from error
+
+
+class SimulatedHost:
+    """What one run of a daemon sees of its machine."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.rng = Random(machine.rng.random())
+        self.engine = EngineInfo(
+            machine.name,
+            machine.config.hostname,
+            VERSION,
+            "Simulated Linux",
+            cpus=2,
+            memory_bytes=4 << 30,
+        )
+        self._machine = machine
+
+    def now(self) -> float:
+        return self._machine.now()
+
+    def addresses(self) -> Interfaces:
+        return {"lo": (LOOPBACK,), "eth0": (self._machine.address,)}
+
+    async def address_changes(self) -> AsyncIterator[None]:
+        while True:
+            changed = self._machine.address_changed
+            yield
+            await changed.wait()
+
+    def networks(self) -> Sequence[IPv4Network]:
+        return (LAN,)
+
+    def identify(self, record: MembershipRecord) -> Host:
+        return Host(record.address, self._machine.mac, self._machine.uuid)
+
+    def describe(self, *, is_behind_nat: bool) -> NodeDescription:
+        return NodeDescription(
+            hostname=self.engine.hostname,
+            os="linux",
+            architecture=self.engine.architecture,
+            nano_cpus=self.engine.cpus * 1_000_000_000,
+            memory_bytes=self.engine.memory_bytes,
+            engine_version=VERSION,
+            protocol_level=LEVEL,
+            features=self.engine.features,
+            networks=(str(LAN),),
+            addresses=(self._machine.address,),
+            has_haproxy=True,
+        )
+
+    def listening_ports(self) -> tuple[ListeningPort, ...]:
+        return ()
+
+    def has_haproxy(self) -> bool:
+        return True
+
+    def measure(self) -> tuple[ResourceSample, ...]:
+        return sample_disk(self._machine.disk.root)
+
+    def warnings(self) -> list[str]:
+        return []
+
+    def diagnose(self) -> list[Finding]:
+        return []
+
+    def find_pool_conflicts(self, gateway_pool: IPv4Network) -> Sequence[str]:
+        return ()
+
+    def check_firewall(self, plan: NodePlan, info: ClusterInfo, device: str) -> list[Finding]:
+        return []
+
+    def create_runtime(self, images: ClusterImages, mounts: TaskMounts) -> Runtime:
+        self._machine.runtime.mounts = mounts
+        return self._machine.runtime
+
+    def create_data_plane(
+        self,
+        record: MembershipRecord,
+        *,
+        on_new_key: Callable[[], None],
+        https: Callable[[], Iterable[HttpsInfo]],
+        guest_key: Callable[[str], bytes],
+    ) -> DataPlane:
+        driver, run_root = self._machine.driver, self._machine.config.run_root
+        driver.on_new_key = on_new_key
+        dns = _IdleDns(run_root, _open_no_sockets, version="simulated")
+        return DataPlane(
+            driver,
+            dns,
+            _IdleProxy(run_root),
+            _IdleGuestTunnels(run_root, driver.sandbox_path, guest_key, self.now),
+            _IdleFloatingDriver(record.cluster),
+            _NoFlows(run_root, None, dns.lookups, self.now),
+            lambda _: _ZeroMeter(),
+        )
+
+    async def tear_down(self, grace_s: float) -> None:
+        self._machine.runtime.kill_all()
+        await self._machine.driver.apply(NodePlan())
+
+
+class _Idle:
+    async def apply(self, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401
+        pass
+
+    async def run(self, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401
+        pass
+
+
+class _IdleDns(_Idle, DnsController):
+    pass
+
+
+class _IdleProxy(_Idle, HttpsProxy):
+    pass
+
+
+class _IdleGuestTunnels(_Idle, GuestTunnels):
+    pass
+
+
+class _IdleFloatingDriver(FloatingDriver):
+    def step(self, desired: object, node: int, now: float) -> None:
+        pass
+
+
+class _NoFlows(FlowHistory):
+    async def prepare(self, plan: NodePlan, assigned: Container[str]) -> None:
+        pass
+
+
+class _ZeroMeter:
+    async def counters(self) -> Counters:
+        return Counters()
+
+    async def filtered(self) -> FilteredPackets:
+        return FilteredPackets()
+
+    async def backends(
+        self, targets: Collection[str], sandbox_id: str | None = None
+    ) -> Mapping[str, set[frozenset[str]]]:
+        return {}
+
+
+def _open_no_sockets(_sandbox: str) -> NoReturn:
+    raise NotImplementedError("DNS is not simulated")

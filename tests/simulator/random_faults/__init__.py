@@ -1,0 +1,1 @@
+"""The scenario of `make simulate`: random workloads under random faults, with invariants."""

@@ -1,0 +1,116 @@
+"""Runs the workloads under faults, and then expects the cluster to recover without help."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from random import Random
+
+from cluster.client.api import Client
+from tests.simulator.machine import Machine
+from tests.simulator.random_faults.faults import Faults
+from tests.simulator.random_faults.invariants import Invariants
+from tests.simulator.random_faults.workloads import DB_PORT, WEB_PORT, Workloads, job_spec
+from tests.simulator.specs import service_spec
+from tests.simulator.world import World
+
+DURATION_S = 300.0
+RECOVERY_S = 400.0
+"""Allows for a CA rotation, and for the time for which a task's crashes remain a problem."""
+PROBE_PORT = 9000
+
+
+def run(world: World, duration_s: float = DURATION_S) -> None:
+    rng = Random(world.seed)
+    raft = {"SnapshotInterval": rng.choice((50, 10_000)), "LogEntriesForSlowFollowers": 10}
+    machines = world.form_cluster(3, 2, Spec={"Raft": raft})
+    faults, workloads = Faults(world, machines), Workloads(world, machines)
+    checks = world.start(Invariants(world, machines).run())
+    world.run(workloads.deploy())
+    world.converge(lambda: unserved_ports(machines, {WEB_PORT: 3, DB_PORT: 1}))
+
+    until = world.loop.now + duration_s
+    injectors = [faults.run(until) for _ in range(rng.randint(1, 3))]
+    operators = [workloads.operate(until) for _ in range(rng.randint(1, 2))]
+    world.run(workloads.keep_ledger(until), *operators, *injectors)
+
+    world.note("all faults have ended")
+    world.wait_until("the cluster accepts writes", lambda: undo_operations(machines), RECOVERY_S)
+    world.converge(lambda: deviations(machines), RECOVERY_S)
+    world.run(workloads.check_ledger())
+    checks.cancel()
+
+    world.note("the cluster has recovered: start a new task on each node")
+    probe = service_spec("probe", port=PROBE_PORT) | {"Mode": {"Global": dict[str, object]()}}
+    client_of(machines).post("/services/create", body=probe)
+    world.converge(lambda: unserved_ports(machines, {PROBE_PORT: len(machines)}))
+
+    world.note("remove all services")
+    for service in client_of(machines).get("/services").items():
+        client_of(machines).delete(f"/services/{service.text('ID')}")
+    world.converge(lambda: leftovers(machines))
+
+
+def run_briefly(world: World) -> None:
+    run(world, duration_s=60)
+
+
+def client_of(machines: Sequence[Machine]) -> Client:
+    return next((it for it in machines if it.is_leader), machines[0]).client
+
+
+def undo_operations(machines: Sequence[Machine]) -> bool:
+    """Revert the settings that are problems by themselves."""
+    client = client_of(machines)
+    changes: dict[str, dict[str, object]] = {"/services/cron": job_spec()}
+    changes |= {f"/nodes/{it}": {"Availability": "active"} for it in machines}
+    for path, fields in changes.items():
+        found = client.get(path)
+        version = {"version": str(found.number("Version.Index"))}
+        client.post(f"{path}/update", version, found.fields("Spec") | fields)
+    return True
+
+
+def deviations(machines: Sequence[Machine]) -> Iterator[str]:
+    """Yield the differences between the machines and the desired state."""
+    for machine in machines:
+        yield from (f"{machine} shows {it.kind}: {it.text}" for it in machine.problems())
+    client = client_of(machines)
+    if client.get("/swarm").flag("RootRotationInProgress"):
+        yield "the CA rotation has not finished"
+    for machine in machines:
+        node = client.get(f"/nodes/{machine}")
+        if (node.text("Status.State"), node.text("Status.Addr")) != ("ready", machine.address):
+            yield f"{machine} has the status {node.fields('Status')}"
+        is_voter = node.text("ManagerStatus.Reachability") == "reachable"
+        if {is_voter, machine.is_manager} != {node.text("Spec.Role") == "manager"}:
+            yield f"{machine} has not become a {node.text('Spec.Role')}"
+    running = [task for machine in machines for task in machine.runtime.running()]
+    for name, port in (("web", WEB_PORT), ("db", DB_PORT)):
+        spec = client.get(f"/services/{name}").at("Spec")
+        replicas = spec.number("Mode.Replicated.Replicas")
+        environments = [dict(it.environment) for it in running if it.name.startswith(f"{name}.")]
+        found = [f"VERSION={it['VERSION']}" for it in environments]
+        if found != (desired := replicas * spec.texts("TaskTemplate.ContainerSpec.Env")):
+            yield f"{name} runs {found} instead of {desired}"
+        yield from unserved_ports(machines, {port: replicas})
+
+
+def unserved_ports(machines: Sequence[Machine], replicas: dict[int, int]) -> Iterator[str]:
+    """Yield the published ports that do not balance over the given number of tasks."""
+    for machine in machines:
+        for port, count in replicas.items():
+            answers = [machine.request(port) for _ in range(2 * count)]
+            names = {it.name if it else "nobody" for it in answers}
+            if len(names) != count or not all(answers):
+                yield f"{machine}:{port} is answered by {sorted(names)}"
+
+
+def leftovers(machines: Sequence[Machine]) -> Iterator[str]:
+    yield from (f"task {it.text('ID')} exists" for it in client_of(machines).get("/tasks").items())
+    for machine in machines:
+        plan = machine.driver.plan
+        yield from (f"{machine} has the files of {it}" for it in machine.runtime.task_ids())
+        yield from (f"{machine} has the sandbox {it.id}" for it in plan.sandboxes)
+        yield from (f"{machine} has the network {it.name}" for it in plan.networks)
+        yield from (f"{machine} has the port {it.port}" for it in plan.ports)
+        yield from (f"{machine} shows {it.kind}: {it.text}" for it in machine.problems())

@@ -1,0 +1,195 @@
+"""Operators who use the Engine API of random managers, and who expect requests to fail."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from http import HTTPStatus
+from random import Random
+
+import aiohttp
+
+from cluster.client.json_object import JsonObject, decode
+from tests.simulator.machine import Machine
+from tests.simulator.specs import service_spec
+from tests.simulator.world import World
+
+WEB_PORT, DB_PORT = 8080, 5432
+VOLUME = "rows"
+REQUEST_TIMEOUT_S = 40.0
+MANAGERS_MIN = 3
+
+
+class RequestError(Exception):
+    """A request failed, and may or may not have had its effect."""
+
+
+def web_spec(replicas: int = 3, version: int = 0, order: str = "start-first") -> dict[str, object]:
+    spec = service_spec("web", replicas, port=WEB_PORT, network="app", Env=[f"VERSION={version}"])
+    return spec | {"UpdateConfig": {"Parallelism": 2, "Order": order, "FailureAction": "continue"}}
+
+
+def db_spec(version: int = 0) -> dict[str, object]:
+    mounts = [{"Type": "volume", "Source": VOLUME, "Target": "/data"}]
+    spec = service_spec(
+        "db", port=DB_PORT, network="app", Mounts=mounts, Env=[f"VERSION={version}"]
+    )
+    return spec | {"UpdateConfig": {"Parallelism": 1, "FailureAction": "continue"}}
+
+
+def job_spec(duration_s: int = 5) -> dict[str, object]:
+    return service_spec("cron", Command=["sleep", str(duration_s)]) | {
+        "Mode": {"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 1}},
+        "Labels": {"hivewire.schedule": "* * * * *"},
+    }
+
+
+class Workloads:
+    """Changes the cluster at random, and checks that no acknowledged write is lost."""
+
+    def __init__(self, world: World, machines: Sequence[Machine]) -> None:
+        self._world = world
+        self._machines = machines
+        self._rng = Random(f"{world.seed} workloads")
+        self._numbers = itertools.count(1)
+        self._ledger: dict[str, bool] = {}
+        """Whether each config must exist. A config whose last request failed is missing here."""
+        actions: list[Callable[[], Awaitable[None]]] = [
+            self.update_web,
+            self.update_db,
+            self.update_job,
+            self.deploy_and_remove,
+            self.drain,
+            self.move_volume,
+            self.change_role,
+            self.rotate_keys,
+        ]
+        self._actions = self._rng.sample(actions, self._rng.randint(3, len(actions)))
+
+    async def deploy(self) -> None:
+        await self._call("POST", "/networks/create", {"Name": "app", "Driver": "overlay"})
+        for spec in (web_spec(), db_spec(), job_spec()):
+            await self._call("POST", "/services/create", spec)
+
+    async def operate(self, until: float) -> None:
+        while self._world.loop.now < until:
+            await asyncio.sleep(self._rng.expovariate(1 / 15))
+            with suppress(RequestError):
+                await self._rng.choice(self._actions)()
+
+    async def keep_ledger(self, until: float) -> None:
+        while self._world.loop.now < until:
+            await asyncio.sleep(self._rng.expovariate(1 / 4))
+            with suppress(RequestError):
+                await self.check_ledger()
+                await self._write_entry()
+                await self.check_ledger()
+
+    async def check_ledger(self) -> None:
+        listed = {it.text("Spec.Name") for it in (await self._call("GET", "/configs")).items()}
+        wrong = [name for name, exists in self._ledger.items() if exists != (name in listed)]
+        assert not wrong, f"acknowledged writes were lost: {wrong}"
+
+    async def update_web(self) -> None:
+        replicas, order = self._rng.randint(2, 5), self._rng.choice(("start-first", "stop-first"))
+        self._world.note(f"update web: {replicas} replicas, {order}")
+        await self._update("/services/web", web_spec(replicas, self._rng.randrange(3), order))
+
+    async def update_db(self) -> None:
+        self._world.note("update db")
+        await self._update("/services/db", db_spec(next(self._numbers)))
+
+    async def update_job(self) -> None:
+        duration_s = self._rng.choice((1, 20, 70))
+        self._world.note(f"update cron: runs for {duration_s} s")
+        await self._update("/services/cron", job_spec(duration_s))
+
+    async def deploy_and_remove(self) -> None:
+        name = f"extra{next(self._numbers)}"
+        network = self._rng.choice((name, "app"))
+        self._world.note(f"deploy {name} on the network {network}")
+        await self._call("POST", "/networks/create", {"Name": name, "Driver": "overlay"})
+        await self._call("POST", "/services/create", service_spec(name, 2, network=network))
+        await asyncio.sleep(self._rng.expovariate(1 / 10))
+        self._world.note(f"remove {name}")
+        await self._call("DELETE", f"/services/{name}")
+        await self._call("DELETE", f"/networks/{name}")
+
+    async def drain(self) -> None:
+        machine = self._rng.choice(self._machines)
+        for availability in ("drain", "active"):
+            self._world.note(f"set {machine} to {availability}")
+            await self._update(f"/nodes/{machine}", {"Availability": availability})
+            await asyncio.sleep(self._rng.expovariate(1 / 10))
+
+    async def move_volume(self) -> None:
+        for source in self._machines:
+            if any(it.name.startswith("db.") for it in source.runtime.running()):
+                target = self._rng.choice([it for it in self._machines if it is not source])
+                self._world.note(f"move the volume from {source} to {target}")
+                with suppress(RequestError):  # as the error about a stale copy advises
+                    await self._call("DELETE", f"/volumes/{VOLUME}", machine=target)
+                query = f"volume={VOLUME}&from={source}&to={target}"
+                result = await self._call("POST", f"/hivewire/volume-moves?{query}")
+                self._world.note(f"the move has ended: {result.text('Error') or 'done'}")
+                return
+
+    async def change_role(self) -> None:
+        nodes = (await self._call("GET", "/nodes")).items()
+        roles = {it.text("Description.Hostname"): it.text("Spec.Role") for it in nodes}
+        managers = [name for name, role in roles.items() if role == "manager"]
+        role = "worker" if len(managers) > MANAGERS_MIN else "manager"
+        name = self._rng.choice([it for it in roles if roles[it] != role])
+        self._world.note(f"make {name} a {role}")
+        await self._update(f"/nodes/{name}", {"Role": role})
+
+    async def rotate_keys(self) -> None:
+        self._world.note("rotate the CA and a join token")
+        changes: dict[str, object] = {"CAConfig": {"ForceRotate": next(self._numbers)}}
+        await self._update("/swarm", changes, "&rotateWorkerToken=true")
+
+    async def _write_entry(self) -> None:
+        existing = [name for name, exists in self._ledger.items() if exists]
+        if len(existing) > 5:
+            del self._ledger[name := self._rng.choice(existing)]
+            await self._call("DELETE", f"/configs/{name}")
+            self._ledger[name] = False
+        else:
+            name = f"entry{next(self._numbers)}"
+            await self._call("POST", "/configs/create", {"Name": name, "Data": "eA=="})
+            self._ledger[name] = True
+
+    async def _update(self, path: str, changes: dict[str, object], query: str = "") -> None:
+        found = await self._call("GET", path)
+        target = f"{path}/update?version={found.number('Version.Index')}{query}"
+        await self._call("POST", target, found.fields("Spec") | changes)
+
+    async def _call(
+        self, method: str, path: str, body: object = None, *, machine: Machine | None = None
+    ) -> JsonObject:
+        """Return the response, or the last line of a stream."""
+        managers = [it for it in self._machines if it.is_manager]
+        machine = machine or self._rng.choice(managers or self._machines)
+        connector = aiohttp.UnixConnector(str(machine.config.api_socket))
+        try:
+            async with (
+                asyncio.timeout(REQUEST_TIMEOUT_S),
+                aiohttp.ClientSession(connector=connector) as session,
+                session.request(method, f"http://daemon{path}", json=body) as response,
+            ):
+                content = (await response.read()).strip().rpartition(b"\n")[2]
+        except (aiohttp.ClientError, OSError) as error:
+            self._world.note(
+                f"{method} {path} on {machine}: {type(error).__name__}", level=logging.INFO
+            )
+            raise RequestError from error
+        result = decode(content or b"null")
+        outcome = f"{method} {path} on {machine}: {response.status} {result.text('message')}"
+        self._world.note(outcome, level=logging.INFO)
+        assert response.status != HTTPStatus.INTERNAL_SERVER_ERROR, outcome
+        if not response.ok:
+            raise RequestError(outcome)
+        return result

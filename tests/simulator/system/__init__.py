@@ -1,0 +1,1 @@
+"""A simulated operating system below the standard library. It knows nothing about hivewire."""
