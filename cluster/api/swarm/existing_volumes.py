@@ -17,6 +17,7 @@ from cluster.api.backend.remote_nodes import RemoteNodes
 from cluster.api.http.node_client import NodeApi
 from cluster.control.constraints import meets
 from cluster.model.errors import ClusterError
+from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Node, NodeState, node_name
 from cluster.model.service import ServiceSpec
 from cluster.model.templates import is_template
@@ -27,6 +28,8 @@ from cluster.state.snapshot import Snapshot
 EXISTING = "(existing)"
 """The service of such a binding. It counts as a removed one, whose successors follow its volume."""
 LISTING_TIMEOUT_S = 5.0
+_Options = dict[str, dict[str, str]]
+"""Driver options, by volume name."""
 
 
 class _Named(msgspec.Struct, rename="pascal"):
@@ -44,16 +47,44 @@ async def find_existing_volumes(
     """Return the bindings to commit before `spec`, and the warnings for the user."""
     new = {it.source for it in local_mounts(spec.task, spec.settings)} - snapshot.volumes.keys()
     new -= {it.source for other in snapshot.services.values() for it in other.spec.task.mounts}
-    if not new or len(snapshot.nodes) == 1:
+    if len(snapshot.nodes) == 1:
+        new.clear()
+    wanted = _wanted_options(spec, snapshot)
+    names = sorted(it for it in {*new, *wanted} if "/" not in it and not is_template(it))
+    if not names:
         return [], []
+    nodes = list(snapshot.nodes.values())
+    answers = await asyncio.gather(*(_volumes_of(backend, it) for it in nodes))
+    listings = {node.id: it for node, it in zip(nodes, answers, strict=True) if it is not None}
+    bindings, warnings = _bind(new, spec, snapshot, listings)
+    warnings += (
+        f"the volume {name} already exists with other driver options on "
+        f"{node_name(snapshot.nodes[node])}, and keeps them. To apply the new options, give the "
+        "volume another name. No data is copied"
+        for name, options in wanted.items()
+        for node, listed in listings.items()
+        if listed.get(name, options) != options
+    )
+    if silent := sorted(node_name(it) for it in nodes if it.id not in listings):
+        warnings += (
+            f"failed to look for the volume {name} on {', '.join(silent)}: no response. A copy "
+            "there keeps its driver options, and tasks on other nodes do not get its files"
+            for name in names
+        )
+    return bindings, warnings
+
+
+def _bind(
+    new: set[str], spec: ServiceSpec, snapshot: Snapshot, listings: dict[NodeId, _Options]
+) -> tuple[list[PutVolumeBinding], list[str]]:
+    """Return a binding for each `new` volume that one eligible node has, and the warnings."""
     nodes = [it for it in snapshot.nodes.values() if it.state is NodeState.READY]
-    listings = await asyncio.gather(*(_volumes_of(backend, it) for it in nodes))
     active = (it for it in nodes if it.spec.availability is Availability.ACTIVE)
     eligible = {it.id for it in active if meets(it, spec.task.placement.constraints)}
     bindings: list[PutVolumeBinding] = []
     warnings: list[str] = []
     for volume in sorted(new):
-        holders = [it for it, listed in zip(nodes, listings, strict=True) if volume in listed]
+        holders = [it for it in nodes if volume in listings.get(it.id, ())]
         usable = [it for it in holders if it.id in eligible]
         if not holders or len(usable) == len(eligible) == 1:
             continue
@@ -75,37 +106,30 @@ async def find_existing_volumes(
     return bindings, warnings
 
 
-async def option_warnings(backend: RemoteNodes, spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
-    """Return a warning for each existing volume that ignores the driver options in `spec`.
+def _wanted_options(spec: ServiceSpec, snapshot: Snapshot) -> _Options:
+    """Return the driver options that existing volumes must have to match `spec`.
 
     A mount without options accepts any volume, unless this update removes them.
     """
     versions = [spec, *(it.spec for it in snapshot.services.values() if it.spec.name == spec.name)]
     names = {it.source for one in versions for it in one.task.mounts if it.driver_options}
-    if not names:
-        return []
-    nodes = [it for it in snapshot.nodes.values() if it.state is NodeState.READY]
-    listings = await asyncio.gather(*(_volumes_of(backend, it) for it in nodes))
     wanted = {it.source: dict(it.driver_options) for it in spec.task.mounts if it.source in names}
-    return [
-        f"the volume {name} already exists with other driver options on {node_name(node)}, and "
-        "keeps them. To apply the new options, give the volume another name. No data is copied"
-        for name, options in wanted.items()
-        if not any(map(is_template, options.values()))
-        for node, listed in zip(nodes, listings, strict=True)
-        if listed.get(name, options) != options
-    ]
+    return {
+        name: it for name, it in wanted.items() if name and not any(map(is_template, it.values()))
+    }
 
 
-async def _volumes_of(backend: RemoteNodes, node: Node) -> dict[str, dict[str, str]]:
-    """Return the options of a node's volumes. A silent worker must not block deployments."""
+async def _volumes_of(backend: RemoteNodes, node: Node) -> _Options | None:
+    """Return a node's volumes, or None if it is silent, which must not block deployments."""
+    if node.state is not NodeState.READY:
+        return None
     try:
         async with asyncio.timeout(LISTING_TIMEOUT_S):
             listing = await NodeApi(backend, node).get("/volumes", _Listing)
             return {it.name: it.options or {} for it in listing.volumes}
     except* (ClusterError, OSError):
         pass
-    return {}
+    return None
 
 
 async def report_departure(backend: RemoteNodes, node: Node, volume: str, slots: list[str]) -> None:

@@ -37,7 +37,7 @@ from cluster.api.http.request import (
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.local_images.pinning import local_image_warnings, with_local_image
 from cluster.api.swarm.egress_checks import check_egress, check_running_tasks, running_task_warnings
-from cluster.api.swarm.existing_volumes import find_existing_volumes, option_warnings
+from cluster.api.swarm.existing_volumes import find_existing_volumes
 from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
 from cluster.api.swarm.http_routing import routing_warnings
 from cluster.api.swarm.https_commit import commit_service
@@ -272,7 +272,7 @@ async def _commit(
     if bindings:
         await backend.propose(bindings)
     await commit_service(backend, snapshot, change)
-    return warnings + await option_warnings(backend, change.service.spec, snapshot)
+    return warnings
 
 
 def _dry_run_response(spec: ServiceSpec, warnings: list[str]) -> web.Response:

@@ -23,7 +23,7 @@ from cluster.api.http.lookup import find_file, find_service
 from cluster.api.http.request import fresh_snapshot, json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.api.swarm import rotation
-from cluster.api.swarm.existing_volumes import find_existing_volumes, option_warnings
+from cluster.api.swarm.existing_volumes import find_existing_volumes
 from cluster.api.swarm.hostnames import check_new_secret
 from cluster.api.swarm.networks import new_network
 from cluster.api.swarm.secrets_configs import new_file
@@ -136,7 +136,6 @@ async def _try_service(
         change = update_change(service, body.raw(), snapshot, backend.now(), images=backend.images)
     spec = change.service.spec
     bindings, warnings = await find_existing_volumes(backend, spec, snapshot)
-    warnings += await option_warnings(backend, spec, snapshot)
     forecast.commit(bindings)
     forecast.put_service(change)
     return change.service.id, spec_warnings(spec, snapshot, backend.engine_info(), peers) + warnings

@@ -79,9 +79,14 @@ class ServiceVolumes:
         """Return whether the data at a path must survive, although the file names no storage."""
         return path in self.unnamed([path]) and (self.keeps_all or self.is_enclosed(path))
 
+    def is_left_out(self, volume: str) -> bool:
+        """Return whether a volume is a generated one for which no path has storage yet."""
+        paths = self._mounts().keys() - self.unnamed(())
+        return is_image_volume(volume) and _template(volume) not in map(self._volume, paths)
+
     def remount(self, paths: Iterable[str], bound: Iterable[str]) -> None:
         """Mount the `bound` volumes of any of the `paths`, as after a removal or restore."""
-        templates = {f"{name.rpartition('.')[0]}.{_SLOT}" for name in bound}
+        templates = set(map(_template, bound))
         for path in self.unnamed(paths):
             if self._volume(path) in templates:
                 self._mount(path)
@@ -178,6 +183,10 @@ class ServiceVolumes:
         mount["Source"] = self._volume(path)
         self._named.append(path)
         mounts.sort(key=self._position)  # an unchanged file must give an unchanged spec
+
+
+def _template(volume: str) -> str:
+    return f"{volume.rpartition('.')[0]}.{_SLOT}"
 
 
 def _is_anonymous(mount: Mount) -> bool:

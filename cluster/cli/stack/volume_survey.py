@@ -2,6 +2,9 @@
 
 Both are untrusted, and their answers end up in specs and in commands that the user pastes. Only a
 random name is accepted for a volume, and only a path that `plain_paths` accepts.
+
+A node that does not answer may have data. That is an error if a task or a binding points to it, and
+otherwise a warning, because a cluster with a dead node must still be able to deploy.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from posixpath import normpath
 
-from cluster.cli.stack.image_volumes import AnonymousVolume, ServiceVolumes, is_image_volume
+from cluster.cli.stack.image_volumes import AnonymousVolume, ServiceVolumes
 from cluster.cli.stack.images import NODE_TIMEOUT_S, ImageResolver
 from cluster.cli.stack.relative_mounts import Deployed
 from cluster.cli.stack.releases import image_of
@@ -57,6 +60,8 @@ class VolumeSurvey:
         self._nodes = {it.text("ID"): it for it in daemon.get("/nodes").items()}
         self._own = daemon.get("/info").text("Swarm.NodeID")
         self._answers: dict[tuple[str, str], JsonObject | None] = {}
+        self._silent: set[str] = set()
+        """The nodes that were asked for their volumes, and did not answer."""
         self._tasks = {name: self._latest_tasks(name) for name in deployed.services}
         self.declared = {str(it["Name"]): self._declared(it) for it in stack.services}
         """The `VOLUME` paths of each service's image, or None if they are unknown."""
@@ -78,6 +83,11 @@ class VolumeSurvey:
                     warnings += self._resolve(service)
                 notes += service.notes()
         problems.check()
+        warnings += (
+            f"node {self._nodes[it].text('Description.Hostname')} does not respond, so the stack "
+            "may start without data in that node's volumes. Run `hivewire doctor` when it is back"
+            for it in sorted(self._silent & self._nodes.keys())
+        )
         has_defaults = any(map(is_written_for_compose, stack.definitions["service"].values()))
         if has_defaults and not self._is_upgraded(self._nodes):
             warnings.append(_OLD_NODES)
@@ -99,19 +109,32 @@ class VolumeSurvey:
             "new task will mount"
             for it in anonymous
         )
-        bindings = [
-            it
-            for it in self._deployed.bindings
-            if is_image_volume(it.text("Name"))
-            and it.text("Owner").rpartition(".")[0] in (service.name, RESTORED)
-        ]
-        earlier = self._labeled(service.name, {it.text("NodeID") for it in bindings})
-        paths = [*(declared or ()), *(path for _, _, path in earlier)]
-        service.remount(paths, (it.text("Name") for it in bindings))
+        self._remount(service, declared or [])
         yield from service.apply(declared or ())
         if not self._is_upgraded(self._nodes):
             for path in filter(service.is_enclosed, declared or ()):
                 yield f"{path} ({service.name}) loses its data until all nodes are upgraded"
+
+    def _remount(self, service: ServiceVolumes, declared: list[str]) -> None:
+        """Mount a service's bound volumes. Their nodes know the paths that are not `declared`."""
+        bindings = [
+            it
+            for it in self._deployed.bindings
+            if service.is_left_out(it.text("Name"))
+            and it.text("Owner").rpartition(".")[0] in (service.name, RESTORED)
+        ]
+        earlier = self._labeled(service.name, {it.text("NodeID") for it in bindings})
+        paths = [*declared, *(path for _, _, path in earlier)]
+        service.remount(paths, (it.text("Name") for it in bindings))
+        for it in bindings:
+            name = it.text("Name")
+            is_own = not it.text("Owner").startswith(RESTORED)
+            if is_own and service.is_left_out(name) and it.text("NodeID") in self._silent:
+                raise service.definition.error(
+                    f"{service.name} has data in {name} on node {it.text('Node')}, which does not "
+                    "respond. Start the node, list the data's path in `volumes` or, to start "
+                    f"without it, run `hivewire volume release {name}`"
+                )
 
     def _anonymous(self, service: ServiceVolumes, declared: list[str]) -> list[AnonymousVolume]:
         """Return the anonymous volumes of a service's tasks, followed by its retained ones."""
@@ -121,7 +144,8 @@ class VolumeSurvey:
         for task in tasks if is_at_risk or service.keeps_all else ():
             node = task.text("NodeID")
             containers = self._ask(node, "/containers/json?all=true")
-            if containers is None and not all(map(service.is_enclosed, service.unnamed(declared))):
+            is_silent = containers is None or self._ask(node, "/volumes") is None
+            if is_silent and not all(map(service.is_enclosed, service.unnamed(declared))):
                 raise service.definition.error(
                     f"{service.name} may have data in an anonymous volume on node {node}, which "
                     "does not respond. Start the node or, to discard the data, remove the service"
@@ -174,11 +198,17 @@ class VolumeSurvey:
         found = [
             (node, volume, path)
             for node in nodes
-            for volume in (self._ask(node, "/volumes") or JsonObject(None)).items("Volumes")
+            for volume in self._volumes(node)
             if volume.fields("Labels").get(SERVICE_LABEL) == service
             for path in plain_paths([str(volume.fields("Labels").get(TARGET_LABEL, ""))])
         ]
         return sorted(found, key=lambda it: it[1].text("CreatedAt"))
+
+    def _volumes(self, node: str) -> list[JsonObject]:
+        if listing := self._ask(node, "/volumes"):
+            return listing.items("Volumes")
+        self._silent.add(node)
+        return []
 
     def _is_upgraded(self, nodes: Iterable[str]) -> bool:
         versions = (self._nodes[it].text("Description.Engine.EngineVersion") for it in nodes)

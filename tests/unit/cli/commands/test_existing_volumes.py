@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
+from cluster.model.node import NodeState
+from cluster.state.changes import PutNode
 from cluster.state.volumes import bindings_of
 from cluster.volumes.store import VolumeStore
+from tests.unit.cli.commands.conftest import WORKER
 from tests.unit.cli.conftest import Shell
 
 MOUNT = "src=filled,dst=/data"
@@ -42,6 +48,13 @@ async def test_excluded_node_cannot_claim_a_volume(shell: Shell, target: VolumeS
     output = await shell.run(*CREATE, "--constraint=node.role==manager", "nginx")
     assert "exists on w1, but a task on another node gets an empty one" in output
     assert bound_nodes(shell) == []
+
+
+@pytest.mark.parametrize("state", [NodeState.READY, NodeState.DOWN])
+async def test_silent_node_is_named_for_a_new_volume(shell: Shell, state: NodeState) -> None:
+    await shell.backend.commit([PutNode(replace(WORKER, state=state))])
+    assert "w1: no response" in await shell.run(*CREATE, "nginx")
+    assert "w1" not in await shell.run("service", "scale", "-d", "app=0")
 
 
 async def test_several_copies_are_named(shell: Shell, target: VolumeStore) -> None:

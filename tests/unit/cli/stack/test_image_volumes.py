@@ -15,12 +15,15 @@ from hypothesis import strategies as st
 
 from cluster.cli.stack.volume_survey import plain_paths
 from cluster.images.store import ImageStore
+from cluster.model.ids import NodeId
 from cluster.model.image_volumes import SERVICE_LABEL, SLOT_LABEL, TARGET_LABEL
+from cluster.model.node import Role
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import PutNode, PutVolumeBinding
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.store import VolumeStore
 from deploy.demo.registry.server import Registry
+from tests.fakes.backend import make_node
 from tests.prerequisites import IMAGES, requires
 from tests.unit.cli.conftest import Shell
 from tests.unit.cli.stack.test_relative_mounts import Client
@@ -31,6 +34,7 @@ VOLUME = "s_db-data-5e7d950e76"
 """A change of this name would hide the data of existing stacks."""
 KEPT = {"/data": f"volume {VOLUME}.{{{{.Task.Slot}}}}"}
 LABELS = {SERVICE_LABEL: "s_db", SLOT_LABEL: "1", TARGET_LABEL: "/data"}
+SILENT = make_node(NodeId("w" * 25), "w1", Role.WORKER, 2)
 
 
 @pytest.fixture
@@ -72,6 +76,25 @@ async def test_volume_is_found_again_after_removal_without_a_lookup(client: Clie
     await backend.commit([PutVolumeBinding(VolumeBinding(f"{VOLUME}.1", "s_db", 1, node, "n1"))])
     await deploy(client, "--resolve-image=never", deploy={"replicas": 1}, volumes=["./new:/new"])
     assert (await client.mounts("db"))["/data"] == KEPT["/data"]
+
+
+async def test_volume_on_a_silent_node_is_not_left_out(client: Client) -> None:
+    binding = VolumeBinding(f"{VOLUME}.1", "s_db", 1, SILENT.id, "w1")
+    await client.shell.backend.commit([PutNode(SILENT), PutVolumeBinding(binding)])
+    refusal = await deploy(client, "--resolve-image=never", code=1)
+    assert f"{VOLUME}.1 on node w1, which does not respond" in refusal
+    assert f"is the volume {VOLUME}.1" in await deploy(client, "--dry-run")
+    listed = await deploy(client, "--dry-run", "--resolve-image=never", volumes=["/data"])
+    assert f"is the volume {VOLUME}.1" in listed
+    await deploy(client, "--dry-run", "--resolve-image=never", tmpfs=["/data"])
+    await client.shell.run(*re.findall("`hivewire (volume .*?)`", refusal)[0].split(), "--force")
+    await deploy(client, "--resolve-image=never")
+
+
+async def test_silent_node_is_named_if_it_may_have_a_retained_volume(client: Client) -> None:
+    await client.shell.backend.commit([PutNode(SILENT)])
+    assert "w1" not in await deploy(client, "--dry-run", image="nginx")
+    assert "warning: node w1 does not respond" in await deploy(client, "--quiet")
 
 
 async def test_service_with_deploy_gets_a_warning_with_the_line_to_add(client: Client) -> None:
