@@ -55,7 +55,7 @@ class Project:
     warnings: tuple[Problem, ...] = ()
     """The references to variables that are not set."""
     uses_name: bool = False
-    """Whether a Compose file mentions `COMPOSE_PROJECT_NAME`."""
+    """Whether a Compose file, or a file with its variables, refers to `COMPOSE_PROJECT_NAME`."""
 
 
 def load(
@@ -115,6 +115,11 @@ def load(
     )
 
 
+def refers_to_name(content: bytes) -> bool:
+    """Return whether a file uses the value of `COMPOSE_PROJECT_NAME`."""
+    return re.search(rb"\$\{?COMPOSE_PROJECT_NAME", content) is not None
+
+
 def _valid_name(name: str) -> str:
     return re.sub(r"[^a-z0-9_-]", "", name.lower()).strip("-_")
 
@@ -149,7 +154,7 @@ class _Loader:
 
     def _read(self, path: str) -> bytes:
         content = self._read_once(path)
-        self.uses_name |= b"COMPOSE_PROJECT_NAME" in content
+        self.uses_name |= refers_to_name(content)
         return content
 
     def name(self, paths: Sequence[str], variables: Mapping[str, str]) -> str:

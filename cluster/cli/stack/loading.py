@@ -12,7 +12,7 @@ from cluster.cli.stack.project_files import link_error, read_project_file
 from cluster.cli.terminal.output import echo
 from cluster.client.errors import CliError
 from cluster.compose.environment import dotenv, read_env_files
-from cluster.compose.project import Project, load
+from cluster.compose.project import Project, load, refers_to_name
 from cluster.compose.tree import Location, Problems, YamlNode
 
 _FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml",
@@ -32,36 +32,50 @@ def load_project(
         CliError: If there is no Compose file.
         ComposeError: If a file is invalid or cannot be read.
     """
-    problems = Problems()
+    env = _EnvFiles()
     variables = dict(os.environ)
     if name:
         variables["COMPOSE_PROJECT_NAME"] = name
     env_files = env_files or [it for it in variables.get("COMPOSE_ENV_FILES", "").split(",") if it]
     start = Path(files[0]).absolute().parent if files else Path.cwd()
-    variables = _with_env_files(variables, env_files, start, problems)
+    variables = env.add(variables, env_files, start)
     paths = [str(Path(it).absolute()) for it in files or _default_files(variables)]
     directory = Path(paths[0]).parent
     if directory != start and not env_files:
-        variables = _with_env_files(variables, (), directory, problems)
+        variables = env.add(variables, (), directory)
     read = partial(read_project_file, str(directory), files)
     project = load(paths, variables, read, profiles, default_name=Path.cwd().name)
-    return replace(project, warnings=(*problems.warnings, *project.warnings))
+    warnings = (*env.problems.warnings, *project.warnings)
+    return replace(project, warnings=warnings, uses_name=project.uses_name or env.uses_name)
 
 
-def _with_env_files(
-    variables: dict[str, str], named: Sequence[str], directory: Path, problems: Problems
-) -> dict[str, str]:
-    """Add the variables of the `named` files, or else those of the directory's `.env`."""
-    if named:  # the user chose them, so they may be links
-        option = Location("--env-file", 0, str(Path.cwd()))
-        files = YamlNode([YamlNode(it, option) for it in named], option)
-        return (
-            read_env_files(files, variables, lambda it: Path(it).read_bytes(), problems) | variables
-        )
-    if os.environ.get("COMPOSE_DISABLE_ENV_FILE", "").lower() in ("1", "t", "true"):
-        return variables
-    read = partial(read_project_file, str(directory), ())
-    return read_env_files(dotenv(str(directory)), variables, read, problems) | variables
+class _EnvFiles:
+    """Reads the files that provide the variables for interpolation."""
+
+    def __init__(self) -> None:
+        self.problems = Problems()
+        self.uses_name = False
+
+    def add(
+        self, variables: dict[str, str], named: Sequence[str], directory: Path
+    ) -> dict[str, str]:
+        """Add the variables of the `named` files, or else those of the directory's `.env`."""
+
+        def read(path: str) -> bytes:
+            # The user chose the named files, so they may be links.
+            content = (
+                Path(path).read_bytes() if named else read_project_file(str(directory), (), path)
+            )
+            self.uses_name |= refers_to_name(content)
+            return content
+
+        files = dotenv(str(directory))
+        if named:
+            option = Location("--env-file", 0, str(Path.cwd()))
+            files = YamlNode([YamlNode(it, option) for it in named], option)
+        elif os.environ.get("COMPOSE_DISABLE_ENV_FILE", "").lower() in ("1", "t", "true"):
+            return variables
+        return read_env_files(files, variables, read, self.problems) | variables
 
 
 def _default_files(variables: Mapping[str, str]) -> list[str]:

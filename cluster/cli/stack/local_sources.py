@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import stat
 from dataclasses import replace
@@ -59,7 +60,12 @@ def _check_renamed_sources(stack: Stack, spec: JsonObject, deployed: JsonObject)
     for mount in deployed.items(_MOUNTS):
         old = mount.text("Source")
         new = sources.get(mount.text("Target"), "")
-        if old and not mount.flag("ReadOnly") and new.count(stack.name) > old.count(stack.name):
+        # The previous value may contain the stack's name, as in `shop-prod`.
+        with_any_name = ".*".join(map(re.escape, new.split(stack.name)))
+        is_renamed = new.count(stack.name) > old.count(stack.name) or re.fullmatch(
+            with_any_name, old
+        )
+        if old not in ("", new) and is_renamed and not mount.flag("ReadOnly"):
             raise stack.definitions["service"][name].error(
                 f"{new} would hide the data in {old}, because COMPOSE_PROJECT_NAME is now the "
                 "stack's name. To keep the data, write the old source without that variable. "

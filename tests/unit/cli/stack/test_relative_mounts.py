@@ -361,5 +361,26 @@ async def test_new_value_of_the_project_name_hides_no_data(
     await deploy(text)
 
 
+@pytest.mark.parametrize("old", ["old", "s-prod"])
+async def test_project_name_in_an_env_file_hides_no_data(client: Client, old: str) -> None:
+    client.write({".env": f"DATA=/mnt/{old}".encode()})
+    await client.deploy(db="${DATA}:/data")
+    client.write({".env": b"DATA=/mnt/${COMPOSE_PROJECT_NAME}"})
+    assert "would hide" in await client.deploy(db="${DATA}:/data", code=1)
+
+
+@pytest.mark.parametrize("is_on_node", [False, True])
+async def test_project_name_moves_no_relative_mount(client: Client, *, is_on_node: bool) -> None:
+    client.move("app", is_on_node=is_on_node)
+    client.write(DATABASE if is_on_node else {})
+    await client.deploy(db="./pg:/data")
+    await client.bind("db", "/data")
+    before, moved = await client.mounts("db"), "./pg${COMPOSE_PROJECT_NAME}:/data"
+    await client.deploy(db=moved)
+    assert await client.mounts("db") == before
+    await client.shell.run("stack", "rm", "s")
+    assert "has data in" in await client.deploy(db=moved, code=1)
+
+
 async def test_home_of_another_user_is_rejected(client: Client) -> None:
     assert "expected an absolute path" in await client.deploy(db="~ada/data:/data", code=1)
