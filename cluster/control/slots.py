@@ -155,6 +155,12 @@ def completed_replicas(snapshot: Snapshot, service: Service) -> list[Task]:
     return [it for it in tasks if it.status.state is TaskState.COMPLETE and should_run(it)]
 
 
+def has_completed(snapshot: Snapshot, service: Service) -> bool:
+    """Return whether a service has completed replicas, and no task that still has to run."""
+    tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
+    return bool(completed_replicas(snapshot, service)) and not any(map(is_live, tasks))
+
+
 def is_outdated(service: Service, task: Task) -> bool:
     """Return whether a task no longer matches its service's spec and must be replaced.
 

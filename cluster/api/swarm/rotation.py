@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from cluster.api.docker_json.container_spec import with_file
-from cluster.control.slots import completed_replicas, is_live
+from cluster.control.slots import has_completed
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import FileId
 from cluster.model.labels import STACK_LABEL
@@ -25,7 +25,6 @@ from cluster.model.service import Service, ServiceSpec
 from cluster.state.changes import Change, DeleteFile, PutFile, PutService, RelabelFile
 from cluster.state.secrets_configs import kept_by_releases, references
 from cluster.state.snapshot import Snapshot
-from cluster.state.tasks import NO_TASKS
 
 
 def next_revision(snapshot: Snapshot, kind: FileKind, name: str) -> int:
@@ -62,10 +61,9 @@ def _used_versions(spec: ServiceSpec, file: SecretOrConfig) -> list[FileId]:
 
 def _runs_once(snapshot: Snapshot, service: Service) -> bool:
     spec = service.spec
-    tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
-    has_completed = bool(completed_replicas(snapshot, service)) and not any(map(is_live, tasks))
+    is_one_off = spec.mode.is_job or has_completed(snapshot, service)
     is_managed = STACK_LABEL in spec.labels or bool(spec.settings.job_of)
-    return is_managed and (spec.mode.is_job or has_completed) and not spec.is_scheduled
+    return is_managed and is_one_off and not spec.is_scheduled
 
 
 def update(

@@ -18,7 +18,7 @@ from cluster.api.http.routes import RouteTable
 from cluster.api.swarm.existing_volumes import report_departure
 from cluster.control.moves import is_displaced
 from cluster.control.replacement import down_node
-from cluster.control.slots import is_live
+from cluster.control.slots import has_completed, is_live
 from cluster.model.errors import FailedPreconditionError, NotFoundError
 from cluster.model.ids import NodeId
 from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL
@@ -182,7 +182,14 @@ def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot, peers: list[st
         ]
     specs = (service.spec for service in snapshot.services.values())
     others = {it.name for it in specs if not (it.mode.is_job or it.settings.shares_volumes)}
-    others -= {spec.name, *peers}
+    done = {
+        it.spec.name: it.spec.task
+        for it in snapshot.services.values()
+        if has_completed(snapshot, it)
+    }
+    if done.get(spec.name) == spec.task:
+        return []
+    others -= {spec.name, *peers, *done}
     return [
         f"service {owner} also writes to the volume {mount.source}, and two servers corrupt a "
         "database. Remove one service, mount the volume read-only or, if they can share it, set "

@@ -7,6 +7,8 @@ import pytest
 from cluster.api.dashboard.state import ServiceRows
 from cluster.cli.stack.progress import remedy_for
 from cluster.model.service import RestartCondition
+from cluster.model.volume import VolumeBinding
+from cluster.state.changes import PutVolumeBinding
 from tests.unit.cli.conftest import Shell
 from tests.unit.cli.stack.test_stages import deploy, end, here, running, specs
 
@@ -52,6 +54,20 @@ async def test_rotation_skips_a_completed_service(shell: Shell) -> None:
     before = specs(shell)
     await shell.run("config", "update", "x_rows", "-", stdin="b")
     assert specs(shell) == before
+
+
+@pytest.mark.parametrize("scaled", ["x_app", "x_seed"])
+async def test_completed_service_is_no_second_server(shell: Shell, scaled: str) -> None:
+    text = SEEDED.replace("depends_on: [seed]", "VERSION") + "volumes: {data: {}}"
+    await deploy(shell, text, "volumes: ['data:/data']", "--detach")
+    (node,) = shell.backend.snapshot().nodes
+    await shell.backend.commit(
+        [PutVolumeBinding(VolumeBinding("x_data", it, 1, node, "n1")) for it in specs(shell)]
+    )
+    scale = ("service", "scale", "--detach", f"{scaled}=1")
+    assert "two servers" in await shell.run(*scale)
+    await end(shell, "x_seed")
+    assert "two servers" not in await shell.run(*scale)
 
 
 async def test_new_deploy_section_does_not_repeat_a_completed_service(shell: Shell) -> None:
