@@ -14,6 +14,8 @@ from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_b
 
 Json = dict[str, object]
 
+MOUNTS = "TaskTemplate.ContainerSpec.Mounts"
+"""The path of the mounts in a service spec."""
 STACK_LABEL = "com.docker.stack.namespace"
 """The label by which both Docker's client and hivewire identify the objects of a stack."""
 IMAGE_LABEL = "com.docker.stack.image"

@@ -20,7 +20,7 @@ from posixpath import normpath
 from cluster.cli.stack.derived_jobs import is_job_spec
 from cluster.cli.stack.shipping import container_of, hashed_name
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import STACK_LABEL, Json
+from cluster.compose.fields import MOUNTS, STACK_LABEL, Json
 from cluster.compose.service import is_written_for_compose
 from cluster.compose.stack import Stack
 from cluster.model.container import Mount, MountKind
@@ -28,7 +28,6 @@ from cluster.model.image_volumes import SERVICE_LABEL, TARGET_LABEL, enclosing_v
 
 _SLOT = "{{.Task.Slot}}"
 _NAME = re.compile(rf"[^/]*-[0-9a-f]{{10}}\.([0-9]+|{re.escape(_SLOT)})")
-_MOUNTS = "TaskTemplate.ContainerSpec.Mounts"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +59,7 @@ class ServiceVolumes:
         self._is_job = is_job_spec(JsonObject(spec))
         self.keeps_all = is_written_for_compose(self.definition) and not self._is_job
         self._named: list[str] = []
-        for mount in deployed.items(_MOUNTS) if deployed else ():
+        for mount in deployed.items(MOUNTS) if deployed else ():
             if mount.text("Source") == self._volume(path := normpath(mount.text("Target"))):
                 self._mount(path)
 
@@ -157,7 +156,7 @@ class ServiceVolumes:
     def _mounts(self) -> dict[str, Mount]:
         """Return the kind, source and mode of each mount, by normalized target."""
         mounts: dict[str, Mount] = {}
-        for it in JsonObject(self._spec).items(_MOUNTS):
+        for it in JsonObject(self._spec).items(MOUNTS):
             kind = MountKind.VOLUME if it.text("Type") == "volume" else MountKind.BIND
             path = normpath(it.text("Target"))
             mounts[path] = Mount(kind, path, it.text("Source"), it.flag("ReadOnly"))

@@ -16,7 +16,7 @@ from cluster.cli.stack.shipping import LocalFile, LocalSource, Shipper
 from cluster.cli.stack.volume_survey import VolumeSurvey
 from cluster.client.api import Client
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import STACK_LABEL
+from cluster.compose.fields import MOUNTS, STACK_LABEL
 from cluster.compose.project import Project
 from cluster.compose.stack import Stack
 from cluster.linux.file_identity import file_identity
@@ -26,7 +26,6 @@ ENTRIES_MAX = 200
 """Maximum number of files and subdirectories in a shipped directory. Each file is one mount."""
 DIRECTORY_BYTES_MAX = 4 * 1024 * 1024
 """Maximum size of a shipped directory. Every manager keeps all configs in memory."""
-_MOUNTS = "TaskTemplate.ContainerSpec.Mounts"
 _PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".DS_Store")
 """Files that are not shipped, and that do not make a directory's content worth keeping."""
 
@@ -56,8 +55,8 @@ def with_storage(daemon: Client, stack: Stack, project: Project, images: ImageRe
 def _check_renamed_sources(stack: Stack, spec: JsonObject, deployed: JsonObject) -> None:
     """Reject a mount that moves because release 0.4 gave `COMPOSE_PROJECT_NAME` another value."""
     name = spec.text("Name")
-    sources = {it.text("Target"): it.text("Source") for it in spec.items(_MOUNTS)}
-    for mount in deployed.items(_MOUNTS):
+    sources = {it.text("Target"): it.text("Source") for it in spec.items(MOUNTS)}
+    for mount in deployed.items(MOUNTS):
         old = mount.text("Source")
         new = sources.get(mount.text("Target"), "")
         # The previous value may contain the stack's name, as in `shop-prod`.

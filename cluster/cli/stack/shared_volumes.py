@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from cluster.cli.stack.derived_jobs import is_job_spec
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import Json
+from cluster.compose.fields import MOUNTS, Json
 from cluster.model.labels import (
     NEAR_VOLUMES_LABEL,
     NEAR_VOLUMES_MAX,
@@ -69,7 +69,7 @@ def contested_volumes(service: JsonObject, other: JsonObject) -> set[str]:
 def _bound_paths(service: JsonObject) -> set[str]:
     """Return the writable host paths that the cluster treats as a service's volumes."""
     is_bound = service.fields("Labels").get(NODE_BOUND_LABEL) == "true"
-    mounts = service.items("TaskTemplate.ContainerSpec.Mounts") if is_bound else ()
+    mounts = service.items(MOUNTS) if is_bound else ()
     return {
         it.text("Source") for it in mounts if it.text("Type") == "bind" and not it.flag("ReadOnly")
     }
@@ -118,7 +118,7 @@ def _volumes(service: JsonObject, *, only_written: bool = False) -> set[str]:
         return set()
     return {
         it.text("Source")
-        for it in service.items("TaskTemplate.ContainerSpec.Mounts")
+        for it in service.items(MOUNTS)
         if it.text("Type") == "volume" and not (only_written and it.flag("ReadOnly"))
         if it.text("Source") and "{{" not in it.text("Source")
         if is_node_directory(it.fields("VolumeOptions.DriverConfig.Options"))

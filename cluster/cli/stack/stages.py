@@ -26,7 +26,7 @@ from cluster.compose.dependencies import (
     awaited_jobs,
     pre_start_name,
 )
-from cluster.compose.fields import Json
+from cluster.compose.fields import MOUNTS, Json
 from cluster.compose.plan import StackAction, StackChange
 from cluster.compose.stack import Stack
 
@@ -90,7 +90,7 @@ def _image(spec: JsonObject) -> str:
 
 def _claims(spec: JsonObject) -> set[int | str]:
     """Return a service's published ports and the sources of its writable mounts."""
-    mounts = spec.items("TaskTemplate.ContainerSpec.Mounts")
+    mounts = spec.items(MOUNTS)
     ports = (it.number("PublishedPort") for it in spec.items("EndpointSpec.Ports"))
     sources = (it.text("Source") for it in mounts if not it.flag("ReadOnly"))
     return {*filter(None, ports), *filter(None, sources)}
