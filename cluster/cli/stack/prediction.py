@@ -9,7 +9,7 @@ from enum import Enum, auto
 from http import HTTPStatus
 
 from cluster.cli.stack.images import NODE_TIMEOUT_S, ImageResolver
-from cluster.cli.stack.progress import ON_NO_NODE, remedy_for
+from cluster.cli.stack.progress import remedy_for
 from cluster.cli.terminal.output import echo
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError, without_grpc_status
@@ -64,13 +64,17 @@ def predict(
             yield Finding(change, Outcome.REJECTED, without_grpc_status(reason))
         yield from (Finding(change, Outcome.WARNING, it) for it in result.texts("Warnings"))
         is_changed = change.action is not StackAction.UNCHANGED
-        obstacles = [result.text("Unplaced")]
+        obstacles = [_explained(result.text("Unplaced"), change.name)]
         if is_changed:
             obstacles += _missing_sources(daemon, result)
-            obstacles.append(images.refusal(body, is_new=change.action is StackAction.CREATE))
+            refusal = images.refusal(body, is_new=change.action is StackAction.CREATE)
+            obstacles.append(_explained(refusal, change.name))
         for text in filter(None, obstacles):
-            explained = "\n  ".join([text, *remedy_for(text, change.name)])
-            yield Finding(change, Outcome.BLOCKED if is_changed else Outcome.WARNING, explained)
+            yield Finding(change, Outcome.BLOCKED if is_changed else Outcome.WARNING, text)
+
+
+def _explained(error: str, service: str = "", *, is_on_no_node: bool = False) -> str:
+    return "\n  ".join([error, *remedy_for(error, service, is_on_no_node=is_on_no_node)])
 
 
 def volume_exists(daemon: Client, name: str) -> bool:
@@ -104,6 +108,8 @@ def _missing_sources(daemon: Client, result: JsonObject) -> Iterator[str]:
 
 
 def missing_source_error(source: str, lacking: Sequence[str], eligible_count: int) -> str:
-    """Return the error for a bind source that some of the eligible nodes lack."""
-    scope = ON_NO_NODE if len(lacking) == eligible_count else "on some nodes"
-    return f"bind source path does not exist {scope} ({', '.join(sorted(lacking))}): {source}"
+    """Return the error and the remedy for a bind source that some of the eligible nodes lack."""
+    is_on_no_node = len(lacking) == eligible_count
+    scope = "on any eligible node" if is_on_no_node else "on some nodes"
+    error = f"bind source path does not exist {scope} ({', '.join(sorted(lacking))}): {source}"
+    return _explained(error, is_on_no_node=is_on_no_node)

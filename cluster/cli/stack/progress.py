@@ -42,7 +42,11 @@ _SERVER_COMPLETED = (
     "`restart: always`"
 )
 STOPPED_UPDATES = ("paused", "rollback_started", "rollback_paused", "rollback_completed")
-ON_NO_NODE = "on any eligible node"
+_CREATE_SOURCE = (
+    "use a named volume, or create it on one node and add `deploy: {{placement: {{constraints: "
+    "[node.hostname==NODE]}}, labels: [hivewire.node-bound=true]}}`"
+)
+_MISSING_SOURCE = r"bind source path"
 _REMEDIES = {
     # This comes first, because the error ends with the check's own output.
     r"unhealthy container": (
@@ -50,11 +54,7 @@ _REMEDIES = {
         "healthcheck.test and `hivewire service logs {service}`"
     ),
     r"bind source path .*: /etc/(timezone|localtime)$": "remove this mount, and set TZ instead",
-    ON_NO_NODE: (
-        "use a named volume, or create it on one node and add `deploy: {{placement: {{constraints: "
-        "[node.hostname==NODE]}}, labels: [hivewire.node-bound=true]}}`"
-    ),
-    r"bind source path": (
+    _MISSING_SOURCE: (
         "add a constraint for the node that has the data, and the label hivewire.node-bound=true "
         "under deploy.labels. Do not create the path on other nodes, where the service would "
         "start without its data. For new data, use a named volume"
@@ -384,9 +384,13 @@ def _report(daemon: Client, watch: _Watch, past: frozenset[str]) -> str:
     return "\n".join([summary, *task, *(f"  {it}" for it in remedy_for(error, name))])
 
 
-def remedy_for(error: str, service: str) -> list[str]:
-    """Return the line that suggests a remedy for a task's error, or no line if none is known."""
-    remedies = [it for pattern, it in _REMEDIES.items() if re.search(pattern, error, re.IGNORECASE)]
+def remedy_for(error: str, service: str, *, is_on_no_node: bool = False) -> list[str]:
+    """Return the line that suggests a remedy for a task's error, or no line if none is known.
+
+    With `is_on_no_node`, a missing bind source may be created, because that hides no data.
+    """
+    known = _REMEDIES | ({_MISSING_SOURCE: _CREATE_SOURCE} if is_on_no_node else {})
+    remedies = [it for pattern, it in known.items() if re.search(pattern, error, re.IGNORECASE)]
     return [it.format(service=service) for it in remedies[:1]]
 
 

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from cluster.cli.stack.prediction import missing_source_error
-from cluster.cli.stack.progress import remedy_for
 from cluster.model.volume import VolumeBinding
 from cluster.node.doctor.service_checks import diagnose_policies
 from cluster.state.changes import PutVolumeBinding
@@ -77,4 +76,4 @@ def test_missing_source_is_to_be_created_only_if_no_node_may_have_it(
 ) -> None:
     error = missing_source_error("/srv/a", ["m1", "w1"], len(nodes))
     assert "m1, w1" in error
-    assert remedy in remedy_for(error, "a")[0]
+    assert remedy in error
