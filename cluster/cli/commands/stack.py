@@ -311,17 +311,18 @@ def _planner(
     shown: set[str] = set()
 
     def plan() -> Deployment:
-        completed = completed_services(daemon, desired.name)
+        existing = {it.text("Spec.Name"): it for it in _members(daemon, "/services", desired.name)}
+        completed = completed_services(daemon, desired.name, existing.values())
         services = desired.definitions["service"].items()
         images.frozen = {name for name, it in services if is_written_for_compose(it)} & completed
-        deployment = attempt(completed)
+        deployment = attempt(existing, completed)
         if images.frozen & deployment.restarted:  # those run anyway, and need their volumes
             images.frozen -= deployment.restarted
-            deployment = attempt(completed)
+            deployment = attempt(existing, completed)
         return deployment
 
-    def attempt(completed: frozenset[str]) -> Deployment:
-        stored = _checked(with_storage, daemon, desired, project, images)
+    def attempt(existing: Mapping[str, JsonObject], completed: frozenset[str]) -> Deployment:
+        stored = _checked(with_storage, daemon, desired, project, images, existing)
         notes = [] if quiet else [f"note: {it}" for it in stored.notes]
         for line in (*notes, *(f"warning: {it}" for it in stored.warnings)):
             if line not in shown:
@@ -329,7 +330,7 @@ def _planner(
                 echo(line, err=True)
         return Deployment(
             daemon, stored, images, is_pruned=prune, is_detached=detach, completed=completed
-        ).plan()
+        ).plan(existing)
 
     return plan
 

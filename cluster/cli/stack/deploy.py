@@ -72,7 +72,7 @@ class Deployment:
         )
         self._specs = {str(it["Name"]): JsonObject(it) for it in self._stack.services}
         self._awaited = awaited_jobs(self._stack.dependencies)
-        self._existing: dict[str, JsonObject] = {}
+        self._existing: Mapping[str, JsonObject] = {}
         self._images = images
         self._is_pruned = is_pruned
         self._is_detached = is_detached
@@ -92,8 +92,11 @@ class Deployment:
         self._planned: set[str] = set()
         """Names of networks that do not exist yet, which dry runs must omit."""
 
-    def plan(self) -> Deployment:
+    def plan(self, existing: Mapping[str, JsonObject]) -> Deployment:
         """Compute the required changes, validate each one, and predict their combined result.
+
+        Args:
+            existing: The stack's deployed services, by name.
 
         Returns:
             This deployment.
@@ -111,8 +114,6 @@ class Deployment:
         ):
             for request in requests:
                 self._plan_secret_or_config(kind, request)
-        query = {"filters": {"label": [f"{STACK_LABEL}={self._stack.name}"]}}
-        existing = {s.text("Spec.Name"): s for s in self._daemon.get("/services", query).items()}
         self._existing = existing
         removed = [it for it in existing.values() if self._is_pruned and self._is_obsolete(it)]
         for service in self._stack.services:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import secrets
 import stat
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -30,17 +31,24 @@ _PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".DS_Store")
 """Files that are not shipped, and that do not make a directory's content worth keeping."""
 
 
-def with_storage(daemon: Client, stack: Stack, project: Project, images: ImageResolver) -> Stack:
+def with_storage(
+    daemon: Client,
+    stack: Stack,
+    project: Project,
+    images: ImageResolver,
+    existing: Mapping[str, JsonObject],
+) -> Stack:
     """Return a stack with storage for its relative mounts and image volumes. Nothing is deployed.
+
+    `existing` has the stack's deployed services, by name.
 
     Raises:
         ComposeError: If a mount is rejected.
     """
     query = {"filters": {"label": [f"{STACK_LABEL}={stack.name}"]}}
-    services = {
-        it.text("Spec.Name"): it.at("Spec") for it in daemon.get("/services", query).items()
-    }
-    deployed = Deployed(services, daemon.get("/hivewire/volume-bindings").items())
+    services = {name: it.at("Spec") for name, it in existing.items()}
+    ids = {name: it.text("ID") for name, it in existing.items()}
+    deployed = Deployed(services, ids, daemon.get("/hivewire/volume-bindings").items())
     configs = [it.at("Spec") for it in daemon.get("/configs", query).items()]
     shipper = Shipper(stack.name, configs, secrets.token_bytes())
     inspect = partial(_inspect, daemon, project.directory)

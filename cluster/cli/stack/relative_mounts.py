@@ -53,6 +53,8 @@ class Deployed:
 
     services: Mapping[str, JsonObject]
     """The specs of the stack's services, by name."""
+    ids: Mapping[str, str]
+    """Their IDs, by name."""
     bindings: Sequence[JsonObject]
     """All volume bindings. They outlive their services."""
 

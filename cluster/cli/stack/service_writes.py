@@ -6,7 +6,7 @@ read, or on the name being free, so only one of several clients with the same sp
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from cluster.cli.terminal.progress import is_completion_expected, is_job, is_published, status_of
 from cluster.client.api import Client, segment
@@ -36,12 +36,14 @@ def has_failed(daemon: Client, job: JsonObject) -> bool:
     return bool(status_of(job, daemon.get("/tasks", query).items(), {}).failure)
 
 
-def completed_services(daemon: Client, stack: str) -> frozenset[str]:
+def completed_services(
+    daemon: Client, stack: str, services: Iterable[JsonObject]
+) -> frozenset[str]:
     """Return the names of a stack's services that have done their work and are not jobs."""
-    filters = {"label": [f"{STACK_LABEL}={stack}"]}
-    tasks = daemon.get("/tasks", {"filters": {**filters, "_up-to-date": ["true"]}}).items()
+    filters = {"label": [f"{STACK_LABEL}={stack}"], "_up-to-date": ["true"]}
+    tasks = daemon.get("/tasks", {"filters": filters}).items()
     names: set[str] = set()
-    for it in daemon.get("/services", {"filters": filters}).items():
+    for it in services:
         status = status_of(it, [t for t in tasks if t.text("ServiceID") == it.text("ID")], {})
         is_final = it.text("Spec.TaskTemplate.RestartPolicy.Condition") in ("none", "on-failure")
         is_done = status.desired and set(status.slots.values()) == {"complete"}

@@ -62,7 +62,9 @@ class VolumeSurvey:
         self._answers: dict[tuple[str, str], JsonObject | None] = {}
         self._silent: set[str] = set()
         """The nodes that were asked for their volumes, and did not answer."""
-        self._tasks = {name: self._latest_tasks(name) for name in deployed.services}
+        query = {"filters": {"service": list(deployed.ids.values())}}
+        tasks = daemon.get("/tasks", query).items() if deployed.ids else []
+        self._tasks = {name: self._latest_tasks(it, tasks) for name, it in deployed.ids.items()}
         self.declared = {str(it["Name"]): self._declared(it) for it in stack.services}
         """The `VOLUME` paths of each service's image, or None if they are unknown."""
 
@@ -180,12 +182,12 @@ class VolumeSurvey:
                 return plain_paths(found.fields("Config.Volumes"))
         return None
 
-    def _latest_tasks(self, service: str) -> list[JsonObject]:
+    def _latest_tasks(self, service_id: str, tasks: list[JsonObject]) -> list[JsonObject]:
         """Return the last task of each slot that has been started."""
-        tasks = self._daemon.get("/tasks", {"filters": {"service": [service]}}).items()
         started = (
             it
             for it in tasks
+            if it.text("ServiceID") == service_id
             if it.get("Status.ContainerStatus") and it.text("NodeID") in self._nodes
         )
         ordered = sorted(
