@@ -54,6 +54,7 @@ from cluster.model.health import FaultBoard
 from cluster.model.ids import ClusterId, Meta, NetworkId, NodeId, TaskId, new_id
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Feature, Finding, Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.protocol_level import LEVEL
 from cluster.model.service import (
     Endpoint,
     EndpointMode,
@@ -550,6 +551,7 @@ def make_node(node_id: NodeId, hostname: str, role: Role, index: int = 1) -> Nod
             engine_version="1.0.0",
             has_haproxy=True,
             has_acme_dns_hook=True,
+            protocol_level=LEVEL,
         ),
         index=index,
         address=f"10.9.0.{index}",

@@ -10,7 +10,6 @@ import base64
 import json
 import shlex
 from collections.abc import AsyncGenerator, Iterator
-from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any, cast
@@ -24,10 +23,9 @@ from cluster.compose.reader import read_yaml
 from cluster.compose.tree import plain
 from cluster.images.reference import parse_reference
 from cluster.migration.bundle import ImportBundle, bundle_untrusted
-from cluster.model.protocol_level import LEVEL
 from cluster.model.service import ServiceSpec
 from cluster.model.volume import VolumeBinding
-from cluster.state.changes import PutNode, PutVolumeBinding
+from cluster.state.changes import PutVolumeBinding
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, auth, call_with, serving
 from tests.unit.api.round_trip import with_values
@@ -166,9 +164,6 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncGener
     async with serving(backend) as api, serve(backend, tmp_path / "d.sock"):
         acme = {"Directory": "https://ca.test/dir", "TermsAgreed": True}
         await api.post("/swarm/init", {"Spec": {"ACME": acme}})
-        (node,) = backend.snapshot().nodes.values()
-        upgraded = replace(node.description, protocol_level=LEVEL)
-        await backend.commit([PutNode(replace(node, description=upgraded))])
         result = Cluster(api, Shell(tmp_path / "d.sock", backend), tmp_path)
         for kind, name, body in (
             ("networks", "net", {}), ("configs", "page", {"Data": "eA=="}),

@@ -92,7 +92,10 @@ def node_view(
 
 def _description(node: Node, tls_info: Mapping[str, str]) -> Json:
     description = sanitized_description(node.description)
-    engine: Json = {"EngineVersion": description.engine_version}
+    engine: Json = {
+        "EngineVersion": description.engine_version,
+        "ProtocolLevel": description.protocol_level,
+    }
     if description.engine_labels:
         engine["Labels"] = description.engine_labels
     plugins = [{"Type": kind, "Name": name} for kind, names in PLUGINS.items() for name in names]

@@ -16,13 +16,13 @@ from posixpath import normpath
 
 from cluster.cli.stack.image_volumes import AnonymousVolume, ServiceVolumes
 from cluster.cli.stack.images import NODE_TIMEOUT_S, ImageResolver
+from cluster.cli.stack.old_nodes import is_old, limit_defaults
 from cluster.cli.stack.relative_mounts import Deployed
 from cluster.cli.stack.releases import image_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
-from cluster.compose.service import is_written_for_compose
 from cluster.compose.stack import Stack
 from cluster.compose.tree import Problems
 from cluster.model.container import is_container_image
@@ -32,11 +32,6 @@ from cluster.model.volume import RESTORED
 from cluster.runtime.shim.rootfs import is_kernel_path
 
 _TASK_LABEL = "com.docker.swarm.task.id"
-_OLD_NODES = (
-    "a task that starts on a node of release 0.4 gets no time for a slow start, and counts as "
-    "completed if a stop signal makes it exit with status 0. Upgrade all nodes first, or give each "
-    "server without `deploy` a healthcheck.start_period and `restart: always`"
-)
 
 
 def plain_paths(paths: Iterable[str]) -> list[str]:
@@ -58,6 +53,7 @@ class VolumeSurvey:
         """Look up the volumes that the stack's images declare."""
         self._daemon, self._deployed, self._images = daemon, deployed, images
         self._nodes = {it.text("ID"): it for it in daemon.get("/nodes").items()}
+        self._old = {key for key, it in self._nodes.items() if is_old(it)}
         self._own = daemon.get("/info").text("Swarm.NodeID")
         self._answers: dict[tuple[str, str], JsonObject | None] = {}
         self._silent: set[str] = set()
@@ -72,15 +68,17 @@ class VolumeSurvey:
         """Add the images' volumes to a stack's specs, and return it with notes and warnings.
 
         Raises:
-            ComposeError: If that would, or might, hide the data in an anonymous volume.
+            ComposeError: If that would, or might, hide the data in a volume, or from
+                `limit_defaults`, which applies during an upgrade.
         """
         problems = Problems()
         notes, warnings = list(stack.notes), list(stack.warnings)
         for spec in stack.services:
             with problems.collect():
-                service = ServiceVolumes(
-                    stack, spec, self._deployed.services.get(str(spec["Name"]))
-                )
+                deployed = self._deployed.services.get(str(spec["Name"]))
+                service = ServiceVolumes(stack, spec, deployed)
+                if self._old:
+                    warnings += limit_defaults(spec, service.definition, deployed)
                 if service.name not in self._images.frozen:
                     warnings += self._resolve(service)
                 notes += service.notes()
@@ -90,9 +88,6 @@ class VolumeSurvey:
             "may start without data in that node's volumes. Run `hivewire doctor` when it is back"
             for it in sorted(self._silent & self._nodes.keys())
         )
-        has_defaults = any(map(is_written_for_compose, stack.definitions["service"].values()))
-        if has_defaults and not self._is_upgraded(self._nodes):
-            warnings.append(_OLD_NODES)
         return replace(stack, notes=notes, warnings=warnings)
 
     def _resolve(self, service: ServiceVolumes) -> Iterator[str]:
@@ -104,7 +99,7 @@ class VolumeSurvey:
             )
         anonymous = self._anonymous(service, declared or [])
         if hidden := [it for it in anonymous if service.keeps(it.target)]:
-            is_upgraded = self._is_upgraded(it.node for it in hidden)
+            is_upgraded = self._old.isdisjoint(it.node for it in hidden)
             raise service.definition.error(service.refusal(hidden, is_upgraded=is_upgraded))
         yield from (
             f"{it.target} ({service.name}) has data in the anonymous volume {it.name}, which no "
@@ -113,7 +108,7 @@ class VolumeSurvey:
         )
         self._remount(service, declared or [])
         yield from service.apply(declared or ())
-        if not self._is_upgraded(self._nodes):
+        if self._old:
             for path in filter(service.is_enclosed, declared or ()):
                 yield f"{path} ({service.name}) loses its data until all nodes are upgraded"
 
@@ -211,10 +206,6 @@ class VolumeSurvey:
             return listing.items("Volumes")
         self._silent.add(node)
         return []
-
-    def _is_upgraded(self, nodes: Iterable[str]) -> bool:
-        versions = (self._nodes[it].text("Description.Engine.EngineVersion") for it in nodes)
-        return not any(it.startswith("0.4.") for it in versions)
 
     def _ask(self, node: str, path: str) -> JsonObject | None:
         """Send a GET request to a node once, and return the response, or None for any error."""

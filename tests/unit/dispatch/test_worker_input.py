@@ -66,6 +66,7 @@ from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Availability, ListeningPort, NodeDescription, NodeSpec, Role
 from cluster.model.problems import by_object
+from cluster.model.protocol_level import LEVEL
 from cluster.model.service import (
     NetworkAttachmentSpec,
     PortSpec,
@@ -113,7 +114,7 @@ RUNNING = TaskStatus(TaskState.RUNNING, START)
 REGISTRATION = m.Registration(
     NodeDescription(
         "w1", engine_labels={"a": "b"}, networks=("192.0.2.0/24",), addresses=("192.0.2.1",),
-        listening=(ListeningPort("tcp", 8080, "nginx"),),
+        listening=(ListeningPort("tcp", 8080, "nginx"),), protocol_level=LEVEL,
     )
 )  # fmt: skip
 SPEC = read_run({
@@ -480,7 +481,9 @@ STORED: dict[str, c.Change] = {
     ),
     "description": c.DescribeNode(
         id=WORKER,
-        description=NodeDescription(ESCAPE, listening=(ListeningPort("tcp", 8080, ESCAPE),)),
+        description=NodeDescription(
+            ESCAPE, listening=(ListeningPort("tcp", 8080, ESCAPE),), protocol_level=LEVEL
+        ),
         address="192.0.2.1",
         gossip_port=7946,
         data_address="192.0.2.1",

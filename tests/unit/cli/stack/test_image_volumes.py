@@ -6,7 +6,6 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -149,14 +148,6 @@ async def test_retained_volume_can_be_removed_once_its_task_has_ended(client: Cl
     await end(shell, "s_db")
     await shell.run("volume", "prune", "--all", "--force")
     await shell.run("volume", "rm", "b" * 64)
-
-
-async def test_defaults_that_an_older_node_lacks_get_a_warning(client: Client) -> None:
-    (node,) = client.shell.backend.snapshot().nodes.values()
-    description = replace(node.description, engine_version="0.4.0")
-    await client.shell.backend.commit([PutNode(replace(node, description=description))])
-    assert "`restart: always`" in await deploy(client, "--quiet")
-    assert "warning" not in await deploy(client, deploy={"replicas": 1})
 
 
 async def test_completed_service_keeps_its_image_when_the_tag_moves(

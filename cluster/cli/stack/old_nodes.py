@@ -1,0 +1,54 @@
+"""Limits Compose's defaults while a node runs release 0.4 (pure).
+
+Such a node cannot tell a completion from a server that exits with status 0 when it is stopped. With
+the condition `on-failure`, that server would stay down. With `any`, a seed would run forever.
+
+Source: `docs/decisions/0075-compose-services-complete.md`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cluster.cli.stack.derived_jobs import is_job_spec
+from cluster.client.json_object import JsonObject
+from cluster.compose.fields import Json
+from cluster.compose.tree import YamlNode
+from cluster.model.compose_defaults import has_compose_defaults
+
+_CONDITION = "TaskTemplate.RestartPolicy.Condition"
+
+
+def is_old(node: JsonObject) -> bool:
+    """Return whether a node may have protocol level 1. A manager of that level reports none."""
+    return node.number("Description.Engine.ProtocolLevel") <= 1
+
+
+def limit_defaults(spec: Json, definition: YamlNode, deployed: JsonObject | None) -> Iterator[str]:
+    """Make a server without `restart` restart after any exit, in place, and yield the warnings.
+
+    Raises:
+        ComposeError: If the service is new, and may be either a server or a one-off task.
+    """
+    document = JsonObject(spec)
+    if not has_compose_defaults(document.fields("Labels")):
+        return
+    yield "a node of release 0.4 gives no time for a slow start without healthcheck.start_period"
+    if definition.has("restart"):
+        return
+    was_restarted = (
+        deployed and not is_job_spec(deployed) and deployed.text(_CONDITION) in ("", "any")
+    )
+    if was_restarted or document.items("EndpointSpec.Ports"):
+        policy = {"RestartPolicy": {"Condition": "any"}}
+        spec["TaskTemplate"] = {**document.fields("TaskTemplate"), **policy}
+        yield (
+            f"{spec['Name']} restarts even after status 0, until you upgrade all nodes and deploy "
+            "again. If it must run only once, add `restart: on-failure`"
+        )
+    elif deployed is None:
+        raise definition.error(
+            "a node of release 0.4 cannot tell whether this service has completed or was stopped. "
+            "Add `restart: always` to a server and `restart: on-failure` to a one-off task, or "
+            "upgrade all nodes first"
+        )

@@ -1,0 +1,62 @@
+"""`stack deploy` of services without `deploy`, while a node has protocol level 1."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from cluster.model.protocol_level import LEVEL
+from cluster.state.changes import PutNode
+from tests.fakes import backend
+from tests.unit.cli.conftest import Shell
+from tests.unit.cli.stack.test_stages import deploy, end, here, running, specs
+
+__all__ = ["here"]
+FILE = "services: {app: {image: host, command: a, VERSION}}"
+
+
+@pytest.fixture
+async def shell(outside: Shell, monkeypatch: pytest.MonkeyPatch) -> Shell:
+    monkeypatch.setattr(backend, "LEVEL", 1)
+    await outside.run("swarm", "init")
+    return outside
+
+
+def condition(shell: Shell) -> str:
+    return specs(shell)["x_app"].task.restart.condition.value
+
+
+async def test_deployed_server_always_restarts_until_the_upgrade_ends(shell: Shell) -> None:
+    assert "warning" not in await deploy(shell, FILE, "deploy: {replicas: 1}")
+    for _ in range(2):
+        output = await deploy(shell, FILE, "", "--quiet")
+        assert condition(shell) == "any"
+        assert "x_app restarts even after status 0" in output
+        assert "start_period" in output
+    (node,) = shell.backend.snapshot().nodes.values()
+    upgraded = replace(node.description, protocol_level=LEVEL)
+    await shell.backend.commit([PutNode(replace(node, description=upgraded))])
+    assert "warning" not in await deploy(shell, FILE, "")
+    assert condition(shell) == "on-failure"
+
+
+async def test_new_server_with_a_port_always_restarts(shell: Shell) -> None:
+    await deploy(shell, FILE, "ports: ['80:80']")
+    assert condition(shell) == "any"
+
+
+@pytest.mark.parametrize(("restart", "expected"), [("always", "any"), ("on-failure", "on-failure")])
+async def test_other_new_service_needs_a_policy(shell: Shell, restart: str, expected: str) -> None:
+    assert f"`restart: {restart}`" in await deploy(shell, FILE, "", code=1)
+    assert not specs(shell)
+    await deploy(shell, FILE, f"restart: {restart}")
+    assert condition(shell) == expected
+
+
+async def test_completed_service_does_not_run_again(shell: Shell) -> None:
+    await deploy(shell, FILE, "restart: on-failure")
+    await end(shell, "x_app")
+    await deploy(shell, FILE, "")
+    assert condition(shell) == "on-failure"
+    assert not running(shell, "x_app")
