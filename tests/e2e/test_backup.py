@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from functools import partial
@@ -110,7 +111,8 @@ def test_older_backup_does_not_start_a_replica_on_its_stale_copy(tmp_path: Path)
         manager("volume move data m1")
         wait_until("it has moved", lambda: starts("m1") == 2)
         manager("swarm leave --force")
-        manager(f"swarm restore {file} --key-file {key}")
+        restored = manager(f"swarm restore {file} --key-file {key}")
+        assert "volume data is bound to w1, but m1 has a copy" in restored
         wait_until(
             "it is tried",
             lambda: starts("w1") > 1 or "was moved" in manager("service ps --no-trunc db"),
@@ -118,8 +120,9 @@ def test_older_backup_does_not_start_a_replica_on_its_stale_copy(tmp_path: Path)
         assert starts("w1") == 1
         manager("service scale db=0")
         socket = layout.socket(layout.node("m1"))
-        volume = f"{sys.executable} -m cluster.cli.main -H unix://{socket} volume"
-        remedy = f"{volume} export data --from m1 >$0 && {volume} restore -f data --node m1 <$0"
-        subprocess.run(["sh", "-c", remedy, tmp_path / "data.tar"], check=True)
+        (remedy,) = re.findall("`(hivewire volume export .*)`", restored)
+        program = f"{sys.executable} -m cluster.cli.main -H unix://{socket}"
+        remedy = remedy.replace("data.tar", "$0").replace("hivewire", program)
+        subprocess.run(["sh", "-c", f"{remedy} --force", tmp_path / "data.tar"], check=True)
         manager("service scale -d db=1")
         wait_until("it starts with the current data", lambda: starts("m1") == 3)

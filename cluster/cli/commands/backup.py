@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 from typing import BinaryIO, TextIO
 
 import click
 
+from cluster.cli.commands.volume import BINDINGS_PATH, all_copies
 from cluster.cli.terminal.options import client
 from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.output_file import output_file
 from cluster.client.api import Client
+from cluster.model.text import printable
 
 _KEY_HEADER = "Hivewire-Backup-Key"
 """Request header that carries the backup key. See `cluster.api.admin.backups`."""
+RECONNECT_WAIT_S = 15.0
+POLL_PERIOD_S = 0.5
 
 
 @click.command()
@@ -94,6 +99,35 @@ def restore(*, file: BinaryIO, key_file: TextIO | None, advertise_addr: str) -> 
             "`hivewire node update --availability active self`.",
             err=True,
         )
+    warn_of_other_copies(client())
+
+
+def warn_of_other_copies(daemon: Client) -> None:
+    """Name each unbound copy of a bound volume, because it may be newer than the binding.
+
+    The volume's previous node rejects the replica only if it has learned of the move.
+    """
+    if not daemon.get(BINDINGS_PATH).items():
+        return
+    deadline = time.monotonic() + RECONNECT_WAIT_S
+    while _awaits_nodes(daemon) and time.monotonic() < deadline:
+        time.sleep(POLL_PERIOD_S)
+    copies = all_copies(daemon)
+    bound = {it["Name"]: it["Node"] for it in copies if it["Owner"]}
+    for it in copies:
+        if (name := it["Name"]) in bound and not it["Owner"]:
+            warning = (
+                f"WARNING: volume {name} is bound to {bound[name]}, but {it['Node']} has a copy. "
+                "If you moved or restored it there after the backup, scale its services to 0 now, "
+                f"and run `hivewire volume export {name} --from {it['NodeID']} >data.tar && "
+                f"hivewire volume restore {name} --node {it['NodeID']} <data.tar`"
+            )
+            echo(printable(warning), err=True)
+
+
+def _awaits_nodes(daemon: Client) -> bool:
+    nodes = daemon.get("/nodes").items()
+    return any(it.text("Kind") == "no-report" for node in nodes for it in node.items("Problems"))
 
 
 def print_revocations(daemon: Client) -> None:

@@ -147,10 +147,15 @@ def move(*, name: str, node: str, source: str) -> None:
         show_move(map(decode, response), draw)
 
 
+def all_copies(daemon: Client) -> list[dict[str, str]]:
+    """Return the rows of `volume ls`, and print a warning for each node that does not answer."""
+    own_id = daemon.get("/info").text("Swarm.NodeID")
+    return _cluster_rows(daemon, own_id, daemon.get("/volumes").items("Volumes"), ())
+
+
 def _only_holder(daemon: Client, name: str) -> str:
     """Return the ID of the node that has the volume, ignoring stale copies."""
-    own_id, volumes = daemon.get("/info").text("Swarm.NodeID"), daemon.get("/volumes")
-    rows = _cluster_rows(daemon, own_id, volumes.items("Volumes"), ())
+    rows = all_copies(daemon)
     holders = [row for row in rows if row["Name"] == name and row["Status"] != _STALE]
     if not holders:
         raise CliError(f"no such volume: {name}. See `hivewire volume ls`")

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from cluster.cli.commands.backup import warn_of_other_copies
+from cluster.client.api import Client
 from cluster.model.node import NodeState
 from cluster.state.changes import PutNode
 from cluster.state.volumes import bindings_of
@@ -95,3 +98,13 @@ async def test_options_that_a_volume_lacks_get_a_warning(shell: Shell, target: V
     changed = mount.replace("1m", "2m")
     assert warning in await shell.run(*update, changed)
     assert warning not in await shell.run(*update, changed.replace("filled", "renamed"))
+
+
+async def test_restored_cluster_names_a_copy_that_may_be_newer(
+    shell: Shell, target: VolumeStore, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name in ("data", "unrelated"):
+        await target.create(name, {}, {})
+    await asyncio.to_thread(warn_of_other_copies, Client(f"unix://{shell.socket}"))
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert "volume data is bound to n1, but w1 has a copy" in warning
