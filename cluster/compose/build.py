@@ -179,7 +179,7 @@ def _arguments(node: YamlNode, variables: Mapping[str, str]) -> tuple[str, ...]:
     return tuple(
         f"{name}={variables[name] if value.is_null else value.text()}"
         for name, value in _pairs(node).items()
-        if not value.is_null or name in variables
+        if name and (not value.is_null or name in variables)
     )
 
 

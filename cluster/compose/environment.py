@@ -16,8 +16,9 @@ from cluster.compose.tree import Location, Problems, YamlNode
 
 _ENTRY = re.compile(
     r"""\#[^\n]*
-    | (?:export[ \t]+)? (?P<name>[^\s=:#'"]++) [^\S\n]*+ (?:
-        [=:] [^\S\n]*+ (?P<value>'(?:\\.|[^'\\])*' | "(?:\\.|[^"\\])*" | (?!['"])[^\n]*)
+    | (?:export[ \t]+)? (?P<name>[^\s=:#'"]++ | (?=[=:])) [^\S\n]*+ (?:
+        [=:] [ \t\v\f\r\x85\xa0]*+
+        (?P<value>'(?:\\.|[^'\\])*' | "(?:\\.|[^"\\])*" | (?!['"])[^\n]*)
         | (?=[#\n]|$)
     )
     | (?P<invalid>\S)""",
@@ -30,6 +31,10 @@ _ESCAPES = {
     **{f"0{code:03o}": chr(code) for code in range(256)},
 }  # fmt: skip
 """The escape sequences in double quotes. The result is interpolated, so `$` stays escaped."""
+_SPACES = " \t\v\f\r\x85\xa0\u1680\u2028\u2029\u202f\u205f\u3000" + "".join(
+    map(chr, range(0x2000, 0x200B))
+)
+"""Go's white space. Python's also has four control characters."""
 _UNSET = "a variable in the value is not set, and is left out: to keep a $, use single quotes"
 
 
@@ -62,6 +67,7 @@ def read_env_files(
             _add_raw_entries(found, text, variables)
         else:
             _add_entries(found, text, path, variables, problems)
+    found.pop("", None)  # from a line such as `=====`
     return found
 
 
@@ -97,7 +103,7 @@ def _value(text: str, variables: Mapping[str, str], unset: list[str]) -> str:
     if text.startswith('"'):
         unescaped = _ESCAPE.sub(lambda match: _ESCAPES.get(match[1], match[0]), text[1:-1])
         return substitute(unescaped, variables, unset)
-    return substitute(text.partition(" #")[0].rstrip(), variables, unset)
+    return substitute(text.partition(" #")[0].rstrip(_SPACES), variables, unset)
 
 
 def _add_raw_entries(found: dict[str, str], text: str, variables: Mapping[str, str]) -> None:
@@ -127,4 +133,4 @@ def service_environment(
     }
     known = {name: value for name, value in own.items() if value is not None}
     found = read_env_files(service.at("env_file"), {**known, **variables}, read, problems) | own
-    return sorted(f"{name}={value}" for name, value in found.items() if value is not None)
+    return sorted(f"{name}={value}" for name, value in found.items() if name and value is not None)

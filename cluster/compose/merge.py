@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 
-from cluster.compose.tree import YamlNode
+from cluster.compose.tree import YamlNode, plain
 
 _REPLACED = re.compile(
     r"(services|jobs)\.[^.]+\.(command|entrypoint|healthcheck\.test|triggers\.schedule)"
@@ -67,6 +67,8 @@ def _joined(earlier: list[YamlNode], later: list[YamlNode], key: str) -> list[Ya
     if key == "config":  # of `ipam`, where only the later subnets remain
         pools = {it.at("subnet").text(): it for it in earlier}
         return [merge(pools.get(it.at("subnet").text(), it), it) for it in later]
+    if key == "pre_start":
+        later = [it for it in later if plain(it) not in map(plain, earlier)]
     return _unique(earlier + later, key)
 
 
@@ -82,6 +84,8 @@ def without_tags(node: YamlNode) -> YamlNode:
 
 def normalized(node: YamlNode, key: str = "") -> YamlNode:
     """Return a merged definition without empty strings, which mean unset, and repeated items."""
+    if key.startswith("x-"):
+        return node
     if isinstance(node.value, list) and key not in _COMMANDS:
         items = [normalized(it) for it in node.value if it.value != ""]
         return node.with_value(items if key in _VERBATIM else _unique(items, key))

@@ -55,6 +55,10 @@ values as in Docker Compose 5.5, with these exceptions. Some invalid files are a
 - **A variable without a value** always takes the value of its project, also in a mapping of an
   included file and at the very end of an env file, where Compose misses it. If there is no value,
   the image's `ENV` applies, because a service spec cannot remove a variable.
+- **A variable or build argument without a name**, as in `=x`, is left out, because no program
+  could read it.
+- **A variable, label or option whose name starts with `x-`** is kept. In a mapping, Compose takes
+  it for an extension, and turns it into an entry named `#extensions`.
 - **An unused secret or config** is created if its content is available, as in Swarm, because
   another stack may use it. As in Swarm, empty content is rejected.
 - **The stack's name** keeps its capital letters, and defaults to the name of the working directory

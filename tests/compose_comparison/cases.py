@@ -220,6 +220,7 @@ def _env_file(rng: Random) -> Case:
         *("a", "b", " ", "\t", "#", " #", "=", ":", "é", "\xa0", "$SET", "${A:-d}", "$$", "$1"),
         *("$UNSET", r"\$", r"\$SET", r"\\", r"\n", r"\t", r"\d", r"\"", r"\'", r"\a\b\f\r\v"),
         *(r"\0101", r"\0", r"\012", r"\0351", r"\0999", r"\x41", r"\u00e9", r"\c", "`"),
+        *("\u2028", "\u3000", "\x85", "\x1c"),
     )
     value = one(
         "",
@@ -229,7 +230,9 @@ def _env_file(rng: Random) -> Case:
         *[joined('"', repeated(one(part, part, part, "'", "\n"), 4), '"', one("", "#c", " "))] * 2,
     )
     name = word("A B C D SET a.b a-b 1 a[0] export_a")
-    entry = joined(one("", "", " ", "export "), name, one("=", "=", "=", " = ", ": "), value)
+    entry = joined(
+        one("", "", " ", "export "), one(*[name] * 9, ""), one("=", "=", "=", " = ", ": "), value
+    )
     line = one(*[entry] * 8, name, "", "# it's", "  # c")
     text = joined(one("", "", "\ufeff"), repeated(line, 6, "\n"), "\n", one("", entry))(rng)
     text = text.replace("\n", rng.choice(["\n", "\n", "\r\n"]))
@@ -253,7 +256,7 @@ def _yaml(rng: Random) -> Case:
         ),
         word("9223372036854775808 123456789012345678901234 0123456789 1234567.5 1.2.3 100000.0"),
         one("!!str 010", "!!int '010'", "!!float 1", "!!null ''", "!!bool 'true'", "*v", "''"),
-        one("'it''s'", r'"\x41\u00e9\/\e"', "a\tb", "a  b", "'a\tb'"),
+        one("'it''s'", r'"\x41\u00e9\/\e"', "a\tb", "a  b", "'a\tb'", "'a\u2028 b'"),
     )
     anchored = one(scalar, scalar, joined("&v ", word("010 1.10 True null x")))
     block = joined(word("| |- |+ > >-"), one("", "\t# c"), "\n        a\t# b\n\n        c")
@@ -300,7 +303,9 @@ def overridden(earlier: str, later: str) -> Case:
 _NETWORK = """
 networks: {n: {labels: [A=1], ipam: {config: [{subnet: 10.0.0.0/24, gateway: 10.0.0.1}]}}}
 """
+REPEATED_STEP = overridden("pre_start: [{command: a}]", "pre_start: [{command: b}, {command: a}]")
 EXAMPLES = (
+    REPEATED_STEP,
     *(
         example("env_file: e", files={"e": f"P={value}\n"})
         for value in ("#fff", r'"ab\$cd"', r'"a\d"', r"'it\'s'", "$2a$14$1")
@@ -349,6 +354,10 @@ EXAMPLES = (
         top=service("db") + service("b", "depends_on: [db]"),
     ),
     example(files={OVERRIDE: "# empty"}),
+    example("environment: [A]", files={".env": "=====\nA=1\n"}),
+    example("environment: ['=x']", "build: {args: ['=x']}"),
+    example("env_file: e", files={"e": "A=\u2028'a'\u2028\nB=\x1cb\x1c\nexport =c\n"}),
+    example("x-a: {volumes: [[a]]}", "depends_on: [x-b]", top=service("x-b")),
 )
 """Projects with a single feature each."""
 DELIBERATE: Mapping[str, Case] = {
@@ -358,6 +367,7 @@ DELIBERATE: Mapping[str, Case] = {
     "hivewire ['B=sub']": included("environment: {B: }"),
     "hivewire ['SET=set']": example("env_file: e", files={"e": "SET"}),
     "hivewire None": overridden("labels: [A=1]", "labels: {A: !reset null}"),
+    "hivewire ['x-a=1']": example("environment: {x-a: 1}"),
     "service Shop_a": example(top="name: Shop"),
     "invalid mount option 'r0'": example("volumes: ['/a:/a:r0']"),
     "!!binary is not supported": example("user: !!binary YQ=="),

@@ -189,4 +189,5 @@ KEYS: Mapping[str, Value] = {
     "ulimits": mapping(nofile=_LIMIT, nproc=_LIMIT),
     "user": word("'0' 1:2 www ''"),
     "volumes": targeted(_VOLUME, "/a /b/ /c//d /c/../e"),
+    "x-own": mapping(volumes=sequence("[a]", "''"), tmpfs=sequence("{a: b}")),
 }  # fmt: skip

@@ -7,9 +7,13 @@ from functools import cache
 
 import pytest
 
+from cluster.compose.project import load
 from tests.compose_comparison.cases import (
     DELIBERATE,
     EXAMPLES,
+    MAIN,
+    OVERRIDE,
+    REPEATED_STEP,
     TOPICS,
     Case,
 )
@@ -42,3 +46,13 @@ def test_comparison_detects_a_deliberate_difference(ours: str) -> None:
     theirs = answer(DELIBERATE[ours])
     assert theirs is not None
     assert ours in "\n".join(differences(DELIBERATE[ours], theirs))
+
+
+def test_step_that_an_override_repeats_runs_once() -> None:
+    """`differences` does not compare `pre_start`, whose steps are not part of a service spec."""
+    theirs = answer(REPEATED_STEP)
+    assert theirs is not None
+    files = {name: text.encode() for name, text in REPEATED_STEP.files.items()}
+    steps = load([MAIN, OVERRIDE], {}, files.__getitem__).services["a"].at("pre_start").items()
+    expected = [it["command"] for it in theirs["services"]["a"]["pre_start"]]
+    assert [[it.at("command").text()] for it in steps] == expected == [["a"], ["b"]]
