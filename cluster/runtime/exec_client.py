@@ -150,6 +150,7 @@ class ExecProcess:
                 lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader()),
                 os.fdopen(stdin_fd, "wb", buffering=0),
             )
+            pipe.set_write_buffer_limits(0)  # a crash after `close_input` must lose nothing
             self._input = asyncio.StreamWriter(pipe, protocol, None, self._loop)
 
     def _read_answers(self) -> None:

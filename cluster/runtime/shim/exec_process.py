@@ -9,7 +9,8 @@ one line that contains the command's PID or an error message, and later with one
 the exit code and the bytes that the command has read from and written to block devices.
 
 The daemon also sends a copy of its end of the input pipe, which stays in the socket's queue until
-the daemon half-closes the socket. A disconnect thus kills the command before it can read an EOF.
+the daemon half-closes the socket. A disconnect before that kills the command's process group. The
+server then holds the copy while the pipe has readers, so that none of them reads an EOF.
 
 Invariants:
 - The command is killed when the daemon disconnects, even if the task has stopped it before execve.
@@ -132,18 +133,31 @@ def _return_to(zygote: int) -> None:
 
 def _supervise(command: int, daemon: socket.socket) -> None:
     """Report a command's PID and its exit code, and kill it if the daemon disconnects."""
-    with contextlib.suppress(ConnectionError):  # `_wait_or_kill` notices it too
+    with contextlib.suppress(ConnectionError):  # the wait below notices it too
         daemon.sendall(b"%d\n" % command)
     ended = syscalls.pidfd_open(command)
-    _wait_or_kill(ended, command, daemon)
+    unfinished: list[int] = []
+    if _is_disconnected_before(ended, daemon):
+        with contextlib.suppress(ConnectionError):
+            unfinished = socket.recv_fds(daemon, 1, 1)[1]
+        os.kill(-command if unfinished else command, signal.SIGKILL)
     os.close(ended)
     _, status, used = os.wait4(command, 0)  # it needs `resource`, which `isolation` has imported
+    for pipe in unfinished:
+        select.select([pipe], [], [])  # a write end is "readable" once it has no readers
+        os.close(pipe)
     sizes = (used.ru_inblock * _BLOCK_BYTES, used.ru_oublock * _BLOCK_BYTES)
     daemon.sendall(b"%d %d %d\n" % (exit_code(status), *sizes))
 
 
 def _wait_or_kill(descriptor: int, child: int, daemon: socket.socket) -> None:
     """Wait until `descriptor` is readable. Kill `child` if the daemon disconnects first."""
+    if _is_disconnected_before(descriptor, daemon):
+        os.kill(child, signal.SIGKILL)
+
+
+def _is_disconnected_before(descriptor: int, daemon: socket.socket) -> bool:
+    """Wait until `descriptor` is readable or the daemon disconnects, and return whether it did."""
     poll = select.poll()
     poll.register(descriptor, select.POLLIN)
     poll.register(daemon, select.POLLRDHUP)
@@ -152,8 +166,7 @@ def _wait_or_kill(descriptor: int, child: int, daemon: socket.socket) -> None:
         daemon.recv(1)  # discards the copy of the input pipe
         poll.modify(daemon, select.POLLHUP)
         events = dict(poll.poll())
-    if descriptor not in events:
-        os.kill(child, signal.SIGKILL)
+    return bool(events.get(daemon.fileno(), 0) & ~select.POLLRDHUP)
 
 
 def _read(path: str) -> bytes:

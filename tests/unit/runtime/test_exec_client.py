@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
+import select
 import signal
 import uuid
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 from dataclasses import replace
 from pathlib import Path
 
@@ -181,6 +184,44 @@ async def test_exec_is_killed_when_client_disconnects(task: Task) -> None:
 
 
 only_host = pytest.mark.parametrize("task", ["host"], indirect=True)
+
+
+@only_host
+async def test_no_child_takes_cut_input_for_its_end(task: Task) -> None:
+    """The pipeline is killed. A child in another session outlives it, and reads no EOF."""
+    script = "exec 3<&0; cat | sleep 1000 | setsid sh -c 'echo; read line' <&3"
+    command = await task.runtime.execute(task.run_spec, ExecSpec((*SHELL, script), has_input=True))
+    async with aclosing(command.output()) as output:
+        await anext(output)
+    shell = psutil.Process(command.pid)
+    server = syscalls.pidfd_open(shell.ppid())
+    children = [it.pid for it in shell.children()]
+    (escaped,) = (it for it in children if os.getsid(it) == it)
+    killed = [syscalls.pidfd_open(it) for it in children if it != escaped]
+
+    await command.close()
+
+    async with asyncio.timeout(30):
+        for pidfd in killed:
+            await wait_for_exit(pidfd)
+        assert not (await asyncio.to_thread(select.select, [server], [], [], 0.2))[0]
+        os.kill(escaped, signal.SIGKILL)
+        await wait_for_exit(server)
+
+
+@only_host
+async def test_written_input_is_not_left_in_the_daemon(task: Task) -> None:
+    """Otherwise, a crash after `close_input` would shorten it."""
+    command = await task.runtime.execute(task.run_spec, ExecSpec(("sleep", "99"), has_input=True))
+    stdin = os.open(f"/proc/{command.pid}/fd/0", os.O_RDONLY | os.O_NONBLOCK)
+    capacity_bytes = fcntl.fcntl(stdin, fcntl.F_GETPIPE_SZ)
+    async with asyncio.TaskGroup() as group:
+        writing = group.create_task(command.write(bytes(capacity_bytes + 1)))
+        await asyncio.sleep(0)
+        assert not writing.done()
+        os.read(stdin, capacity_bytes)
+    await command.close()
+    os.close(stdin)
 
 
 @only_host
