@@ -23,13 +23,14 @@ class Relay:
         self._target = target
         self._on_progress = on_progress
         self._connections: list[socket.socket] = []
+        self._busy: set[socket.socket] = set()
         self._listener = socket.create_server(str(path), family=socket.AF_UNIX)
         self._accepting = threading.Thread(target=self._accept, daemon=True)
         self._accepting.start()
 
-    def cut(self) -> None:
-        """End the open connections. New ones still work."""
-        for connection in list(self._connections):
+    def cut(self, *, is_data_only: bool = False) -> None:
+        """End the open connections, or only those with bulk data. New ones still work."""
+        for connection in list(self._busy if is_data_only else self._connections):
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
 
@@ -58,6 +59,8 @@ class Relay:
         with suppress(OSError):
             while data := source.recv(CHUNK_BYTES):
                 total_bytes += len(data)
+                if total_bytes > CHUNK_BYTES:
+                    self._busy |= {source, sink}
                 self._on_progress(total_bytes)
                 sink.sendall(data)
             sink.shutdown(socket.SHUT_WR)

@@ -20,6 +20,7 @@ from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -44,7 +45,7 @@ CONFIGS, CONFIG_BYTES = 8, 400_000
 STALL_S = 70
 """Longer than every timeout between a task and a client."""
 GOOD = b"the previous file"
-STORE = "sh -c 'cat >/up/$0.part && mv /up/$0.part /up/$0'"
+STORE = "sh -c 'cat | (cat >/up/$0.part && mv /up/$0.part /up/$0)'"
 
 
 @dataclass(frozen=True)
@@ -333,6 +334,14 @@ def test_cut_client_connection_is_a_failure(site: Site, position: int) -> None:
 
     disturb(transfers, cut_all)
     assert_verdicts(transfers, "failed")
+
+
+def test_cut_of_only_the_attach_connection_is_a_failure(site: Site) -> None:
+    """`docker run` gets the exit code on another connection."""
+    for name in ("docker run", "docker run -i"):
+        transfer = Transfer(site, name, EARLY, stalls_stdout=False)
+        disturb([transfer], partial(transfer.relay.cut, is_data_only=True))
+        assert_verdicts([transfer], "failed")
 
 
 @pytest.mark.parametrize(

@@ -16,9 +16,9 @@ from aiohttp import web
 from cluster.api.backend.local_node import LocalNode, LocalTasks
 from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.engine.containers.events import emit
-from cluster.api.engine.containers.routes import find_container, wait_for_start
+from cluster.api.engine.containers.routes import expect_delivery, find_container, wait_for_start
 from cluster.api.engine.execs import read_terminal_size
-from cluster.api.engine.hijack import attach_streams, is_upgrade, wants_confirmation
+from cluster.api.engine.hijack import attach_streams, is_connected, is_upgrade, wants_confirmation
 from cluster.api.http.request import query_flag
 from cluster.api.http.routes import RouteTable
 from cluster.model.errors import ConflictError
@@ -52,11 +52,19 @@ async def attach(backend: LocalNode, request: web.Request) -> web.StreamResponse
         has_input=query_flag(request, "stdin") and is_upgrade(request),
         is_strict=wants_confirmation(request),
     )
+    delivery = expect_delivery(backend, request, task.id)
+
+    async def wait_for_exit() -> None:
+        await attached.wait_for_exit()
+        delivery.set_result(is_connected(request))
+
     try:
         return await attach_streams(
-            request, attached, is_raw=options.has_tty, wait_for_exit=attached.wait_for_exit
+            request, attached, is_raw=options.has_tty, wait_for_exit=wait_for_exit
         )
     finally:
+        if not delivery.done():
+            delivery.set_result(False)
         await attached.close()
 
 

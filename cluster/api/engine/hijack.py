@@ -267,15 +267,11 @@ async def _relay(
         raise _GraceExpiredError
 
     async with _upgraded(request, kind) as (response, reader, writer):
-        chunks = (
-            _read_confirmed_untrusted(reader)
-            if is_confirmed
-            else _read_plain(request, reader, writer)
-        )
+        chunks = _read_confirmed_untrusted(reader) if is_confirmed else _read_plain(request, reader)
         try:
             async with TaskGroup() as group:
                 watching = [
-                    group.create_task(_raise_on_disconnect(writer)),
+                    group.create_task(_raise_on_disconnect(request)),
                     group.create_task(pass_input(chunks)),
                     group.create_task(watch_exit()),
                 ]
@@ -333,14 +329,12 @@ def _has_unread_output(writer: asyncio.StreamWriter) -> bool:
     return any(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(4)))
 
 
-async def _read_plain(
-    request: web.Request, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-) -> AsyncIterator[bytes]:
+async def _read_plain(request: web.Request, reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
     """Yield input in Docker's format, and stop the relay if `docker exec` was cut off."""
     async for data in read_chunks(reader):
         yield data
     # For other clients and for `docker run`, a disconnect is a regular way to end the input.
-    if is_docker_cli(request) and "/exec/" in request.path and not _is_connected(writer):
+    if is_docker_cli(request) and "/exec/" in request.path and not is_connected(request):
         raise _SessionClosedError
 
 
@@ -362,12 +356,16 @@ async def _pass_input(program: Streams, chunks: AsyncIterator[bytes]) -> None:
     await program.close_input()
 
 
-def _is_connected(writer: asyncio.StreamWriter) -> bool:
-    return not writer.is_closing() and not is_shut_down(writer.get_extra_info("socket"))
+def is_connected(request: web.Request) -> bool:
+    """Return whether the client can still receive data."""
+    transport = request.transport
+    if transport is None or transport.is_closing():
+        return False
+    return not is_shut_down(transport.get_extra_info("socket"))
 
 
-async def _raise_on_disconnect(writer: asyncio.StreamWriter) -> None:
+async def _raise_on_disconnect(request: web.Request) -> None:
     """Raise when the client disconnects, even if it has already half-closed the connection."""
-    while _is_connected(writer):  # noqa: ASYNC110
+    while is_connected(request):  # noqa: ASYNC110
         await asyncio.sleep(DISCONNECT_CHECK_PERIOD_S)
     raise _SessionClosedError

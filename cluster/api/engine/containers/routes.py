@@ -27,10 +27,11 @@ from cluster.api.docker_json.container import (
 from cluster.api.docker_json.formats import read_time_ns_untrusted, signal_name
 from cluster.api.engine.containers.events import emit
 from cluster.api.engine.containers.filters import FILTERS, ContainerFilter
+from cluster.api.engine.hijack import is_docker_cli
 from cluster.api.http.access import stream_list
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import json_response, query_flag, query_integer
-from cluster.api.http.routes import RouteTable
+from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import stream
 from cluster.api.swarm.logs import read_options_untrusted, stream_logs
 from cluster.control.standalone import RemoveContainer
@@ -50,6 +51,8 @@ KILL_GRACE_S = 10.0
 REMOVAL_TIMEOUT_S = 10.0
 POLL_S = 0.02
 """The polling interval while waiting for a container's state to change."""
+_DELIVERIES = PerServer(dict[TaskId, asyncio.Future[bool]])
+_CUT = {"Message": "lost the connection to the container: its input or output is incomplete"}
 
 routes = RouteTable()
 
@@ -105,6 +108,22 @@ async def logs(backend: LocalNode, request: web.Request) -> web.StreamResponse:
     return await stream_logs(request, selected(), has_tty=task.spec.options.has_tty)
 
 
+def expect_delivery(
+    backend: LocalNode, request: web.Request, task_id: TaskId
+) -> asyncio.Future[bool]:
+    """Return a future for whether an attached client stays connected until the output ends.
+
+    `docker run` and `docker start --attach` take a cut connection for the end of the output. They
+    call `wait` right after they attach, so that route reports the cut to them.
+    """
+    deliveries, delivery = _DELIVERIES.of(request), asyncio.Future[bool]()
+    for removed in deliveries.keys() - assigned_tasks(backend).keys():
+        del deliveries[removed]
+    if is_docker_cli(request):
+        deliveries[task_id] = delivery
+    return delivery
+
+
 @routes.post("/containers/{id}/wait")
 async def wait(backend: LocalNode, request: web.Request) -> web.StreamResponse:
     """Send the response headers immediately, and the exit code once the container exits."""
@@ -112,6 +131,8 @@ async def wait(backend: LocalNode, request: web.Request) -> web.StreamResponse:
 
     condition = request.query.get("condition")
     awaits_next = condition == "next-exit" and is_standalone(task)
+    is_attached = is_docker_cli(request) and condition in ("next-exit", "removed")
+    delivery = _DELIVERIES.of(request).pop(task.id, None) if is_attached else None
 
     async def outcome() -> AsyncIterator[bytes]:
         await wait_for_start(backend, task, awaits_next=awaits_next)
@@ -132,7 +153,8 @@ async def wait(backend: LocalNode, request: web.Request) -> web.StreamResponse:
                     return
         if condition == "removed":
             await wait_until_removed(backend, task.id)
-        yield msgspec.json.encode({"StatusCode": code})
+        is_cut = not code and delivery is not None and not await asyncio.shield(delivery)
+        yield msgspec.json.encode({"StatusCode": code, **({"Error": _CUT} if is_cut else {})})
 
     return await stream(request, "application/json", outcome())
 

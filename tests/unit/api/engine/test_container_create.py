@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 import msgspec
 import pytest
+from aiohttp import ClientSession, UnixConnector
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -16,6 +19,7 @@ from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.request_keys import CONTAINER_CREATE, canonical
 from cluster.api.docker_json.run.settings import read_settings
 from cluster.api.docker_json.run.spec import read_run
+from cluster.api.server import serve
 from cluster.control.standalone import ContainerRequest, decide
 from cluster.images.image import ImageConfig
 from cluster.model.container import Mount, MountKind, NodeNetwork
@@ -177,6 +181,33 @@ async def test_attach_before_start_receives_all_output(api: Caller, backend: Mem
         await api.post("/containers/box/start", expect=204)
         assert await reader.read() == b"\1\0\0\0\0\0\0\6hello\n"
     assert made["Id"] == container_id(task.id)
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+async def test_docker_run_fails_if_only_its_attach_connection_is_cut(
+    api: Caller, backend: MemoryBackend, tmp_path: Path, is_cut: bool
+) -> None:
+    task = await created(api, backend)
+    path, wait = tmp_path / "socket", "http://x/containers/box/wait"
+    headers = {"User-Agent": "Docker-Client/28"}
+    async with (
+        serve(backend, path),
+        ClientSession(connector=UnixConnector(str(path)), headers=headers) as docker,
+    ):
+        reader, writer = await asyncio.open_unix_connection(path)
+        writer.write(
+            b"POST /containers/box/attach?stdout=1&stream=1 HTTP/1.1\r\nHost: x\r\n"
+            b"User-Agent: Docker-Client/28\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n"
+        )
+        await reader.readuntil(b"\r\n\r\n")
+        async with docker.post(wait) as other, docker.post(f"{wait}?condition=next-exit") as own:
+            await backend.start(task)
+            await api.post("/containers/box/start", expect=204)
+            writer.get_extra_info("socket").shutdown(socket.SHUT_RDWR if is_cut else socket.SHUT_WR)
+            backend.runtime.finish(task.id, 0)
+            assert await other.json() == {"StatusCode": 0}  # `docker wait`
+            assert ("Error" in await own.json()) == is_cut
+        writer.close()
 
 
 async def test_create_returns_404_when_image_is_missing(api: Caller) -> None:
