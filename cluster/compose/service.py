@@ -32,7 +32,7 @@ from cluster.compose.mounts import external_name, is_external, read_mounts
 from cluster.compose.ports import read_ports, with_host_addresses
 from cluster.compose.project import Project
 from cluster.compose.tree import Problems, YamlNode
-from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL
+from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL, has_compose_defaults
 from cluster.model.container import NO_ENTRY_POINT
 from cluster.model.names import fitted_name
 
@@ -103,8 +103,8 @@ def read_service(
 
 
 def is_written_for_compose(node: YamlNode) -> bool:
-    """Return whether a service has no `deploy` section, and so expects Compose's defaults."""
-    return not node.has("deploy")
+    """Return whether a service expects Compose's defaults: it has no `deploy`, or their label."""
+    return not node.has("deploy") or has_compose_defaults(labels(node.at("deploy").at("labels")))
 
 
 def with_compose_defaults(spec: Json, node: YamlNode) -> Json:

@@ -90,7 +90,7 @@ def access_policy(spec: ServiceSpec, existing: Mapping[str, str]) -> AccessPolic
     stack = spec.labels.get(STACK_LABEL, "").lower()
     services, guests = {spec.identity.lower()}, tuple(name for name in names if "@" in name)
     for name in set(names).difference(guests):
-        sibling = fitted_name(f"{stack}_{name}") if stack else name
+        sibling = fitted_name(f"{stack}_{name.replace('.', '-')}") if stack else name
         # Names of missing services are included, because their last tasks may still be stopping.
         services.add(sibling)
         if sibling not in existing:

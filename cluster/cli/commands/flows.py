@@ -13,6 +13,8 @@ from cluster.cli.terminal.options import client, format_option
 from cluster.cli.terminal.output import Table, echo, show, time_fields
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
+from cluster.compose.fields import service_name
+from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL, has_compose_defaults
 from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL
 from cluster.model.text import printable
 from cluster.model.units import human_duration
@@ -70,15 +72,25 @@ def _row(flow: JsonObject) -> dict[str, str]:
 
 def _fragments(suggestions: Sequence[JsonObject]) -> Iterator[str]:
     """Yield the lines of one YAML document for each stack. JSON strings are valid YAML."""
+    services = {it.text("Spec.Name"): it for it in client().get("/services").items()}
     ordered = sorted(suggestions, key=lambda it: (it.text("Stack"), it.flag("IsScheduled")))
     for stack, members in groupby(ordered, lambda it: it.text("Stack")):
         yield f"--- # Stack {stack}" if stack else "--- # Not in a stack"
         for is_job, section in groupby(members, lambda it: it.flag("IsScheduled")):
             yield "jobs:" if is_job else "services:"
             for it in section:
-                name = it.text("Service").removeprefix(f"{stack}_" if stack else "")
-                yield f"  {json.dumps(name)}:"
+                service = services.get(it.text("Service"), JsonObject({}))
+                yield f"  {json.dumps(_key(it.text('Service'), stack, service))}:"
                 yield from _labels(it, ["labels"] if is_job else ["deploy", "labels"])
+                if has_compose_defaults(service.fields("Spec.Labels")) and not is_job:
+                    yield f"        {DEFAULTS_LABEL}: {COMPOSE}  # as without `deploy`"
+
+
+def _key(name: str, stack: str, service: JsonObject) -> str:
+    """Return a service's key in its Compose file. Its aliases have the original spelling."""
+    networks = service.items("Spec.TaskTemplate.Networks")
+    keys = {service_name(stack, alias): alias for it in networks for alias in it.texts("Aliases")}
+    return keys.get(name, name.removeprefix(f"{stack}_" if stack else ""))
 
 
 def _labels(suggestion: JsonObject, path: Sequence[str]) -> Iterator[str]:

@@ -14,6 +14,8 @@ from cluster.api.flows.suggestions import Suggestion
 from cluster.api.flows.summary import Report, Summary, summarize
 from cluster.api.http.node_client import RESPONSE_BYTES_MAX
 from cluster.api.swarm.egress_checks import check_egress
+from cluster.compose.fields import service_name
+from cluster.model.access import AccessPolicy, access_policy
 from cluster.model.container import ContainerOptions, Mount, MountKind
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId
@@ -106,6 +108,17 @@ def test_task_is_not_named_for_the_time_in_which_it_waited_for_an_address() -> N
     sandboxes = {DB.id: SandboxFlows(NOW - 1000, (call(600),)), waited.id: SandboxFlows(NOW - 400)}
     report = Report(NodeFlows(NOW, {str(key): it for key, it in sandboxes.items()}), NOW)
     assert sources(summarize(state(DB, waited), {N1: report}, NOW)) == {ADDRESS: 5}
+
+
+@pytest.mark.parametrize("key", ["api.eu", "long" * 15])
+def test_renamed_caller_is_admitted_by_its_suggested_name_and_by_its_key(key: str) -> None:
+    name = service_name("shop", key)
+    (suggested,) = allowed(summary({DB.id: [call()]}, task(name)))[0] or [""]
+    for item in (suggested, key):
+        spec = with_labels(ServiceSpec("shop_db", SPEC), {STACK_LABEL: "shop", ALLOW_LABEL: item})
+        assert access_policy(spec, {name: name}) == AccessPolicy(
+            tuple(sorted([name, "shop_db"])), ()
+        )
 
 
 def test_callers_get_the_names_that_the_label_uses() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -79,6 +80,23 @@ async def test_stack_name_selects_one_document(
     (service,) = shell.backend.snapshot().services.values()
     assert (service.spec.labels["team"], service.spec.labels["hivewire.allow"]) == ("data", "web")
     assert service.spec.settings.egress is None
+
+
+@pytest.mark.parametrize("key", ["seed", "db.eu", "Long" * 15])
+async def test_suggestion_fits_the_file_and_adds_only_the_policy(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, key: str
+) -> None:
+    stack, labels = tmp_path / "stack.yml", tmp_path / "labels.yml"
+    stack.write_text(json.dumps({"services": {key: {"image": "db", "container_name": "cc"}}}))
+    deploy = ("stack", "deploy", "--detach", "--resolve-image=never", f"-c{stack}")
+    await shell.run(*deploy, "shop")
+    (before,) = (it.spec for it in shell.backend.snapshot().services.values())
+    respond(monkeypatch, Summary([], [], [Suggestion(before.name, "shop", False, [], None, 5, [])]))
+    labels.write_text(await shell.run("network", "flows", "--suggest", "shop"))
+    await shell.run(*deploy, f"-c{labels}", "shop")
+    (after,) = (it.spec for it in shell.backend.snapshot().services.values())
+    assert after.labels == {**before.labels, "hivewire.allow": ""}
+    assert after.task == before.task
 
 
 async def test_suggest_fails_without_observations_or_with_other_options(shell: Shell) -> None:
