@@ -356,3 +356,5 @@ class NodePlan:
     """The ports that are closed to tasks, at this node's addresses and at `node_addresses`."""
     node_addresses: frozenset[Address] = frozenset()
     """The known addresses of all nodes' hosts. Those of `peers` are implied."""
+    gossip_endpoints: frozenset[tuple[Address, int]] = frozenset()
+    """Further TCP and UDP ports that are closed to tasks, each at one address."""

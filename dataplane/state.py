@@ -264,6 +264,7 @@ class IngressRules:
     excluded_nodes: frozenset[int] = frozenset()
     cluster_ports: frozenset[tuple[Protocol, int]] = frozenset()
     node_addresses: frozenset[Address] = frozenset()
+    gossip_endpoints: frozenset[tuple[Address, int]] = frozenset()
     needed_ports: frozenset[tuple[Protocol, int]] = frozenset()
     """The ports that the node serves, which source NAT gives only to `port_owners`."""
     port_owners: frozenset[tuple[Address, Protocol, int]] = frozenset()
@@ -378,6 +379,7 @@ def _node_state(
         excluded_nodes=plan.excluded_nodes,
         cluster_ports=plan.cluster_ports,
         node_addresses=plan.node_addresses,
+        gossip_endpoints=plan.gossip_endpoints,
         needed_ports=reserved.union([(it.protocol, it.port) for it in plan.ports]),
     )
     rules = replace(rules, port_owners=_port_owners(rules, reserved))

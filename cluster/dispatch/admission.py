@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from ipaddress import IPv4Network, IPv6Address, ip_address
 from random import Random
@@ -30,7 +31,15 @@ from cluster.model.errors import (
 )
 from cluster.model.host_port import host_port
 from cluster.model.ids import Meta, NodeId
-from cluster.model.node import ROOTLESS_IPV6, Feature, Node, NodeSpec, Role
+from cluster.model.node import (
+    GOSSIP_PORT,
+    ROOTLESS_IPV6,
+    Feature,
+    Node,
+    NodeDescription,
+    NodeSpec,
+    Role,
+)
 from cluster.model.protocol_level import without_newer_fields
 from cluster.state.changes import ABSENT, Change, DescribeNode, PutNode
 from cluster.state.snapshot import Snapshot, has_ipv6_nodes
@@ -95,7 +104,7 @@ def new_node(
     return Node(
         id=node,
         spec=NodeSpec(role=role, availability=request.availability),
-        description=without_newer_fields(registration.description, snapshot.level),
+        description=storable_description(registration, seen_address, snapshot.level),
         index=choose(free),
         address=address,
         gossip_port=registration.gossip_port,
@@ -103,6 +112,13 @@ def new_node(
         manager_address=_manager_address(role, address, registration),
         meta=Meta(created_at=now, updated_at=now),
     )
+
+
+def storable_description(sent: Registration, seen_address: str, level: int) -> NodeDescription:
+    """Return the description to store at a protocol level, for a connection from `seen_address`."""
+    is_verified = sent.gossip_port != GOSSIP_PORT and sent.address in ("", seen_address)
+    description = replace(sent.description, has_verified_gossip_port=is_verified)
+    return without_newer_fields(description, level)
 
 
 def check_networks(pool: str, in_use: Iterable[str]) -> None:

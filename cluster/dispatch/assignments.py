@@ -343,7 +343,8 @@ def cluster_info(snapshot: Snapshot) -> ClusterInfo:
 
 def _node_addresses(snapshot: Snapshot) -> tuple[str, ...]:
     nodes = snapshot.nodes.values()
-    return tuple(sorted({a for node in nodes for a in (*node.description.addresses, node.address)}))
+    hosts = ((it.address, *it.description.addresses, *it.description.addresses6) for it in nodes)
+    return tuple(sorted({address for host in hosts for address in host}))
 
 
 def _allocations(
@@ -420,6 +421,7 @@ def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:
         is_rootless=node.description.is_rootless,
         has_haproxy=node.description.has_haproxy,
         is_tls_excluded=is_tls_excluded(node, snapshot),
+        has_verified_gossip_port=node.description.has_verified_gossip_port,
     )
 
 

@@ -10,7 +10,7 @@ raise `MalformedMessageError`.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from ipaddress import IPv4Address, IPv4Network, ip_address
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address
 from typing import Annotated
 
 import msgspec
@@ -316,6 +316,8 @@ def validated_registration(registration: Registration) -> Registration:
                 )
         for address in registration.description.addresses:
             IPv4Address(address)
+        if any(IPv6Address(it).scope_id for it in registration.description.addresses6):
+            raise MalformedMessageError("invalid host address: expected no IPv6 zone")
         for network in registration.description.networks:
             IPv4Network(network)
         check_resources(registration.description.generic_resources)
@@ -338,7 +340,12 @@ def _check_description(description: NodeDescription) -> None:
         raise MalformedMessageError(
             "invalid node description: a field is too long, or there are too many labels"
         )
-    facts = (description.networks, description.addresses, description.listening)
+    facts = (
+        description.networks,
+        description.addresses,
+        description.addresses6,
+        description.listening,
+    )
     if max(map(len, facts)) > MACHINE_FACTS_MAX:
         raise MalformedMessageError(
             "invalid node description: too many networks, addresses or listening ports"

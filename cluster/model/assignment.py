@@ -152,6 +152,8 @@ class NodeInfo:
     has_haproxy: bool = False
     is_tls_excluded: bool = False
     """Whether the node fails the TLS constraints, and so loses its open backend connections."""
+    has_verified_gossip_port: bool = False
+    """See `NodeDescription.has_verified_gossip_port`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from ipaddress import ip_address
+from typing import Annotated
 
 from cluster.model.generic_resources import GenericResource
 from cluster.model.health import Fault, bounded_faults
 from cluster.model.ids import Meta, NodeId, ServiceId
+from cluster.model.protocol_level import Since
 from cluster.model.service import PortSpec
 from cluster.model.text import printable
 
@@ -286,6 +288,13 @@ class NodeDescription:
     """The faults that the node observes. Heartbeats update them between registrations."""
     has_acme_dns_hook: bool = False
     """Whether the daemon runs with `--acme-dns-hook`."""
+    addresses6: Annotated[tuple[str, ...], Since(2, "IPv6 addresses of hosts")] = ()
+    """The stable IPv6 addresses of the host."""
+    has_verified_gossip_port: Annotated[bool, Since(2, "verified gossip ports")] = False
+    """Whether the node has a custom gossip port, and has connected from its advertised address.
+
+    The manager sets this, whatever the node reports.
+    """
 
 
 def port_conflicts(description: NodeDescription, port: PortSpec) -> list[str]:

@@ -20,8 +20,12 @@ context = ssl.create_default_context(cafile="/run/secrets/ca.pem")
 context.load_cert_chain("/run/secrets/cert.pem", "/run/secrets/key.pem")
 api = urlopen(f"https://{nodes[0]}:2376/services", context=context).status
 metrics = [urlopen(f"http://{node}:9323/metrics").status for node in nodes]
-targets = [(node, port) for node in nodes for port in (2377, 17946)]
-print("RESULT", api, metrics, [it for it in targets if not socket.socket().connect_ex(it)])
+targets = [(node, port) for node in nodes for port in (2377, 17946, 27946)]
+for _ in range(20):  # until the worker's new port is known
+    if not (reached := [it for it in targets if not socket.socket().connect_ex(it)]):
+        break
+    time.sleep(0.5)
+print("RESULT", api, metrics, reached)
 time.sleep(600)
 """
 
@@ -29,6 +33,8 @@ time.sleep(600)
 def test_tasks_use_the_api_and_metrics_but_no_cluster_port(tmp_path: Path) -> None:
     with running_lab(workers=1, daemon_options=(*OPTIONS, "--share", sys.base_prefix)) as lab:
         manager = lab["m1"]
+        lab["w1"].stop_daemon()
+        lab["w1"].start_daemon("--gossip-port=27946")
         manager.hivewire(f"user add probe --output {tmp_path}/probe")
         for name in FILES:
             manager.docker(f"secret create {name} {tmp_path}/probe/{name}")

@@ -24,6 +24,7 @@ from tests.netns.world import CLIENT, PUBLISHED, UDP_PORT, Replica, World, lan6,
 SERVER, HOSTILE, NEIGHBOR = Replica("a", 2, 12), Replica("h", 1, 11), Replica("n", 2, 13)
 EPHEMERAL = range(32768, 61000)
 HIGH, LATE, HOSTS, FREE, PEER_PORT, GOSSIP = 40_000, 40_001, 41_641, 45_000, 7000, 17_946
+CUSTOM_GOSSIP = 27_946
 SECONDARY = IPv4Address("198.18.0.202")
 PORTS = tuple((kind, port, UDP_PORT) for kind in Protocol for port in (PUBLISHED, HIGH, UDP_PORT))
 WORLD = World(2, (SERVER, HOSTILE, NEIGHBOR), (SERVER,), PORTS, is_dual_stack=True)
@@ -47,6 +48,7 @@ class Site:
                 host_ports=frozenset((it, port) for it in Protocol for port in (443, HOSTS)),
                 cluster_ports=frozenset({(Protocol.TCP, GOSSIP), (Protocol.UDP, GOSSIP)}),
                 node_addresses=frozenset({SECONDARY, lan6(1), lan6(2)}),
+                gossip_endpoints=frozenset((lan(2), CUSTOM_GOSSIP) for lan in FAMILIES),
             )
             await node.apply(plan)
 
@@ -239,6 +241,22 @@ async def test_cluster_ports_are_closed_to_tasks_on_all_nodes(site: Site) -> Non
             site.bind(nodes[1].namespace, lan, 0).sendto(b"node", (str(address), GOSSIP))
             assert gossip.recv(4) == b"node"
     await connect(task, underlay(CLIENT), GOSSIP)
+
+
+async def test_custom_gossip_port_is_closed_only_at_its_node(site: Site) -> None:
+    nodes, task = site.lab.nodes, site.lab.sandbox(HOSTILE)
+    for node in nodes.values():
+        listener = site.open(node.namespace, lan6, socket.SOCK_STREAM)
+        listener.bind(("", CUSTOM_GOSSIP))
+        listener.listen()
+    gossip = site.bind(nodes[2].namespace, lan6, CUSTOM_GOSSIP)
+    for lan in FAMILIES:
+        site.bind(task, lan, 0).sendto(b"task", (str(lan(2)), CUSTOM_GOSSIP))
+        with pytest.raises(ConnectionRefusedError):
+            await connect(task, lan(2), CUSTOM_GOSSIP)
+        await connect(task, lan(1), CUSTOM_GOSSIP)
+        site.bind(nodes[1].namespace, lan, 0).sendto(b"node", (str(lan(2)), CUSTOM_GOSSIP))
+        assert gossip.recv(4) == b"node"
 
 
 async def connect(place: Path, address: Address, port: int) -> None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
+from ipaddress import ip_address
 
 from cluster.agent.plan.port_access import Port
 from cluster.model.assignment import ClusterInfo, NodeInfo
 from cluster.model.host_port import split_host_port
 from cluster.model.node import GOSSIP_PORT
+from dataplane.addressing import Address
 from dataplane.driver import Listener
 from dataplane.plan import Protocol
 
@@ -21,8 +23,8 @@ def cluster_ports(
 ) -> frozenset[tuple[Protocol, int]]:
     """Return the ports of the control, gossip and tunnel traffic between nodes.
 
-    Other workers' gossip ports are ignored. A worker reports its own port and addresses, so it
-    could otherwise cut all tasks off from any server.
+    Other workers' gossip ports are left to `gossip_endpoints`. A worker reports its own port and
+    addresses, so it could otherwise cut all tasks off from any server.
     """
     managers = [it for it in info.nodes if it.manager_address]
     gossip = {it.gossip_port for it in (own, *managers)}
@@ -31,6 +33,12 @@ def cluster_ports(
     tcp = [(Protocol.TCP, it) for it in gossip | control]
     udp = [(Protocol.UDP, it) for it in gossip | tunnels]
     return frozenset(it for it in _DEFAULT_PORTS if it not in published).union(tcp, udp)
+
+
+def gossip_endpoints(info: ClusterInfo) -> frozenset[tuple[Address, int]]:
+    """Return the custom gossip ports, each with the address that its node has proven to have."""
+    verified = (it for it in info.nodes if it.has_verified_gossip_port)
+    return frozenset((ip_address(it.address.partition("%")[0]), it.gossip_port) for it in verified)
 
 
 def host_ports(

@@ -41,7 +41,7 @@ from cluster.agent.plan.https_routes import (
     tls_nodes,
 )
 from cluster.agent.plan.network_plan import plan_groups
-from cluster.agent.plan.node_ports import cluster_ports, host_ports
+from cluster.agent.plan.node_ports import cluster_ports, gossip_endpoints, host_ports
 from cluster.agent.plan.own_names import with_own_names
 from cluster.agent.plan.port_access import Port
 from cluster.agent.plan.port_plan import Gateway, local_claims, plan_ports
@@ -223,6 +223,7 @@ def _plan(memo: Memo, view: PlanInputs) -> PlanResult | None:
         host_ports=host_ports(view.taken, ports, is_rootless=not view.has_reachable_ports),
         cluster_ports=memo.call("", cluster_ports, info, nodes.own, ports),
         node_addresses=nodes.addresses,
+        gossip_endpoints=memo.call("", gossip_endpoints, info),
     )
     # The kernel cannot pass IPv6 clients to IPv4 tasks, and serves no ports on a rootless node.
     versions = [IPV4] * (not view.has_reachable_ports) + [IPV6] * info.serves_ipv6

@@ -6,14 +6,13 @@ import asyncio
 import logging
 from dataclasses import replace
 
-from cluster.dispatch.admission import describe_change
+from cluster.dispatch.admission import describe_change, storable_description
 from cluster.dispatch.messages import Registration
 from cluster.dispatch.sessions.statuses import RETRY_S, Propose
 from cluster.model.errors import ClusterError
 from cluster.model.health import Fault
 from cluster.model.ids import NodeId
 from cluster.model.node import Condition, with_status
-from cluster.model.protocol_level import without_newer_fields
 from cluster.store.replica import Replica
 from gossip.timers import TokenBuckets
 
@@ -94,7 +93,7 @@ class RegistrationSync:
             self._is_outdated.set()
 
     def _storable(self) -> Registration:
-        description = without_newer_fields(self._registration.description, self._level)
+        description = storable_description(self._registration, self._address, self._level)
         return replace(self._registration, description=description)
 
     async def _store(self) -> None:

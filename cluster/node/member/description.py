@@ -20,7 +20,7 @@ from cluster.node.storage.config import NodeConfig
 from dataplane.haproxy.program import find_haproxy
 from dataplane.ingress.client import proxy_ports
 from dataplane.kernel import ipv6
-from dataplane.kernel.host.uplink import own_addresses, own_networks
+from dataplane.kernel.host.uplink import node_addresses, own_networks
 from dataplane.kernel.listeners import has_sctp, listening_programs
 
 HAPROXY_CHECK_S = 5.0
@@ -68,7 +68,7 @@ def describe_node(engine: EngineInfo, *, is_behind_nat: bool) -> NodeDescription
         is_behind_nat: Whether the node advertises a NAT address, and therefore supports only
             encrypted networks.
     """
-    interfaces = own_addresses()
+    addresses = sorted(chain(*node_addresses().values()))
     features = engine.features
     if is_behind_nat:
         features -= {Feature.CLEAR_NETWORKS}
@@ -88,7 +88,8 @@ def describe_node(engine: EngineInfo, *, is_behind_nat: bool) -> NodeDescription
         features=features,
         is_rootless=Feature.CLEAR_NETWORKS not in engine.features,
         networks=tuple(map(str, widest)),
-        addresses=tuple(sorted(chain(*interfaces.values())))[:MACHINE_FACTS_MAX],
+        addresses=tuple(it for it in addresses if ":" not in it)[:MACHINE_FACTS_MAX],
+        addresses6=tuple(it for it in addresses if ":" in it)[:MACHINE_FACTS_MAX],
         has_sctp=engine.has_sctp,
         has_haproxy=find_haproxy() is not None,
         lacks_ipv6=not ipv6.is_in_kernel(),

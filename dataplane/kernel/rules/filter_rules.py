@@ -93,6 +93,7 @@ def sets(family: Family) -> dict[str, tuple[str, str]]:
         "restricted_targets": ("set", f"type {family.address_type} . inet_service"),
         "node_addresses": ("set", f"type {family.address_type}"),
         "cluster_ports": ("set", "type inet_proto . inet_service"),
+        "gossip_endpoints": ("set", f"type {family.address_type} . inet_service"),
         "needed_ports": ("set", "type inet_proto . inet_service"),
         "port_owners": targets,
     }
@@ -135,6 +136,9 @@ def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
         | {f"{family.pooled(address)} . {port}" for address, _, port in rules.proxy_targets},
         "node_addresses": frozenset(map(str, family.select(nodes))),
         "cluster_ports": frozenset(f"{kind} . {port}" for kind, port in rules.cluster_ports),
+        "gossip_endpoints": frozenset(
+            f"{a} . {port}" for a, port in rules.gossip_endpoints if a.version == family.version
+        ),
         "needed_ports": frozenset(f"{k} . {n}" for k, n in rules.needed_ports if n in SNAT_PORTS),
         "port_owners": frozenset(
             f"{a} . {kind} . {n}" for a, kind, n in rules.port_owners if a.version == family.version
@@ -280,6 +284,7 @@ def _target(family: Family) -> str:
 def _forward(base: Base, family: Family) -> list[str]:
     to_backend = f"{_target(family)} @proxy_targets {_target(family)} != @ingress_targets"
     to_node = f"{family.ip} daddr @node_addresses"
+    to_gossip = f"meta l4proto {{ tcp, udp }} {family.ip} daddr . th dport @gossip_endpoints"
     return [
         f"oifname {TUNNEL} tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu",
         _REFUSE_UNASSIGNED,
@@ -296,6 +301,7 @@ def _forward(base: Base, family: Family) -> list[str]:
         _refuse_link_local(family),
         f"udp dport {base.port} drop",  # a node may have addresses that are unknown here
         f"{_TO_CLUSTER_PORT} {to_node} goto refuse",
+        f"{FROM_SANDBOX} {to_gossip} goto refuse",
         # A server's next packet must not revive a connection that a new restriction has ended.
         f"tcp flags & syn == 0 {family.ip} saddr . tcp sport @restricted_targets goto refuse",
         f"{FROM_SANDBOX} {TO_OUTSIDE} accept",

@@ -115,6 +115,7 @@ REGISTRATION = m.Registration(
     NodeDescription(
         "w1", engine_labels={"a": "b"}, networks=("192.0.2.0/24",), addresses=("192.0.2.1",),
         listening=(ListeningPort("tcp", 8080, "nginx"),), protocol_level=LEVEL,
+        addresses6=("2001:db8::1",),
     )
 )  # fmt: skip
 SPEC = read_run({

@@ -728,6 +728,7 @@ cluster.model.assignment.NodeInfo:
   gossip_key: [bytes, true, null]
   gossip_port: [int, false, null]
   has_haproxy: [bool, true, null]
+  has_verified_gossip_port: [bool, true, null]
   hostname: [str, false, null]
   id: [str, false, null]
   index: [int, false, null]
@@ -1098,6 +1099,7 @@ cluster.model.node.Node:
   state: [NodeState, true, 0]
 cluster.model.node.NodeDescription:
   addresses: [vartuple(str), true, 0]
+  addresses6: [vartuple(str), true, 2]
   architecture: [str, true, 0]
   conditions: [frozenset(Condition), true, 0]
   engine_labels: [dict(str str), true, 0]
@@ -1111,6 +1113,7 @@ cluster.model.node.NodeDescription:
   has_haproxy: [bool, true, 0]
   has_just_rebooted: [bool, true, 0]
   has_sctp: [bool, true, 0]
+  has_verified_gossip_port: [bool, true, 2]
   host_id: [bytes, true, 0]
   hostname: [str, false, 0]
   is_rootless: [bool, true, 0]

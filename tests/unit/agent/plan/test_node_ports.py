@@ -5,11 +5,20 @@ from __future__ import annotations
 from dataclasses import replace
 from ipaddress import ip_address
 
+import pytest
+
 from cluster.agent.plan.node_ports import cluster_ports
+from cluster.dispatch.admission import storable_description
+from cluster.dispatch.assignments import cluster_info
+from cluster.dispatch.messages import Registration
 from cluster.model.cluster import FloatingAddress, FloatingInfo
+from cluster.model.node import Node, NodeDescription
 from dataplane.driver import Listener
+from dataplane.plan import NodePlan
 from tests.unit.agent.objects import info, published
 from tests.unit.agent.plan.test_planner import planned, view
+from tests.unit.dispatch.test_admission import node_with
+from tests.unit.dispatch.test_worker_input import BASE
 
 
 def test_cluster_ports_follow_the_own_node_and_the_managers_but_no_other_worker() -> None:
@@ -44,3 +53,28 @@ def test_host_ports_omit_loopback_listeners_and_the_sockets_of_pasta() -> None:
     assert {port for _, port in planned(inputs).host_ports} == {80, 443, 41641}
     rootless = planned(replace(inputs, has_reachable_ports=False))
     assert {port for _, port in rootless.host_ports} == {80, 443, published().published_port}
+
+
+@pytest.mark.parametrize(("seen", "level"), [("192.0.2.9", 2), ("192.0.2.8", 2), ("192.0.2.9", 1)])
+def test_workers_gossip_port_is_closed_only_at_an_address_that_it_has_connected_from(
+    seen: str, level: int
+) -> None:
+    """A worker could otherwise name a database, and cut all tasks off from it."""
+    claimed = NodeDescription("w", has_verified_gossip_port=True)
+    sent = Registration(claimed, address="192.0.2.9", gossip_port=5432)
+    stored = storable_description(sent, seen, level)
+    worker = replace(node_with(9), description=stored, address=sent.address, gossip_port=5432)
+    closed = {(ip_address(seen), 5432)} if (seen, level) == (sent.address, 2) else set[object]()
+    assert plan_with(worker).gossip_endpoints == closed
+
+
+def test_node_addresses_include_unadvertised_ipv6_ones() -> None:
+    worker = replace(node_with(9), description=NodeDescription("w", addresses6=("2001:db8::9",)))
+    assert ip_address("2001:db8::9") in plan_with(worker).node_addresses
+
+
+def plan_with(worker: Node) -> NodePlan:
+    """Return the plan of another node, after the managers have sent it a worker's attributes."""
+    sent = cluster_info(replace(BASE, nodes={worker.id: worker}))
+    both = replace(info(), nodes=info().nodes + sent.nodes, node_addresses=sent.node_addresses)
+    return planned(replace(view(), info=both))
