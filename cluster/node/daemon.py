@@ -29,6 +29,7 @@ from cluster.model.health import Fault, FaultKind
 from cluster.node.linux_host import TASKS_DIRECTORY, LinuxHost
 from cluster.node.node import Node
 from cluster.node.process import egress, http_log, memory_tuning, open_files, rootless, systemd
+from cluster.node.process.http_parser import patch_payload_parser
 from cluster.node.storage import directories, state_file
 from cluster.node.storage.config import NodeConfig
 from cluster.runtime import seccomp
@@ -88,6 +89,7 @@ async def _run(config: NodeConfig, files_max: int) -> None:
     files_max -= tcp_port.DESCRIPTORS_MAX if config.api_listen else 0
     node = Node(config, LinuxHost(config), files_max)
     http_log.install_filters()
+    patch_payload_parser()
     memory_tuning.after_start()
     await serve_node(config, node, stop)
 
