@@ -189,7 +189,8 @@ class Workloads:
         result = decode(content or b"null")
         outcome = f"{method} {path} on {machine}: {response.status} {result.text('message')}"
         self._world.note(outcome, level=logging.INFO)
-        assert response.status != HTTPStatus.INTERNAL_SERVER_ERROR, outcome
+        if response.status == HTTPStatus.INTERNAL_SERVER_ERROR:
+            assert "update out of sequence" in outcome, outcome  # Docker's status for a conflict
         if not response.ok:
             raise RequestError(outcome)
         return result
