@@ -159,7 +159,7 @@ def _interpose_files() -> None:
 
 
 def _interpose_certificate_times(now: Callable[[], float]) -> None:
-    """Check the validity period of a peer's certificate here, since OpenSSL uses the real clock."""
+    """Check the validity periods of a peer's chain here, because OpenSSL uses the real clock."""
     wrap, shake_hands = ssl.SSLContext.wrap_bio, ssl.SSLObject.do_handshake
     checking = WeakSet[ssl.SSLContext]()
 
@@ -171,8 +171,10 @@ def _interpose_certificate_times(now: Callable[[], float]) -> None:
 
     def do_handshake(connection: ssl.SSLObject) -> None:
         shake_hands(connection)
-        if connection.context in checking and (der := connection.getpeercert(binary_form=True)):
-            certificate = x509.load_der_x509_certificate(der)
+        if connection.context not in checking:
+            return
+        for link in vars(connection)["_sslobj"].get_verified_chain() or ():
+            certificate = x509.load_pem_x509_certificate(link.public_bytes().encode())
             is_early = now() < certificate.not_valid_before_utc.timestamp()
             if is_early or now() > certificate.not_valid_after_utc.timestamp():
                 error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, "certificate verify failed")
