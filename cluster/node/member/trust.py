@@ -27,6 +27,7 @@ RESTART_JITTER_S = 5.0
 """Maximum random delay before restarting after a root CA is removed, so that nodes do not all
 restart at once.
 """
+SAVE_RETRY_S = 5.0
 
 
 class TrustManager:
@@ -71,12 +72,15 @@ class TrustManager:
         """The desired role, according to the managers."""
         self._issuer: bytes = b""
         """Digest of the root CA that should sign this node's certificate; empty until known."""
+        self._roots = credentials.ca
+        """The root CAs that this node should trust. It does so once it has saved them."""
         self._changed = asyncio.Event()
         self._has_fewer_roots = asyncio.Event()
 
     async def run(self) -> None:
         """Renew the certificate when due and react to removed root CAs, until canceled."""
         async with TaskGroup() as group:
+            group.create_task(self._retry_roots())
             group.create_task(self._drop_roots())
             group.create_task(
                 keep_renewed(
@@ -111,15 +115,23 @@ class TrustManager:
         if desired != (self._role, self._issuer):
             self._role, self._issuer = desired
             self._changed.set()
-        if info.ca not in (b"", self._credentials.ca):
-            self._update_roots(info.ca)
+        self._roots = info.ca or self._roots
+        self._update_roots()
 
-    def _update_roots(self, roots: bytes) -> None:
-        before, following = self._credentials.ca, replace(self._credentials, ca=roots)
+    async def _retry_roots(self) -> None:
+        while True:
+            await asyncio.sleep(SAVE_RETRY_S)
+            self._update_roots()
+
+    def _update_roots(self) -> None:
+        before, roots = self._credentials.ca, self._roots
+        if roots == before:
+            return
+        following = replace(self._credentials, ca=roots)
         try:
             self._certificates.save(following)
         except OSError as error:
-            logger.warning("failed to save the root CA certificates: error=%s", error)
+            logger.warning("failed to save the root CA certificates, retrying: error=%s", error)
             return
         self._credentials = following
         if before in roots:
@@ -141,7 +153,9 @@ class TrustManager:
         return issuer_digest(self._credentials.certificate, self._credentials.ca)
 
     def _use(self, renewed: PeerIdentity) -> None:
-        self._credentials, _ = self._certificates.load_at_any_time()
+        stored, _ = self._certificates.load_at_any_time()
+        # After a save that failed halfway, the file has roots that the TLS contexts lack.
+        self._credentials = replace(stored, ca=self._credentials.ca)
         if renewed.role is self._identity.role:
             self._contexts.reload(self._certificates)
             self._announce()
