@@ -73,7 +73,11 @@ class CertificateRequest:
 
 
 def new_root_ca(now: float, common_name: str = "hivewire-ca") -> RootCa:
-    """Generate a self-signed root CA that is valid for 20 years from `now` (Unix seconds)."""
+    """Generate a self-signed root CA that expires 20 years after `now` (Unix seconds).
+
+    It is valid from 1970. Unlike a node's certificate, a root is not renewed when a clock that was
+    ahead is corrected, so a later start would make every connection fail until then.
+    """
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
     builder = (
@@ -82,7 +86,7 @@ def new_root_ca(now: float, common_name: str = "hivewire-ca") -> RootCa:
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(_moment(now - BACKDATE_S))
+        .not_valid_before(_moment(0))
         .not_valid_after(_moment(now + ROOT_VALIDITY_S))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(is_ca=True), critical=True)
