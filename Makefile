@@ -278,6 +278,9 @@ lock:
 	uv pip compile -q --universal --python-version 3.11 --generate-hashes --no-emit-index-url \
 		--no-emit-find-links --no-header --no-annotate --extra dev pyproject.toml \
 		-o deploy/requirements-dev.txt
+	printf 'editables\nhatchling\n' | uv pip compile -q --universal --python-version 3.11 \
+		--generate-hashes --constraint deploy/requirements-dev.txt \
+		--no-emit-index-url --no-emit-find-links --no-header --no-annotate - -o deploy/requirements-editable.txt
 	echo atheris==3.0.0 | uv pip compile -q --universal --python-version 3.11 --generate-hashes \
 		--no-emit-index-url --no-emit-find-links --no-header --no-annotate - -o deploy/requirements-fuzz.txt
 	printf 'click-man\nnfpm\npackaging\nsetuptools\n' | uv pip compile -q --universal \

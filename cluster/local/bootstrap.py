@@ -16,7 +16,7 @@ from cluster.local.smoke_test import run_smoke_test
 from cluster.model import https
 from cluster.model.errors import ClusterError
 
-START_TIMEOUT_S = 60.0
+START_TIMEOUT_S = 150.0
 REPLACEMENT_DELAY_S = 2
 """Delay before a failed node's tasks are replaced. It is short, to make failure tests quick."""
 CLUSTER_SPEC = {"Orchestration": {"ReplacementDelay": REPLACEMENT_DELAY_S * 10**9}}

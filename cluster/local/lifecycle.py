@@ -43,7 +43,7 @@ NOT_FORWARDED = (
     "forwarder "
     "has exited)"
 )
-START_TIMEOUT_S = 90.0
+START_TIMEOUT_S = 180.0
 FORWARDER_TIMEOUT_S = 10.0
 """Time that `hivewire local up` waits for the port forwarding process to start.
 

@@ -18,7 +18,7 @@ from cluster.local.layout import LocalNode
 from cluster.model.errors import ClusterError
 
 NAME = "hivewire-trial"
-TIMEOUT_S = 20.0
+TIMEOUT_S = 60.0
 CONNECT_TIMEOUT_S = 1.0
 PAUSE_S = 0.05
 _TERMINAL_STATES = ("complete", "failed", "rejected")

@@ -8,9 +8,9 @@ import tempfile
 from pathlib import Path
 
 from cluster.images.skopeo import REGISTRIES_CONF
+from deploy.demo.local_cluster import run
 from deploy.demo.registry.images import missing_requirement
 from deploy.demo.registry.server import running_registry, write_registries_conf
-from deploy.demo.steps import run
 
 
 def _main() -> int:

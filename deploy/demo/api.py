@@ -26,9 +26,9 @@ class Api:
         address: URL of the socket, in the format of DOCKER_HOST.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, timeout_s: float = RESPONSE_TIMEOUT_S) -> None:
         self.address = f"unix://{path}"
-        self._client = Client(self.address, timeout_s=RESPONSE_TIMEOUT_S, prefix="")
+        self._client = Client(self.address, timeout_s=timeout_s, prefix="")
 
     def call(self, method: str, path: str, body: object = None) -> bytes:
         """Send a request and return the response body.

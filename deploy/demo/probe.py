@@ -11,6 +11,7 @@ import sys
 import urllib.request
 
 CALLS = 6
+TIMEOUT_S = 60.0
 
 
 def _addresses(name: str) -> list[str]:
@@ -22,7 +23,7 @@ def _main(name: str, port: str) -> None:
     answers: dict[str, int] = {}
     for _ in range(CALLS):
         url = f"http://{name}:{port}/"
-        with urllib.request.urlopen(url, timeout=5) as response:
+        with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response:
             task = json.load(response)["task"]
         answers[task] = answers.get(task, 0) + 1
     seen = {"vip": _addresses(name), "tasks": _addresses(f"tasks.{name}"), "answers": answers}

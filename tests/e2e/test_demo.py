@@ -10,8 +10,9 @@ import sys
 from pathlib import Path
 
 from tests.e2e.lab import short_directory
-from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, requires
 
+RUN = "from deploy.demo.local_cluster import run; exit(run())"
 BROKEN_SETSID = f"""#!/bin/sh
 case "$*" in
 *" daemon "*) exec {shlex.quote(sys.executable)} -c "import socket; socket.MISSING" ;;
@@ -29,7 +30,7 @@ def test_demo_names_the_cause_and_keeps_the_logs_when_a_daemon_cannot_start(tmp_
     directory.mkdir()
     try:
         done = subprocess.run(
-            [sys.executable, "-c", "from deploy.demo.steps import run; exit(run())"],
+            [sys.executable, "-c", RUN],
             cwd=Path(__file__).parents[2],
             env=os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "TMPDIR": str(directory)},
             capture_output=True,
@@ -45,3 +46,12 @@ def test_demo_names_the_cause_and_keeps_the_logs_when_a_daemon_cannot_start(tmp_
         assert any("Traceback" in path.read_text() for path in logs.iterdir())
     finally:
         shutil.rmtree(directory)
+
+
+@requires(LOCAL_CLUSTER, USER_NAMESPACES)
+def test_demo_offers_sudo_when_user_namespaces_are_denied() -> None:
+    # A user whose ID is not mapped cannot create another user namespace.
+    command = ["unshare", "--user", sys.executable, "-c", RUN]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert done.stdout.endswith("sudo make demo\n"), done.stdout + done.stderr
