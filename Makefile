@@ -72,10 +72,24 @@ demo: setup-demo
 
 # These tests run in virtual time and depend on neither the user nor the host's load.
 PURE_TESTS := tests/scenarios tests/sim $(addprefix tests/unit/,agent allocation ca control model state)
+HOST_UNIT_TESTS := tests/unit $(PURE_TESTS:%=--ignore %)
+PARALLEL_PYTEST := $(BIN)/python -m pytest -m '$(MARKERS)' -n 4 --dist worksteal
+# Empty if user namespaces are denied. pytest names its temporary directory after LOGNAME.
+UNSHARE := $(shell unshare -Urnm true 2>/dev/null && echo env LOGNAME=$$(id -un) unshare -Urnm)
+# These cover rootless nodes, but need /dev/net/tun, which some hosts allow only to root.
+ROOTLESS_TUN_TESTS := $(addprefix tests/netns/,test_egress.py \
+	test_encryption.py::test_vip_and_large_transfers_work_when_encrypted \
+	'test_net_admin.py::test_task_and_exec_administer_only_their_sandbox[container]')
+ifeq ($(shell id -u),0)
+RUN_NETNS_AND_UNIT_TESTS := $(PARALLEL_PYTEST) tests/netns $(HOST_UNIT_TESTS) \
+	$(if $(UNSHARE),&& $(UNSHARE) $(BIN)/python -m pytest $(ROOTLESS_TUN_TESTS))
+else
+NETNS_WRAPPER := $(UNSHARE)
+RUN_NETNS_AND_UNIT_TESTS := \
+	$(NETNS_WRAPPER) $(PARALLEL_PYTEST) tests/netns && $(PARALLEL_PYTEST) $(HOST_UNIT_TESTS)
+endif
 # End-to-end tests are often idle, so several files run in parallel, each with its own cluster.
-RUN_HOST_TESTS := \
-	$(BIN)/python -m pytest tests/netns tests/unit $(PURE_TESTS:%=--ignore %) \
-		-m '$(MARKERS)' -n 4 --dist worksteal && \
+RUN_HOST_TESTS := $(RUN_NETNS_AND_UNIT_TESTS) && \
 	$(BIN)/python -m pytest tests/chaos tests/e2e -m '$(MARKERS)' -n 4 --dist loadfile --no-loadscope-reorder
 
 # The pure tests use the CPU time that the others leave. The pipe holds their report until the end.
@@ -107,8 +121,11 @@ format: setup
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-unit netns e2e: setup-test
+unit e2e: setup-test
 	$(BIN)/python -m pytest tests/$@
+
+netns: setup-test
+	$(NETNS_WRAPPER) $(BIN)/python -m pytest tests/netns
 
 sim: setup
 	$(BIN)/python -m pytest tests/scenarios tests/sim -n auto

@@ -21,6 +21,8 @@ from pathlib import Path
 from tests.mutations.catalog import Mutation
 
 OUTCOMES_FILE = "outcomes.json"
+MARKERS = "not slow"
+"""The selection of `make test`, which must catch every mutation."""
 _NOT_COPIED = shutil.ignore_patterns(".*", "node_modules", "_build", "dist", "htmlcov")
 _IGNORED_VARIABLES = ("PYTHON", "PYTEST_", "HIVEWIRE_")
 
@@ -70,6 +72,8 @@ class Workspace:
         options = (
             "-q",
             "--tb=line",
+            "-m",
+            MARKERS,
             f"--basetemp={self._root}.tmp",
             "-p",
             "tests.mutations.plugin",

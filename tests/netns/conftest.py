@@ -1,6 +1,6 @@
 """Prerequisites and fixtures for the network namespace tests.
 
-Root runs the tests directly. For other users, `test_rootless` runs them in a user namespace.
+Root runs the tests directly. For other users, the Makefile runs them in a user namespace.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.prerequisites import KERNEL_NETWORKING, TUN, Prerequisite, requires
 _ALL_USERS = ["0", "0", "4294967295"]
 _IS_ROOT = Path("/proc/self/uid_map").read_text().split() == _ALL_USERS
 collect_ignore = ["test_egress.py"] if _IS_ROOT else []
-"""pasta drops root privileges, so `test_rootless` runs its test in a user namespace instead."""
+"""pasta drops root privileges, so the Makefile runs its test in a user namespace instead."""
 ON_ANY_KERNEL = pytest.mark.parametrize(
     "three", [(), ("bare-kernel",)], indirect=True, ids=["full", "minimal"]
 )
@@ -28,8 +28,7 @@ ON_ANY_KERNEL = pytest.mark.parametrize(
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
-        is_ours = Path(__file__).parent in item.path.parents
-        if is_ours and item.path.name != "test_rootless.py":
+        if Path(__file__).parent in item.path.parents:
             item.add_marker(requires(KERNEL_NETWORKING))
 
 

@@ -50,7 +50,6 @@ from tests.netns.world import (
     lan6,
 )
 
-pytestmark = pytest.mark.slow
 A, B, C = WEB = (Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13))
 CALLER = Replica("caller", 1, 21)
 WORLD = World(3, (*WEB, CALLER), WEB, is_dual_stack=True)

@@ -50,7 +50,6 @@ from tests.netns.test_host_reloads import RETRANSMISSION_S
 from tests.netns.world import CLIENT, PUBLISHED, UDP_PORT, Replica, World, lan6, underlay
 
 __all__ = ["guest"]
-pytestmark = pytest.mark.slow
 TASK, PEER = Replica("task", 1, 11), Replica("peer", 1, 12)
 WORLD = World(1, (TASK, PEER), is_dual_stack=True)
 NAME, PORT = "api.example.com", 443

@@ -21,7 +21,6 @@ from dataplane.floating.election import STEP_S, Fitness
 from dataplane.kernel import netns
 from dataplane.kernel.host import uplink
 
-pytestmark = pytest.mark.slow
 ADDRESSES = (ip_address("198.18.0.50"), ip_address("2001:db8::50"))
 STEPS_MAX = 200
 

@@ -40,7 +40,6 @@ from tests.netns.test_hostile import PORT
 from tests.netns.world import CLIENT, POOL6, PUBLISHED, SUBNET6, lan6, underlay
 from tests.prerequisites import program, requires
 
-pytestmark = pytest.mark.slow
 site = ipv4.site
 PRIVATE_HOST = IPv6Address("2001:db8:1::2")
 METADATA = tuple(map(IPv6Address, ("fd00:ec2::254", "fd20:ce::254", "64:ff9b::169.254.169.254")))

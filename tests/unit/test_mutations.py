@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 from tests.mutations.catalog import DIRECTORY, ROOT, Mutation, load_mutations
-from tests.mutations.workspace import Outcome, Workspace
+from tests.mutations.workspace import MARKERS, Outcome, Workspace
 
 MUTATIONS = load_mutations()
+SUITES_OF_MAKE_TEST = ("unit", "sim", "scenarios", "netns", "e2e", "chaos")
 
 
 def test_every_mutation_still_applies() -> None:
@@ -29,6 +33,19 @@ def test_every_mutation_names_existing_tests() -> None:
         return (ROOT / file).is_file() and f"def {name}(" in (ROOT / file).read_text()
 
     assert [it.name for it in MUTATIONS if not it.tests or not all(map(exists, it.tests))] == []
+
+
+def test_make_test_runs_the_tests_of_every_mutation() -> None:
+    tests = {test for it in MUTATIONS for test in it.tests}
+    assert [it for it in tests if it.split("/")[1] not in SUITES_OF_MAKE_TEST] == []
+    # Collecting every file would take much longer.
+    suspects = [it for it in tests if "mark.slow" in (ROOT / it.partition("::")[0]).read_text()]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", "-m", MARKERS]
+    listed = subprocess.check_output(
+        [*command, __file__, *suspects], cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True
+    )
+    selected = {name for line in listed.splitlines() for name in (line, line.partition("[")[0])}
+    assert sorted(set(suspects) - selected) == []
 
 
 def test_every_section_of_the_guarantees_has_a_mutation() -> None:
