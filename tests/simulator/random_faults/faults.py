@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 
+from cluster.aio.waiting import wait_for_event
 from tests.simulator.machine import Machine
 from tests.simulator.world import World
 
@@ -43,10 +44,15 @@ class Faults:
         ]
         self._kinds = self._rng.sample(kinds, self._rng.randint(3, len(kinds)))
 
-    async def run(self, until: float) -> None:
-        """Inject one fault after another. Faults of concurrent calls overlap."""
+    async def run(self, until: float, operation_began: asyncio.Event) -> None:
+        """Inject one fault after another. Faults of concurrent calls overlap.
+
+        Many follow the start of an operation by 3 ms to 3 s, so that they hit each of its steps.
+        """
         while self._world.loop.now < until:
-            await asyncio.sleep(self._rng.expovariate(1 / 8))
+            operation_began.clear()
+            await wait_for_event(operation_began, self._rng.expovariate(1 / 12))
+            await asyncio.sleep(0.003 * 1000 ** self._rng.random())
             if self._idle:
                 leaders = [it for it in self._idle if it.is_leader]
                 machine = self._rng.choice(self._idle + leaders)
@@ -85,7 +91,7 @@ class Faults:
         await self.cut_power(machine)
 
     async def black_out(self, machine: Machine) -> None:
-        others, self._idle = self._idle, []
+        others, self._idle = self._idle, list[Machine]()
         await asyncio.gather(*map(self.cut_power, [machine, *others]))
         self._idle += others
 

@@ -29,9 +29,9 @@ def run(world: World, duration_s: float = DURATION_S) -> None:
     world.converge(lambda: unserved_ports(machines, {WEB_PORT: 3, DB_PORT: 1}))
 
     until = world.loop.now + duration_s
-    injectors = [faults.run(until) for _ in range(rng.randint(1, 3))]
+    injectors = [faults.run(until, workloads.operation_began) for _ in range(rng.randint(1, 3))]
     operators = [workloads.operate(until) for _ in range(rng.randint(1, 2))]
-    world.run(workloads.keep_ledger(until), *operators, *injectors)
+    world.run(workloads.keep_ledger(until), *injectors, *operators)
 
     world.note("all faults have ended")
     world.wait_until("the cluster accepts writes", lambda: undo_operations(machines), RECOVERY_S)
@@ -51,7 +51,8 @@ def run(world: World, duration_s: float = DURATION_S) -> None:
 
 
 def run_briefly(world: World) -> None:
-    run(world, duration_s=60)
+    """Run about one round of faults. No later restart then hides a daemon that is stuck."""
+    run(world, duration_s=5)
 
 
 def client_of(machines: Sequence[Machine]) -> Client:

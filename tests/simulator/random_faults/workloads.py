@@ -51,6 +51,7 @@ class Workloads:
     """Changes the cluster at random, and checks that no acknowledged write is lost."""
 
     def __init__(self, world: World, machines: Sequence[Machine]) -> None:
+        self.operation_began = asyncio.Event()
         self._world = world
         self._machines = machines
         self._rng = Random(f"{world.seed} workloads")
@@ -76,9 +77,10 @@ class Workloads:
 
     async def operate(self, until: float) -> None:
         while self._world.loop.now < until:
-            await asyncio.sleep(self._rng.expovariate(1 / 15))
+            self.operation_began.set()
             with suppress(RequestError):
                 await self._rng.choice(self._actions)()
+            await asyncio.sleep(self._rng.uniform(0, 25))
 
     async def keep_ledger(self, until: float) -> None:
         while self._world.loop.now < until:
