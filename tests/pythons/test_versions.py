@@ -40,6 +40,6 @@ def test_demo_passes_and_every_module_imports(version: str) -> None:
         subprocess.run(["make", f"PYTHON={prefix}/bin/python", "demo"], cwd=clone, check=True)
         subprocess.run([clone / ".venv/bin/python", "-c", IMPORT_ALL], cwd=clone, check=True)
 
-        simulate = [clone / ".venv/bin/python", "-m", "tests.simulator", "1", BRIEF]
+        simulate = [f"{clone}/.venv/bin/python", "-m", "tests.simulator", "1", BRIEF]
         first, second = (subprocess.check_output(simulate, cwd=clone) for _ in range(2))
         assert first == second

@@ -66,7 +66,7 @@ def run_in_child(request: Request, root: Path) -> bytes:
 
 
 def main() -> None:
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit())
     for line in sys.stdin.buffer:
         with tempfile.TemporaryDirectory(prefix="hivewire-simulation-") as root:
             result = run_in_child(msgspec.json.decode(line, type=Request), Path(root).resolve())

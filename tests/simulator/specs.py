@@ -10,11 +10,12 @@ def service_spec(
 
     `container` has further fields of the `ContainerSpec`. See `tests.fakes.runtime` for commands.
     """
+    container = {"Image": "host", "Command": ["sleep", "infinity"], **container}
     return {
         "Name": name,
         "Mode": {"Replicated": {"Replicas": replicas}},
         "TaskTemplate": {
-            "ContainerSpec": {"Image": "host", "Command": ["sleep", "infinity"], **container},
+            "ContainerSpec": container,
             "Networks": [{"Target": network}] if network else [],
         },
         "EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": port}] if port else []},

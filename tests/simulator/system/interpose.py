@@ -39,6 +39,7 @@ EPOCH = 1_800_000_000.0
 """Unix time at the start of every simulation."""
 CLOCK_OFFSET: ContextVar[Callable[[], float]] = ContextVar("clock offset", default=float)
 """Returns the seconds by which the wall clock of the running process's host is ahead."""
+_scan_directory = os.scandir
 _NO_CHECK_TIME = ssl.VerifyFlags(0x200000)
 _NOT_YET_VALID, _EXPIRED = (9, "certificate is not yet valid"), (10, "certificate has expired")
 
@@ -117,10 +118,8 @@ def _resolve(host: str, port: int, *_: object, **_options: object) -> list[tuple
 class _SortedEntries:
     """Stands in for `os.scandir`, whose order differs between file systems."""
 
-    _scan = os.scandir
-
     def __init__(self, path: str = ".") -> None:
-        self._entries = iter(sorted(_SortedEntries._scan(path), key=operator.attrgetter("name")))
+        self._entries = iter(sorted(_scan_directory(path), key=operator.attrgetter("name")))
 
     def __iter__(self) -> Iterator[os.DirEntry[str]]:
         return self._entries

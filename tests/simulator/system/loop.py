@@ -190,11 +190,13 @@ def serial_hash(value: object) -> int:
 
 
 class _Future(asyncio.Future[Any]):
-    __hash__ = serial_hash
+    def __hash__(self) -> int:
+        return serial_hash(self)
 
 
 class _Task(asyncio.Task[Any]):
-    __hash__ = serial_hash
+    def __hash__(self) -> int:
+        return serial_hash(self)
 
 
 def _new_task(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> _Task:  # noqa: ANN401

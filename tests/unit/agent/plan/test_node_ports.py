@@ -64,8 +64,8 @@ def test_workers_gossip_port_is_closed_only_at_an_address_that_it_has_connected_
     sent = Registration(claimed, address="192.0.2.9", gossip_port=5432)
     stored = storable_description(sent, seen, level)
     worker = replace(node_with(9), description=stored, address=sent.address, gossip_port=5432)
-    closed = {(ip_address(seen), 5432)} if (seen, level) == (sent.address, 2) else set[object]()
-    assert plan_with(worker).gossip_endpoints == closed
+    closed = [(ip_address(seen), 5432)] if (seen, level) == (sent.address, 2) else []
+    assert list(plan_with(worker).gossip_endpoints) == closed
 
 
 def test_node_addresses_include_unadvertised_ipv6_ones() -> None:
