@@ -19,6 +19,7 @@ from cluster.node.process.memory_tuning import aiohttp_environment
 from tests.simulator.launcher import Request, Result
 
 with aiohttp_environment():
+    from cluster.node.process.http_parser import patch_payload_parser
     from tests.simulator.world import World
 
 DETAILED_S = 10.0
@@ -66,6 +67,7 @@ def run_in_child(request: Request, root: Path) -> bytes:
 
 
 def main() -> None:
+    patch_payload_parser()  # as the daemon does
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit())
     for line in sys.stdin.buffer:
         with tempfile.TemporaryDirectory(prefix="hivewire-simulation-") as root:
