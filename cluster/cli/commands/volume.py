@@ -40,6 +40,10 @@ BINDINGS_PATH = "/hivewire/volume-bindings"
 _STALE_PATH = "/hivewire/stale-volumes"
 _RESTORES_PATH = "/hivewire/volume-restores"
 _STALE = "stale copy"
+_MOVE_WAS_CUT = (
+    "lost the connection to the manager during the volume move: run `hivewire volume ls` to "
+    "see which node has the volume"
+)
 REDRAW_PERIOD_S = 0.1
 _source_option = click.option(
     "--from",
@@ -140,11 +144,14 @@ def move(*, name: str, node: str, source: str) -> None:
     """
     daemon = client()
     query = {"volume": name, "to": node, "from": source or _only_holder(daemon, name)}
-    with (
-        daemon.stream("/hivewire/volume-moves", query, method="POST") as response,
-        progress_display() as draw,
-    ):
-        show_move(map(decode, response), draw)
+    try:
+        with (
+            daemon.stream("/hivewire/volume-moves", query, method="POST") as response,
+            progress_display() as draw,
+        ):
+            show_move(map(decode, response), draw)
+    except DaemonUnreachableError as error:
+        raise CliError(_MOVE_WAS_CUT) from error
 
 
 def all_copies(daemon: Client) -> list[dict[str, str]]:
@@ -199,10 +206,7 @@ def show_move(events: Iterable[JsonObject], draw: DrawBars | None) -> None:
         previous = (status, percent // 10)
         if event.flag("Done"):
             return
-    raise CliError(
-        "lost the connection to the manager during the volume move: run `hivewire volume ls` to "
-        "see which node has the volume"
-    )
+    raise CliError(_MOVE_WAS_CUT)
 
 
 @volume.command()
