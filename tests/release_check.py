@@ -55,7 +55,7 @@ STAGES = (
 )
 STAGE_LIMIT_S = 45 * 60
 PASSED = "passed"
-_MAKE_VARIABLES = ("HIVEWIRE_NO_SKIPS=1", "SECONDS=30")
+_MAKE_VARIABLES = ("HIVEWIRE_NO_SKIPS=1", "HIVEWIRE_REAL_DEMO=1", "SECONDS=30")
 _CLEANUP_S = 60
 """Time for an interrupted stage to stop its clusters."""
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
+import sys
 import tempfile
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -31,11 +31,8 @@ class _LocalNodes:
         request = ControlRequest(command="kill", node=name, tasks=with_tasks)
         send_request(self._layout.control_socket, request)
 
-    def now(self) -> float:
-        return time.monotonic()
-
-    def sleep(self, duration_s: float) -> None:
-        time.sleep(duration_s)
+    def python(self, arguments: list[str]) -> list[str]:
+        return [sys.executable, "-I", "-S", *arguments]
 
 
 def _run_steps(layout: Layout) -> None:

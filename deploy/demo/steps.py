@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import http.client
 import itertools
-import sys
+import time
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
@@ -40,7 +40,7 @@ FAILURES = (DemoError, ClusterError, OSError, http.client.HTTPException, msgspec
 
 
 class Nodes(Protocol):
-    """A running cluster of `MANAGERS` and `WORKERS`, and its clock."""
+    """A running cluster of `MANAGERS` and `WORKERS`."""
 
     def api(self, name: str) -> Api:
         """Return a node's Engine API."""
@@ -50,12 +50,8 @@ class Nodes(Protocol):
         """Kill a node's daemon, and optionally its tasks."""
         ...
 
-    def now(self) -> float:
-        """Return the time in monotonic seconds."""
-        ...
-
-    def sleep(self, duration_s: float) -> None:
-        """Let the cluster run."""
+    def python(self, arguments: list[str]) -> list[str]:
+        """Return the command of a task that runs Python with the given arguments."""
         ...
 
 
@@ -76,14 +72,14 @@ class Steps:
         body = {"Name": "shop", "Driver": "overlay", "CheckDuplicate": True}
         self.api.call("POST", "/networks/create", body)
         report("created the overlay network `shop`")
-        started = self._nodes.now()
+        started = time.monotonic()
         self.create("web", [whoami.__file__, "80"], replicas=REPLICAS, publish=PORT)
         self._wait_for_replicas(REPLICAS)
         report(f"service `web`: {REPLICAS} replicas running after {self._since(started)}")
 
     def scale(self, replicas: int) -> None:
         """Scale the web service, and wait for its replicas."""
-        started = self._nodes.now()
+        started = time.monotonic()
         self.api.scale("web", replicas)
         self._wait_for_replicas(replicas)
         self.wait_until("the other replicas have stopped", lambda: not self._has_stopping_tasks())
@@ -100,7 +96,7 @@ class Steps:
             return [name for name in WORKERS if nodes[name].id in used]
 
         victim = self.wait_until("a worker has a replica", busy_workers)[0]
-        started = self._nodes.now()
+        started = time.monotonic()
         self._nodes.kill(victim, with_tasks=True)
 
         def is_healed() -> bool:
@@ -118,7 +114,7 @@ class Steps:
         """Kill the leader, and check that another manager accepts a write."""
         heading("Kill the leader")
         (old,) = self.wait_until("a manager leads", self._leaders)
-        started = self._nodes.now()
+        started = time.monotonic()
         self._nodes.kill(old, with_tasks=False)
         self.api = self._nodes.api(next(name for name in MANAGERS if name != old))
         attempts = itertools.count()
@@ -147,7 +143,7 @@ class Steps:
             "TaskTemplate": {
                 "ContainerSpec": {
                     "Image": "host",
-                    "Command": [sys.executable, "-I", "-S", *arguments],
+                    "Command": self._nodes.python(arguments),
                 },
                 "RestartPolicy": {"Condition": restart},
                 "Networks": [{"Target": "shop"}],
@@ -161,15 +157,15 @@ class Steps:
 
     def wait_until(self, description: str, condition: Callable[[], T]) -> T:
         """Poll `condition`, also if a request or a `check` fails, and return its true result."""
-        deadline = self._nodes.now() + DEADLINE_S
+        deadline = time.monotonic() + DEADLINE_S
         cause = ""
-        while self._nodes.now() < deadline:
+        while time.monotonic() < deadline:
             try:
                 if result := condition():
                     return result
             except FAILURES as error:
                 cause = f" ({error})"
-            self._nodes.sleep(_POLL_S)
+            time.sleep(_POLL_S)
         raise DemoError(f"timed out after {DEADLINE_S:.0f} s waiting until {description}{cause}")
 
     def _show_doctor(self, victim: str) -> None:
@@ -196,7 +192,7 @@ class Steps:
         )
 
     def _since(self, started: float) -> str:
-        return f"{self._nodes.now() - started:.1f} s"
+        return f"{time.monotonic() - started:.1f} s"
 
 
 def check(holds: bool, otherwise: str) -> None:

@@ -48,10 +48,24 @@ def test_demo_names_the_cause_and_keeps_the_logs_when_a_daemon_cannot_start(tmp_
         shutil.rmtree(directory)
 
 
-@requires(LOCAL_CLUSTER, USER_NAMESPACES)
-def test_demo_offers_sudo_when_user_namespaces_are_denied() -> None:
+def run_without_namespaces(*, is_real_required: bool) -> subprocess.CompletedProcess[str]:
     # A user whose ID is not mapped cannot create another user namespace.
-    command = ["unshare", "--user", sys.executable, "-c", RUN]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    command = ["unshare", "--user", sys.executable, "-m", "deploy.demo"]
+    environment = os.environ | {"HIVEWIRE_REAL_DEMO": "1" if is_real_required else ""}
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+
+@requires(LOCAL_CLUSTER, USER_NAMESPACES)
+def test_real_demo_offers_sudo_when_user_namespaces_are_denied() -> None:
+    done = run_without_namespaces(is_real_required=True)
     assert done.returncode == 1
     assert done.stdout.endswith("sudo make demo\n"), done.stdout + done.stderr
+
+
+@requires(USER_NAMESPACES)
+def test_demo_says_that_it_is_simulated_when_user_namespaces_are_denied() -> None:
+    done = run_without_namespaces(is_real_required=False)
+    assert (done.returncode, done.stderr) == (0, ""), done.stdout
+    lines = done.stdout.splitlines()
+    assert all("SIMULATED" in it and "sudo make demo" in it for it in (lines[0], lines[-1]))
+    assert max(map(len, lines)) <= 100
