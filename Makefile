@@ -21,7 +21,7 @@ MARKERS ?= not slow
 
 .PHONY: help setup demo test test-host check format lint types unit sim netns e2e coverage docs reference fresh
 .PHONY: applications streams guests examples tutorial postgres smoke machines machines-all life-cycle
-.PHONY: rootless pythons release release-files release-check audit formats
+.PHONY: real-scenarios rootless pythons release release-files release-check audit formats
 .PHONY: vm vm-quick vm-clusters vm-package vm-reboot vm-rules
 .PHONY: simulate chaos chaos-seeds chaos-examples chaos-daemons chaos-status injected-faults
 .PHONY: compose-comparison fuzz mutations bench ui browser package lock clean
@@ -37,6 +37,7 @@ help:
 	@echo "make coverage      Measure the coverage of the unit, simulation and network tests"
 	@echo "make fresh         Run demo and test on a minimal Debian 13 (root; MODE=root|user|container)"
 	@echo "make applications  Test PostgreSQL, nginx and HAProxy under faults (root)"
+	@echo "make real-scenarios  Run the simulator's scenarios on real clusters (root)"
 	@echo "make streams       Send 100 MB through each command, with stalls and cut connections (root)"
 	@echo "make guests        Attach podman containers, a VM and a WireGuard client to a network (root)"
 	@echo "make examples      Deploy the stacks in deploy/examples and check that they serve (root)"
@@ -168,6 +169,9 @@ rootless: setup-test
 
 applications: setup-applications
 	$(BIN)/python -m pytest tests/applications -n 3 --dist loadfile --timeout 900
+
+real-scenarios: setup-applications
+	$(BIN)/python -m pytest tests/clusters -n 3 --dist worksteal
 
 streams: setup-test
 	$(BIN)/python -m pytest tests/streams --log-cli-level INFO

@@ -1,4 +1,4 @@
-"""The probe that ends every recovery test, for local clusters and for the applications lab.
+"""The probe that ends every recovery test, on any kind of cluster.
 
 A node that is Ready, and whose old tasks still answer, may be unable to start a task or to reach a
 new one. Only a new service shows that.
@@ -7,31 +7,25 @@ new one. Only a new service shows that.
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 import uuid
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
 
-from cluster.local import whoami
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
-from tests.applications.lab import Lab
-from tests.e2e.lab import api_of, namespaces, supervisor_of, wait_until
-
-_CLIENT_SCRIPT = """
-import socket, sys
-for _ in range(int(sys.argv[3])):
-    with socket.create_connection((sys.argv[1], int(sys.argv[2])), 2) as connection:
-        connection.sendall(b"GET / HTTP/1.0\\r\\n\\r\\n")
-        print(connection.makefile().read())
-"""
+from tests.clusters.base import Cluster, Host
+from tests.clusters.local import LocalCluster
+from tests.e2e.lab import wait_until
 
 
 def assert_recovered(
-    cluster: Layout | Lab, *, without: Collection[str] = (), network: str = ""
+    cluster: Layout | Cluster[Host],
+    *,
+    without: Collection[str] = (),
+    network: str = "",
+    manager: Host | None = None,
 ) -> None:
     """Assert that a new task starts on each active node, is reached through each, and is removed.
 
@@ -39,18 +33,22 @@ def assert_recovered(
     at the address that it has registered. In a `Lab`, the registry must be reachable.
 
     Args:
-        cluster: A local cluster or an applications lab.
+        cluster: The cluster, or the layout of a local one.
         without: Hostnames of the nodes that are expected to stay down.
         network: An existing overlay network to attach the tasks to.
+        manager: The node to ask, if it is not one of the cluster's original hosts.
     """
-    api = wait_until("a manager answers", partial(_manager, cluster, without))
+    if isinstance(cluster, Layout):
+        cluster = LocalCluster.of(cluster)
+    hosts = [manager] if manager else [it for it in cluster.nodes if it.name not in without]
+    api = wait_until("a manager answers", partial(_manager, hosts))
     addresses = wait_until("all active nodes are ready", partial(_addresses, api, without))
     name = f"recovered-{uuid.uuid4().hex[:8]}"
     spec = {
         "Name": name,
         "Mode": {"Global": dict[str, object]()},
         "TaskTemplate": {
-            "ContainerSpec": _container_spec(cluster),
+            "ContainerSpec": cluster.server_spec(),
             "Placement": {"Constraints": [f"node.hostname!={it}" for it in without]},
             "Networks": [{"Target": it} for it in [network] if it],
         },
@@ -75,12 +73,11 @@ def assert_recovered(
     )
 
 
-def _manager(cluster: Layout | Lab, without: Collection[str]) -> Api:
-    for name in [node.name for node in cluster.nodes if node.name not in without]:
-        api = cluster[name].api if isinstance(cluster, Lab) else api_of(cluster, name)
+def _manager(hosts: Collection[Host]) -> Api:
+    for host in hosts:
         with suppress(ClusterError, OSError):
-            if json.loads(api.call("GET", "/info"))["Swarm"]["ControlAvailable"]:
-                return api
+            if host.get("/info").flag("Swarm.ControlAvailable"):
+                return host.api
     raise ClusterError("no node is an active manager")
 
 
@@ -101,17 +98,6 @@ def _addresses(api: Api, without: Collection[str]) -> Mapping[str, str]:
     return {node["ID"]: node["Status"]["Addr"] for node in ready}
 
 
-def _container_spec(cluster: Layout | Lab) -> Mapping[str, object]:
-    """Return the spec of an HTTP server on port 80 whose response contains its task ID."""
-    if isinstance(cluster, Lab):
-        return {"Image": "recovery-probe", "Hostname": "{{.Task.ID}}"}
-    return {
-        "Image": "host",
-        "Command": [sys.executable, "-I", "-S", whoami.__file__, "80"],
-        "User": "0" if cluster.is_host_writable else "",
-    }
-
-
 def _tasks(api: Api, service: str, nodes: Collection[str]) -> set[str]:
     """Return the IDs of the running tasks. Raises `ClusterError` if one of `nodes` has none."""
     running = {task.node: task.id for task in api.running(service)}
@@ -122,13 +108,7 @@ def _tasks(api: Api, service: str, nodes: Collection[str]) -> set[str]:
     return {running[node] for node in nodes}
 
 
-def _all_answer(cluster: Layout | Lab, address: str, port: int, tasks: Collection[str]) -> bool:
+def _all_answer(cluster: Cluster[Host], address: str, port: int, tasks: Collection[str]) -> bool:
     """Return whether two rounds of requests succeed and reach all tasks."""
-    command = [sys.executable, "-I", "-S", "-c", _CLIENT_SCRIPT]
-    command += [address, str(port), str(2 * len(tasks))]
-    if isinstance(cluster, Layout):
-        command = ["nsenter", f"--target={supervisor_of(cluster)}", *namespaces(), *command]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise ConnectionError(done.stderr.strip().rpartition("\n")[2])
-    return all(task in done.stdout for task in tasks)
+    responses = "".join(cluster.responses(address, port, 2 * len(tasks)))
+    return all(task in responses for task in tasks)

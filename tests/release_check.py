@@ -32,6 +32,7 @@ STAGES = (
     "guests",
     "streams",
     "applications",
+    "real-scenarios",
     "machines-all",
     "life-cycle",
     "fresh",

@@ -4,19 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.prerequisites import (
-    CGROUPS,
-    CONTAINERS,
-    DOCKER,
-    IMAGES,
-    KERNEL_NETWORKING,
-    LOOP_DEVICES,
-    program,
-    require,
-)
+from tests.applications.lab import require_lab
 
 
 @pytest.fixture(scope="package", autouse=True)
 def lab_prerequisites() -> None:
-    require(KERNEL_NETWORKING, LOOP_DEVICES, CGROUPS, CONTAINERS, IMAGES, DOCKER)
-    require(program("mmdebstrap"))
+    require_lab()

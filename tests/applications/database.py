@@ -16,7 +16,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.applications.lab import Lab, Node, run
+from tests.applications.lab import Lab, Node
+from tests.clusters.base import run
 from tests.e2e.lab import wait_until
 
 SERVICE = "shop_db"

@@ -11,16 +11,14 @@ the LAN.
 from __future__ import annotations
 
 import fcntl
-import json
 import os
-import shlex
 import shutil
 import signal
 import struct
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -31,11 +29,21 @@ from cluster.linux import syscalls
 from cluster.model.host_port import host_port
 from cluster.runtime.cgroups import Cgroups
 from dataplane.kernel.netns import run_in_namespace
-from deploy.demo.api import Api
 from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
 from tests.applications.images import Image
+from tests.clusters.base import COMMAND_TIMEOUT_S, HIVEWIRE, Cluster, Host, fetch_responses, run
 from tests.daemon_logs import kept_on_failure
 from tests.e2e.lab import short_directory, wait_until
+from tests.prerequisites import (
+    CGROUPS,
+    CONTAINERS,
+    DOCKER,
+    IMAGES,
+    KERNEL_NETWORKING,
+    LOOP_DEVICES,
+    program,
+    require,
+)
 
 SUBNET = "192.168.77"
 GATEWAY = f"{SUBNET}.1"
@@ -45,39 +53,16 @@ IPV6_GATEWAY = f"{IPV6_PREFIX}1"
 """The same host on an IPv6-only LAN."""
 IPV6_REGISTRY = "registry.test"
 """The name of `IPV6_GATEWAY` on the nodes, because skopeo takes no IPv6 address as a registry."""
-COMMAND_TIMEOUT_S = 240.0
 _HOST_NETWORK = os.open("/proc/self/ns/net", os.O_RDONLY)
 T = TypeVar("T")
 DISK_BYTES = 16 << 30
-HIVEWIRE = f"{sys.prefix}/bin/hivewire"
 _STACK_DUMP_S = 2.0
 _LOG_CHARACTERS = 20_000
 _EXT4_IOC_SHUTDOWN = 0x8004587D
 _EXT4_GOING_FLAGS_NOLOGFLUSH = 2
 
 
-def run(*command: str | Path, stdin: str = "", status: int = 0) -> str:
-    """Run a command, check its exit status, and return its stdout followed by its stderr."""
-    done = subprocess.run(
-        command, input=stdin, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
-    )
-    output = (done.stdout + done.stderr).strip()
-    assert done.returncode == status, f"{shlex.join(map(str, command))}\n{output}"
-    return output
-
-
-@dataclass(frozen=True, slots=True)
-class TaskRow:
-    """A task as the API reports it. States are in lowercase; `node` is a hostname or empty."""
-
-    id: str
-    node: str
-    state: str
-    desired_state: str
-    error: str
-
-
-class Node:
+class Node(Host):
     """One simulated host of a lab."""
 
     def __init__(
@@ -89,11 +74,9 @@ class Node:
         *,
         is_ipv6: bool = False,
     ) -> None:
-        self.name = self.hostname = name
+        super().__init__(name, directory / f"{name}.sock")
         self.address = f"{IPV6_PREFIX if is_ipv6 else f'{SUBNET}.'}{host_number}"
         self.log = directory / f"{name}.log"
-        self.socket = directory / f"{name}.sock"
-        self.api = Api(self.socket)
         self.daemon_options: Sequence[str] = ()
         self.mac = f"02:00:00:00:77:{host_number:02x}"
         self.disk = directory / f"{name}.disk"
@@ -135,42 +118,26 @@ class Node:
             [*self._nsenter(), *command], stdin=pipe, stdout=pipe, stderr=discard, text=True
         )
 
-    def docker(self, arguments: str, *, stdin: str = "", status: int = 0) -> str:
-        """Run the Docker client against this node. `arguments` are split as by a shell."""
-        words = shlex.split(arguments)
-        return run("docker", "-H", f"unix://{self.socket}", *words, stdin=stdin, status=status)
+    def read_log(self) -> str:
+        return self.log.read_text()
 
-    def hivewire(self, arguments: str, *, stdin: str = "", status: int = 0) -> str:
-        """Run hivewire's client against this node, like `docker`."""
-        words = shlex.split(arguments)
-        return run(HIVEWIRE, "-H", f"unix://{self.socket}", *words, stdin=stdin, status=status)
+    def listening_ports(self) -> set[int]:
+        """Return the open TCP and UDP ports."""
+        sockets = self.run("ss --no-header --numeric --tcp --udp state listening state closed")
+        return {int(it.split()[4].rpartition(":")[2]) for it in sockets.splitlines()}
 
-    def tasks(self, service: str) -> list[TaskRow]:
-        """Return a service's tasks, including its history, oldest first. Managers only."""
-        service_id = json.loads(self.api.call("GET", f"/services/{service}"))["ID"]
-        tasks = json.loads(self.api.call("GET", "/tasks"))
-        nodes = json.loads(self.api.call("GET", "/nodes"))
-        names = {node["ID"]: node["Description"]["Hostname"] for node in nodes}
-        return [
-            TaskRow(
-                task["ID"],
-                names.get(task.get("NodeID"), ""),
-                task["Status"]["State"],
-                task["DesiredState"],
-                task["Status"].get("Err", ""),
-            )
-            for task in sorted(tasks, key=lambda task: task["CreatedAt"])
-            if task["ServiceID"] == service_id
-        ]
+    def has_rules(self) -> bool:
+        return "hivewire" in self.run("nft list tables")
 
-    def wait_running(self, service: str, count: int) -> list[TaskRow]:
-        """Wait for exactly `count` tasks with actual and desired state running; return them."""
+    def has_sandboxes(self) -> bool:
+        return self.run("ls /run/hivewire/netns | wc --lines") != "0"
 
-        def running() -> list[TaskRow]:
-            rows = [it for it in self.tasks(service) if it.state == it.desired_state == "running"]
-            return rows if len(rows) == count else []
+    def has_task_processes(self) -> bool:
+        return bool(self.run("ps -e -o pidns= | sort --unique | tail --lines=+2"))
 
-        return wait_until(f"{service} has {count} tasks", running)
+    def change_mac(self, mac: str) -> None:
+        self.mac = mac
+        self.run(f"ip link set eth0 address {mac}")
 
     def power_on(self) -> None:
         """Boot the node and start its daemon."""
@@ -316,14 +283,16 @@ class Node:
 
 
 @dataclass(frozen=True)
-class Lab:
-    """A running cluster. `lab["m1"]` is its first manager, and `lab["w1"]` its first worker."""
+class Lab(Cluster[Node]):
+    """A running cluster, and its registry."""
 
-    nodes: Sequence[Node]
     registry: Registry
 
-    def __getitem__(self, name: str) -> Node:
-        return next(node for node in self.nodes if node.name == name)
+    def server_spec(self) -> Mapping[str, object]:
+        return {"Image": "recovery-probe", "Hostname": "{{.Task.ID}}"}
+
+    def responses(self, address: str, port: int, count: int) -> list[str]:
+        return fetch_responses(address, port, count)
 
     @contextmanager
     def cloned(self, name: str) -> Generator[Node]:
@@ -345,16 +314,6 @@ class Lab:
             yield copy
 
     @contextmanager
-    def scheduling_only_on(self, *names: str) -> Generator[None]:
-        """Pause the other nodes during the block, to place tasks without a constraint."""
-        others = [node.name for node in self.nodes if node.name not in names]
-        for other in others:
-            self["m1"].docker(f"node update --availability pause {other}")
-        yield
-        for other in others:
-            self["m1"].docker(f"node update --availability active {other}")
-
-    @contextmanager
     def registry_down(self, verdict: str = "reject") -> Generator[None]:
         """Apply an nftables verdict, `reject` or `drop`, to the registry during the block."""
         rule = f"type filter hook input priority 0; tcp dport {self.registry.server_port} {verdict}"
@@ -363,6 +322,12 @@ class Lab:
             yield
         finally:
             run("nft", "delete table ip outage")
+
+
+def require_lab() -> None:
+    """Skip the test unless this host can run a lab."""
+    require(KERNEL_NETWORKING, LOOP_DEVICES, CGROUPS, CONTAINERS, IMAGES, DOCKER)
+    require(program("mmdebstrap"))
 
 
 @contextmanager

@@ -15,7 +15,8 @@ import pytest
 
 from deploy.demo.registry.images import PATH, base
 from deploy.demo.registry.packing import Entry, PackedImage, layer, pack
-from tests.applications.lab import HIVEWIRE, Lab, run, running_lab
+from tests.applications.lab import Lab, running_lab
+from tests.clusters.base import HIVEWIRE, run
 from tests.e2e.lab import wait_until
 
 FILES = Path(__file__).parents[1] / "data/compose"

@@ -11,8 +11,9 @@ from functools import partial
 
 import pytest
 
-from tests.applications.lab import IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, run, running_lab
+from tests.applications.lab import IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
 from tests.applications.test_ipv6_hosts import PYTHON, in_task
+from tests.clusters.base import run
 from tests.e2e.lab import wait_until
 
 SERVER = """

@@ -17,8 +17,9 @@ import pytest
 
 from dataplane.floating.election import LEASE_S
 from tests.applications.floating import ADDRESS, has_address, responds, wait_for_holder
-from tests.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, run, running_lab
+from tests.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
 from tests.applications.paths import ServicePath, deploy, wait_until_balanced
+from tests.clusters.base import run
 from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered

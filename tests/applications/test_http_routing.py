@@ -22,16 +22,8 @@ from pathlib import Path
 import pytest
 
 from tests.applications.http_servers import ECHO, GRPC_CLIENT, GRPC_SERVER, PYTHON
-from tests.applications.lab import (
-    GATEWAY,
-    HIVEWIRE,
-    IPV6_GATEWAY,
-    IPV6_PREFIX,
-    Lab,
-    Node,
-    run,
-    running_lab,
-)
+from tests.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
+from tests.clusters.base import HIVEWIRE, run
 from tests.e2e.lab import wait_until
 from tests.prerequisites import Prerequisite, program, requires, succeeds
 from tests.unit.dataplane.ingress.authority import authority

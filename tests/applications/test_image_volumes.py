@@ -15,7 +15,8 @@ from pathlib import Path
 
 from tests import previous_release
 from tests.applications.images import NGINX, POSTGRES, REDIS
-from tests.applications.lab import Lab, Node, run, running_lab
+from tests.applications.lab import Lab, Node, running_lab
+from tests.clusters.base import run
 from tests.e2e.lab import wait_until
 
 WEB = replace(NGINX, config={**NGINX.config, "Volumes": {"/uploads": {}}})

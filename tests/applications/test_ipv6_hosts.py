@@ -22,15 +22,8 @@ import dns.rrset
 import pytest
 
 from cluster.local import whoami
-from tests.applications.lab import (
-    HIVEWIRE,
-    IPV6_GATEWAY,
-    IPV6_PREFIX,
-    Lab,
-    Node,
-    run,
-    running_lab,
-)
+from tests.applications.lab import IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
+from tests.clusters.base import HIVEWIRE, run
 from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered
 from tests.unit.dataplane.ingress.authority import authority

@@ -10,7 +10,8 @@ from functools import partial
 
 import pytest
 
-from tests.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, run, running_lab
+from tests.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
+from tests.clusters.base import run
 from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered

@@ -13,7 +13,8 @@ from urllib.request import urlopen
 import pytest
 
 from cluster.agent.plan.port_conflicts import FREE_AFTER_S, POLL_INTERVAL_S
-from tests.applications.lab import Lab, Node, run, running_lab
+from tests.applications.lab import Lab, Node, running_lab
+from tests.clusters.base import run
 from tests.e2e.lab import wait_until
 from tests.prerequisites import program, requires
 from tests.recovery import assert_recovered

@@ -10,7 +10,8 @@ from functools import partial
 
 import pytest
 
-from tests.applications.lab import HIVEWIRE, Lab, Node, running_lab
+from tests.applications.lab import Lab, Node, running_lab
+from tests.clusters.base import HIVEWIRE
 from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered
 

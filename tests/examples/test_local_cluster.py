@@ -9,7 +9,7 @@ import pytest
 from cluster.images.skopeo import REGISTRIES_CONF
 from deploy.demo.registry.server import running_registry, write_registries_conf
 from tests.applications.images import NGINX
-from tests.applications.lab import HIVEWIRE, run
+from tests.clusters.base import HIVEWIRE, run
 from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.e2e.pebble import DIRECTORY, running_pebble
 from tests.e2e.test_manual import follow_readme

@@ -2,8 +2,8 @@
 
 It is used by tests and the simulator, and passes the same tests as the real runtime. A command is
 one of `true`, `false`, `exit N`, `sleep SECONDS|infinity`, `echo WORDS`, `trap '' SIGNAL`, or
-`sh -c SCRIPT` with these commands separated by `;` (`echo ... >&2` writes to stderr). An empty
-command sleeps forever, like the default command of a server image.
+`sh -c SCRIPT` with these commands separated by `;` (`echo ... >&2` writes to stderr, and `cat PATH`
+prints a secret). An empty command sleeps forever, like the default command of a server image.
 
 Time passes only through the event loop (`call_later`), so virtual time works. Real tasks outlive
 the daemon; to simulate that, keep this object across a simulated restart.
@@ -30,6 +30,7 @@ from cluster.runtime.base import (
     LogLine,
     RunSpec,
     Streams,
+    TaskFile,
     TaskRuntimeError,
     TaskUsage,
     ignore,
@@ -101,7 +102,7 @@ class MemoryRuntime:
         if task is None:
             raise TaskRuntimeError(f"task {run_spec.task_id} was not prepared")
         if not task.is_started:
-            task.start()
+            task.start(run_spec.files)
         return self.pid(run_spec.task_id)
 
     def pid(self, task_id: str) -> int:
@@ -242,7 +243,8 @@ class _Task:
     """A script, its progress and its output."""
 
     def __init__(self, command: tuple[str, ...], clock_ns: Callable[[], int]) -> None:
-        self._steps = deque(_parse(command))
+        self._command = command
+        self._steps = deque[_Step]()
         self._clock_ns = clock_ns
         self._ignored: set[int] = set()
         self._timer: asyncio.TimerHandle | None = None
@@ -254,7 +256,8 @@ class _Task:
         self.lines: deque[LogLine] = deque(maxlen=LINES_MAX)
         self.lines_written = 0
 
-    def start(self) -> None:
+    def start(self, files: Sequence[TaskFile] = ()) -> None:
+        self._steps.extend(_parse(self._command, files))
         self.is_started = True
         self._run()
 
@@ -330,12 +333,12 @@ class _Exec:
         self._task.end(_KILLED)
 
 
-def _parse(command: Sequence[str]) -> list[_Step]:
+def _parse(command: Sequence[str], files: Sequence[TaskFile]) -> list[_Step]:
     steps: list[_Step]
     match tuple(command):
         case ("sh", "-c", script):
             parts = (shlex.split(part) for part in script.split(";"))
-            steps = [step for part in parts if part for step in _parse(part)]
+            steps = [step for part in parts if part for step in _parse(part, files)]
         case () | ("sleep", "infinity"):
             steps = [_Sleep(float("inf"))]
         case ("sleep", duration):
@@ -350,6 +353,8 @@ def _parse(command: Sequence[str]) -> list[_Step]:
             steps = [_Ignore(signal_number(name))]
         case ("echo", *words):
             steps = [_echo(words)]
+        case ("cat", path):
+            steps = [_Echo(LogStream.STDOUT, it.content) for it in files if it.path == path]
         case _:
             steps = [Exit(_NOT_FOUND)]
     return steps

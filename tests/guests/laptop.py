@@ -8,7 +8,8 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.applications.lab import SUBNET, Node, run
+from tests.applications.lab import SUBNET, Node
+from tests.clusters.base import run
 from tests.guests.guest import NETWORK, Guest, web_server
 from tests.prerequisites import program, require
 

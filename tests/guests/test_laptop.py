@@ -6,7 +6,8 @@ from collections.abc import Generator
 
 import pytest
 
-from tests.applications.lab import Lab, run
+from tests.applications.lab import Lab
+from tests.clusters.base import run
 from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.guests.guest import NETWORK, Guest, attachment, attachment_names

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.applications.lab import HIVEWIRE, Lab
+from tests.applications.lab import Lab
+from tests.clusters.base import HIVEWIRE
 from tests.guests.guest import NETWORK, attachment, attachment_names
 from tests.guests.vm import DHCP, running_vm
 

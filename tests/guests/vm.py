@@ -8,7 +8,8 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from tests.applications.lab import HIVEWIRE, Node, on_host_network
+from tests.applications.lab import Node, on_host_network
+from tests.clusters.base import HIVEWIRE
 from tests.guests.guest import NETWORK, Guest, web_server
 from tests.prerequisites import Prerequisite, program, require, succeeds
 from tests.vm import kernels

@@ -179,8 +179,8 @@ class Machine:
         self.world.note(f"the disk of {self} {'is full' if is_full else 'has space again'}")
         self.disk.is_full = is_full
 
-    def change_address(self) -> None:
-        self.interface.renumber(self.world.new_address())
+    def change_address(self, address: str = "") -> None:
+        self.interface.renumber(address or self.world.new_address())
         self.world.note(f"{self} gets the address {self.address}")
         self.address_changed.set()
         self.address_changed = asyncio.Event()

@@ -16,7 +16,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.applications.lab import COMMAND_TIMEOUT_S, HIVEWIRE, Lab, Node, run, running_lab
+from tests.applications.lab import Lab, Node, running_lab
+from tests.clusters.base import COMMAND_TIMEOUT_S, HIVEWIRE, run
 from tests.e2e.lab import wait_until
 from tests.walkthrough import CHECKOUT
 

@@ -14,7 +14,8 @@ import pytest
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
-from tests.deadlines import PROMPT_S
+from tests.clusters.local import LocalCluster, LocalHost
+from tests.clusters.scenario import wait_until_served
 from tests.e2e.lab import (
     api_of,
     create_web,
@@ -28,8 +29,6 @@ from tests.e2e.lab import (
     wait_until,
 )
 from tests.e2e.networking.test_encryption import encrypted_ingress
-from tests.e2e.test_backup import serves
-from tests.e2e.test_failures import replace_address
 from tests.prerequisites import LOCAL_CLUSTER, TUN, requires
 from tests.recovery import assert_recovered
 
@@ -81,7 +80,7 @@ def move(layout: Layout, nodes: Sequence[LocalNode]) -> None:
 def test_cluster_recovers_when_all_managers_change_address() -> None:
     with local_cluster(short_directory(), managers=3, workers=1) as layout:
         move(layout, [node for node in layout.nodes if node.name != "w1"])
-        wait_until("all replicas answer", lambda: serves(layout, api_of(layout, "m1")))
+        wait_until_served(LocalHost(layout, "m1"), 3, LocalHost(layout, "w1"))
         assert_recovered(layout)
 
 
@@ -110,30 +109,24 @@ def test_encrypted_cluster_recovers_when_running_nodes_change_address() -> None:
         encrypted_ingress(api)
         identities = {node.id for node in api.nodes().values()}
 
-        def wait_for_address(name: str, address: str) -> None:
-            wait_until(
-                f"{name} has registered {address}",
-                lambda: json.loads(api.call("GET", f"/nodes/{name}"))["Status"]["Addr"] == address,
-                seconds=PROMPT_S,
-            )
-
-        for name, new in (("w1", "198.18.0.42"), ("m1", "198.18.0.41")):
-            replace_address(layout, name, layout.node(name).address, new)
-            wait_for_address(name, new)
+        m1, w1 = LocalCluster.of(layout).nodes
+        for node, new in ((w1, "198.18.0.42"), (m1, "198.18.0.41")):
+            node.change_address(new)
+            node.wait_until_registered(m1)
             assert_recovered(layout)
         join_request = {"RemoteAddrs": ["198.18.0.51"]}
         with pytest.raises(ClusterError, match="already part of a swarm"):
             worker.call("POST", "/swarm/join", join_request)
 
-        replace_address(layout, "w1", "198.18.0.42", "198.18.0.52")
-        replace_address(layout, "m1", "198.18.0.41", "198.18.0.51")
-        wait_for_address("m1", "198.18.0.51")
+        w1.change_address("198.18.0.52")
+        m1.change_address("198.18.0.51")
+        m1.wait_until_registered(m1)
         wait_until(
             "doctor names the remedy",
             lambda: b"hivewire swarm join" in worker.call("GET", "/hivewire/doctor"),
         )
         worker.call("POST", "/swarm/join", join_request)
-        wait_for_address("w1", "198.18.0.52")
+        w1.wait_until_registered(m1)
         assert_recovered(layout)
         assert {node.id for node in api.nodes().values()} == identities
 

@@ -15,6 +15,7 @@ import random
 import select
 import socket
 import ssl
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -86,6 +87,12 @@ def _interpose_scheduling(threads: Threads) -> None:
         if wait:
             threads.join(pool)
 
+    def skip_thread(thread: threading.Thread) -> None:
+        """Never run a client's background thread, such as the one that renews a stack's lock."""
+        if not thread.daemon or PROCESS.get() is not None:
+            raise NotImplementedError("threads are not simulated")
+
+    _patch(threading.Thread, start=skip_thread)
     _patch(asyncio.Handle, _run=run_unless_held)
     _patch(ThreadPoolExecutor, submit=submit, shutdown=shutdown)
     _patch(asyncio.Event, __hash__=serial_hash)

@@ -81,6 +81,8 @@ class Network:
         receiver = sender if address == LOOPBACK else self.hosts.get(address)
         if receiver is None or not sender.is_up:
             return None
+        if receiver is not sender and (sender.is_isolated or receiver.is_isolated):
+            return None
         link = self.links[sender.name, receiver.name]
         is_lost = link.cuts or (link.loss and self._rng.random() < link.loss)
         return None if is_lost else receiver
@@ -105,6 +107,8 @@ class Interface:
         self.name = name
         self.address = address
         self.is_up = False
+        self.is_isolated = False
+        """Whether the host is cut off from all others, including future ones."""
         self.udp_ports: dict[int, Receiver] = {}
         self.tcp_ports: dict[int, Receiver] = {}
         self.connections: dict[tuple[Address, Address], Receiver] = {}

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import signal
 import time
-from collections.abc import Generator
-from urllib.request import ProxyHandler, build_opener
 
-import pytest
-
-from tests.applications.lab import Lab, Node, TaskRow, running_lab
+from tests.clusters.base import Host, TaskRow
+from tests.clusters.scenario import (
+    AnyLab,
+    AnyLabNode,
+    lab_scenario,
+)
 from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered
@@ -25,77 +26,82 @@ GOSSIP_DEAD_AFTER_S = 12
 """Longer than the time that gossip needs to declare a stopped daemon dead."""
 
 
-@pytest.fixture(scope="module")
-def lab() -> Generator[Lab]:
-    with running_lab() as made:
-        m1 = made["m1"]
-        m1.docker("service create -d --name web --replicas 3 -p 8080:80 nginx")
-        m1.docker("service create -d --name agent --mode global nginx")
-        m1.wait_running("web", 3)
-        m1.wait_running("agent", 3)
-        with made.scheduling_only_on("w1"):
-            m1.docker("stack deploy -c - shop", stdin=STACK)
-            m1.wait_running("shop_db", 1)
-        wait_until("all replicas answer", lambda: replicas_reached(m1) == 3)
-        yield made
+def deploy(lab: AnyLab) -> set[TaskRow]:
+    """Start a replicated service, a global one, and a database on w1. Return their tasks."""
+    m1 = lab["m1"]
+    m1.docker("service create -d --name web --replicas 3 -p 8080:80 nginx")
+    m1.docker("service create -d --name agent --mode global nginx")
+    m1.wait_running("web", 3)
+    m1.wait_running("agent", 3)
+    with lab.scheduling_only_on("w1"):
+        m1.docker("stack deploy -c - shop", stdin=STACK)
+        m1.wait_running("shop_db", 1)
+    wait_until("all replicas answer", lambda: all(is_serving(lab, it) for it in lab.nodes))
+    return all_tasks(lab)
 
 
-def replicas_reached(entry: Node) -> int:
-    answers = set[bytes]()
-    for _ in range(6):
-        with build_opener(ProxyHandler({})).open(f"http://{entry.address}:8080", timeout=5) as it:
-            answers.add(it.read())
-    return len(answers)
+def is_serving(lab: AnyLab, entry: Host) -> bool:
+    return len(set(lab.responses(entry.address, 8080, 6))) == 3
 
 
-def state(manager: Node, name: str) -> str:
+def state(manager: Host, name: str) -> str:
     return manager.api.nodes()[name].status.state
 
 
-def wait_for_state(manager: Node, expected: str, *names: str) -> None:
+def wait_for_state(manager: Host, expected: str, *names: str) -> None:
     wait_until(expected, lambda: all(state(manager, it) == expected for it in names), seconds=60)
 
 
-def all_tasks(lab: Lab) -> set[TaskRow]:
+def containers(node: Host, service: str) -> list[str]:
+    names = [it.texts("Names")[0] for it in node.get("/containers/json").items()]
+    return [it for it in names if service in it]
+
+
+def all_tasks(lab: AnyLab) -> set[TaskRow]:
     return {task for service in ("web", "agent", "shop_db") for task in lab["m1"].tasks(service)}
 
 
-def check_planned_restart(lab: Lab, node: Node, entry: Node) -> None:
+def check_planned_restart(lab: AnyLab, node: AnyLabNode, entry: Host) -> None:
     before = all_tasks(lab)
     node.stop_daemon()
     for _ in range(GOSSIP_DEAD_AFTER_S):
-        assert replicas_reached(entry) == replicas_reached(node) == 3
+        assert is_serving(lab, entry)
+        assert is_serving(lab, node)
         time.sleep(1)
     node.start_daemon()
     wait_for_state(lab["m1"], "ready", *(it.name for it in lab.nodes))
-    wait_until("all replicas answer", lambda: replicas_reached(entry) == 3)
+    wait_until("all replicas answer", lambda: is_serving(lab, entry))
     assert all_tasks(lab) == before
     assert_recovered(lab)
 
 
-@pytest.mark.parametrize("name", ["w1", "m1"])
-def test_planned_restart_keeps_tasks_and_traffic(lab: Lab, name: str) -> None:
-    check_planned_restart(lab, lab[name], lab["w2"])
+@lab_scenario(managers=1, workers=2)
+def test_planned_restart_keeps_tasks_and_traffic(lab: AnyLab) -> None:
+    deploy(lab)
+    for name in ("w1", "m1"):
+        check_planned_restart(lab, lab[name], lab["w2"])
 
 
-def test_changed_heartbeat_period_marks_no_healthy_node_down(lab: Lab) -> None:
-    m1, before = lab["m1"], all_tasks(lab)
+@lab_scenario(managers=1, workers=2)
+def test_changed_heartbeat_period_marks_no_healthy_node_down(lab: AnyLab) -> None:
+    m1, before = lab["m1"], deploy(lab)
     m1.hivewire("swarm update --replacement-delay 31s")
     m1.docker("swarm update --dispatcher-heartbeat 60s")
     spec = json.loads(m1.api.call("GET", "/swarm"))["Spec"]
     assert spec["Orchestration"]["ReplacementDelay"] == 31 * 10**9
-    nodes = m1.docker("node inspect -f {{.UpdatedAt}} m1 w1 w2")
+    nodes = m1.docker("node inspect --format {{.UpdatedAt}} m1 w1 w2")
     lab["w1"].stop_daemon(signal.SIGKILL)
     time.sleep(17)
     lab["w1"].start_daemon()
     m1.docker("swarm update --dispatcher-heartbeat 5s")
     time.sleep(8)
-    assert m1.docker("node inspect -f {{.UpdatedAt}} m1 w1 w2") == nodes
+    assert m1.docker("node inspect --format {{.UpdatedAt}} m1 w1 w2") == nodes
     assert all_tasks(lab) == before
 
 
-def test_tasks_are_kept_when_all_nodes_are_partitioned(lab: Lab) -> None:
-    m1, before = lab["m1"], all_tasks(lab)
+@lab_scenario(managers=1, workers=2)
+def test_tasks_are_kept_when_all_nodes_are_partitioned(lab: AnyLab) -> None:
+    m1, before = lab["m1"], deploy(lab)
     for node in lab.nodes:
         node.disconnect()
     time.sleep(40)
@@ -108,14 +114,16 @@ def test_tasks_are_kept_when_all_nodes_are_partitioned(lab: Lab) -> None:
     assert_recovered(lab)
 
 
-def test_replicas_stay_spread_when_workers_boot_late(lab: Lab) -> None:
+@lab_scenario(managers=1, workers=2)
+def test_replicas_stay_spread_when_workers_boot_late(lab: AnyLab) -> None:
+    deploy(lab)
     m1 = lab["m1"]
     for node in lab.nodes:
         node.power_off()
     m1.power_on()
     lab["w2"].power_on()
     wait_for_state(m1, "down", "w1")
-    assert "on hold" in m1.docker("node inspect -f {{.Status.Message}} w1")
+    assert "on hold" in m1.docker("node inspect --format {{.Status.Message}} w1")
     old = {task.id for task in m1.tasks("web") if task.node == "w1"}
     lab["w1"].power_on()
     wait_until(
@@ -127,9 +135,11 @@ def test_replicas_stay_spread_when_workers_boot_late(lab: Lab) -> None:
     assert_recovered(lab)
 
 
-def test_stack_is_removed_and_replica_replaced_while_a_node_is_down(lab: Lab) -> None:
+@lab_scenario(managers=1, workers=2)
+def test_stack_is_removed_and_replica_replaced_while_a_node_is_down(lab: AnyLab) -> None:
+    deploy(lab)
     m1, w1 = lab["m1"], lab["w1"]
-    wait_until("the database runs", lambda: w1.docker("ps -q -f name=shop_db"))
+    wait_until("the database runs", lambda: containers(w1, "shop_db"))
     before = m1.tasks("web")
     w1.disconnect()
     wait_for_state(m1, "down", "w1")
@@ -143,14 +153,13 @@ def test_stack_is_removed_and_replica_replaced_while_a_node_is_down(lab: Lab) ->
     wait_until("the replica is replaced", lambda: len(m1.api.running("web")) == 3, seconds=60)
     w1.reconnect()
     assert m1.wait_running("shop_db", 1)[0].node == "w1"
-    assert len(w1.docker("ps -q -f name=shop_db").split()) == 1
-    wait_until("the old replica stops", lambda: not w1.docker("ps -q -f name=web"))
-    assert "Traceback" not in w1.log.read_text()
+    assert len(containers(w1, "shop_db")) == 1
+    wait_until("the old replica stops", lambda: not containers(w1, "web"))
+    assert "Traceback" not in w1.read_log()
     assert_recovered(lab)
 
 
-@pytest.fixture(scope="module")
-def three_managers(lab: Lab) -> None:
+def promote_workers(lab: AnyLab) -> None:
     m1 = lab["m1"]
     m1.docker("node promote w1 w2")
     wait_until(
@@ -158,17 +167,16 @@ def three_managers(lab: Lab) -> None:
     )
 
 
-@pytest.mark.usefixtures("three_managers")
-def test_planned_restart_of_the_leader_keeps_tasks_and_traffic(lab: Lab) -> None:
-    m1 = lab["m1"]
-    wait_until(
-        "all replicas answer", lambda: replicas_reached(m1) == replicas_reached(lab["w2"]) == 3
-    )
-    check_planned_restart(lab, m1, lab["w2"])
+@lab_scenario(managers=1, workers=2)
+def test_planned_restart_of_the_leader_keeps_tasks_and_traffic(lab: AnyLab) -> None:
+    deploy(lab)
+    promote_workers(lab)
+    check_planned_restart(lab, lab["m1"], lab["w2"])
 
 
-@pytest.mark.usefixtures("three_managers")
-def test_late_node_keeps_its_task_after_a_loss_of_quorum(lab: Lab) -> None:
+@lab_scenario(managers=1, workers=2)
+def test_late_node_keeps_its_task_after_a_loss_of_quorum(lab: AnyLab) -> None:
+    promote_workers(lab)
     m1 = lab["m1"]
     with lab.scheduling_only_on("w1"):
         m1.docker("service create -d --name single nginx")

@@ -1,0 +1,20 @@
+"""The scenarios on real clusters, except those that CI runs: `make real-scenarios`."""
+
+from __future__ import annotations
+
+import importlib
+import pkgutil
+
+import pytest
+
+from tests import scenarios
+from tests.clusters.scenario import REAL_VARIANTS, Scenario
+from tests.e2e.test_scenarios import IN_CI
+
+for module in pkgutil.iter_modules(scenarios.__path__, "tests.scenarios."):
+    importlib.import_module(module.name)
+
+
+@pytest.mark.parametrize("run", [it for it in REAL_VARIANTS.values() if it not in IN_CI])
+def test_real_cluster(run: Scenario) -> None:
+    run()

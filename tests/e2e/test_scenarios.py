@@ -1,0 +1,20 @@
+"""The scenarios that are the real test of a guarantee about traffic, or of a main feature."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.clusters.scenario import REAL_VARIANTS, Scenario
+from tests.scenarios import test_backup, test_jobs, test_lost_quorum
+
+IN_CI = (
+    REAL_VARIANTS[test_lost_quorum.test_force_new_cluster_recovers_from_lost_quorum],
+    REAL_VARIANTS[test_backup.test_only_manager_is_restored_on_another_host],
+    REAL_VARIANTS[test_jobs.test_job_runs_on_request_and_survives_a_deployment],
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("run", IN_CI)
+def test_real_cluster(run: Scenario) -> None:
+    run()
