@@ -59,7 +59,7 @@ class _Description:
         return self.stream.is_readable
 
     def is_writable(self) -> bool:
-        return self.stream is None or self.stream.is_connected or bool(self.stream.error)
+        return self.stream is None or self.stream.is_connected or self.stream.has_ended
 
     def receive_datagram(self, packet: Packet) -> None:
         if len(self.datagrams) < DATAGRAMS_MAX:
@@ -166,7 +166,7 @@ class Socket:
     def getsockopt(self, level: int, name: int, _size: int = 0) -> int | bytes:
         match level, name:
             case socket.SOL_SOCKET, socket.SO_ERROR:
-                return self._stream().error
+                return self._stream().take_error()
             case socket.SOL_SOCKET, socket.SO_PEERCRED:
                 return struct.pack("3i", 1, 0, 0)
             case socket.IPPROTO_TCP, socket.TCP_INFO:
@@ -215,7 +215,7 @@ class Socket:
         stream.open(is_passive=False)
         self._wait(self.shared.is_writable)
         if stream.error:
-            raise os_error(stream.error)
+            raise os_error(stream.take_error())
 
     def connect_ex(self, address: Address) -> int:
         try:
@@ -320,7 +320,7 @@ class HangupPoller:
 
     def events(self) -> int:
         stream = self._watched.stream
-        return EVENT_READ * (stream is not None and stream.has_eof and stream.has_sent_eof)
+        return EVENT_READ * (stream is not None and stream.is_hung_up)
 
     def fileno(self) -> int:
         return self._descriptor

@@ -31,19 +31,29 @@ class Stream:
     def __init__(self) -> None:
         self.received = bytearray()
         self.error = 0
+        """Reported once, by the next call."""
         self.is_connected = False
         self.has_eof = False
         self.has_sent_eof = False
         self.is_closed = False
+        self.has_ended = False
         self.on_change: Callable[[], object] = bool
 
     @property
     def is_readable(self) -> bool:
-        return bool(self.received or self.has_eof or self.error)
+        return bool(self.received or self.has_eof or self.has_ended)
+
+    @property
+    def is_hung_up(self) -> bool:
+        return self.has_ended or (self.has_eof and self.has_sent_eof)
+
+    def take_error(self) -> int:
+        error, self.error = self.error, 0
+        return error
 
     def read(self, size: int) -> bytes:
-        if self.error and not self.received and not self.has_eof:
-            raise os_error(self.error)
+        if self.error and not self.received:
+            raise os_error(self.take_error())
         data = bytes(self.received[:size])
         del self.received[:size]
         return data
@@ -79,6 +89,8 @@ class UnixStream(Stream):
         self.peer.on_change()
 
     def close(self) -> None:
+        if self.received:
+            self.peer.error = errno.ECONNRESET
         self.shut_down(socket.SHUT_RDWR)
 
 
@@ -92,6 +104,7 @@ class TcpStream(Stream):
         self._loop = host.network.loop
         self._unacknowledged = deque[tuple[int, Kind, bytes]]()
         self._early: dict[int, Packet] = {}
+        self._has_fin = False
         self._sent = self._expected = 0
         self._retransmits = self._probes = 0
         self._heard_at = self._progress_at = self._transmitted_at = self._loop.now
@@ -103,9 +116,12 @@ class TcpStream(Stream):
         self._expected = int(is_passive)
         self._enqueue(Kind.SYN)
 
+    def read(self, size: int) -> bytes:
+        return b"" if self._has_fin and not self.received else super().read(size)
+
     def write(self, data: bytes) -> None:
-        if self.error or self.has_sent_eof:
-            raise os_error(self.error or errno.EPIPE)
+        if self.has_ended or self.has_sent_eof:
+            raise os_error(self.take_error() or errno.EPIPE)
         self._enqueue(Kind.DATA, data)
 
     def shut_down(self, how: int) -> None:
@@ -156,7 +172,8 @@ class TcpStream(Stream):
 
     def _receive(self, packet: Packet) -> None:
         if packet.kind is Kind.RESET:
-            self._end(errno.ECONNRESET if self.is_connected else errno.ECONNREFUSED)
+            error = errno.EPIPE if self._has_fin and not self.has_sent_eof else errno.ECONNRESET
+            self._end(error if self.is_connected else errno.ECONNREFUSED)
             return
         if packet.kind is Kind.DATA and self.is_closed and packet.sequence >= self._expected:
             self._reset()
@@ -173,15 +190,18 @@ class TcpStream(Stream):
         while (following := self._early.pop(self._expected, None)) is not None:
             self._expected += 1
             self.received += following.payload
-            self.has_eof |= following.kind is Kind.FIN
+            if following.kind is Kind.FIN:
+                self.has_eof = self._has_fin = True
         if packet.kind is not Kind.ACK:
             self._transmit(Kind.ACK)
         self.is_connected |= bool(self._expected and packet.acknowledged)
+        if self._has_fin and self.has_sent_eof and not self._unacknowledged:
+            self._end(0)  # without TIME-WAIT
         self.on_change()
 
     def _on_timer(self) -> None:
         now = self._loop.now
-        if now < self._timer_at or self.error:
+        if now < self._timer_at or self.has_ended:
             return
         self._timer_at = math.inf
         is_finished = self.is_closed and self.has_eof and not self._unacknowledged
@@ -231,4 +251,5 @@ class TcpStream(Stream):
         self._host.connections.pop((self.local, self.remote), None)
         self.error = self.error or error
         self.is_connected = False
+        self.has_ended = True
         self.on_change()
