@@ -138,7 +138,7 @@ class MemoryDriver:
 
     def open_ports(self, sandbox_id: str) -> AbstractSet[tuple[str, int]]:
         """See `Driver.open_ports`."""
-        del sandbox_id
+        self.run_in_sandbox(sandbox_id, bool)
         if self.listening is None:
             raise OSError("failed to list listening sockets")
         return self.listening
@@ -153,7 +153,7 @@ class MemoryDriver:
         """See `Driver.changed_listeners`."""
         if self.listening is None:
             return {}
-        found = {key: self.task_listeners(key) for key in expected}
+        found = {key: self.task_listeners(key) for key in expected if self.has_sandbox(key)}
         return {
             key: it for key, it in found.items() if not (expected[key] and it >= {*expected[key]})
         }
@@ -191,6 +191,50 @@ class MemoryDriver:
         """Return the backend for a client of a published port, or None if it would be refused."""
         picker = self._ports.get((protocol, port))
         return None if picker is None else picker.pick()
+
+
+class RoutingDriver(MemoryDriver):
+    """Follows probes and requests to other nodes, according to the plans at both ends."""
+
+    def __init__(self, send: Callable[[str], RoutingDriver | None]) -> None:
+        """`send` returns the node that a packet to an IP address reaches, if any."""
+        super().__init__()
+        self._send_packet = send
+
+    async def probe_paths(
+        self, paths: Collection[PeerPath], wait_s: float
+    ) -> Mapping[PeerPath, bool]:
+        self.blocked = {it for it in paths if self._round_trip(it.node_index) is None}
+        return await super().probe_paths(paths, wait_s)
+
+    def route(self, protocol: Protocol, port: int) -> tuple[RoutingDriver, str] | None:
+        """Return the node and the sandbox that a client of a published port reaches, if any."""
+        if (target := self.connect_port(protocol, port)) is None:
+            return None
+        backends = (backend for it in self.plan.ports for backend in it.backends)
+        node = self._round_trip(next(it.node_index for it in backends if it.address == target[0]))
+        if node is None:
+            return None
+        for sandbox in node.plan.sandboxes:
+            is_open = node is self or (protocol, target[1]) in sandbox.ingress_ports
+            if sandbox.gateway_address == target[0] and is_open:
+                return node, sandbox.id
+        return None
+
+    def _round_trip(self, node_index: int) -> RoutingDriver | None:
+        peer, underlay = self._send_to(node_index), self.plan.underlay
+        if peer is None or underlay is None:
+            return None
+        return peer if peer._send_to(underlay.index) is self else None
+
+    def _send_to(self, node_index: int) -> RoutingDriver | None:
+        plan = self.plan
+        if plan.underlay is not None and plan.underlay.index == node_index:
+            return self
+        addresses = {it.index: it.address for it in plan.peers}
+        if plan.encryption is not None:
+            addresses |= {it.index: it.address for it in plan.encryption.peers}
+        return self._send_packet(str(addresses.get(node_index)))
 
 
 _: type[Driver] = MemoryDriver

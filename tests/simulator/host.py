@@ -40,11 +40,11 @@ from cluster.runtime.base import RunSpec, Runtime, TaskRuntimeError, ignore
 from cluster.runtime.eviction import sample_disk
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 from dataplane.dns.sidecar.controller import DnsController
-from dataplane.driver import ApplyResult, Counters, FilteredPackets, PeerPath
+from dataplane.driver import ApplyResult, Counters, FilteredPackets
 from dataplane.floating.driver import FloatingDriver
 from dataplane.kernel.guests.tunnels import GuestTunnels
 from dataplane.plan import NodePlan
-from tests.fakes.dataplane import MemoryDriver
+from tests.fakes.dataplane import RoutingDriver
 from tests.fakes.runtime import MemoryRuntime
 from tests.simulator.system.network import LOOPBACK
 
@@ -56,11 +56,11 @@ APPLY_S, PREPARE_S, STOP_S = (0.002, 0.05), (0.01, 0.3), (0.01, 1.0)
 """Ranges of the time that it takes to apply a plan, to prepare a task, and for a task to exit."""
 
 
-class SimulatedDriver(MemoryDriver):
-    """Applies plans after a delay, and probes paths through the simulated network."""
+class SimulatedDriver(RoutingDriver):
+    """Applies plans after a delay, and sends packets through the simulated network."""
 
     def __init__(self, machine: Machine) -> None:
-        super().__init__()
+        super().__init__(self._send)
         self.listening = {("tcp", 80)}
         self.on_new_key: Callable[[], object] = bool
         self._machine = machine
@@ -76,11 +76,10 @@ class SimulatedDriver(MemoryDriver):
             self.on_new_key()
         return result
 
-    async def probe_paths(
-        self, paths: Collection[PeerPath], wait_s: float
-    ) -> Mapping[PeerPath, bool]:
-        self.blocked = {it for it in paths if self._machine.tunnel_peer(it.node_index) is None}
-        return await super().probe_paths(paths, wait_s)
+    def _send(self, address: str) -> RoutingDriver | None:
+        world = self._machine.world
+        receiver = world.network.passes(self._machine.interface, address)
+        return None if receiver is None else world.machines[receiver.name].driver
 
 
 class SimulatedRuntime(MemoryRuntime):

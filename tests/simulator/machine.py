@@ -190,32 +190,12 @@ class Machine:
 
         The request follows the plans of both machines, and fails across a broken link.
         """
-        target = self.driver.connect_port(Protocol.TCP, port) if self.is_on else None
-        if target is None:
+        route = self.driver.route(Protocol.TCP, port) if self.is_on else None
+        if route is None:
             return None
-        backends = (backend for it in self.driver.plan.ports for backend in it.backends)
-        host = self.tunnel_peer(next(it.node_index for it in backends if it.address == target[0]))
-        if host is None:
-            return None
-        owners = {it.id for it in host.driver.plan.sandboxes if it.gateway_address == target[0]}
-        return next((it for it in host.runtime.running() if it.task_id in owners), None)
-
-    def tunnel_peer(self, node_index: int) -> Machine | None:
-        """Return the machine that answers a packet to a node of this machine's plan."""
-        peer, underlay = self._send_to(node_index), self.driver.plan.underlay
-        if peer is None or underlay is None:
-            return None
-        return peer if peer._send_to(underlay.index) is self else None
-
-    def _send_to(self, node_index: int) -> Machine | None:
-        plan = self.driver.plan
-        if plan.underlay is not None and plan.underlay.index == node_index:
-            return self
-        addresses = {it.index: it.address for it in plan.peers}
-        if plan.encryption is not None:
-            addresses |= {it.index: it.address for it in plan.encryption.peers}
-        receiver = self.world.network.passes(self.interface, str(addresses.get(node_index)))
-        return None if receiver is None else self.world.machines[receiver.name]
+        driver, task_id = route
+        host = next(it for it in self.world.machines.values() if it.driver is driver)
+        return next((it for it in host.runtime.running() if it.task_id == task_id), None)
 
     def _signaled(self, signal: str) -> Daemon:
         assert self.daemon is not None

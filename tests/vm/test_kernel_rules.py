@@ -23,8 +23,8 @@ FILE_S = 3000
 """Time limit for one file on an emulated CPU."""
 POLL_S = 2.0
 _OMITTED = {
-    "test_broken.py": "tests the driver's error handling",
     "test_changes.py": "counts failed connections under load, which an emulated CPU cannot carry",
+    "test_contract.py": "tests the fake driver, and the real one's error handling",
     "test_doctor.py": "tests the CLI; `test_cluster` runs the same checks",
     "test_egress.py": "needs a rootless node",
     "test_two_hosts.py": "tests a benchmark",

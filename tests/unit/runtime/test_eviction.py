@@ -10,7 +10,7 @@ import pytest
 
 from cluster.model.node import Resource, ResourceSample
 from cluster.runtime import eviction
-from cluster.runtime.base import Exit, TaskRuntimeError
+from cluster.runtime.base import Exit, Runtime, TaskRuntimeError
 from cluster.runtime.eviction import HISTORY_SAMPLES_MAX, Pressure
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.unit.polling import wait_until
@@ -93,10 +93,10 @@ async def test_durable_task_keeps_its_files_under_disk_pressure(
     assert canary.exists()
 
 
-async def test_evicted_task_reports_the_reason(process_runtime: SupervisedRuntime) -> None:
+async def test_evicted_task_reports_the_reason(runtime: Runtime) -> None:
     task = run_spec(*FOREVER)
-    await process_runtime.prepare(task)
-    await process_runtime.start(task, None)
-    await process_runtime.evict(task.task_id, "evicted: too greedy")
-    await process_runtime.evict("unknown", "evicted: has no process")
-    assert await process_runtime.wait(task.task_id) == Exit(137, "evicted: too greedy")
+    await runtime.prepare(task)
+    await runtime.start(task, None)
+    await runtime.evict(task.task_id, "evicted: too greedy")
+    await runtime.evict("unknown", "evicted: has no process")
+    assert await runtime.wait(task.task_id) == Exit(137, "evicted: too greedy")
