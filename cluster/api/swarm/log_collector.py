@@ -50,10 +50,12 @@ NODE_STREAMS_MAX, STREAMS_MAX = 3, 48
 NODE_READS_MAX, READS_MAX = 2, 32
 """Maximum concurrent connections with which a manager fetches past logs: per node, and in total."""
 READ_TIMEOUT_S = 10.0
-"""Maximum time that one request for past log lines may occupy a connection to a node.
+"""Maximum time that one request for past log lines may wait for data, and then receive data.
 
-If it has received data by then, it waits for another turn and continues. Otherwise, it fails.
+Without data, it fails. Otherwise, it waits for another turn and continues.
 """
+SEEK_TIMEOUT_S = 60.0
+"""Time that a node gets before such a later turn, because it must scan the log from its start."""
 POLL_PERIOD_S = 1.0
 """Delay before requesting a node's logs again, when polling for new lines or after an error."""
 RECONNECT_DELAY_S = 0.2
@@ -299,17 +301,28 @@ class _NodeReader:
             self._has_progress = True
             self._timeout.reschedule(None)
             self._reconnect_for_new_tasks()
+        elif any(it.seen and not it.options.follow for it in self.cursors.values()):
+            self._allow(SEEK_TIMEOUT_S)
+
+    def _allow(self, duration_s: float) -> None:
+        if self._timeout is not None and not self._timeout.expired():
+            self._timeout.reschedule(asyncio.get_running_loop().time() + duration_s)
+
+    def _note_progress(self) -> None:
+        if not self._has_progress:
+            self._allow(READ_TIMEOUT_S)
+        self._has_progress = True
 
     async def receive(self, event: LogEvent) -> None:
         cursor = self.cursors[event.task]
         if event.line is not None:
             if cursor.advance(event.line) or event.line.is_gap:
-                self._has_progress = True
+                self._note_progress()
                 self._pending = TaskLogLine(event.task, self.node, event.line, cursor.task.service)
                 await self._lines.put(self._pending)
                 self._pending = None
             return
-        self._has_progress = True
+        self._note_progress()
         if event.has_failed:
             self.fail(event.task)
         elif event.task in self._final:

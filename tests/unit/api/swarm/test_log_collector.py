@@ -28,7 +28,13 @@ from cluster.api.swarm.log_collector import (
     LogCollector,
     LogSlots,
 )
-from cluster.api.swarm.node_logs import LINE_BYTES_MAX, LogEvent, decode_event_untrusted
+from cluster.api.swarm.node_logs import (
+    LINE_BYTES_MAX,
+    LogEvent,
+    LogReceiver,
+    NodeLogQuery,
+    decode_event_untrusted,
+)
 from cluster.model.assignment import Assignment
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId, TaskId
@@ -324,6 +330,27 @@ async def test_slow_client_pauses_the_node_and_releases_its_slot(
         monkeypatch.setattr(log_collector, "READ_TIMEOUT_S", READ_TIMEOUT_S)
         await client.read()
     assert client.lines[task.id] == numbered(*range(count))
+
+
+async def test_resumed_read_has_time_to_find_its_place_in_a_large_log(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (task,) = await cluster.deploy(0)
+
+    async def read(_backend: object, _node: str, query: NodeLogQuery, out: LogReceiver) -> None:
+        out.opened(0)
+        if position := query.tasks[task.id].since_ns:
+            await out.receive(LogEvent(task.id, replace(LINE, written_at_ns=position)))
+            await asyncio.sleep(0.01)
+        line = replace(LINE, written_at_ns=position + 1) if position < 2 else None
+        await out.receive(LogEvent(task.id, line))
+        await asyncio.Event().wait()  # each turn must still end
+
+    monkeypatch.setattr(log_collector, "READ_TIMEOUT_S", 0)
+    monkeypatch.setattr(log_collector, "read_node_logs", read)
+    async with cluster.collect([task], ALL) as client:
+        pass
+    assert (client.lines[task.id], client.collector.failed) == ([LINE.data] * 2, [])
 
 
 def response(*events: LogEvent) -> bytes:
