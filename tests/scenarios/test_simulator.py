@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import re
 import socket
 import subprocess
@@ -24,6 +25,21 @@ def test_random_faults_pass_and_replay_in_another_process() -> None:
     digest = simulate(BRIEF, seed=1).digest
     command = [sys.executable, "-m", "tests.simulator", "1", BRIEF]
     assert subprocess.check_output(command, cwd=CHECKOUT, text=True).split()[-1] == digest
+
+
+@simulated
+def test_no_library_of_the_daemon_keeps_the_real_clock_or_randomness(world: World) -> None:
+    world.form_cluster(1, 1)
+    # In `dataplane`, the sidecars import the clock by name, but they are not simulated.
+    packages = ("aiohttp", "asyncio", "cluster", "gossip", "pysyncobj.syncobj")
+    sources = ("monotonic", "monotonic_ns", "perf_counter", "time", "time_ns", "urandom")
+    assert not [
+        f"{name}: {value}"
+        for name, module in sys.modules.items()
+        if name.startswith(packages)
+        for value in vars(module).values()
+        if inspect.isbuiltin(value) and value.__name__ in sources
+    ]
 
 
 def form_a_cluster(world: World) -> None:

@@ -86,10 +86,11 @@ class Disk:
 
     def capture(self) -> Image:
         """Return one of the states in which a power loss could now leave the disk."""
-        if self._rng.random() < 0.5:
+        rng = Random(self._rng.random())  # the files' sizes must not affect later decisions
+        if rng.random() < 0.5:
             self._commit_journal()
         inodes = {name: self._inodes[number] for name, number in self._stored_names.items()}
-        return {name: (os.fstat(it.descriptor), self._tear(it)) for name, it in inodes.items()}
+        return {name: (os.fstat(it.descriptor), self._tear(it, rng)) for name, it in inodes.items()}
 
     def restore(self, image: Image) -> None:
         """Replace all files."""
@@ -105,11 +106,10 @@ class Disk:
             os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
         self.sync_all()
 
-    def _tear(self, inode: _Inode) -> bytes:
+    def _tear(self, inode: _Inode, rng: Random) -> bytes:
         old, new = inode.stored, inode.read()
         if old == new:
             return old
-        rng = Random(self._rng.random())  # the length must not affect later decisions
         size = len(rng.choice((old, new)))
         share = rng.choice((0.0, 0.5, 1.0))
         old, new = old.ljust(size, b"\0"), new.ljust(size, b"\0")

@@ -25,6 +25,7 @@ from random import Random
 from typing import Any, Self
 from weakref import WeakSet
 
+import aiohttp.connector
 import pysyncobj.syncobj
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, x25519
@@ -53,6 +54,7 @@ def interpose(loop: Loop, seed: int, start_program: Callable[..., object]) -> No
 
     _patch(time, time=now, time_ns=lambda: int(now() * 1e9), sleep=partial(loop.run_until, bool))
     _patch(time, monotonic=loop.time, perf_counter=loop.time, thread_time=float)
+    _patch(aiohttp.connector, monotonic=loop.time)  # these have imported the real clock by name
     _patch(pysyncobj.syncobj, monotonicTime=loop.time)
     Socket.loop = loop
     _patch(socket, socket=Socket, socketpair=socket_pair, getaddrinfo=_resolve)
