@@ -12,7 +12,7 @@ from cluster.dispatch.sessions.statuses import RETRY_S, Propose
 from cluster.model.errors import ClusterError
 from cluster.model.health import Fault
 from cluster.model.ids import NodeId
-from cluster.model.node import Condition, with_status
+from cluster.model.node import Condition
 from cluster.store.replica import Replica
 from gossip.timers import TokenBuckets
 
@@ -80,15 +80,19 @@ class RegistrationSync:
             self._is_outdated.set()
 
     def repair_status(self) -> None:
-        """Write the node's reported status to the cluster state again if it was overwritten.
+        """Write the node's description to the cluster state again if it was overwritten.
 
         Writing the status (see `with_status`) does not increment the node object's version. A
         concurrent `node update` therefore passes its version check, and can write the old status
-        back. After an upgrade, this also stores the fields that had to wait for the new level.
+        back. The write of an earlier session can also be committed late, after an election.
+
+        After an upgrade, this also stores the fields that had to wait for the new level.
         """
         node = self._replica.snapshot().nodes.get(self._node)
         reported = self._storable().description
-        is_stale = node is not None and node.description != with_status(node.description, reported)
+        # The state drops a WireGuard key that another node has, however often it is written.
+        expected = (reported, replace(reported, tunnel_key=b""))
+        is_stale = node is not None and node.description not in expected
         if is_stale or self._level != self._replica.level:
             self._is_outdated.set()
 

@@ -619,6 +619,33 @@ class NewDescription(NodeDescription):
     is_new: Annotated[bool, Since(2, "a new field")] = False
 
 
+async def test_description_is_repaired_after_a_late_write_of_an_earlier_session(
+    served: Served,
+) -> None:
+    node = await served.new_node()
+    sync = RegistrationSync(
+        node=node,
+        registration=Registration(NodeDescription("n", trusted=b"new")),
+        address=LOCALHOST,
+        replica=served.world.replica,
+        propose=served.propose,
+        rate_limit=TokenBuckets(rate=1, burst=2),
+    )
+
+    def is_current() -> bool:
+        return served.world.snapshot().nodes[node].description.trusted == b"new"
+
+    running = served.group.create_task(sync.run())
+    await wait_until(is_current)
+    (written,) = served.proposed[-1]
+    assert isinstance(written, DescribeNode)
+    await served.propose([replace(written, description=NodeDescription("n", trusted=b"old"))])
+    assert not is_current()
+    sync.repair_status()
+    await wait_until(is_current)
+    running.cancel()
+
+
 async def test_new_description_field_is_stored_once_the_level_rises(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
