@@ -15,6 +15,7 @@ from random import Random
 
 from cluster.aio.task_group import TaskGroup
 from cluster.ca.certificates import PeerIdentity, issuer_digest
+from cluster.ca.errors import CertificateError
 from cluster.ca.files import CertificateDirectory, Credentials
 from cluster.ca.renewal import keep_renewed
 from cluster.ca.tls import TlsContexts
@@ -129,8 +130,10 @@ class TrustManager:
             return
         following = replace(self._credentials, ca=roots)
         try:
+            # A manager that lags behind a rotation may lack the root of this node's certificate.
+            issuer_digest(following.certificate, roots)
             self._certificates.save(following)
-        except OSError as error:
+        except (CertificateError, OSError) as error:
             logger.warning("failed to save the root CA certificates, retrying: error=%s", error)
             return
         self._credentials = following
