@@ -111,7 +111,10 @@ def with_compose_defaults(spec: Json, node: YamlNode) -> Json:
     """Let a service that was written for Compose start slowly, and complete with status 0."""
     if not is_written_for_compose(node):
         return spec
-    task = {"RestartPolicy": {"Condition": "on-failure"}, **cast("Json", spec["TaskTemplate"])}
+    task = dict(cast("Json", spec["TaskTemplate"]))
+    if not node.has("restart"):
+        policy = cast("Json", task.get("RestartPolicy", {}))
+        task["RestartPolicy"] = {"Condition": "on-failure", **policy}
     marked = {**cast("Json", spec["Labels"]), DEFAULTS_LABEL: COMPOSE}
     return {**spec, "Labels": marked, "TaskTemplate": task}
 

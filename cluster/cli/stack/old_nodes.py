@@ -34,14 +34,15 @@ def limit_defaults(spec: Json, definition: YamlNode, deployed: JsonObject | None
     if not has_compose_defaults(document.fields("Labels")):
         return
     yield "a node of release 0.4 gives no time for a slow start without healthcheck.start_period"
-    if definition.has("restart"):
+    has_condition = definition.at("deploy").at("restart_policy").has("condition")
+    if definition.has("restart") or has_condition or is_job_spec(document):
         return
     was_restarted = (
         deployed and not is_job_spec(deployed) and deployed.text(_CONDITION) in ("", "any")
     )
     if was_restarted or document.items("EndpointSpec.Ports"):
-        policy = {"RestartPolicy": {"Condition": "any"}}
-        spec["TaskTemplate"] = {**document.fields("TaskTemplate"), **policy}
+        policy = {**document.fields("TaskTemplate.RestartPolicy"), "Condition": "any"}
+        spec["TaskTemplate"] = {**document.fields("TaskTemplate"), "RestartPolicy": policy}
         yield (
             f"{spec['Name']} restarts even after status 0, until you upgrade all nodes and deploy "
             "again. If it must run only once, add `restart: on-failure`"

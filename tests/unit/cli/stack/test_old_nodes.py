@@ -14,6 +14,7 @@ from tests.unit.cli.stack.test_stages import deploy, end, here, running, specs
 
 __all__ = ["here"]
 FILE = "services: {app: {image: host, command: a, VERSION}}"
+LABELS = "labels: [com.docker.stack.defaults=compose]"
 
 
 @pytest.fixture
@@ -52,6 +53,30 @@ async def test_other_new_service_needs_a_policy(shell: Shell, restart: str, expe
     assert not specs(shell)
     await deploy(shell, FILE, f"restart: {restart}")
     assert condition(shell) == expected
+
+
+@pytest.mark.parametrize("ports", ["[]", "['80:80']"])
+async def test_explicit_condition_is_kept(shell: Shell, ports: str) -> None:
+    policy = "restart_policy: {condition: none}"
+    await deploy(shell, FILE, f"ports: {ports}, deploy: {{{LABELS}, {policy}}}")
+    assert condition(shell) == "none"
+
+
+async def test_job_needs_no_policy(shell: Shell) -> None:
+    job = f"deploy: {{{LABELS}, mode: replicated-job}}"
+    assert "`restart: " not in await deploy(shell, FILE, job, "--dry-run")
+
+
+@pytest.mark.parametrize(("level", "expected"), [(1, "any"), (LEVEL, "on-failure")])
+async def test_policy_without_a_condition_gets_the_default_one(
+    outside: Shell, monkeypatch: pytest.MonkeyPatch, level: int, expected: str
+) -> None:
+    monkeypatch.setattr(backend, "LEVEL", level)
+    await outside.run("swarm", "init")
+    policy = "restart_policy: {delay: 9s}"
+    await deploy(outside, FILE, f"ports: ['80:80'], deploy: {{{LABELS}, {policy}}}")
+    assert condition(outside) == expected
+    assert specs(outside)["x_app"].task.restart.delay_s == 9
 
 
 async def test_completed_service_does_not_run_again(shell: Shell) -> None:
