@@ -60,7 +60,12 @@ async def attach(backend: LocalNode, request: web.Request) -> web.StreamResponse
 
     try:
         return await attach_streams(
-            request, attached, is_raw=options.has_tty, wait_for_exit=wait_for_exit
+            request,
+            attached,
+            is_raw=options.has_tty,
+            has_output=query_flag(request, "stdout"),
+            has_errors=query_flag(request, "stderr"),
+            wait_for_exit=wait_for_exit,
         )
     finally:
         if not delivery.done():

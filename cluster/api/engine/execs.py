@@ -125,7 +125,12 @@ async def start(backend: LocalNode, request: web.Request) -> web.StreamResponse:
             await wait_for_exit()
             return response
         return await attach_streams(
-            request, program, is_raw=options.spec.has_tty, wait_for_exit=wait_for_exit
+            request,
+            program,
+            is_raw=options.spec.has_tty,
+            has_output=options.has_output,
+            has_errors=options.has_errors,
+            wait_for_exit=wait_for_exit,
         )
     finally:
         await program.close()

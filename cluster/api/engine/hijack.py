@@ -135,6 +135,8 @@ async def attach_streams(
     program: Streams,
     *,
     is_raw: bool,
+    has_output: bool,
+    has_errors: bool,
     wait_for_exit: Callable[[], Awaitable[None]],
 ) -> web.StreamResponse:
     """Attach a client to a process until the process exits or the client disconnects.
@@ -146,15 +148,21 @@ async def attach_streams(
         request: The attach or exec start request.
         program: The standard streams of the process.
         is_raw: Whether to send the output without multiplexing, as for a TTY.
+        has_output: Whether the client asked for stdout.
+        has_errors: Whether the client asked for stderr.
         wait_for_exit: Returns once the process has exited and its exit code is available to
             clients.
     """
     is_confirmed = wants_confirmation(request)
+    is_wanted = {LogStream.STDOUT: has_output, LogStream.STDERR: has_errors}
+    # `service run` names no stream and expects both, whereas `docker run -a stdin` reads neither.
+    wants_all = not (has_output or has_errors or is_docker_cli(request))
 
     async def output() -> AsyncIterator[bytes]:
         async with aclosing(program.output()) as chunks:
             async for source, data in chunks:
-                yield data if is_raw and not is_confirmed else output_frame(source, data)
+                if wants_all or is_wanted[source]:
+                    yield data if is_raw and not is_confirmed else output_frame(source, data)
 
     async def output_to_end() -> AsyncIterator[bytes]:
         async for chunk in output():

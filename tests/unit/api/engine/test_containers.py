@@ -127,7 +127,7 @@ async def test_attach_streams_output_without_upgrade(
     api: Caller, backend: MemoryBackend, web: Task
 ) -> None:
     """Clients such as curl and docker-java do not upgrade, and receive only the output."""
-    query = {"stream": "1", "stdout": "1", "logs": "1", "stdin": "1"}
+    query = {"stream": "1", "stdout": "1", "stderr": "1", "logs": "1", "stdin": "1"}
     async with (
         asyncio.timeout(DEADLINE_S),
         api.client.post("/containers/web.1/attach", params=query) as response,
@@ -135,6 +135,32 @@ async def test_attach_streams_output_without_upgrade(
         assert await response.content.readexactly(14) == b"\1\0\0\0\0\0\0\6hello\n"
         backend.runtime.finish(web.id, 0)
         assert await response.read() == b"\2\0\0\0\0\0\0\3oh\n"
+
+
+@pytest.mark.parametrize(
+    ("agent", "stream", "expected"),
+    [
+        ("curl", "stdout", (True, False)),
+        ("curl", "stderr", (False, True)),
+        ("Docker-Client/28", "stdin", (False, False)),
+        ("hivewire", "stdin", (True, True)),
+    ],
+)
+async def test_attach_sends_only_the_requested_streams(
+    api: Caller,
+    backend: MemoryBackend,
+    web: Task,
+    *,
+    agent: str,
+    stream: str,
+    expected: tuple[bool, bool],
+) -> None:
+    """Any other output makes `docker run --attach` crash, or blocks its container."""
+    path = f"/containers/web.1/attach?stream=1&logs=1&{stream}=1"
+    backend.runtime.finish(web.id, 0)
+    async with api.client.post(path, headers={"User-Agent": agent}) as response:
+        output = await response.read()
+    assert (b"hello" in output, b"oh" in output) == expected
 
 
 async def test_resize_does_not_attach_when_size_is_invalid(

@@ -61,6 +61,12 @@ async def hijacked(
     writer.close()
 
 
+async def test_exec_sends_only_the_requested_streams(api: Caller) -> None:
+    exec_id = await created(api, "sh", "-c", "echo hello; echo oh >&2", AttachStderr=False)
+    async with hijacked(api, f"/exec/{exec_id}/start", {}) as (reader, _):
+        assert await reader.read() == HELLO
+
+
 async def test_exec_returns_output_and_exit_code(api: Caller) -> None:
     failures: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: failures.append(context))
