@@ -44,7 +44,8 @@ def source_strings() -> list[str]:
 
 def advice(program: str) -> list[str]:
     """Return the commands of `program` in all messages."""
-    commands = {found for text in source_strings() for found in QUOTED.findall(text)}
+    quoted = (found for text in source_strings() for found in QUOTED.findall(text))
+    commands = {command for it in quoted for command in it.split(" && ")}
     return sorted(command for command in commands if command.startswith(program))
 
 
