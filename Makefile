@@ -75,8 +75,9 @@ demo: setup-demo
 PURE_TESTS := tests/scenarios tests/sim $(addprefix tests/unit/,agent allocation ca control model state)
 HOST_UNIT_TESTS := tests/unit $(PURE_TESTS:%=--ignore %)
 PARALLEL_PYTEST := $(BIN)/python -m pytest -m '$(MARKERS)' -n 4 --dist worksteal
-# Empty if user namespaces are denied. pytest names its temporary directory after LOGNAME.
-UNSHARE := $(shell unshare -Urnm true 2>/dev/null && echo env LOGNAME=$$(id -un) unshare -Urnm)
+# Empty if user namespaces are denied. pytest names its temporary directory after LOGNAME, and
+# could not delete the files of other runs from inside the namespace.
+UNSHARE := $(shell unshare -Urnm true 2>/dev/null && echo env LOGNAME=userns$$(id -u) unshare -Urnm)
 # These cover rootless nodes, but need /dev/net/tun, which some hosts allow only to root.
 ROOTLESS_TUN_TESTS := $(addprefix tests/netns/,test_egress.py \
 	test_encryption.py::test_vip_and_large_transfers_work_when_encrypted \
