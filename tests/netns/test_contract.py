@@ -117,7 +117,8 @@ async def test_requests_are_balanced_evenly_over_the_current_backends(subject: S
     await subject.serve(*WEB)
     for backends in (WEB, WEB[1:], ()):
         await apply(subject, *backends)
-        expected = {it.name: 12 // len(backends) for it in backends} or {None: 12}
+        shares: dict[str | None, int] = {it.name: 12 // len(backends) for it in backends}
+        expected = shares or {None: 12}
         assert dict(Counter([await subject.request_vip(A) for _ in range(12)])) == expected
         assert dict(Counter([await subject.request_port() for _ in range(12)])) == expected
 
@@ -185,7 +186,7 @@ async def test_failed_sandbox_affects_no_other_and_is_retried(subject: Subject) 
         plan = World(2, replicas, replicas[-1:]).plan(1)
         for _ in range(2):
             outcome = await subject.drivers[1].apply(plan)
-            assert (outcome.broken.keys(), outcome.leftovers) == ({"a"}, ())
+            assert (set(outcome.broken), outcome.leftovers) == ({"a"}, ())
             assert outcome.broken["a"]
         await subject.serve(replicas[-1])
         assert await subject.request_vip(replicas[-1]) == replicas[-1].name

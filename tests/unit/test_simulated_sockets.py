@@ -72,8 +72,9 @@ def has_same_state(real: socket.socket, simulated: Socket) -> bool:
 
 def compare(steps: Steps, kernel: Sequence[socket.socket], model: Sequence[Socket]) -> None:
     ends = [[pair] for pair in zip(kernel, model, strict=True)]
+    sockets: list[socket.socket | Socket] = [*kernel, *model]
     with ExitStack() as stack:
-        for each in (*kernel, *model):
+        for each in sockets:
             stack.callback(each.close)
             each.setblocking(False)
         for end, name in steps:
