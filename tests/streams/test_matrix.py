@@ -338,10 +338,13 @@ def test_cut_client_connection_is_a_failure(site: Site, position: int) -> None:
 
 def test_cut_of_only_the_attach_connection_is_a_failure(site: Site) -> None:
     """`docker run` gets the exit code on another connection."""
-    for name in ("docker run", "docker run -i"):
+    # The cut may come before or after the container has started.
+    for name in ("docker run", *["docker run -i"] * 3):
         transfer = Transfer(site, name, EARLY, stalls_stdout=False)
         disturb([transfer], partial(transfer.relay.cut, is_data_only=True))
         assert_verdicts([transfer], "failed")
+    are_gone = "! docker ps --format '{{.Command}}' | grep -x '\"cat\"'"
+    lab.wait_until("all containers have read an EOF", lambda: site.succeeds(are_gone))
 
 
 @pytest.mark.parametrize(

@@ -18,12 +18,21 @@ from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.engine.containers.events import emit
 from cluster.api.engine.containers.routes import expect_delivery, find_container, wait_for_start
 from cluster.api.engine.execs import read_terminal_size
-from cluster.api.engine.hijack import attach_streams, is_connected, is_upgrade, wants_confirmation
+from cluster.api.engine.hijack import (
+    attach_streams,
+    is_connected,
+    is_docker_cli,
+    is_upgrade,
+    wants_confirmation,
+)
 from cluster.api.http.request import query_flag
 from cluster.api.http.routes import RouteTable
 from cluster.model.errors import ConflictError
 from cluster.model.task import LogStream, Task, is_standalone
 from cluster.runtime.base import Streams, TaskRuntimeError
+
+CUT_START_TIMEOUT_S = 300.0
+"""Time within which a container must start to get the EOF of a client that was cut off earlier."""
 
 routes = RouteTable()
 
@@ -59,7 +68,7 @@ async def attach(backend: LocalNode, request: web.Request) -> web.StreamResponse
         delivery.set_result(is_connected(request))
 
     try:
-        return await attach_streams(
+        response = await attach_streams(
             request,
             attached,
             is_raw=options.has_tty,
@@ -71,6 +80,11 @@ async def attach(backend: LocalNode, request: web.Request) -> web.StreamResponse
         if not delivery.done():
             delivery.set_result(False)
         await attached.close()
+    # This client stays for the output, so an earlier disconnect means that it was cut off.
+    is_piped = query_flag(request, "stdin") and query_flag(request, "stdout")
+    if is_docker_cli(request) and is_piped and not options.has_tty:
+        await attached.end_cut_input()
+    return response
 
 
 @routes.post("/containers/{id}/resize")
@@ -161,6 +175,17 @@ class _ContainerStreams:
             self._local.runtime.send_signal(self._task, "SIGKILL")  # EOF would look like success
         if self._console is not None:
             await self._console.close()
+
+    async def end_cut_input(self) -> None:
+        """After `close`, close stdin, also if the client was cut off before the start."""
+        if self._is_drained.is_set():
+            return
+        with contextlib.suppress(TaskRuntimeError, TimeoutError):
+            if not self._is_open.is_set():
+                await asyncio.wait_for(self._wait_for_start(), CUT_START_TIMEOUT_S)
+            console = await self._local.runtime.attach(self._task, is_watching=False)
+            await console.close_input()
+            await console.close()
 
     async def wait_for_exit(self) -> None:
         """Wait until the container has exited, and its output has been read."""
