@@ -15,6 +15,7 @@ from cluster.dispatch.messages import MACHINE_FACTS_MAX
 from cluster.model.node import Feature, ListeningPort, NodeDescription
 from cluster.model.protocol_level import LEVEL
 from cluster.model.version import VERSION
+from cluster.node.member.addresses import is_ipv6
 from cluster.node.member.host_system import HostSystem
 from cluster.node.storage.config import NodeConfig
 from dataplane.haproxy.program import find_haproxy
@@ -88,8 +89,8 @@ def describe_node(engine: EngineInfo, *, is_behind_nat: bool) -> NodeDescription
         features=features,
         is_rootless=Feature.CLEAR_NETWORKS not in engine.features,
         networks=tuple(map(str, widest)),
-        addresses=tuple(it for it in addresses if ":" not in it)[:MACHINE_FACTS_MAX],
-        addresses6=tuple(it for it in addresses if ":" in it)[:MACHINE_FACTS_MAX],
+        addresses=tuple(it for it in addresses if not is_ipv6(it))[:MACHINE_FACTS_MAX],
+        addresses6=tuple(it for it in addresses if is_ipv6(it))[:MACHINE_FACTS_MAX],
         has_sctp=engine.has_sctp,
         has_haproxy=find_haproxy() is not None,
         lacks_ipv6=not ipv6.is_in_kernel(),
