@@ -79,7 +79,7 @@ class RegistrationSync:
             self._registration = replace(self._registration, description=description)
             self._is_outdated.set()
 
-    def repair_status(self) -> None:
+    def repair_description(self) -> None:
         """Write the node's description to the cluster state again if it was overwritten.
 
         Writing the status (see `with_status`) does not increment the node object's version. A

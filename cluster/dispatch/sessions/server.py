@@ -500,7 +500,7 @@ class SessionServer:
                 session.allowance_s = message.allowance_s
                 self._record_contact(session)
                 session.registration.set_conditions(message.conditions, message.faults)
-                session.registration.repair_status()
+                session.registration.repair_description()
                 await session.send(HeartbeatAck(number))
             case StatusBatch():
                 if session.status_batch is not None and not session.status_batch.done():

@@ -641,7 +641,7 @@ async def test_description_is_repaired_after_a_late_write_of_an_earlier_session(
     assert isinstance(written, DescribeNode)
     await served.propose([replace(written, description=NodeDescription("n", trusted=b"old"))])
     assert not is_current()
-    sync.repair_status()
+    sync.repair_description()
     await wait_until(is_current)
     running.cancel()
 
@@ -663,7 +663,7 @@ async def test_new_description_field_is_stored_once_the_level_rises(
     running = served.group.create_task(sync.run())
     await wait_until(lambda: served.world.snapshot().nodes[node].description.protocol_level == 2)
     await set_level(served, other, 2)
-    sync.repair_status()
+    sync.repair_description()
     await wait_until(lambda: len(served.proposed) == 2)
     running.cancel()
     stored = [it.description for (it,) in served.proposed if isinstance(it, DescribeNode)]
