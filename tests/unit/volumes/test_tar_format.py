@@ -92,6 +92,14 @@ def test_oversized_header_is_not_read() -> None:
     assert stream.tell() < 10_000
 
 
+def test_sparse_map_counts_toward_the_size_of_a_header(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tar_format, "HEADER_BYTES_MAX", 4096)
+    version = {"GNU.sparse.major": "1", "GNU.sparse.minor": "0"}
+    sparse = member("data/a", tarfile.REGTYPE, b"9000\n" + b"0\n0\n" * 9000, **version)
+    with pytest.raises(ValueError, match="header"):
+        decode(archive_of(sparse))
+
+
 SPARSE_KEYS = [f"GNU.sparse.{it}" for it in ("map", "size", "major", "minor", "realsize", "name")]
 KEYS = ["size", "path", "uid", "hdrcharset", "SCHILY.xattr.%ff", *SPARSE_KEYS]
 
