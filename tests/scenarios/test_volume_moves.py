@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cluster.cli.main import main
-from cluster.client.errors import CliError
+from cluster.client.errors import CliError, DaemonUnreachableError
 from tests.simulator.launcher import simulated
 from tests.simulator.programs import RUN_S
 from tests.simulator.random_faults.workloads import VOLUME, db_spec
@@ -26,5 +26,10 @@ def test_client_says_how_to_find_the_volume_when_its_manager_dies(world: World) 
     world.loop.call_later(3 * RUN_S, m1.power_off)
     with pytest.raises(CliError, match="during the volume move: run `hivewire volume ls`"):
         main(["-H", m1.client.host, "volume", "move", VOLUME, "w1"], standalone_mode=False)
+    with pytest.raises(DaemonUnreachableError):
+        main(
+            ["-H", m1.client.host, "volume", "move", "--from=m1", VOLUME, "w1"],
+            standalone_mode=False,
+        )
     m1.power_on()
     world.wait_until("the database runs on its old node", m1.runtime.running)

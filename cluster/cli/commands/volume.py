@@ -144,6 +144,7 @@ def move(*, name: str, node: str, source: str) -> None:
     """
     daemon = client()
     query = {"volume": name, "to": node, "from": source or _only_holder(daemon, name)}
+    daemon.get("/version")  # if the daemon is unreachable now, no move has begun
     try:
         with (
             daemon.stream("/hivewire/volume-moves", query, method="POST") as response,
