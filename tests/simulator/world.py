@@ -164,6 +164,7 @@ class World:
 
     def _do_housekeeping(self) -> None:
         gc.collect()
+        gc.freeze()  # scanning the survivors again would take a tenth of the time
         for machine in self.machines.values():
             machine.disk.sync_all()
         self.loop.call_later(WRITEBACK_S, self._do_housekeeping)
