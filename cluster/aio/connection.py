@@ -14,6 +14,8 @@ from contextlib import suppress
 
 from gossip.connections import ConnectionLimit
 
+_READ_BYTES = 64 * 1024
+
 
 class Connection(asyncio.Protocol):
     """An accepted connection that counts toward a limit on open connections per peer.
@@ -122,6 +124,17 @@ def is_shut_down(unix: socket.socket) -> bool:
     poll = select.poll()
     poll.register(unix, 0)
     return any(event & select.POLLHUP for _, event in poll.poll(0))
+
+
+def discard_input(unix: socket.socket) -> None:
+    """Make the peer's writes to a Unix stream socket fail, and discard the unread data.
+
+    Unread data would keep a blocked peer waiting, and would turn a close into a reset.
+    """
+    with suppress(OSError), unix.dup() as connection:  # a transport's socket has no `recv`
+        connection.shutdown(socket.SHUT_RD)
+        while connection.recv(_READ_BYTES):
+            pass
 
 
 async def wait_for_shutdown(unix: socket.socket) -> None:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import cast
 
+from cluster.aio.connection import discard_input
 from cluster.model.task import LogStream
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.shim import console
@@ -91,6 +92,7 @@ class ConsoleClient:
 
     async def close(self) -> None:
         """Detach from the task, which keeps running."""
+        discard_input(self._connection)  # the socket stays open until the task has read its input
         self._writer.close()
         self._connection.close()
 

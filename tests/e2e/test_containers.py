@@ -154,6 +154,14 @@ def test_service_run_sends_all_output_to_its_caller_only(layout: Layout, tmp_pat
     assert lines == [*(b"%d" % it for it in range(1, 100_001)), b"input"]
 
 
+def test_unread_input_does_not_fail_docker_exec(layout: Layout, tmp_path: Path) -> None:
+    manager, worker = (Docker(layout, node, tmp_path) for node in range(2))
+    container = worker("ps", "--quiet", "--filter", "name=web\\.")
+    script = f"yes | docker exec -i {container} sh -c 'sleep 0.2; head -1'"
+    for client in (manager, worker):
+        assert subprocess.check_output(["sh", "-c", script], env=client.environment) == b"y\n"
+
+
 def test_input_of_a_killed_docker_exec_has_no_eof(layout: Layout, tmp_path: Path) -> None:
     manager, worker = (Docker(layout, node, tmp_path) for node in range(2))
     container = worker("ps", "--quiet", "--filter", "name=web\\.")

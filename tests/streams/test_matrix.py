@@ -348,6 +348,19 @@ def test_cut_of_only_the_attach_connection_is_a_failure(site: Site) -> None:
 
 
 @pytest.mark.parametrize(
+    "command",
+    [
+        "docker run --rm -i alpine",
+        "docker exec -i source.1",
+        "hivewire exec -i source",
+        f"{RUN} -i source",
+    ],
+)
+def test_unread_input_is_no_failure(site: Site, command: str) -> None:
+    assert site.succeeds(f"output=$(yes | {command} head -1); test $output = y")
+
+
+@pytest.mark.parametrize(
     "wrapper", ["%s >/dev/full", "%s | head -c 1000"], ids=["full disk", "closed pipe"]
 )
 def test_unwritable_output_is_a_failure(site: Site, wrapper: str) -> None:

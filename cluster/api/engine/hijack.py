@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, cast
 
 from aiohttp import web
 
-from cluster.aio.connection import is_shut_down
+from cluster.aio.connection import discard_input, is_shut_down
 from cluster.aio.task_group import TaskGroup
 from cluster.api.http.request import query_flag
 from cluster.api.http.streaming import read_chunks, stream
@@ -322,8 +322,15 @@ async def _upgraded(
             if not _has_unread_output(writer):
                 break
         yield response, reader, writer
+        if unix := _unix_socket(writer):
+            discard_input(unix)
     finally:
         writer.close()
+
+
+def _unix_socket(writer: asyncio.StreamWriter) -> socket.socket | None:
+    connection = None if writer.is_closing() else writer.get_extra_info("socket")
+    return connection if connection and connection.family == socket.AF_UNIX else None
 
 
 def _has_unread_output(writer: asyncio.StreamWriter) -> bool:
@@ -331,10 +338,8 @@ def _has_unread_output(writer: asyncio.StreamWriter) -> bool:
 
     On a Unix socket, data stays in that queue until the peer reads it.
     """
-    connection = None if writer.is_closing() else writer.get_extra_info("socket")
-    if connection is None or connection.family != socket.AF_UNIX:
-        return False
-    return any(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(4)))
+    unix = _unix_socket(writer)
+    return unix is not None and any(fcntl.ioctl(unix.fileno(), termios.TIOCOUTQ, bytes(4)))
 
 
 async def _read_plain(request: web.Request, reader: asyncio.StreamReader) -> AsyncIterator[bytes]:

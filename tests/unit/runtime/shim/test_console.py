@@ -114,6 +114,26 @@ def test_console_is_busy_while_client_does_not_read(tmp_path: Path) -> None:
     supervision.close()
 
 
+async def test_client_that_leaves_with_unsent_input_does_not_block_the_task(tmp_path: Path) -> None:
+    supervision = Supervision(tmp_path)
+    supervision.poll.unregister(supervision.task_stdin)  # the task is busy with its output
+    client = await attach(tmp_path)
+    async with asyncio.TaskGroup() as group:
+        writing = group.create_task(client.write(bytes(5_000_000)))
+        for _ in range(50):
+            await asyncio.sleep(0)
+            supervision.step()
+        writing.cancel()
+    while not supervision.console.is_busy:
+        supervision.console.broadcast(console.STDOUT, bytes(1000))
+    await client.close()
+    for _ in range(5):
+        supervision.step()
+        await asyncio.sleep(0)
+    assert not supervision.console.is_busy
+    supervision.close()
+
+
 @given(st.binary(max_size=200))
 @settings(max_examples=100, deadline=None)
 def test_console_survives_arbitrary_client_data(
