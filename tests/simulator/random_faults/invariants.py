@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
+from itertools import combinations, permutations
 
 from cluster.runtime.base import RunSpec
 from cluster.state.snapshot import Snapshot
 from tests.simulator.machine import Machine
-from tests.simulator.random_faults.workloads import DB_PORT, VOLUME, WEB_PORT
+from tests.simulator.random_faults.workloads import DB_PORT, ROWS_FILE, WEB_PORT
 from tests.simulator.world import World
 
 CHECK_S = 1.0
@@ -17,6 +18,8 @@ NAMED_S = 30.0
 """Duration of an outage after which every manager must show a problem."""
 RECOVERY_S = 15.0
 """Time for which an outage may outlast the problem that explained it, as tasks start again."""
+ELECTION_S = 60.0
+"""Time in which a connected majority has a leader, even if a manager was recently slow."""
 REQUESTS = 6
 
 
@@ -33,12 +36,15 @@ class Invariants:
         self._runs: set[str] = set()
         self._served_at: dict[tuple[Machine, int], float] = {}
         self._unnamed_s = Counter[Machine]()
+        self._has_seeded = False
+        self._led_at = world.loop.now
         world.start_observers.append(self._on_start)
 
     async def run(self) -> None:
         while True:
             self._check_addresses()
             self._check_outages()
+            self._check_leader()
             for machine in self._machines:
                 self._check_state(machine)
             for machine in self._running("db"):
@@ -46,13 +52,17 @@ class Invariants:
             await asyncio.sleep(CHECK_S)
 
     def _on_start(self, machine: Machine, task: RunSpec) -> None:
-        service = task.name.partition(".")[0]
+        service = _service_of(task)
         if machine not in self._machines:
             self._world.fail(f"the clone {machine} started {task.name}")
-        if service in ("db", "cron") and len(hosts := self._running(service)) > 1:
+        if service in ("db", "cron", "extra-job") and len(hosts := self._running(service)) > 1:
             self._world.fail(f"{service} runs more than once: on {hosts}")
         if service == "db":
             self._insert_row(machine)
+        if service == "seed":
+            if self._has_seeded:
+                self._world.fail(f"{task.name} runs although its service has completed")
+            self._has_seeded = True
         if service == "cron":
             if task.task_id in self._runs:
                 self._world.fail(f"the run {task.name} started twice")
@@ -62,11 +72,11 @@ class Invariants:
     def _running(self, service: str) -> list[Machine]:
         """Return the machine of each of a service's processes."""
         tasks = ((it, task) for it in self._machines if it.is_on for task in it.runtime.running())
-        return [machine for machine, task in tasks if task.name.startswith(f"{service}.")]
+        return [machine for machine, task in tasks if _service_of(task) == service]
 
     def _insert_row(self, machine: Machine) -> None:
         """Act as the database: expect all earlier rows in the volume, and commit one more."""
-        path = machine.config.data_root / "docker/volumes" / VOLUME / "_data/rows"
+        path = machine.config.data_root / ROWS_FILE
         found = path.stat().st_size if path.exists() else 0
         if found != self._rows:
             self._world.fail(f"the volume on {machine} has {found} of {self._rows} rows")
@@ -97,19 +107,44 @@ class Invariants:
         self._last_states[machine] = state
         other = self._states.setdefault(state.index, state)
         assert state == other, f"{machine} has another state at the Raft index {state.index}"
-        for runs in (it.runs for it in state.services.values()):
+        for runs in (it.runs for it in state.services.values() if it.runs.due_times):
             if runs.task is not None and runs.task not in self._due_times and not runs.has_overrun:
                 due_at = runs.due_times[-1]
                 assert due_at not in self._due_times.values(), f"two runs were due at {due_at}"
                 self._due_times[runs.task] = due_at
 
+    def _check_leader(self) -> None:
+        responsive = [it for it in self._machines if it.is_responsive]
+        if any(it.is_leader for it in responsive) or not self._has_majority(responsive):
+            self._led_at = self._world.loop.now
+        assert self._world.loop.now - self._led_at < ELECTION_S, "a majority elects no leader"
+
+    def _has_majority(self, machines: Sequence[Machine]) -> bool:
+        """Return whether enough voters are free of faults, and have clean links to each other."""
+        sound = {
+            it.name: it.node
+            for it in machines
+            if it.node and not (it.disk.is_full or it.clock_offset_s)
+        }
+        views = {name: set(node.raft_view().reachability) for name, node in sound.items()}
+        voters = [name for name, node in sound.items() if node.membership().node in views[name]]
+        quorum = len({voter for view in views.values() for voter in view}) // 2 + 1
+        links = self._world.network.links
+        return any(
+            all(links[pair].is_clean for pair in permutations(group, 2))
+            for group in combinations(voters, quorum)
+        )
+
     def _check_outages(self) -> None:
         now = self._world.loop.now
         has_loss = any(link.loss for link in self._world.network.links.values())
+        latest = self._states.get(max(self._states, default=0), Snapshot())
+        services = {it.spec.name for it in latest.services.values()}
         for machine in self._machines:
-            for port in (WEB_PORT, DB_PORT):
+            for service, port in (("web", WEB_PORT), ("db", DB_PORT)):
                 answers = (machine.request(port) for _ in range(REQUESTS))
-                if (any if has_loss else all)(answers) or not machine.is_on:
+                is_expected = machine.is_on and service in services
+                if (any if has_loss else all)(answers) or not is_expected:
                     self._served_at[machine, port] = now
         outages = [key for key, at in self._served_at.items() if now - at >= NAMED_S]
         for machine in self._machines:
@@ -120,3 +155,8 @@ class Invariants:
             assert self._unnamed_s[machine] * CHECK_S <= RECOVERY_S, (
                 f"{machine} shows no problem, although these ports have failed for long: {outages}"
             )
+
+
+def _service_of(task: RunSpec) -> str:
+    """Return a task's service. The jobs that write to the database's volume count as `db`."""
+    return "db" if task.name.startswith("db-job") else task.name.partition(".")[0]

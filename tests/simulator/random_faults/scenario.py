@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import time
 from collections.abc import Iterator, Sequence
 from random import Random
 
@@ -9,7 +11,14 @@ from cluster.client.api import Client
 from tests.simulator.machine import Machine
 from tests.simulator.random_faults.faults import Faults
 from tests.simulator.random_faults.invariants import Invariants
-from tests.simulator.random_faults.workloads import DB_PORT, WEB_PORT, Workloads, job_spec
+from tests.simulator.random_faults.workloads import (
+    DB_PORT,
+    SECRET,
+    WEB_PORT,
+    Workloads,
+    db_spec,
+    job_spec,
+)
 from tests.simulator.specs import service_spec
 from tests.simulator.world import World
 
@@ -27,6 +36,7 @@ def run(world: World, duration_s: float = DURATION_S) -> None:
     checks = world.start(Invariants(world, machines).run())
     world.run(workloads.deploy())
     world.converge(lambda: unserved_ports(machines, {WEB_PORT: 3, DB_PORT: 1}))
+    time.sleep(1)  # the managers learn that `seed` has completed
 
     until = world.loop.now + duration_s
     injectors = [faults.run(until, workloads.operation_began) for _ in range(rng.randint(1, 3))]
@@ -38,6 +48,7 @@ def run(world: World, duration_s: float = DURATION_S) -> None:
     world.converge(lambda: deviations(machines), RECOVERY_S)
     world.run(workloads.check_ledger())
     checks.cancel()
+    assert not list(copies_of_secret(world))
 
     world.note("the cluster has recovered: start a new task on each node")
     probe = service_spec("probe", port=PROBE_PORT) | {"Mode": {"Global": dict[str, object]()}}
@@ -62,6 +73,11 @@ def client_of(machines: Sequence[Machine]) -> Client:
 def undo_operations(machines: Sequence[Machine]) -> bool:
     """Revert the settings that are problems by themselves."""
     client = client_of(machines)
+    names = [it.text("Spec.Name") for it in client.get("/services").items()]
+    if "db" not in names:
+        client.post("/services/create", body=db_spec())
+    if "extra-job" in names:  # a failed run is a problem until the next one
+        client.delete("/services/extra-job")
     changes: dict[str, dict[str, object]] = {"/services/cron": job_spec()}
     changes |= {f"/nodes/{it}": {"Availability": "active"} for it in machines}
     for path, fields in changes.items():
@@ -104,6 +120,14 @@ def unserved_ports(machines: Sequence[Machine], replicas: dict[int, int]) -> Ite
             names = {it.name if it else "nobody" for it in answers}
             if len(names) != count or not all(answers):
                 yield f"{machine}:{port} is answered by {sorted(names)}"
+
+
+def copies_of_secret(world: World) -> Iterator[str]:
+    """Yield the files and log records that have the secret in cleartext."""
+    contents = {str(it): it.read_bytes() for it in world.root.rglob("*") if it.is_file()}
+    contents |= {str(it): it.text.encode() for it in world.timeline.lines}
+    forms = (SECRET, base64.b64encode(SECRET))
+    yield from (name for name, content in contents.items() if any(it in content for it in forms))
 
 
 def leftovers(machines: Sequence[Machine]) -> Iterator[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import itertools
 import logging
 from collections.abc import Awaitable, Callable, Sequence
@@ -13,14 +14,19 @@ from random import Random
 import aiohttp
 
 from cluster.client.json_object import JsonObject, decode
+from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from tests.simulator.machine import Machine
 from tests.simulator.specs import service_spec
 from tests.simulator.world import World
 
 WEB_PORT, DB_PORT = 8080, 5432
 VOLUME = "rows"
+ROWS_FILE = f"docker/volumes/{VOLUME}/_data/rows"
 REQUEST_TIMEOUT_S = 40.0
 MANAGERS_MIN = 3
+SECRET = b"a password that is easy to find"
+_ONE_RUN = {"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 1}}
+_MOUNTS = [{"Type": "volume", "Source": VOLUME, "Target": "/data"}]
 
 
 class RequestError(Exception):
@@ -33,18 +39,26 @@ def web_spec(replicas: int = 3, version: int = 0, order: str = "start-first") ->
 
 
 def db_spec(version: int = 0) -> dict[str, object]:
-    mounts = [{"Type": "volume", "Source": VOLUME, "Target": "/data"}]
     spec = service_spec(
-        "db", port=DB_PORT, network="app", Mounts=mounts, Env=[f"VERSION={version}"]
+        "db", port=DB_PORT, network="app", Mounts=_MOUNTS, Env=[f"VERSION={version}"]
     )
     return spec | {"UpdateConfig": {"Parallelism": 1, "FailureAction": "continue"}}
 
 
-def job_spec(duration_s: int = 5) -> dict[str, object]:
-    return service_spec("cron", Command=["sleep", str(duration_s)]) | {
-        "Mode": {"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 1}},
-        "Labels": {"hivewire.schedule": "* * * * *"},
-    }
+def job_spec(
+    duration_s: int = 5, name: str = "cron", schedule: str = "* * * * *"
+) -> dict[str, object]:
+    spec = service_spec(name, Command=["sleep", str(duration_s)])
+    return spec | {"Mode": _ONE_RUN, "Labels": {"hivewire.schedule": schedule}}
+
+
+def seed_spec(secret_id: str) -> dict[str, object]:
+    """Return a Compose service that completes at once. Nothing else uses the secret."""
+    file = {"Name": "password", "UID": "0", "GID": "0", "Mode": 0o400}
+    secret = {"SecretID": secret_id, "SecretName": "password", "File": file}
+    container = {"Image": "host", "Command": ["true"], "Secrets": [secret]}
+    task = {"ContainerSpec": container, "RestartPolicy": {"Condition": "on-failure"}}
+    return service_spec("seed") | {"TaskTemplate": task, "Labels": {DEFAULTS_LABEL: COMPOSE}}
 
 
 class Workloads:
@@ -67,12 +81,20 @@ class Workloads:
             self.move_volume,
             self.change_role,
             self.rotate_keys,
+            self.run_job_twice,
+            self.update_twice,
+            self.migrate_db,
+            self.move_any_copy,
+            # Without its service, the volume may be removed.
+            self._rng.choice((self.remove_volume, self.recreate_db)),
         ]
         self._actions = self._rng.sample(actions, self._rng.randint(3, len(actions)))
 
     async def deploy(self) -> None:
         await self._call("POST", "/networks/create", {"Name": "app", "Driver": "overlay"})
-        for spec in (web_spec(), db_spec(), job_spec()):
+        secret = {"Name": "password", "Data": base64.b64encode(SECRET).decode()}
+        seed = seed_spec((await self._call("POST", "/secrets/create", secret)).text("ID"))
+        for spec in (web_spec(), db_spec(), seed, job_spec(), job_spec(5, "extra-job", "manual")):
             await self._call("POST", "/services/create", spec)
 
     async def operate(self, until: float) -> None:
@@ -130,14 +152,43 @@ class Workloads:
     async def move_volume(self) -> None:
         for source in self._machines:
             if any(it.name.startswith("db.") for it in source.runtime.running()):
-                target = self._rng.choice([it for it in self._machines if it is not source])
-                self._world.note(f"move the volume from {source} to {target}")
-                with suppress(RequestError):  # as the error about a stale copy advises
-                    await self._call("DELETE", f"/volumes/{VOLUME}", machine=target)
-                query = f"volume={VOLUME}&from={source}&to={target}"
-                result = await self._call("POST", f"/hivewire/volume-moves?{query}")
-                self._world.note(f"the move has ended: {result.text('Error') or 'done'}")
+                await self._move_from(source)
                 return
+
+    async def move_any_copy(self) -> None:
+        """Start two moves at once, possibly of a stale copy."""
+        holders = [it for it in self._machines if (it.config.data_root / ROWS_FILE).exists()]
+        await _count_successes(*map(self._move_from, self._rng.choices(holders, k=2)))
+
+    async def remove_volume(self) -> None:
+        self._world.note("try to remove the volume from every node")
+        path = f"/volumes/{VOLUME}"
+        await _count_successes(*(self._call("DELETE", path, machine=it) for it in self._machines))
+
+    async def recreate_db(self) -> None:
+        self._world.note("remove db, and create it again")
+        with suppress(RequestError):
+            await self._call("DELETE", "/services/db")
+        await self._call("POST", "/services/create", db_spec())
+
+    async def migrate_db(self) -> None:
+        name = f"db-job{next(self._numbers)}"
+        self._world.note(f"run {name} on the volume")
+        spec = service_spec(name, Command=["sleep", "2"], Mounts=_MOUNTS)
+        job = spec | {"Mode": _ONE_RUN, "Labels": {"hivewire.job-of": "db"}}
+        await self._call("POST", "/services/create", job)
+
+    async def run_job_twice(self) -> None:
+        self._world.note("start extra-job twice at once")
+        path = "/hivewire/services/extra-job/run"
+        await _count_successes(self._call("POST", path), self._call("POST", path))
+
+    async def update_twice(self) -> None:
+        found = await self._call("GET", "/secrets/password")
+        path = f"/secrets/password/update?version={found.number('Version.Index')}"
+        specs = [{"Name": "password", "Labels": {"n": str(next(self._numbers))}} for _ in range(2)]
+        successes = await _count_successes(*(self._call("POST", path, it) for it in specs))
+        assert successes <= 1, "two updates of the same version were acknowledged"
 
     async def change_role(self) -> None:
         nodes = (await self._call("GET", "/nodes")).items()
@@ -152,6 +203,16 @@ class Workloads:
         self._world.note("rotate the CA and a join token")
         changes: dict[str, object] = {"CAConfig": {"ForceRotate": next(self._numbers)}}
         await self._update("/swarm", changes, "&rotateWorkerToken=true")
+
+    async def _move_from(self, source: Machine) -> None:
+        target = self._rng.choice([it for it in self._machines if it is not source])
+        self._world.note(f"move the volume from {source} to {target}")
+        if self.recreate_db not in self._actions:
+            with suppress(RequestError):  # as the error about a stale copy advises
+                await self._call("DELETE", f"/volumes/{VOLUME}", machine=target)
+        query = f"volume={VOLUME}&from={source}&to={target}"
+        result = await self._call("POST", f"/hivewire/volume-moves?{query}")
+        self._world.note(f"the move has ended: {result.text('Error') or 'done'}")
 
     async def _write_entry(self) -> None:
         existing = [name for name, exists in self._ledger.items() if exists]
@@ -193,6 +254,19 @@ class Workloads:
         self._world.note(outcome, level=logging.INFO)
         if response.status == HTTPStatus.INTERNAL_SERVER_ERROR:
             assert "update out of sequence" in outcome, outcome  # Docker's status for a conflict
+        if path.startswith("/configs"):  # a command that is applied twice conflicts with itself
+            assert response.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT), outcome
         if not response.ok:
             raise RequestError(outcome)
         return result
+
+
+async def _count_successes(*requests: Awaitable[object]) -> int:
+    async def succeeds(request: Awaitable[object]) -> bool:
+        try:
+            await request
+        except RequestError:
+            return False
+        return True
+
+    return sum(await asyncio.gather(*map(succeeds, requests)))

@@ -59,6 +59,10 @@ class Link:
     """Mean extra delay. It varies, and so reorders datagrams."""
     last_arrival_at: float = 0.0
 
+    @property
+    def is_clean(self) -> bool:
+        return not (self.cuts or self.loss or self.delay_s)
+
 
 def os_error(number: int) -> OSError:
     return OSError(number, os.strerror(number))
