@@ -7,10 +7,13 @@ tests replay them.
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import subprocess
 import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from tests.fuzz.targets import FOUND, TARGETS
@@ -31,7 +34,9 @@ def main() -> int:
     unknown = set(arguments.targets) - TARGETS.keys()
     if unknown:
         parser.error(f"no such target: {', '.join(sorted(unknown))}")
-    results = [_fuzz(name, arguments.seconds) for name in arguments.targets or TARGETS]
+    fuzz = partial(_fuzz, seconds=arguments.seconds)
+    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+        results = list(pool.map(fuzz, arguments.targets or TARGETS))
     return 0 if all(results) else 1
 
 
