@@ -149,7 +149,7 @@ class SimulatedRuntime(MemoryRuntime):
 
 
 class SimulatedHost:
-    """What one run of a daemon sees of its machine."""
+    """The interface between a machine and one run of its daemon."""
 
     def __init__(self, machine: Machine) -> None:
         self.rng = Random(machine.rng.random())

@@ -116,7 +116,7 @@ class Machine:
 
     @property
     def is_leader(self) -> bool:
-        """Whether the daemon believes that it is the Raft leader."""
+        """Whether the daemon acts as the Raft leader, possibly of an outdated term."""
         node = self.node
         return (
             node is not None

@@ -1,4 +1,4 @@
-"""What must be true throughout a run, judged by the machines' processes, plans and disks."""
+"""Invariants of a run, checked against the machines' processes, plans and disks."""
 
 from __future__ import annotations
 

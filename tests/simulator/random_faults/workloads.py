@@ -212,7 +212,7 @@ class Workloads:
                 await self._call("DELETE", f"/volumes/{VOLUME}", machine=target)
         query = f"volume={VOLUME}&from={source}&to={target}"
         result = await self._call("POST", f"/hivewire/volume-moves?{query}")
-        self._world.note(f"the move has ended: {result.text('Error') or 'done'}")
+        self._world.note(f"result of the move: {result.text('Error') or 'done'}")
 
     async def _write_entry(self) -> None:
         existing = [name for name, exists in self._ledger.items() if exists]
