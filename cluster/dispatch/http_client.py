@@ -10,7 +10,7 @@ import asyncio
 import os
 import socket
 import ssl
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
@@ -121,7 +121,7 @@ async def call(
                 raise _error_untrusted(answer, response.status, address)
             return answer
 
-    return await _with_translated_errors(exchange(), address, node)
+    return await _with_translated_errors(session, exchange(), address, node)
 
 
 async def ask_time(
@@ -155,7 +155,7 @@ async def ask_time(
                     f"the response from {address} has no valid Date header"
                 ) from error
 
-    return await _with_translated_errors(exchange(), address, node)
+    return await _with_translated_errors(session, exchange(), address, node)
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,7 +205,7 @@ async def reading(
                 raise _error_untrusted(await _read(response), response.status, address)
             return response
 
-    async with await _with_translated_errors(begin(), address, node) as response:
+    async with await _with_translated_errors(session, begin(), address, node) as response:
         pieces = _pieces(response, address)
         yield StreamedResponse(response.status, response.content_type, pieces)
 
@@ -254,7 +254,7 @@ async def connect(
         return WebSocketChannel(websocket)
 
     try:
-        return await _with_translated_errors(upgrade(), address, node)
+        return await _with_translated_errors(session, upgrade(), address, node)
     except aiohttp.WSServerHandshakeError as error:
         header = "" if error.headers is None else error.headers.get(ERROR_HEADER, "")
         kind, _, message = header.partition(" ")
@@ -282,8 +282,13 @@ def _error_untrusted(answer: bytes, status: int, address: str) -> Exception:
     return ERRORS.get(body.kind, UnavailableError)(body.message)
 
 
-async def _with_translated_errors(work: Awaitable[_T], address: str, node: str) -> _T:
+async def _with_translated_errors(
+    session: HttpSession, work: Coroutine[None, None, _T], address: str, node: str
+) -> _T:
     target = f"manager {node} at {address}" if node else f"the manager at {address}"
+    if session.closed:  # an API request can outlive the member that it began with
+        work.close()
+        raise UnavailableError(f"failed to reach {target}: this node is restarting, try again")
     try:
         return await work
     except aiohttp.WSServerHandshakeError:
