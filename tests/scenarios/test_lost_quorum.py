@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 
 from deploy.demo.api import Api
 from tests.clusters.scenario import (
@@ -12,6 +13,8 @@ from tests.clusters.scenario import (
 from tests.deadlines import PROMPT_S
 from tests.e2e.lab import managers, wait_until
 from tests.recovery import assert_recovered
+from tests.simulator.launcher import simulated
+from tests.simulator.world import World
 
 FORCE = "swarm init --force-new-cluster"
 
@@ -81,3 +84,19 @@ def test_force_new_cluster_recovers_from_lost_quorum(cluster: AnyCluster) -> Non
     for name in ("m2", "m3"):
         m2.docker(f"node update --availability active {name}")
     assert_recovered(cluster, without=["m1"])
+
+
+@simulated
+def test_manager_is_ready_as_soon_as_a_late_peer_completes_the_quorum(world: World) -> None:
+    m1, m2, m3 = world.form_cluster(managers=3, workers=0)
+    for late in (m2, m3):
+        time.sleep(1)
+        for machine in (m1, m2, m3):
+            machine.power_off()
+        m1.power_on()
+        time.sleep(6)  # m1 has found no majority, and asks each dead host to let it join
+        late.power_on()
+        world.wait_until("there is a leader", lambda: any(it.is_leader for it in (m1, m2, m3)))
+        elected_at = time.monotonic()
+        world.wait_until("m1 answers", lambda: m1.client.get("/nodes").items())
+        assert time.monotonic() - elected_at < 2

@@ -311,14 +311,14 @@ class Manager:
 
     async def _become_member(self) -> None:
         """Join Raft as a voter and catch up, then commit a new cluster's first objects."""
-        while not await self._has_vote():
-            try:
-                await self._request_raft_join()
-                await self.raft.read_barrier()
-                break
-            except ClusterError as error:
-                logger.info("failed to join Raft as a voter, retrying: error=%s", error)
-                await asyncio.sleep(RAFT_JOIN_RETRY_S)
+        if not await self._has_vote():
+            async with TaskGroup() as group:
+                attempts = [group.create_task(self._join_raft())]
+                if self.raft.is_member:  # a majority can return while a dead manager is asked
+                    attempts.append(group.create_task(self._wait_for_vote()))
+                await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
+                for attempt in attempts:
+                    attempt.cancel()
         if (self._data_root / BOOTSTRAP_FILE).exists():
             if self.replica.snapshot().cluster is None:
                 await self.proposer.propose(load_bootstrap(self._data_root))
@@ -349,6 +349,22 @@ class Manager:
             logger.info("waiting for a majority of managers: error=%s", error)
             return False
         return True
+
+    async def _wait_for_vote(self) -> None:
+        while not await self._has_vote():  # noqa: ASYNC110
+            await asyncio.sleep(RAFT_JOIN_RETRY_S)
+
+    async def _join_raft(self) -> None:
+        while True:
+            try:
+                await self._request_raft_join()
+                await self.raft.read_barrier()
+                break
+            except ClusterError as error:
+                logger.info("failed to join Raft as a voter, retrying: error=%s", error)
+                await asyncio.sleep(RAFT_JOIN_RETRY_S)
+            if await self._has_vote():
+                break
 
     async def _request_raft_join(self) -> None:
         own = host_port(self._record.address, self._record.control_port)
