@@ -14,6 +14,7 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 from pathlib import Path
 
+from cluster.model.cluster import ENCRYPTED_PATH_PORT
 from dataplane.addressing import Address
 from dataplane.diff import operations
 from dataplane.driver import (
@@ -28,7 +29,7 @@ from dataplane.driver import (
     TunnelStats,
 )
 from dataplane.guests import GuestLink, GuestStatus, GuestTarget
-from dataplane.plan import NodePlan, Protocol
+from dataplane.plan import VXLAN_PORT, NodePlan, Protocol
 from dataplane.state import NodeState, desired_state
 from tests.fakes.round_robin import RoundRobin
 
@@ -196,15 +197,16 @@ class MemoryDriver:
 class RoutingDriver(MemoryDriver):
     """Follows probes and requests to other nodes, according to the plans at both ends."""
 
-    def __init__(self, send: Callable[[str], RoutingDriver | None]) -> None:
-        """`send` returns the node that a packet to an IP address reaches, if any."""
+    def __init__(self, send: Callable[[str, int], RoutingDriver | None]) -> None:
+        """`send` returns the node that a packet to an IP address and port reaches, if any."""
         super().__init__()
         self._send_packet = send
 
     async def probe_paths(
         self, paths: Collection[PeerPath], wait_s: float
     ) -> Mapping[PeerPath, bool]:
-        self.blocked = {it for it in paths if self._round_trip(it.node_index) is None}
+        ports = {it: ENCRYPTED_PATH_PORT if it.is_encrypted else VXLAN_PORT for it in paths}
+        self.blocked = {it for it in paths if self._round_trip(it.node_index, ports[it]) is None}
         return await super().probe_paths(paths, wait_s)
 
     def route(self, protocol: Protocol, port: int) -> tuple[RoutingDriver, str] | None:
@@ -212,7 +214,9 @@ class RoutingDriver(MemoryDriver):
         if (target := self.connect_port(protocol, port)) is None:
             return None
         backends = (backend for it in self.plan.ports for backend in it.backends)
-        node = self._round_trip(next(it.node_index for it in backends if it.address == target[0]))
+        index = next(it.node_index for it in backends if it.address == target[0])
+        is_encrypted = self.plan.underlay is not None and self.plan.underlay.is_ingress_encrypted
+        node = self._round_trip(index, ENCRYPTED_PATH_PORT if is_encrypted else VXLAN_PORT)
         if node is None:
             return None
         for sandbox in node.plan.sandboxes:
@@ -221,20 +225,20 @@ class RoutingDriver(MemoryDriver):
                 return node, sandbox.id
         return None
 
-    def _round_trip(self, node_index: int) -> RoutingDriver | None:
-        peer, underlay = self._send_to(node_index), self.plan.underlay
+    def _round_trip(self, node_index: int, port: int) -> RoutingDriver | None:
+        peer, underlay = self._send_to(node_index, port), self.plan.underlay
         if peer is None or underlay is None:
             return None
-        return peer if peer._send_to(underlay.index) is self else None
+        return peer if peer._send_to(underlay.index, port) is self else None
 
-    def _send_to(self, node_index: int) -> RoutingDriver | None:
+    def _send_to(self, node_index: int, port: int) -> RoutingDriver | None:
         plan = self.plan
         if plan.underlay is not None and plan.underlay.index == node_index:
             return self
         addresses = {it.index: it.address for it in plan.peers}
         if plan.encryption is not None:
             addresses |= {it.index: it.address for it in plan.encryption.peers}
-        return self._send_packet(str(addresses.get(node_index)))
+        return self._send_packet(str(addresses.get(node_index)), port)
 
 
 _: type[Driver] = MemoryDriver

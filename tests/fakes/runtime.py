@@ -3,7 +3,7 @@
 It is used by tests and the simulator, and passes the same tests as the real runtime. A command is
 one of `true`, `false`, `exit N`, `sleep SECONDS|infinity`, `echo WORDS`, `trap '' SIGNAL`, or
 `sh -c SCRIPT` with these commands separated by `;` (`echo ... >&2` writes to stderr, and `cat PATH`
-prints a secret). An empty command sleeps forever, like the default command of a server image.
+prints a secret). An empty command and `exec serve 80` sleep forever, which stands for a server.
 
 Time passes only through the event loop (`call_later`), so virtual time works. Real tasks outlive
 the daemon; to simulate that, keep this object across a simulated restart.
@@ -250,6 +250,7 @@ class _Task:
         self._timer: asyncio.TimerHandle | None = None
         self._changed = asyncio.Event()
         self.is_started = False
+        self.is_server = False
         self.is_retired = False
         self.ended = asyncio.Event()
         self.exit = Exit(0)
@@ -281,7 +282,8 @@ class _Task:
         while self._steps:
             match self._steps.popleft():
                 case _Sleep(duration_s=duration_s):
-                    if duration_s != float("inf"):
+                    self.is_server = duration_s == float("inf")
+                    if not self.is_server:
                         loop = asyncio.get_running_loop()
                         # In its own context, the task outlives a simulated daemon.
                         self._timer = loop.call_later(duration_s, self._run, context=Context())
@@ -339,7 +341,7 @@ def _parse(command: Sequence[str], files: Sequence[TaskFile]) -> list[_Step]:
         case ("sh", "-c", script):
             parts = (shlex.split(part) for part in script.split(";"))
             steps = [step for part in parts if part for step in _parse(part, files)]
-        case () | ("sleep", "infinity"):
+        case () | ("sleep", "infinity") | ("exec", "serve", "80"):
             steps = [_Sleep(float("inf"))]
         case ("sleep", duration):
             steps = [_Sleep(float(duration))]

@@ -39,7 +39,7 @@ class Memory:
 
     def __init__(self) -> None:
         hosts: dict[str, RoutingDriver] = {}
-        self.drivers = {number: RoutingDriver(hosts.get) for number in (1, 2)}
+        self.drivers = {number: RoutingDriver(lambda to, _: hosts.get(to)) for number in (1, 2)}
         hosts |= {str(underlay(number)): it for number, it in self.drivers.items()}
 
     def break_sandbox(self, name: str) -> None:

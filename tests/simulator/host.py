@@ -19,6 +19,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from collections.abc import Set as AbstractSet
 from ipaddress import IPv4Network
 from pathlib import Path
 from random import Random
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     from tests.simulator.machine import Machine
 
 LAN = IPv4Network("192.0.2.0/24")
+MISSING_IMAGES = ("missing/", f"{LOOPBACK}:")
 APPLY_S, PREPARE_S, STOP_S = (0.002, 0.05), (0.01, 0.3), (0.01, 1.0)
 """Ranges of the time that it takes to apply a plan, to prepare a task, and for a task to exit."""
 
@@ -76,9 +78,13 @@ class SimulatedDriver(RoutingDriver):
             self.on_new_key()
         return result
 
-    def _send(self, address: str) -> RoutingDriver | None:
+    def open_ports(self, sandbox_id: str) -> AbstractSet[tuple[str, int]]:
+        ports = super().open_ports(sandbox_id)
+        return ports if self._machine.runtime.is_listening(sandbox_id) else frozenset()
+
+    def _send(self, address: str, port: int) -> RoutingDriver | None:
         world = self._machine.world
-        receiver = world.network.passes(self._machine.interface, address)
+        receiver = world.network.passes(self._machine.interface, address, port)
         return None if receiver is None else world.machines[receiver.name].driver
 
 
@@ -97,11 +103,23 @@ class SimulatedRuntime(MemoryRuntime):
     def task_ids(self) -> list[str]:
         return list(self._tasks)
 
+    def is_listening(self, task_id: str) -> bool:
+        return bool(self.pid(task_id)) and self._tasks[task_id].is_server
+
+    def send_signal(self, task_id: str, signal: str) -> None:
+        """SIGUSR1 closes a server's port, and SIGUSR2 opens it, as in `traffic_faults.closable`."""
+        if signal.endswith(("USR1", "USR2")):
+            self._tasks[task_id].is_server = signal.endswith("USR2")
+        else:
+            super().send_signal(task_id, signal)
+
     def kill_all(self) -> None:
         for spec in self.running():
             self.finish(spec.task_id, 137, "the task was killed together with its shim")
 
     async def prepare(self, run_spec: RunSpec, on_progress: Callable[[str], None] = ignore) -> None:
+        if run_spec.image.startswith(MISSING_IMAGES):
+            raise TaskRuntimeError(f"No such image: {run_spec.image}")
         await super().prepare(run_spec, on_progress)
         await asyncio.sleep(self._machine.rng.uniform(*PREPARE_S))
         if not run_spec.is_standby:

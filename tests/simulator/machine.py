@@ -195,7 +195,9 @@ class Machine:
             return None
         driver, task_id = route
         host = next(it for it in self.world.machines.values() if it.driver is driver)
-        return next((it for it in host.runtime.running() if it.task_id == task_id), None)
+        if not host.runtime.is_listening(task_id):
+            return None
+        return next(it for it in host.runtime.running() if it.task_id == task_id)
 
     def _signaled(self, signal: str) -> Daemon:
         assert self.daemon is not None

@@ -23,7 +23,7 @@ from tests.simulator.system.network import os_error
 
 DISK: ContextVar[Disk | None] = ContextVar("disk", default=None)
 """The disk of the running process's host."""
-SECTOR_BYTES, BLOCK_BYTES, BLOCKS = 512, 4096, 1 << 24
+SECTOR_BYTES, BLOCK_BYTES, BLOCKS = 512, 4096, 1 << 22
 Image = dict[str, tuple[os.stat_result, bytes]]
 """The files and directories of a disk by relative path, each directory before its entries."""
 
@@ -45,6 +45,7 @@ class Disk:
     def __init__(self, root: Path, rng: Random) -> None:
         self.root = root
         self.is_full = False
+        self.free_share = 0.5
         self.before_sync: Callable[[], object] = bool
         """Called at the worst moment for a power loss."""
         self._rng = rng
@@ -80,7 +81,7 @@ class Disk:
             raise os_error(errno.ENOSPC)
 
     def usage(self) -> os.statvfs_result:
-        free = 0 if self.is_full else BLOCKS // 2
+        free = 0 if self.is_full else int(BLOCKS * self.free_share)
         counts = (BLOCKS, free, free)
         return os.statvfs_result((BLOCK_BYTES, BLOCK_BYTES, *counts, *counts, 0, 255))
 

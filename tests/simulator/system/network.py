@@ -53,6 +53,8 @@ class Link:
 
     cuts: int = 0
     """Number of partitions that include this link."""
+    blocked_ports: frozenset[int] = frozenset()
+    """Destination ports that a firewall drops."""
     loss: float = 0.0
     """Probability that a packet is dropped."""
     delay_s: float = 0.0
@@ -80,7 +82,7 @@ class Network:
         self._rng = rng
         self._on_packet = on_packet
 
-    def passes(self, sender: Interface, address: str) -> Interface | None:
+    def passes(self, sender: Interface, address: str, port: int) -> Interface | None:
         """Return the host that a packet to `address` reaches, or None if it is lost."""
         receiver = sender if address == LOOPBACK else self.hosts.get(address)
         if receiver is None or not sender.is_up:
@@ -89,10 +91,10 @@ class Network:
             return None
         link = self.links[sender.name, receiver.name]
         is_lost = link.cuts or (link.loss and self._rng.random() < link.loss)
-        return None if is_lost else receiver
+        return None if is_lost or port in link.blocked_ports else receiver
 
     def send(self, sender: Interface, packet: Packet) -> None:
-        receiver = self.passes(sender, packet.target[0])
+        receiver = self.passes(sender, *packet.target)
         if receiver is None or packet.source[0] not in (sender.address, LOOPBACK):
             return
         self._on_packet(packet)
