@@ -19,7 +19,8 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -31,6 +32,8 @@ from cluster.runtime.cgroups import Cgroups
 from dataplane.kernel.netns import run_in_namespace
 from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
 from tests.applications.images import Image
+from tests.applications.load import http_load
+from tests.chaos import traffic_faults
 from tests.clusters.base import COMMAND_TIMEOUT_S, HIVEWIRE, Cluster, Host, fetch_responses, run
 from tests.daemon_logs import kept_on_failure
 from tests.e2e.lab import short_directory, wait_until
@@ -135,6 +138,33 @@ class Node(Host):
     def has_task_processes(self) -> bool:
         return bool(self.run("ps -e -o pidns= | sort --unique | tail --lines=+2"))
 
+    @contextmanager
+    def assert_no_outage(self, port: int) -> Generator[None]:
+        with http_load(self.address, port) as results:
+            yield
+        assert results.failures == []
+
+    @contextmanager
+    def port_taken(self, port: int) -> Generator[None]:
+        pid = self.run(f"busybox nc -ll -p {port} -e true >/dev/null 2>&1 & echo $!")
+        yield
+        self.run(f"kill {pid}")
+
+    @contextmanager
+    def disk_filled(self, *, free_share: float) -> Generator[None]:
+        usage, ballast = shutil.disk_usage(self.path(self.data_root)), self.data_root / "ballast"
+        self.run(f"fallocate --length {usage.free - int(usage.total * free_share)} {ballast}")
+        yield
+        self.run(f"rm {ballast}")
+
+    def change_hostname(self, hostname: str) -> None:
+        self.run(f"hostname {hostname}")
+
+    def change_address(self, address: str) -> None:
+        self.run(f"ip address del {self.address}/24 dev eth0; ip address add {address}/24 dev eth0")
+        self.run(f"ip route replace default via {GATEWAY}")
+        self.address = address
+
     def change_mac(self, mac: str) -> None:
         self.mac = mac
         self.run(f"ip link set eth0 address {mac}")
@@ -191,8 +221,11 @@ class Node(Host):
         """Shut down in the order of the package's systemd units, then turn the power off."""
         self.hivewire("node shutdown")
         self.stop_daemon()
-        self.run(f"sync --file-system {self.data_root}")
+        self.sync()
         self.power_off()
+
+    def sync(self) -> None:
+        self.run(f"sync --file-system {self.data_root}")
 
     def reboot(self) -> None:
         """Shut down gracefully, and boot again."""
@@ -293,6 +326,17 @@ class Lab(Cluster[Node]):
 
     def responses(self, address: str, port: int, count: int) -> list[str]:
         return fetch_responses(address, port, count)
+
+    def broken_link(
+        self, source: str, target: str, *, is_one_way: bool = False, port: int = 0
+    ) -> AbstractContextManager[None]:
+        """Drop the packets between two nodes, or only those to a TCP or UDP port."""
+        match = f"meta l4proto {{ tcp, udp }} th dport {port}" if port else ""
+        return traffic_faults.broken_link(self, source, target, is_one_way=is_one_way, match=match)
+
+    def shut_down_together(self) -> None:
+        with ThreadPoolExecutor(len(self.nodes)) as executor:
+            list(executor.map(Node.shut_down, self.nodes))
 
     @contextmanager
     def cloned(self, name: str) -> Generator[Node]:

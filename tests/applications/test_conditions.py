@@ -11,6 +11,7 @@ import pytest
 from tests.applications.lab import Lab, Node, running_lab
 from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
+from tests.scenarios.test_problems import conditions
 
 MIB = 1 << 20
 DISK_BYTES = 1024 * MIB
@@ -22,58 +23,8 @@ def lab() -> Iterator[Lab]:
         yield made
 
 
-def conditions(lab: Lab) -> str:
-    return lab["m1"].hivewire("node ls --filter name=w1 --format {{.Conditions}}")
-
-
 def free_bytes(node: Node) -> int:
     return shutil.disk_usage(node.path(node.data_root)).free
-
-
-def fill(node: Node, *, free_share: float) -> None:
-    size_bytes = free_bytes(node) - int(DISK_BYTES * free_share)
-    node.run(f"fallocate --length {size_bytes} {node.data_root}/ballast")
-
-
-def empty(lab: Lab) -> None:
-    lab["w1"].run(f"rm {lab['w1'].data_root}/ballast")
-    wait_until("the condition ends", lambda: not conditions(lab), seconds=PROMPT_S)
-
-
-def test_node_gets_no_new_replicas_under_disk_pressure(lab: Lab) -> None:
-    m1, w1 = lab["m1"], lab["w1"]
-    with lab.scheduling_only_on("w1"):
-        m1.docker("service create -d --name db --mount src=data,dst=/data nginx")
-        (database,) = m1.wait_running("db", 1)
-    fill(w1, free_share=0.07)
-    wait_until(
-        "the managers report the condition", lambda: conditions(lab) == "DiskPressure", seconds=10
-    )
-
-    assert "DiskPressure" in m1.hivewire("node ls")
-    assert "DiskPressure" in m1.hivewire("doctor")
-    assert "DiskPressure" in m1.hivewire("top --once")
-    assert "DiskPressure" in w1.hivewire("doctor", status=1)
-    assert "DiskPressure" in w1.docker("info")
-    assert b'_node_condition{condition="DiskPressure"} 1' in w1.api.call("GET", "/metrics")
-    assert b'_node_conditions{condition="DiskPressure"} 1' in m1.api.call("GET", "/metrics")
-
-    m1.docker("service create -d --name web --replicas 3 nginx")
-    m1.wait_running("web", 3)
-    assert [task.node for task in m1.tasks("web")] == ["m1"] * 3
-    m1.docker("service create -d --name pinned --constraint node.hostname==w1 nginx")
-    wait_until(
-        "the task is pending", lambda: any("disk pressure" in it.error for it in m1.tasks("pinned"))
-    )
-    m1.docker("service create -d --name agent --mode global nginx")
-    m1.wait_running("agent", 2)
-    m1.docker("service update --force --update-monitor 1s db")
-    (updated,) = m1.wait_running("db", 1)
-    assert (updated.node, updated.id != database.id) == ("w1", True)
-
-    empty(lab)
-    m1.wait_running("pinned", 1)
-    m1.docker("service rm db web pinned agent")
 
 
 def test_layers_of_exited_tasks_are_deleted_first(lab: Lab) -> None:
@@ -88,10 +39,10 @@ def test_layers_of_exited_tasks_are_deleted_first(lab: Lab) -> None:
     )
     wait_until("the task has exited", lambda: m1.tasks("ended")[0].state == "complete")
 
-    fill(w1, free_share=0.02)
-    wait_until("the exited task's layer is deleted", lambda: free_bytes(w1) > 80 * MIB, seconds=10)
-    assert "written" in m1.docker("service logs ended")
-    empty(lab)
+    with w1.disk_filled(free_share=0.02):
+        wait_until("its layer is deleted", lambda: free_bytes(w1) > 80 * MIB, seconds=10)
+        assert "written" in m1.docker("service logs ended")
+    wait_until("the condition ends", lambda: not conditions(lab), seconds=PROMPT_S)
     assert [task.state for task in m1.tasks("large")] == ["running"]
     m1.docker("service rm ended large")
 

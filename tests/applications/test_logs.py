@@ -1,4 +1,4 @@
-"""Logs of unreachable and removed nodes, of crash loops and of stacks, and log shipping."""
+"""Logs of crash loops and of stacks, and log shipping."""
 
 from __future__ import annotations
 
@@ -27,30 +27,6 @@ services:
     command: [echo, migrated]
     deploy: {{mode: replicated-job}}
 """
-
-
-def test_service_logs_name_the_tasks_of_a_dead_node() -> None:
-    with running_lab(workers=1) as lab:
-        m1 = lab["m1"]
-        m1.docker("service create -d --name web --replicas 2 nginx sh -c 'echo hello; sleep 600'")
-        (lost,) = [task for task in m1.wait_running("web", 2) if task.node == "w1"]
-        wait_until(
-            "both tasks have logged", lambda: m1.docker("service logs web").count("hello") == 2
-        )
-
-        lab["w1"].power_off()
-        # The first request is sent before the managers have noticed the power cut.
-        for client in (m1.hivewire, m1.docker):
-            output = client("service logs web", status=1)
-            assert "hello" in output
-            assert f"{lost.id} (node w1 is " in output
-        assert lost.id in m1.hivewire(f"service logs {lost.id}", status=1)
-
-        wait_until("the node is down", lambda: "Down" in m1.docker("node ls"))
-        m1.docker("node rm --force w1")
-        m1.wait_running("web", 2)
-        for client in (m1.hivewire, m1.docker):
-            assert "logs are missing from the removed node w1" in client("service logs web")
 
 
 def test_first_failure_of_a_crash_loop_is_kept() -> None:

@@ -6,7 +6,6 @@ import json
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 
 import pytest
 
@@ -151,24 +150,6 @@ def test_node_recovers_when_its_link_comes_up_late_with_a_single_address(lab: La
     w1.run(f"ip route add default via {GATEWAY} dev eth0 onlink")
     run("sysctl", "-w", "net.ipv4.ip_forward=1", "net.ipv4.conf.lan.send_redirects=0")
     assert_recovered(lab)
-
-
-def test_node_keeps_its_identity_and_tasks_under_a_new_hostname(lab: Lab) -> None:
-    m1, w1 = lab["m1"], lab["w1"]
-    with lab.scheduling_only_on("w1"):
-        m1.docker("service create -d --name kept nginx")
-        (before,) = m1.wait_running("kept", 1)
-
-    def is_named(name: str) -> bool:
-        return m1.tasks("kept")[0].node == name
-
-    for name in ("renamed", "w1"):
-        w1.stop_daemon()
-        w1.run(f"hostname {name}")
-        w1.start_daemon()
-        wait_until("the name is shown", partial(is_named, name))
-    assert_recovered(lab)
-    assert [task.id for task in m1.wait_running("kept", 1)] == [before.id]
 
 
 def test_stored_image_starts_while_the_registry_is_silent(lab: Lab) -> None:

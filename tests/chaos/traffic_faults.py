@@ -17,7 +17,7 @@ from cluster.model.task import container_id
 from dataplane.kernel.rules.nft import chain_block, delete_table, replace_table
 from dataplane.plan import VXLAN_PORT
 from deploy.demo.api import Api
-from tests.applications.lab import Lab
+from tests.clusters.base import Cluster, Host
 from tests.e2e.lab import namespaces, supervisor_of
 
 _SUPERVISOR = """
@@ -49,7 +49,12 @@ def closed_listener(api: Api, task_id: str) -> Generator[None]:
 
 @contextmanager
 def broken_link(
-    cluster: Layout | Lab, source: str, target: str, *, is_one_way: bool = False, match: str = ""
+    cluster: Layout | Cluster[Host],
+    source: str,
+    target: str,
+    *,
+    is_one_way: bool = False,
+    match: str = "",
 ) -> Generator[None]:
     """Drop the packets between two nodes on the LAN.
 
@@ -74,14 +79,14 @@ def broken_link(
 
 
 def broken_tunnel(
-    cluster: Layout | Lab, source: str, target: str, *, is_encrypted: bool = False
+    cluster: Layout | Cluster[Host], source: str, target: str, *, is_encrypted: bool = False
 ) -> AbstractContextManager[None]:
     """Drop only the VXLAN or the WireGuard packets between two nodes."""
     port = ENCRYPTED_PATH_PORT if is_encrypted else VXLAN_PORT
     return broken_link(cluster, source, target, match=f"udp dport {port}")
 
 
-def _nft_on_lan(cluster: Layout | Lab, commands: str) -> None:
+def _nft_on_lan(cluster: Layout | Cluster[Host], commands: str) -> None:
     command = ["nft", "-f", "-"]
     if isinstance(cluster, Layout):
         command = ["nsenter", f"--target={supervisor_of(cluster)}", *namespaces(), *command]

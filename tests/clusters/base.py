@@ -7,7 +7,7 @@ import shlex
 import subprocess
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -92,6 +92,39 @@ class Host:
         words = shlex.split(arguments)
         return run(HIVEWIRE, "-H", f"unix://{self.socket}", *words, stdin=stdin, status=status)
 
+    def follow(self, arguments: str, on_line: Callable[[str], object]) -> tuple[int, str]:
+        """Run hivewire's client, and return its exit status and stderr.
+
+        `on_line` gets each line of stdout at once. If it raises an exception, the client is killed.
+        """
+        command = [HIVEWIRE, "-H", self.api.address, *shlex.split(arguments)]
+        pipe = subprocess.PIPE
+        with subprocess.Popen(command, stdout=pipe, stderr=pipe, text=True) as client:
+            try:
+                for line in client.stdout or ():
+                    on_line(line)
+                _, errors = client.communicate()
+            finally:
+                client.kill()
+        return client.returncode, errors
+
+    def findings(self) -> str:
+        """Return the texts of `doctor`'s warnings and errors."""
+        found = self.get("/hivewire/doctor").items()
+        return "\n".join(it.text("Text") for it in found if it.text("Severity") != "ok")
+
+    def wait_for_finding(self, text: str) -> None:
+        wait_until(f"doctor on {self.name} says {text!r}", lambda: text in self.findings())
+
+    def containers(self, name: str = "") -> list[str]:
+        """Return the IDs of the running containers whose names start with `name`."""
+        found = self.get("/containers/json").items()
+        return [it.text("Id") for it in found if it.texts("Names")[0].startswith(f"/{name}")]
+
+    def kill_container(self, name: str) -> None:
+        (container,) = self.containers(name)
+        self.api.call("POST", f"/containers/{container}/kill")
+
     def tasks(self, service: str) -> list[TaskRow]:
         """Return a service's tasks, including its history, oldest first. Managers only."""
         service_id = json.loads(self.api.call("GET", f"/services/{service}"))["ID"]
@@ -139,6 +172,12 @@ class Cluster(ABC, Generic[H_co]):
     @abstractmethod
     def responses(self, address: str, port: int, count: int) -> list[str]:
         """Send requests to a published port. Raises `ConnectionError` if one fails."""
+
+    def answers(self, node: Host, port: int) -> bool:
+        try:
+            return bool(self.responses(node.address, port, 1))
+        except ConnectionError:
+            return False
 
     @contextmanager
     def scheduling_only_on(self, *names: str) -> Generator[None]:

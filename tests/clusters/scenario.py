@@ -101,8 +101,7 @@ def _declare(
     @simulated
     @wraps(steps)
     def test(world: World) -> None:
-        machines = world.form_cluster(managers, workers, **init)
-        steps(SimulatedCluster([SimulatedNode(it) for it in machines], world))
+        steps(SimulatedCluster.form(world, managers, workers, **init))
 
     run_real.__name__ = steps.__name__
     REAL_VARIANTS[test] = run_real

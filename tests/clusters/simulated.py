@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
+import shlex
 import signal
-from collections.abc import Generator, Mapping
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Callable, Generator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, redirect_stdout
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+import aiohttp
 from click.testing import CliRunner
 
 from cluster.cli.main import main
+from cluster.client.errors import CliError
 from dataplane.plan import NodePlan
 from deploy.demo.traffic import PORT
 from tests.clusters.base import Cluster, Host
@@ -34,6 +38,7 @@ _DOCKER_SPELLINGS = {
 _WITHOUT_REGISTRY = {
     "stack deploy": "--resolve-image=never",
     "service create": "--no-resolve-image",
+    "service update": "--no-resolve-image",
 }
 
 
@@ -67,6 +72,21 @@ class SimulatedNode(Host):
         assert result.exit_code == status, result.output
         return (result.stdout + result.stderr).strip()
 
+    def follow(self, arguments: str, on_line: Callable[[str], object]) -> tuple[int, str]:
+        class Output(io.StringIO):
+            def write(self, text: str, /) -> int:
+                count = super().write(text)
+                on_line(text)
+                return count
+
+        self._world.note(f"{self.name}$ hivewire {arguments}")
+        try:
+            with redirect_stdout(Output()):
+                main(["-H", self.api.address, *shlex.split(arguments)], standalone_mode=False)
+        except CliError as error:
+            return error.exit_code, error.message
+        return 0, ""
+
     def path(self, inside: Path) -> Path:
         return inside
 
@@ -94,13 +114,13 @@ class SimulatedNode(Host):
         return task.task_id
 
     @contextmanager
-    def assert_no_outage(self) -> Generator[None]:
+    def assert_no_outage(self, port: int = PORT) -> Generator[None]:
         async def send_requests() -> None:
-            while self._machine.request(PORT):
+            while self._machine.request(port):
                 await asyncio.sleep(0.02)
             raise AssertionError(f"a request to {self.name} has failed")
 
-        wait_until("the service answers", self.responding_task)
+        wait_until("the service answers", lambda: self.responding_task(port))
         client = self._world.start(send_requests())
         yield
         client.cancel()
@@ -133,8 +153,37 @@ class SimulatedNode(Host):
     def shut_down(self) -> None:
         self.hivewire("node shutdown")
         self.stop_daemon()
-        self._machine.disk.sync_all()
+        self.sync()
         self.power_off()
+
+    def sync(self) -> None:
+        self._machine.disk.sync_all()
+
+    def reboot(self) -> None:
+        self.shut_down()
+        self.power_on()
+
+    @contextmanager
+    def daemon_hung(self) -> Generator[None]:
+        self._machine.pause_daemon()
+        yield
+        self._machine.resume_daemon()
+
+    @contextmanager
+    def port_taken(self, port: int) -> Generator[None]:
+        self._machine.driver.taken = {("tcp", port)}
+        yield
+        self._machine.driver.taken = set()
+
+    @contextmanager
+    def disk_filled(self, *, free_share: float) -> Generator[None]:
+        disk = self._machine.disk
+        before, disk.free_share = disk.free_share, free_share
+        yield
+        disk.free_share = before
+
+    def change_hostname(self, hostname: str) -> None:
+        self._machine.config = replace(self._machine.config, hostname=hostname)
 
     def disconnect(self) -> None:
         self._world.note(f"{self.name} is disconnected")
@@ -169,6 +218,10 @@ class SimulatedCluster(Cluster[SimulatedNode]):
 
     world: World
 
+    @classmethod
+    def form(cls, world: World, managers: int, workers: int, **init: object) -> SimulatedCluster:
+        return cls(list(map(SimulatedNode, world.form_cluster(managers, workers, **init))), world)
+
     @property
     def directory(self) -> Path:
         """A place for the scenario's files."""
@@ -189,6 +242,42 @@ class SimulatedCluster(Cluster[SimulatedNode]):
             raise ConnectionError(f"no host has the address {address}")
         node = SimulatedNode(self.world.machines[host.name])
         return [node.responding_task(port) for _ in range(count)]
+
+    def registry_down(self, _verdict: str = "reject") -> AbstractContextManager[None]:
+        """Do nothing, because simulated tasks need no image."""
+        return nullcontext()
+
+    @contextmanager
+    def broken_link(
+        self, source: str, target: str, *, is_one_way: bool = False, port: int = 0
+    ) -> Generator[None]:
+        machines, links = self.world.machines, self.world.network.links
+        if not port:
+            with self.world.partition(
+                [machines[source]], [machines[target]], is_one_way=is_one_way
+            ):
+                yield
+            return
+        self.world.note(f"port {port} is blocked between {source} and {target}")
+        pairs = [(source, target)] if is_one_way else [(source, target), (target, source)]
+        for pair in pairs:
+            links[pair].blocked_ports |= {port}
+        yield
+        for pair in pairs:
+            links[pair].blocked_ports -= {port}
+
+    def shut_down_together(self) -> None:
+        async def shut_down(machine: Machine) -> None:
+            connector = aiohttp.UnixConnector(str(machine.config.api_socket))
+            async with aiohttp.ClientSession(connector=connector, raise_for_status=True) as client:
+                await client.post("http://node/hivewire/shutdown")
+            machine.terminate_daemon()
+            while machine.node is not None:
+                await asyncio.sleep(0.1)
+            machine.disk.sync_all()
+            machine.power_off()
+
+        self.world.run(*map(shut_down, self.world.machines.values()))
 
     @contextmanager
     def cloned(self, name: str) -> Generator[SimulatedNode]:

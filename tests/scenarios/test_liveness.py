@@ -52,11 +52,6 @@ def wait_for_state(manager: Host, expected: str, *names: str) -> None:
     wait_until(expected, lambda: all(state(manager, it) == expected for it in names), seconds=60)
 
 
-def containers(node: Host, service: str) -> list[str]:
-    names = [it.texts("Names")[0] for it in node.get("/containers/json").items()]
-    return [it for it in names if service in it]
-
-
 def all_tasks(lab: AnyLab) -> set[TaskRow]:
     return {task for service in ("web", "agent", "shop_db") for task in lab["m1"].tasks(service)}
 
@@ -139,7 +134,7 @@ def test_replicas_stay_spread_when_workers_boot_late(lab: AnyLab) -> None:
 def test_stack_is_removed_and_replica_replaced_while_a_node_is_down(lab: AnyLab) -> None:
     deploy(lab)
     m1, w1 = lab["m1"], lab["w1"]
-    wait_until("the database runs", lambda: containers(w1, "shop_db"))
+    wait_until("the database runs", lambda: w1.containers("shop_db"))
     before = m1.tasks("web")
     w1.disconnect()
     wait_for_state(m1, "down", "w1")
@@ -153,8 +148,8 @@ def test_stack_is_removed_and_replica_replaced_while_a_node_is_down(lab: AnyLab)
     wait_until("the replica is replaced", lambda: len(m1.api.running("web")) == 3, seconds=60)
     w1.reconnect()
     assert m1.wait_running("shop_db", 1)[0].node == "w1"
-    assert len(containers(w1, "shop_db")) == 1
-    wait_until("the old replica stops", lambda: not containers(w1, "web"))
+    assert len(w1.containers("shop_db")) == 1
+    wait_until("the old replica stops", lambda: not w1.containers("web"))
     assert "Traceback" not in w1.read_log()
     assert_recovered(lab)
 

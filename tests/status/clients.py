@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from tests.applications.lab import Node
+from tests.clusters.base import Host
 from tests.status.world import ROUTES, World
 
 _PAUSE_S = 0.5
@@ -21,7 +21,7 @@ _GAP_S = 8.0
 class Client:
     """Sends requests on one route of one node. Times are monotonic seconds."""
 
-    node: Node
+    node: Host
     route: str
     requests: int = 0
     failures: int = 0
@@ -47,7 +47,7 @@ class Client:
 @contextmanager
 def running_clients(world: World) -> Generator[list[Client]]:
     """Run a client for each route of each node during the block."""
-    clients = [Client(node, route) for node in world.lab.nodes for route in ROUTES]
+    clients = [Client(node, route) for node in world.nodes for route in ROUTES]
     stopping = threading.Event()
     with ThreadPoolExecutor(len(clients)) as pool:
         running = [pool.submit(client.run, world, stopping) for client in clients]

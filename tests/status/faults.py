@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import json
-import shutil
 import signal
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from tests.applications.lab import SUBNET, Node
-from tests.chaos.traffic_faults import broken_link, broken_tunnel, closed_listener
+from cluster.model.cluster import ENCRYPTED_PATH_PORT
+from dataplane.plan import VXLAN_PORT
+from tests.applications.lab import Node
+from tests.chaos.traffic_faults import closed_listener
+from tests.clusters.scenario import AnyLabNode
 from tests.e2e.lab import wait_until
 from tests.status.world import World
 
@@ -21,15 +23,15 @@ class Target:
     """Where a fault is injected."""
 
     world: World
-    node: Node
-    peer: Node
+    node: AnyLabNode
+    peer: AnyLabNode
     """The other end, for a fault of a link."""
-    manager: Node
+    manager: AnyLabNode
     """A manager that the fault does not affect."""
 
     def task(self, service: str) -> str:
         """Return the ID of the service's task on `node`."""
-        tasks = self.manager.wait_running(service, len(self.world.lab.nodes))
+        tasks = self.manager.wait_running(service, len(self.world.nodes))
         return next(it.id for it in tasks if it.node == self.node.name)
 
 
@@ -64,7 +66,7 @@ def _stopped(signal_number: int, at: Target) -> Generator[None]:
 
 
 @contextmanager
-def _disconnected(*nodes: Node) -> Generator[None]:
+def _disconnected(*nodes: AnyLabNode) -> Generator[None]:
     for node in nodes:
         node.disconnect()
     yield
@@ -76,20 +78,15 @@ def _lost_quorum(at: Target) -> AbstractContextManager[None]:
     return _disconnected(*(it for it in at.world.managers if it is not at.manager))
 
 
-def _link(at: Target, *, is_one_way: bool = False, match: str = "") -> AbstractContextManager[None]:
-    return broken_link(at.world.lab, at.node.name, at.peer.name, is_one_way=is_one_way, match=match)
-
-
-def _tunnel(at: Target, *, is_encrypted: bool) -> AbstractContextManager[None]:
-    return broken_tunnel(at.world.lab, at.node.name, at.peer.name, is_encrypted=is_encrypted)
+def _link(at: Target, *, is_one_way: bool = False, port: int = 0) -> AbstractContextManager[None]:
+    return at.world.lab.broken_link(at.node.name, at.peer.name, is_one_way=is_one_way, port=port)
 
 
 @contextmanager
 def _blocked_port(port: int, at: Target) -> Generator[None]:
     with ExitStack() as stack:
-        for other in (it.name for it in at.world.lab.nodes if it is not at.node):
-            match = f"meta l4proto {{ tcp, udp }} th dport {port}"
-            stack.enter_context(broken_link(at.world.lab, at.node.name, other, match=match))
+        for other in (it.name for it in at.world.nodes if it is not at.node):
+            stack.enter_context(at.world.lab.broken_link(at.node.name, other, port=port))
         yield
 
 
@@ -99,7 +96,7 @@ def _closed(service: str, at: Target) -> AbstractContextManager[None]:
 
 @contextmanager
 def _server_errors(at: Target) -> Generator[None]:
-    tasks = {node: node.docker("ps --quiet --filter name=web") for node in at.world.lab.nodes}
+    tasks = {node: node.docker("ps --quiet --filter name=web") for node in at.world.nodes}
     for node, task in tasks.items():
         node.docker(f"exec {task} touch /tmp/broken")
     yield
@@ -124,11 +121,8 @@ def _cloned(at: Target) -> Generator[None]:
 
 @contextmanager
 def _new_address(at: Target) -> Generator[None]:
-    node = at.node
-    old, number = node.address, int(node.address.rpartition(".")[2])
-    node.address = f"{SUBNET}.{number + 20 if number < 30 else number - 20}"
-    node.run(f"ip address del {old}/24 dev eth0; ip address add {node.address}/24 dev eth0")
-    node.run(f"ip route replace default via {SUBNET}.1")
+    subnet, _, number = at.node.address.rpartition(".")
+    at.node.change_address(f"{subnet}.{int(number) + (20 if int(number) < 30 else -20)}")
     yield
 
 
@@ -146,15 +140,10 @@ def _other_role(at: Target) -> Generator[None]:
 
 
 @contextmanager
-def _script(inject: str, repair: str, at: Target) -> Generator[None]:
-    at.node.run(f"cd {at.node.data_root}; {inject}")
+def _flushed_firewall(at: Target) -> Generator[None]:
+    assert isinstance(at.node, Node)
+    at.node.run("nft flush ruleset")
     yield
-    at.node.run(f"cd {at.node.data_root}; {repair}")
-
-
-def _full_disk(at: Target) -> AbstractContextManager[None]:
-    free_bytes = shutil.disk_usage(at.node.path(at.node.data_root)).free
-    return _script(f"fallocate --length {free_bytes * 98 // 100} ballast", "rm ballast", at)
 
 
 @contextmanager
@@ -196,8 +185,7 @@ def _service(arguments: str, at: Target) -> Generator[None]:
 
 @contextmanager
 def _taken_port(at: Target) -> Generator[None]:
-    listen = "busybox nc -ll -p 8099 -e true >/dev/null 2>&1 & echo $! >/run/nc.pid"
-    with _script(listen, "kill $(cat /run/nc.pid)", at), _service("-p 8099:80 nginx", at):
+    with at.node.port_taken(8099), _service("-p 8099:80 nginx", at):
         yield
 
 
@@ -235,8 +223,8 @@ FAULTS = (
     Fault("Two of three managers are cut off", _lost_quorum, "no-leader", is_random=False),
     Fault("Two nodes cannot reach each other", _link, "link-broken"),
     Fault("A link works in one direction", partial(_link, is_one_way=True), "link-broken"),
-    Fault("VXLAN is blocked", partial(_tunnel, is_encrypted=False), "vxlan-broken"),
-    Fault("WireGuard is blocked", partial(_tunnel, is_encrypted=True), "wireguard-broken"),
+    Fault("VXLAN is blocked", partial(_link, port=VXLAN_PORT), "vxlan-broken"),
+    Fault("WireGuard is blocked", partial(_link, port=ENCRYPTED_PATH_PORT), "wireguard-broken"),
     Fault("The control port is blocked", partial(_blocked_port, 2377), "no-report", "worker"),
     Fault("The gossip port is blocked", partial(_blocked_port, 7946), _GONE),
     Fault("A replica closes its published port", partial(_closed, "web"), "not-listening"),
@@ -249,8 +237,10 @@ FAULTS = (
     Fault("A manager's address changes", _new_address, "", "manager"),
     Fault("A worker is promoted", _other_role, "", "worker"),
     Fault("A manager is demoted", _other_role, "", "manager"),
-    Fault("The firewall is flushed", partial(_script, "nft flush ruleset", ":"), ""),
-    Fault("A disk is almost full", _full_disk, "low-resources"),
+    Fault("The firewall is flushed", _flushed_firewall, ""),
+    Fault(
+        "A disk is almost full", lambda at: at.node.disk_filled(free_share=0.02), "low-resources"
+    ),
     Fault("`node.json` is empty", partial(_emptied, "node.json"), "identity-damaged", "any", True),
     Fault("`raft.key` is empty", partial(_emptied, "raft.key"), "raft-damaged", "manager"),
     Fault("A manager restarts locked", _locked, "manager-locked", "manager", True, False),
@@ -263,3 +253,7 @@ FAULTS = (
     _of_service("A health check fails", f"{_UNHEALTHY} busybox sleep 999", "replica-failed"),
     _of_service("A task never listens", "-p 8098:80 busybox sleep 999", "replica-slow"),
 )
+SIMULATED_FAULTS = [
+    it for it in FAULTS if it.inject not in (_server_errors, _hung_replica, _flushed_firewall)
+]
+"""The others need the proxy or the kernel."""

@@ -18,7 +18,7 @@ from contextlib import ExitStack
 import pytest
 
 from cluster.model.errors import ClusterError
-from tests.applications.lab import Node
+from tests.clusters.base import Host
 from tests.recovery import assert_recovered
 from tests.status.clients import Client, running_clients
 from tests.status.faults import FAULTS, Fault, Target
@@ -75,7 +75,7 @@ def rounds(world: World, rng: random.Random) -> Iterator[_Round]:
             for fault in overlapping[-rng.choice((1, 2, 2)) :]:
                 if nodes := [it for it in free if _has_role(world, it, fault.role)]:
                     free.remove(node := rng.choice(nodes))
-                    peer = rng.choice([it for it in world.lab.nodes if it not in (node, manager)])
+                    peer = rng.choice([it for it in world.nodes if it not in (node, manager)])
                     chosen.append((fault, Target(world, node, peer, manager)))
                     overlapping.remove(fault)
             yield chosen
@@ -84,7 +84,7 @@ def rounds(world: World, rng: random.Random) -> Iterator[_Round]:
             yield [(fault, Target(world, node, world.workers[1], world.managers[0]))]
 
 
-def _has_role(world: World, node: Node, role: str) -> bool:
+def _has_role(world: World, node: Host, role: str) -> bool:
     return role in ("any", "manager" if node in world.managers else "worker")
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import time
+from contextlib import AbstractContextManager
 
 import pytest
 
@@ -21,13 +22,17 @@ logger = logging.getLogger(__name__)
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.description)
 def test_fault_is_healed_or_named(world: World, fault: Fault) -> None:
+    check_fault(world, fault, running_clients(world))
+
+
+def check_fault(world: World, fault: Fault, clients: AbstractContextManager[object]) -> None:
     lab = world.lab
     target = Target(world, lab["m3" if fault.role == "manager" else "w1"], lab["w2"], lab["m1"])
     failure: AssertionError | None = None
-    with running_clients(world), fault.inject(target):
+    with clients, fault.inject(target):
         began = time.monotonic()
         try:
-            result = _named(target, fault) if fault.kinds else _healed(world)
+            result = _named(target, fault) if fault.kinds else _healed(target)
         except AssertionError as error:  # the fault must end before the next test
             failure, result = error, "not named"
         took_s = time.monotonic() - began
@@ -50,7 +55,9 @@ def _named(target: Target, fault: Fault) -> str:
     raise AssertionError(f"expected {fault.kinds}, but doctor says {lines}")
 
 
-def _healed(world: World) -> str:
+def _healed(target: Target) -> str:
+    world = target.world
     wait_until("all requests succeed", world.is_serving, seconds=NAMED_S, interval_s=1)
+    target.node.wait_until_registered(target.manager)
     assert_recovered(world.lab)
     return "Healed: all requests succeed, and a new task runs on each node"

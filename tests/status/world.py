@@ -18,8 +18,10 @@ from dataclasses import dataclass
 from cluster.model.errors import ClusterError
 from cluster.model.problems import KINDS
 from tests.applications.http_servers import PYTHON
-from tests.applications.lab import Lab, Node
+from tests.applications.lab import Lab
 from tests.chaos.traffic_faults import closable
+from tests.clusters.base import Host
+from tests.clusters.scenario import AnyLab, AnyLabNode
 from tests.e2e.lab import wait_until
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import client_context
@@ -68,16 +70,17 @@ class Line:
 
 
 class World:
-    """A healthy cluster that runs the application."""
+    """A healthy cluster that runs the application. A simulated one serves only the port."""
 
-    def __init__(self, lab: Lab) -> None:
+    def __init__(self, lab: AnyLab) -> None:
         self.lab = lab
-        self.managers = [node for node in lab.nodes if node.name.startswith("m")]
-        self.workers = [node for node in lab.nodes if node not in self.managers]
+        self.nodes: list[AnyLabNode] = [*lab.nodes]
+        self.managers = [node for node in self.nodes if node.name.startswith("m")]
+        self.workers = [node for node in self.nodes if node not in self.managers]
         self._deploy()
         self._about_the_host: set[tuple[str, str]] = set()
         wait_until("all routes work", self.is_serving, interval_s=1)
-        lines = [line for node in lab.nodes for line in self.doctor(node)]
+        lines = [line for node in self.nodes for line in self.doctor(node)]
         self._about_the_host = {(it.node, it.check) for it in lines if it.check not in KINDS}
 
     def _deploy(self) -> None:
@@ -85,7 +88,11 @@ class World:
         m1.docker("network create --driver overlay plain")
         m1.docker("network create --driver overlay --opt encrypted private")
         m1.docker("secret create pair -", stdin=(pair.chain + pair.key).decode())
-        command = shlex.join(closable(PYTHON, "-ISc", _SERVER))
+        command = (
+            shlex.join(closable(PYTHON, "-ISc", _SERVER))
+            if isinstance(self.lab, Lab)
+            else "sleep infinity"
+        )
         web = f"--network plain -p {_PORT}:80 -p target=80,tls=pair,host={_HOSTNAME}"
         for name, options in (("safe", ""), ("web", web)):
             m1.hivewire(
@@ -93,7 +100,7 @@ class World:
                 f"--mount type=tmpfs,dst=/tmp host {command}"
             )
 
-    def doctor(self, node: Node) -> list[Line]:
+    def doctor(self, node: Host) -> list[Line]:
         """Return a node's warnings and errors, except for the settings of the test's host."""
         found = json.loads(node.api.call("GET", "/hivewire/doctor"))
         lines = (
@@ -101,7 +108,7 @@ class World:
         )
         return [it for it in lines if (it.node, it.check) not in self._about_the_host]
 
-    def request(self, node: Node, route: str) -> str:
+    def request(self, node: Host, route: str) -> str:
         """Send one request through a node, and return its error or an empty string."""
         address = node.address, 443 if route == "hostname" else _PORT
         with closing(http.client.HTTPConnection(_HOSTNAME)) as client:
@@ -117,7 +124,9 @@ class World:
 
     def is_serving(self) -> bool:
         """Return whether a round of requests succeeds on each route of each node."""
-        nodes = self.lab.nodes
+        nodes = self.nodes
+        if not isinstance(self.lab, Lab):
+            return all(self.lab.answers(node, _PORT) for node in nodes for _ in nodes)
         return not any(self.request(n, route) for n in nodes for route in ROUTES for _ in nodes)
 
     def wait_until_clear(self, ended_at: float) -> None:
@@ -129,7 +138,7 @@ class World:
         while True:
             asked_at, lines = time.monotonic(), list[Line]()
             with suppress(ClusterError, OSError):
-                lines = [line for node in self.lab.nodes for line in self.doctor(node)]
+                lines = next((it for it in map(self.doctor, self.nodes) if it), lines)
                 if not lines and self.is_serving():
                     return
             assert asked_at < ended_at + CLEARED_S, lines or "requests fail, but nothing is named"

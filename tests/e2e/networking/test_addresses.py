@@ -14,8 +14,7 @@ import pytest
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
-from tests.clusters.local import LocalCluster, LocalHost
-from tests.clusters.scenario import wait_until_served
+from tests.clusters.local import LocalCluster
 from tests.e2e.lab import (
     api_of,
     create_web,
@@ -75,13 +74,6 @@ def move(layout: Layout, nodes: Sequence[LocalNode]) -> None:
     wait_until("all managers are back", lambda: managers(api) == voters)
     wait_until("all new addresses are registered", lambda: moved() == len(nodes))
     wait_until("all nodes are ready", lambda: set(states(api).values()) == {"ready"})
-
-
-def test_cluster_recovers_when_all_managers_change_address() -> None:
-    with local_cluster(short_directory(), managers=3, workers=1) as layout:
-        move(layout, [node for node in layout.nodes if node.name != "w1"])
-        wait_until_served(LocalHost(layout, "m1"), 3, LocalHost(layout, "w1"))
-        assert_recovered(layout)
 
 
 def test_cluster_recovers_through_dns_name_when_all_nodes_change_address(tmp_path: Path) -> None:
