@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from functools import cache
 
 from cluster.api.backend.cluster_store import ClusterStore, RaftView, Reachability
 from cluster.api.backend.node_context import ActiveState, LocalState
@@ -157,6 +158,7 @@ UNCLASSIFIED = Rule({}, [ActiveState.WORKER, ActiveState.MANAGER])
 """The rule of a route that matches no row. A test fails if there is such a route."""
 
 
+@cache
 def rule_of(method: str, path: str) -> Rule:
     """Return the row for a route's method and path, as the route declares them."""
     for rule in RULES:
