@@ -18,7 +18,7 @@ from tests.e2e.lab import wait_until
 from tests.images import libraries_of
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
-pytestmark = requires(CLUSTER_CONTAINERS, DOCKER)
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.shared_cluster]
 NODES = ("manager", "worker")
 
 

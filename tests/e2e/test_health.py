@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-from collections.abc import Generator
 from itertools import cycle
 from urllib.request import urlopen
 
 import pytest
 
 from cluster.local.layout import Layout
-from tests.e2e.lab import local_cluster, short_directory, wait_until
+from tests.e2e.clients.test_docker_cli import Docker
+from tests.e2e.lab import wait_until
 from tests.prerequisites import DOCKER, LOCAL_CLUSTER, requires
 
-pytestmark = requires(LOCAL_CLUSTER, DOCKER)
+pytestmark = [requires(LOCAL_CLUSTER, DOCKER), pytest.mark.shared_cluster]
 PORT = 8080
 RETRIES = 2
 REACTION_S = 1.0
@@ -42,29 +40,9 @@ http.server.ThreadingHTTPServer(("", 80), Handler).serve_forever()
 CHECK = "test ! -e /tmp/broken || { date +%s.%N >>/tmp/failed; echo the database is gone; exit 1; }"
 
 
-@pytest.fixture
-def layout() -> Generator[Layout]:
-    with local_cluster(short_directory(), managers=1, workers=1) as made:
-        yield made
-
-
-def docker(layout: Layout, *arguments: str) -> str:
-    socket = f"unix://{layout.socket(layout.nodes[0])}"
-    done = subprocess.run(
-        ["docker", *arguments],
-        env={**os.environ, "DOCKER_HOST": socket},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr + done.stdout
-    return done.stdout
-
-
-def test_unhealthy_replica_gets_no_requests_and_is_replaced(layout: Layout) -> None:
+def test_unhealthy_replica_gets_no_requests_and_is_replaced(docker: Docker, layout: Layout) -> None:
     docker(
-        layout, "service", "create", "--detach", "--quiet", "--no-resolve-image", "--name=web",
+        "service", "create", "--detach", "--quiet", "--no-resolve-image", "--name=web",
         "--replicas=2", f"--publish={PORT}:80", f"--health-cmd={CHECK}", "--health-interval=300ms",
         f"--health-retries={RETRIES}", "--restart-delay=100ms", "--stop-grace-period=2s",
         "host", "python3", "-I", "-S", "-c", SERVER,
@@ -88,5 +66,5 @@ def test_unhealthy_replica_gets_no_requests_and_is_replaced(layout: Layout) -> N
     late = [at - failed[RETRIES - 1] for _, failed, at in answers if len(failed) >= RETRIES]
     assert all(delay_s < REACTION_S for delay_s in late), late
 
-    shown = docker(layout, "service", "ps", "web", "--no-trunc", "--format={{.Error}}")
+    shown = docker("service", "ps", "web", "--no-trunc", "--format={{.Error}}")
     assert "unhealthy container: the database is gone" in shown

@@ -14,7 +14,7 @@ from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import wait_until
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
-pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow]
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow, pytest.mark.shared_cluster]
 
 
 def image_of(docker: Docker, service: str) -> str:

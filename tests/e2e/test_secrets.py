@@ -15,7 +15,7 @@ from tests.e2e.clients.test_docker_cli import FAST, Docker
 from tests.e2e.lab import wait_until
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, LOCAL_CLUSTER, requires
 
-pytestmark = requires(LOCAL_CLUSTER, DOCKER)
+pytestmark = [requires(LOCAL_CLUSTER, DOCKER), pytest.mark.shared_cluster]
 IS_ROOT = os.geteuid() == 0
 QUICK = ("--update-monitor", "500ms", "--stop-grace-period", "500ms")
 DATA = "never-on-a-disk"

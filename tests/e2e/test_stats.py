@@ -15,7 +15,11 @@ from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import api_of, wait_until
 from tests.prerequisites import CGROUPS, CLUSTER_CONTAINERS, DOCKER, requires
 
-pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER, CGROUPS), pytest.mark.slow]
+pytestmark = [
+    requires(CLUSTER_CONTAINERS, DOCKER, CGROUPS),
+    pytest.mark.slow,
+    pytest.mark.shared_cluster,
+]
 BUSY = "dd if=/dev/zero of=/file bs=1M count=8 conv=fsync; while :; do :; done"
 
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from cluster.local.layout import Layout
-from tests.e2e.lab import local_cluster, short_directory, wait_until
+from tests.e2e.lab import wait_until
 from tests.prerequisites import DOCKER, LOCAL_CLUSTER, requires
 
-pytestmark = requires(LOCAL_CLUSTER, DOCKER)
+pytestmark = [requires(LOCAL_CLUSTER, DOCKER), pytest.mark.shared_cluster]
 
 FAST = ("--detach", "--quiet", "--no-resolve-image")
 SLEEP = ("host", "sleep", "1000")
@@ -59,18 +59,6 @@ class Docker:
             "service", "ps", "--filter", "desired-state=running", "--format", "{{.Node}}", name
         )
         return set(text.split())
-
-
-@pytest.fixture(scope="module")
-def layout() -> Generator[Layout]:
-    with local_cluster(short_directory(), managers=1, workers=1) as made:
-        yield made
-
-
-@pytest.fixture(scope="module")
-def docker(layout: Layout, tmp_path_factory: pytest.TempPathFactory) -> Docker:
-    """Return a Docker CLI that is connected to the manager."""
-    return Docker(layout, 0, tmp_path_factory.mktemp("docker"))
 
 
 @pytest.fixture

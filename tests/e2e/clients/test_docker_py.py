@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
 import docker
@@ -11,16 +11,10 @@ import docker.types
 import pytest
 
 from cluster.local.layout import Layout
-from tests.e2e.lab import local_cluster, short_directory, wait_until
+from tests.e2e.lab import wait_until
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
-
-
-@pytest.fixture(scope="module")
-def layout() -> Generator[Layout]:
-    with local_cluster(short_directory(), managers=1, workers=1) as made:
-        yield made
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow, pytest.mark.shared_cluster]
 
 
 @pytest.fixture
@@ -38,9 +32,11 @@ def test_sdk_reads_system_info_and_updates_swarm(client: docker.DockerClient) ->
     assert client.version()["ApiVersion"] == "1.51"
     assert client.info()["Swarm"]["LocalNodeState"] == "active"
     assert set(client.swarm.attrs["JoinTokens"]) == {"Worker", "Manager"}
+    limit = client.swarm.attrs["Spec"]["Orchestration"]["TaskHistoryRetentionLimit"]
     client.swarm.update(rotate_worker_token=True, task_history_retention_limit=4)
     client.swarm.reload()
     assert client.swarm.attrs["Spec"]["Orchestration"]["TaskHistoryRetentionLimit"] == 4
+    client.swarm.update(task_history_retention_limit=limit)
 
 
 def test_sdk_updates_node_labels(client: docker.DockerClient) -> None:
@@ -49,6 +45,7 @@ def test_sdk_updates_node_labels(client: docker.DockerClient) -> None:
     assert node.update(spec)
     node.reload()
     assert node.attrs["Spec"] == spec
+    node.update({**spec, "Labels": {}})
 
 
 def test_sdk_creates_scales_updates_and_removes_service(client: docker.DockerClient) -> None:

@@ -18,7 +18,7 @@ from tests.image_archives import docker_entries, text_layer
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 from tests.walkthrough import CHECKOUT, walkthrough
 
-pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow]
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow, pytest.mark.shared_cluster]
 STACK = """
 x-app: &app {image: app, build: ., stop_grace_period: 0s}
 services:

@@ -21,7 +21,7 @@ from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 from tests.unit.migration import test_command
 from tests.unit.migration.recorded import docker_api, recorded
 
-pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow]
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow, pytest.mark.shared_cluster]
 STACKS = Path(__file__).parents[2] / "data/stacks"
 
 

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Generator
-
-import pytest
 
 from cluster.local.layout import Layout
 from deploy.demo import probe
@@ -15,12 +12,6 @@ from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, TUN, requires
 
 pytestmark = requires(LOCAL_CLUSTER, TUN)
-
-
-@pytest.fixture(scope="module")
-def layout() -> Generator[Layout]:
-    with lab.local_cluster(lab.short_directory(), managers=1, workers=1) as made:
-        yield made
 
 
 def encrypted_ingress(api: Api) -> None:

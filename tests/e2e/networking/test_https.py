@@ -7,7 +7,6 @@ import json
 import socket
 import ssl
 import sys
-from collections.abc import Generator
 from functools import partial
 
 import pytest
@@ -63,12 +62,6 @@ for address in addresses:
         sock.sendall(f"GET / HTTP/1.1\r\nHost: {name}\r\n\r\n".encode())
         print(sock.recv(4096).split()[1].decode())
 """
-
-
-@pytest.fixture(scope="module")
-def layout() -> Generator[Layout]:
-    with lab.local_cluster(lab.short_directory(), managers=1, workers=1) as made:
-        yield made
 
 
 def exchange(

@@ -11,7 +11,6 @@ import shlex
 import subprocess
 import sys
 import urllib.parse
-from collections.abc import Generator
 from functools import partial
 from ipaddress import ip_interface
 from pathlib import Path
@@ -68,12 +67,6 @@ for address in addresses:
             pass
 print("SEEN" + json.dumps([found, reached, took]), flush=True)
 """
-
-
-@pytest.fixture(scope="module")
-def layout() -> Generator[Layout]:
-    with lab.local_cluster(lab.short_directory(), managers=1, workers=1) as made:
-        yield made
 
 
 @pytest.fixture(scope="module")
