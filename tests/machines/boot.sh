@@ -38,5 +38,9 @@ mkdir /run/sshd /etc/systemd/system/multi-user.target.wants
 printf '[Service]\nType=notify\nExecStart=/usr/sbin/sshd -D\nExecStartPost=touch /run/booted\n' \
     >/etc/systemd/system/lab.service
 ln -s ../lab.service /etc/systemd/system/multi-user.target.wants/
+# The host has no journal, and its files vanish with it.
+mkdir /etc/systemd/system/hivewire.service.d
+printf '[Service]\nStandardOutput=append:/srv/site/%s.log\n' "$2" \
+    >/etc/systemd/system/hivewire.service.d/log.conf
 exec setpriv --bounding-set -sys_time,-sys_module,-sys_boot,-sys_rawio \
     env -i container=hivewire /lib/systemd/systemd --unit=multi-user.target

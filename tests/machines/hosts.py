@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster.linux import syscalls
+from tests.daemon_logs import kept_on_failure
 from tests.e2e.lab import wait_until
 
 CHECKOUT = Path(__file__).parents[2]
@@ -170,7 +171,8 @@ def running_site(directory: Path) -> Generator[Site]:
         site.run("ip link add site address 02:00:00:00:13:fe up type bridge")
         _make_layer(directory / "layer", directory / "debs")
         site.run(f"mv {directory}/layer {memory}/")  # an overlay's layers must not overlap
-        yield site
+        with kept_on_failure(directory / "shared"):
+            yield site
 
 
 def _system_python() -> str:
