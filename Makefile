@@ -18,6 +18,8 @@ PYTHONS ?= 3.11 3.12 3.13
 MODE ?= root
 STAGES ?=
 MARKERS ?= not slow
+# Paths of unit tests and simulations that `test` and `test-host` leave out.
+OMIT :=
 
 .PHONY: help setup demo test test-host check format lint types unit sim netns e2e coverage docs reference fresh
 .PHONY: applications streams guests examples tutorial postgres smoke machines machines-all life-cycle
@@ -73,7 +75,7 @@ demo: setup-demo
 
 # These tests run in virtual time and depend on neither the user nor the host's load.
 PURE_TESTS := tests/scenarios tests/sim $(addprefix tests/unit/,agent allocation ca control model state)
-HOST_UNIT_TESTS := tests/unit $(PURE_TESTS:%=--ignore %)
+HOST_UNIT_TESTS := tests/unit $(addprefix --ignore=,$(PURE_TESTS) $(OMIT))
 PARALLEL_PYTEST := $(BIN)/python -m pytest -m '$(MARKERS)' -n 4 --dist worksteal
 # Empty if user namespaces are denied. pytest names its temporary directory after LOGNAME, and
 # could not delete the files of other runs from inside the namespace.
@@ -100,8 +102,8 @@ test: private SHELL := bash
 test: export HIVEWIRE_SEEDS ?= 2
 test: export HIVEWIRE_EXAMPLES ?= 10
 test: setup-test
-	set -o pipefail; nice -n 19 $(BIN)/python -m pytest $(PURE_TESTS) \
-		-m '$(MARKERS)' -q -n 2 --timeout 3600 2>&1 | \
+	set -o pipefail; nice -n 19 $(BIN)/python -m pytest $(filter-out $(OMIT),$(PURE_TESTS)) \
+		-m '$(MARKERS)' -q -n 2 --dist worksteal --timeout 3600 2>&1 | \
 		{ ($(RUN_HOST_TESTS)) </dev/null; status=$$?; cat; exit $$status; }
 
 test-host: setup-test
@@ -131,7 +133,7 @@ netns: setup-test
 	$(NETNS_WRAPPER) $(BIN)/python -m pytest tests/netns
 
 sim: setup
-	$(BIN)/python -m pytest tests/scenarios tests/sim -n auto
+	$(BIN)/python -m pytest tests/scenarios tests/sim -n auto --dist worksteal
 
 simulate: setup
 	@$(BIN)/python -m tests.simulator $(SEED) $(SCENARIO) $(if $(VERBOSE),--verbose)
