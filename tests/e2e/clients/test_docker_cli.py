@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -47,6 +48,16 @@ class Docker:
     def __call__(self, *arguments: str, code: int = 0) -> str:
         return self.run(*arguments, code=code).strip()
 
+    def hivewire(self, *arguments: str | Path, code: int = 0, cwd: Path | None = None) -> str:
+        """Run hivewire's own client, check its exit code, and return its stdout and stderr."""
+        host = self.environment["DOCKER_HOST"]
+        command = [sys.executable, "-m", "cluster.cli.main", "-H", host, *arguments]
+        done = subprocess.run(
+            command, cwd=cwd, env=self.environment, capture_output=True, text=True, check=False
+        )
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
     def replicas(self, name: str) -> str:
         return self("service", "ls", "--filter", f"name={name}", "--format", "{{.Replicas}}")
 
@@ -65,11 +76,9 @@ class Docker:
 def clean(docker: Docker) -> Iterator[Docker]:
     """Yield the Docker CLI, and remove all services and custom networks after the test."""
     yield docker
-    services = docker("service", "ls", "-q").split()
-    if services:
+    if services := docker("service", "ls", "-q").split():
         docker("service", "rm", *services)
-    networks = docker("network", "ls", "-q", "--filter", "type=custom").split()
-    if networks:
+    if networks := docker("network", "ls", "-q", "--filter", "type=custom").split():
         docker("network", "rm", *networks)
 
 

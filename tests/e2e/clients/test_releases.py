@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -41,13 +39,7 @@ def test_stack_returns_to_a_local_image_that_only_a_release_keeps(
     docker: Docker, layout: Layout, tmp_path: Path
 ) -> None:
     def hivewire(command: str, code: int = 0) -> str:
-        arguments = [sys.executable, "-m", "cluster.cli.main", *command.split()]
-        env = {**docker.environment, "HIVEWIRE_HOST": docker.environment["DOCKER_HOST"]}
-        done = subprocess.run(
-            arguments, cwd=tmp_path, env=env, capture_output=True, text=True, check=False
-        )
-        assert done.returncode == code, done.stdout + done.stderr
-        return done.stdout + done.stderr
+        return docker.hivewire(*command.split(), code=code, cwd=tmp_path)
 
     def deploy(version: str, options: str = "--detach", code: int = 0) -> str:
         layers = [base(), text_layer(version)]

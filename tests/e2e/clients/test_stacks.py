@@ -85,7 +85,7 @@ def test_failing_update_stops_after_first_replica(docker: Docker) -> None:
 
 
 def test_stack_deploy_reports_task_results(docker: Docker, layout: Layout, tmp_path: Path) -> None:
-    def deploy(command: str, mode: str = "replicated") -> tuple[int, str]:
+    def deploy(command: str, mode: str = "replicated", code: int = 0) -> str:
         file = tmp_path / "stack.yml"
         file.write_text(f"""
 services:
@@ -95,23 +95,13 @@ services:
     stop_grace_period: 1s
     deploy: {{mode: {mode}, restart_policy: {{condition: none}}, update_config: {{monitor: 1s}}}}
 """)
-        socket = f"unix://{layout.socket(layout.nodes[0])}"
-        ended = subprocess.run(
-            [sys.executable, "-m", "cluster.cli.main", "-H", socket, "stack", "deploy", "-c", file,
-             f"once-{mode}"],
-            capture_output=True, text=True, check=False, timeout=60,
-        )  # fmt: skip
-        return ended.returncode, ended.stdout + ended.stderr
+        return docker.hivewire("stack", "deploy", "-c", file, f"once-{mode}", code=code)
 
-    code, text = deploy("sleep 1")
-    assert (code, text.split()[-1]) == (0, "complete")
-    code, text = deploy("exit 3")
-    assert code == 1
-    assert "non-zero exit (3)" in text
-    assert deploy("sleep 1000", "global")[0] == 0
+    assert deploy("sleep 1").split()[-1] == "complete"
+    assert "non-zero exit (3)" in deploy("exit 3", code=1)
+    deploy("sleep 1000", "global")
     nodes = len(layout.nodes)
-    code, text = deploy("sleep 1001", "global")
-    assert (code, f"{nodes}/{nodes} running" in " ".join(text.split())) == (0, True)
+    assert f"{nodes}/{nodes} running" in " ".join(deploy("sleep 1001", "global").split())
     docker("stack", "rm", "once-replicated", "once-global")
 
 
@@ -135,14 +125,8 @@ services:
 secrets: {{key: {{file: ./key}}}}
 volumes: {{uploads: {{}}}}
 """)
-        return hivewire("stack", "deploy", "-c", f"{tmp_path}/stack.yml", *options, "up", code=code)
-
-    def hivewire(*arguments: str, code: int = 0) -> str:
-        socket = f"unix://{layout.socket(layout.nodes[0])}"
-        command = [sys.executable, "-m", "cluster.cli.main", "-H", socket, *arguments]
-        ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=90)
-        assert ended.returncode == code, ended.stdout + ended.stderr
-        return ended.stdout + ended.stderr
+        file = tmp_path / "stack.yml"
+        return docker.hivewire("stack", "deploy", "-c", file, *options, "up", code=code)
 
     def tasks(*filters: str) -> list[str]:
         return sorted(docker("stack", "ps", "-q", *filters, "up").split())
@@ -155,13 +139,13 @@ volumes: {{uploads: {{}}}}
     assert "create it on one node" in refusal
 
     deploy("nginx:1")
-    hivewire("exec", "up_worker.1", "--", "sh", "-c", "echo photo- > /uploads/a")
+    docker.hivewire("exec", "up_worker.1", "--", "sh", "-c", "echo photo- > /uploads/a")
     load = Load(layout, 8091)
     with load.running():
         assert "~ update    secret  up_key" in deploy("nginx:2")
     assert (load.failures, set(load.answers)) == ([], {"1", "2"})
     for replica in ("up_web.1", "up_web.2"):
-        files = hivewire("exec", replica, "--", "cat", "/uploads/a", "/run/secrets/key")
+        files = docker.hivewire("exec", replica, "--", "cat", "/uploads/a", "/run/secrets/key")
         assert files.split() == ["photo-", "nginx:2"]
     before = tasks()
     assert len(before) == 6  # each of the three replicas was replaced once
