@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.applications.lab import require_lab
+from tests.prerequisites import program, require
 
 
 @pytest.fixture(scope="package", autouse=True)
 def lab_prerequisites() -> None:
     require_lab()
+    require(program("mmdebstrap"))

@@ -44,7 +44,6 @@ from tests.prerequisites import (
     IMAGES,
     KERNEL_NETWORKING,
     LOOP_DEVICES,
-    program,
     require,
 )
 
@@ -371,7 +370,6 @@ class Lab(Cluster[Node]):
 def require_lab() -> None:
     """Skip the test unless this host can run a lab."""
     require(KERNEL_NETWORKING, LOOP_DEVICES, CGROUPS, CONTAINERS, IMAGES, DOCKER)
-    require(program("mmdebstrap"))
 
 
 @contextmanager

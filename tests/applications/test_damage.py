@@ -17,14 +17,6 @@ from tests.e2e.lab import (
     wait_until,
 )
 from tests.e2e.test_damage import hivewire, stopped
-from tests.prerequisites import (
-    CGROUPS,
-    CONTAINERS,
-    DOCKER,
-    KERNEL_NETWORKING,
-    LOOP_DEVICES,
-    requires,
-)
 from tests.recovery import assert_recovered
 from tests.state_files import NOT_DIRECTORIES
 
@@ -57,7 +49,6 @@ def test_daemon_starts_with_something_else_in_place_of_its_directories(damage: s
         assert_recovered(layout)
 
 
-@requires(KERNEL_NETWORKING, LOOP_DEVICES, CGROUPS, CONTAINERS, DOCKER)
 def test_daemon_starts_on_a_read_only_disk_and_recovers() -> None:
     with running_lab(managers=1, workers=0) as lab:
         m1, root = lab["m1"], lab["m1"].data_root

@@ -7,18 +7,9 @@ from collections.abc import Generator
 
 import pytest
 
-from tests.applications.lab import Lab, running_lab
+from tests.applications.lab import Lab, require_lab, running_lab
 from tests.guests.guest import NETWORK, REPLICAS, SUBNET
-from tests.prerequisites import (
-    CGROUPS,
-    CONTAINERS,
-    DOCKER,
-    IMAGES,
-    KERNEL_NETWORKING,
-    LOOP_DEVICES,
-    TUN,
-    require,
-)
+from tests.prerequisites import TUN, require
 
 WHOAMI = """
 cd /srv/www; mkdir cgi-bin
@@ -33,7 +24,8 @@ chmod +x cgi-bin/index.cgi; exec httpd -f -p 0.0.0.0:80
 @pytest.fixture(scope="package")
 def lab() -> Generator[Lab]:
     """Yield a manager and a worker, with the service `web` on an attachable network."""
-    require(KERNEL_NETWORKING, LOOP_DEVICES, CGROUPS, CONTAINERS, IMAGES, DOCKER, TUN)
+    require_lab()
+    require(TUN)
     with running_lab(workers=1, disk_bytes=4 << 30) as running:
         manager = running["m1"]
         manager.docker(f"network create -d overlay --attachable --subnet {SUBNET} {NETWORK}")

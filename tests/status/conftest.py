@@ -6,22 +6,15 @@ from collections.abc import Generator
 
 import pytest
 
-from tests.applications.lab import running_lab
-from tests.prerequisites import (
-    CGROUPS,
-    CONTAINERS,
-    DOCKER,
-    KERNEL_NETWORKING,
-    LOOP_DEVICES,
-    TUN,
-    require,
-)
+from tests.applications.lab import require_lab, running_lab
+from tests.prerequisites import TUN, require
 from tests.status.world import World
 
 
 @pytest.fixture(scope="module")
 def world() -> Generator[World]:
-    require(KERNEL_NETWORKING, LOOP_DEVICES, CGROUPS, CONTAINERS, DOCKER, TUN)
+    require_lab()
+    require(TUN)
     with running_lab(managers=3, workers=2) as lab:
         yield World(lab)
         for node in lab.nodes:

@@ -6,16 +6,8 @@ from collections.abc import Generator
 
 import pytest
 
-from tests.prerequisites import (
-    CGROUPS,
-    CONTAINERS,
-    DOCKER,
-    IMAGES,
-    KERNEL_NETWORKING,
-    LOOP_DEVICES,
-    program,
-    require,
-)
+from tests.applications.lab import require_lab
+from tests.prerequisites import program, require
 from tests.tutorial.site import Site, running_site
 
 
@@ -24,7 +16,7 @@ def site(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Generator[Site]:
     """Return a cluster with one worker, unless the test is parametrized with another number."""
-    require(KERNEL_NETWORKING, LOOP_DEVICES, CGROUPS, CONTAINERS, IMAGES, DOCKER)
+    require_lab()
     require(*map(program, ("ssh", "sshd", "buildah")))
     with running_site(tmp_path_factory.mktemp("workstation"), getattr(request, "param", 1)) as made:
         yield made
