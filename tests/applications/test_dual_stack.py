@@ -16,6 +16,7 @@ from tests.applications.test_ipv6_hosts import PYTHON, in_task
 from tests.clusters.base import run
 from tests.e2e.lab import wait_until
 
+pytestmark = pytest.mark.smoke
 SERVER = """
 import os, socket, sys
 is_ipv6 = sys.argv[1] == "::"

@@ -97,11 +97,13 @@ def test_node_with_tls_keys_serves_all_traffic(lab: Lab) -> None:
     assert own.reached_nodes(9) == own_tls.reached_nodes(9) == NODES
 
 
+@pytest.mark.smoke
 def test_ipv6_address_serves_published_ports_and_hostnames(lab: Lab) -> None:
     settled(lab, ADDRESS6)
     wait_until_balanced([replace(it, address=(ADDRESS6, it.address[1])) for it in PATHS], NODES)
 
 
+@pytest.mark.smoke
 def test_port_bound_to_address_is_served_only_there(lab: Lab) -> None:
     holder, _ = settled(lab)
     lab["m1"].hivewire(f"service update --publish-add {ADDRESS}:8082:80 web")
@@ -121,15 +123,18 @@ def test_port_bound_to_address_is_served_only_there(lab: Lab) -> None:
         (ADDRESS, "already exists"),
     ],
 )
+@pytest.mark.smoke
 def test_unusable_address_is_rejected(lab: Lab, address: str, error: str) -> None:
     assert error in lab["m1"].hivewire(f"address add {address}", status=1)
 
 
+@pytest.mark.smoke
 def test_no_address_is_added_if_one_is_rejected(lab: Lab) -> None:
     lab["m1"].hivewire(f"address add 192.168.77.99,{GATEWAY}", status=1)
     assert "192.168.77.99" not in lab["m1"].hivewire("address ls")
 
 
+@pytest.mark.smoke
 def test_ready_reports_services(lab: Lab) -> None:
     m1, w1 = lab["m1"], lab["w1"]
     m1.docker(

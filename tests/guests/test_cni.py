@@ -14,6 +14,8 @@ from tests.e2e.lab import wait_until
 from tests.guests.guest import NETWORK, attachment, attachment_names
 from tests.guests.podman import install_plugin
 
+pytestmark = pytest.mark.smoke
+
 
 def call(node: Node, command: str, container: str, *, status: int = 0, **config: object) -> Any:  # noqa: ANN401
     """Call the plugin for a container that is named `db`, and whose ID names its namespace."""

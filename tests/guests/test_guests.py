@@ -31,7 +31,12 @@ print(pings.recvfrom(1500)[1][0])
 
 @pytest.fixture(
     scope="module",
-    params=[pytest.param("cni", marks=pytest.mark.smoke), "netavark", "vm", "laptop"],
+    params=[
+        pytest.param("cni", marks=pytest.mark.smoke),
+        "netavark",
+        "vm",
+        pytest.param("laptop", marks=pytest.mark.smoke),
+    ],
 )
 def guest(
     request: pytest.FixtureRequest, lab: Lab, tmp_path_factory: pytest.TempPathFactory

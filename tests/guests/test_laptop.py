@@ -25,6 +25,7 @@ def resolves(laptop: Guest) -> bool:
     return "Name:" in laptop.run(script)
 
 
+@pytest.mark.smoke
 def test_inspect_shows_the_handshake(lab: Lab, laptop: Guest) -> None:
     wait_until("the tunnel works", lambda: resolves(laptop), seconds=PROMPT_S)
     wait_until("it is shown", lambda: attachment(lab["w1"], "alice")["Tunnel"]["LastHandshake"])
@@ -50,6 +51,7 @@ def test_attaching_a_new_key_revokes_the_old_one(lab: Lab, laptop: Guest) -> Non
     wait_until("the new key works", lambda: resolves(laptop), seconds=PROMPT_S)
 
 
+@pytest.mark.smoke
 def test_tunnel_port_can_be_published_on_all_nodes(lab: Lab, laptop: Guest) -> None:
     manager, key = lab["m1"], laptop.run("wg show wg0 public-key")
     manager.hivewire("node update --label-add hivewire.attach.publish=true w1")
@@ -61,6 +63,7 @@ def test_tunnel_port_can_be_published_on_all_nodes(lab: Lab, laptop: Guest) -> N
 
 
 @pytest.mark.parametrize("key", ["short", "A" * 43 + "="], ids=["malformed", "low order"])
+@pytest.mark.smoke
 def test_invalid_key_is_rejected_before_anything_is_created(lab: Lab, key: str) -> None:
     command = f"network attach {NETWORK} --name bob --wireguard {key}"
     assert "invalid WireGuard public key" in lab["w1"].hivewire(command, status=1)

@@ -7,6 +7,8 @@ import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import pytest
+
 from cluster.images.store import ImageStore
 from cluster.images.transfer import export
 from cluster.images.transfer.archive import stage_archive
@@ -30,6 +32,7 @@ async def load_archive(store: ImageStore, content: bytes) -> list[StagedImage]:
     return images
 
 
+@pytest.mark.smoke
 async def test_archives_are_exchanged_with_podman(tmp_path: Path) -> None:
     def podman(*arguments: str, content: bytes = b"") -> bytes:
         storage = [f"--root={tmp_path}/podman", f"--runroot={run}", f"--tmpdir={run}/t"]

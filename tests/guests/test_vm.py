@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.applications.lab import Lab
 from tests.clusters.base import HIVEWIRE
 from tests.guests.guest import NETWORK, attachment, attachment_names
@@ -27,6 +29,7 @@ def test_vm_keeps_its_address_and_its_dhcp_server(lab: Lab, tmp_path: Path) -> N
     worker.hivewire("network detach erp")
 
 
+@pytest.mark.smoke
 def test_missing_program_is_rejected_before_anything_is_created(lab: Lab) -> None:
     assert "no-such-qemu" in lab["w1"].run(f"{ATTACH} no-such-qemu", status=1)
     assert not attachment_names(lab["m1"])
