@@ -102,6 +102,7 @@ from cluster.api.swarm import (
 )
 from cluster.api.swarm import cluster as swarm
 from cluster.api.tcp_port import TcpPort
+from cluster.linux.damage import SHORTAGES
 from cluster.model.errors import ClusterError
 from gossip.connections import ConnectionLimit, source_network
 
@@ -368,8 +369,10 @@ async def _error_middleware(request: web.Request, handler: Handler) -> web.Strea
         return error_response(error.status, error.text or error.reason)
     except ConnectionResetError:
         raise  # the client disconnected, so no response can be sent
-    except Exception:
+    except Exception as error:
         logger.exception("API request failed: method=%s path=%s", request.method, request.path)
+        if isinstance(error, OSError) and error.errno in SHORTAGES:  # the log may be lost too
+            return error_response(500, f"failed to complete the request: {error.strerror}")
         return error_response(500, "internal error: see the daemon's log for details")
 
 

@@ -23,8 +23,8 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC, errno.EROFS)
-"""Errors that say nothing about the file that is being read."""
+SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC, errno.EROFS)
+"""Errors that the state of the host causes, rather than a damaged file or a bug."""
 
 
 class DamagedFileError(OSError):
@@ -53,7 +53,7 @@ def reading(path: Path, *errors: type[Exception]) -> Generator[bytes]:
             raise ValueError("it is not a regular file")
         yield path.read_bytes()
     except failures as error:
-        if isinstance(error, OSError) and error.errno in _SHORTAGES:
+        if isinstance(error, OSError) and error.errno in SHORTAGES:
             raise
         raise DamagedFileError(path, error) from error
 

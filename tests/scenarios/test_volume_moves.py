@@ -1,4 +1,4 @@
-"""Volume moves that are interrupted."""
+"""Volume moves and removals that are interrupted."""
 
 from __future__ import annotations
 
@@ -33,3 +33,12 @@ def test_client_says_how_to_find_the_volume_when_its_manager_dies(world: World) 
         )
     m1.power_on()
     world.wait_until("the database runs on its old node", m1.runtime.running)
+
+
+@simulated
+def test_removal_on_a_disk_that_stays_full_names_the_cause(world: World) -> None:
+    (m1,) = world.form_cluster(1, 0)
+    m1.client.post("/volumes/create", body={"Name": VOLUME})
+    m1.set_disk_full(is_full=True)
+    with pytest.raises(CliError, match="No space left on device"):
+        m1.client.delete(f"/volumes/{VOLUME}")

@@ -253,7 +253,8 @@ class Workloads:
         outcome = f"{method} {path} on {machine}: {response.status} {result.text('message')}"
         self._world.note(outcome, level=logging.INFO)
         if response.status == HTTPStatus.INTERNAL_SERVER_ERROR:
-            assert "update out of sequence" in outcome, outcome  # Docker's status for a conflict
+            # Docker uses this status for a conflict too.
+            assert "update out of sequence" in outcome or "No space left" in outcome, outcome
         if path.startswith("/configs"):  # a command that is applied twice conflicts with itself
             assert response.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT), outcome
         if not response.ok:
