@@ -371,9 +371,13 @@ async def _error_middleware(request: web.Request, handler: Handler) -> web.Strea
         raise  # the client disconnected, so no response can be sent
     except Exception as error:
         logger.exception("API request failed: method=%s path=%s", request.method, request.path)
-        if isinstance(error, OSError) and error.errno in SHORTAGES:  # the log may be lost too
-            return error_response(500, f"failed to complete the request: {error.strerror}")
-        return error_response(500, "internal error: see the daemon's log for details")
+        return error_response(500, _describe_unexpected(error))
+
+
+def _describe_unexpected(error: Exception) -> str:
+    if isinstance(error, OSError) and error.errno in SHORTAGES:  # the log may be lost too
+        return f"failed to complete the request: {error.strerror}"
+    return "internal error: see the daemon's log for details"
 
 
 def _version_error(version: str | None) -> str:
