@@ -98,11 +98,13 @@ def test_source_range_applies_to_ipv6_dnat(lab: Lab) -> None:
 
 
 def test_clients_of_both_kinds_of_service_connect_by_name(lab: Lab) -> None:
+    def client_address(name: str) -> str:
+        with suppress(AssertionError):  # a running replica may not be serving yet
+            return in_task(lab["w1"], PYTHON, "-ISc", CONNECT, name, service="app_both").split()[1]
+        return ""
+
     wait_for_client_address(lab["w1"])
-    both, old = (
-        in_task(lab["w1"], PYTHON, "-ISc", CONNECT, name, service="app_both").split()[1]
-        for name in ("both", "old")
-    )
+    both, old = (wait_until(f"{it} answers", partial(client_address, it)) for it in ("both", "old"))
     assert both.startswith("fd")
     assert old.startswith("10.")
 
