@@ -154,12 +154,10 @@ class Console:
             self._flush_input()
         elif descriptor in self._clients:
             client = self._clients[descriptor]
-            if events & select.POLLOUT:
+            if events & (select.POLLOUT | select.POLLHUP | select.POLLERR):
                 self._send(client)
             if events & select.POLLIN:
                 self._receive(client)
-            elif events & (select.POLLHUP | select.POLLERR):
-                self._drop(client)
         self._update_poll()
 
     def broadcast(self, stream: int, data: bytes) -> None:
@@ -213,8 +211,9 @@ class Console:
             client.unsent = client.unsent[client.connection.send(client.unsent) :]
         except BlockingIOError:
             pass
-        except OSError:
-            self._drop(client)
+        except OSError:  # it has left, and `_receive` drops it after its remaining input
+            client.unsent = b""
+            client.is_watching = client.has_all_output = False
 
     def _receive(self, client: _Client) -> None:
         try:

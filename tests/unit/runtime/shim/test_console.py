@@ -132,6 +132,23 @@ async def test_client_that_leaves_with_unsent_input_does_not_block_the_task(tmp_
         await asyncio.sleep(0)
     assert not supervision.console.is_busy
     supervision.close()
+    for _ in range(5):  # the client's transport closes
+        await asyncio.sleep(0)
+
+
+async def test_input_of_a_client_that_has_left_survives_later_output(tmp_path: Path) -> None:
+    supervision = Supervision(tmp_path)
+    client = await attach(tmp_path)
+    supervision.step()
+    supervision.step()
+    await client.write(b"last")
+    await client.close_input()
+    await client.close()
+    supervision.console.broadcast(console.STDOUT, b"unread")
+    for _ in range(5):
+        supervision.step()
+    supervision.close()
+    assert supervision.is_over
 
 
 @given(st.binary(max_size=200))
