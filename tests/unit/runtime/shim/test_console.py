@@ -124,8 +124,8 @@ async def test_client_that_leaves_with_unsent_input_does_not_block_the_task(tmp_
             await asyncio.sleep(0)
             supervision.step()
         writing.cancel()
-    while not supervision.console.is_busy:
-        supervision.console.broadcast(console.STDOUT, bytes(1000))
+    for _ in range(20):  # more than the socket buffers
+        supervision.console.broadcast(console.STDOUT, bytes(50_000))
     await client.close()
     for _ in range(5):
         supervision.step()
