@@ -75,7 +75,7 @@ def drop_packets(cluster: Cluster, node_id: str) -> None:
     ("blocked_s", "size_bytes"),
     [
         pytest.param(3.0, 1, id="small"),
-        pytest.param(6.0, COMMAND_BYTES_MAX, id="closed-window", marks=pytest.mark.slow),
+        pytest.param(6.0, COMMAND_BYTES_MAX, id="closed-window"),
     ],
 )
 async def test_leader_stays_and_write_waits_while_its_event_loop_is_blocked(
