@@ -47,7 +47,7 @@ from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.model.volume import is_at_most_one, is_node_bound
 from cluster.state.apply import apply
-from cluster.state.changes import Change, SetUpdateStatus
+from cluster.state.changes import Change, PutTask, SetUpdateStatus
 from cluster.state.https import https_problem
 from cluster.state.ports import can_roll_back
 from cluster.state.snapshot import Snapshot
@@ -220,9 +220,10 @@ def _decide_job(
         *layout.changes,
         *updates.update(layout.active, Rollout(service, (), context.clock)),
     ]
-    if layout.vacant[:free]:
-        changes += interrupt_parent(context.snapshot, service.spec, now)
-    return changes + [updates.new_task(key) for key in layout.vacant[:free]]
+    changes += [updates.new_task(key) for key in layout.vacant[:free]]
+    if any(isinstance(it, PutTask) for it in changes):  # a first attempt or a retry
+        return interrupt_parent(context.snapshot, service.spec, now) + changes
+    return changes
 
 
 def _replicated_layout(

@@ -6,6 +6,9 @@ from tests.clusters.scenario import (
     AnyCluster,
     cluster_scenario,
 )
+from tests.simulator.launcher import simulated
+from tests.simulator.specs import service_spec
+from tests.simulator.world import World
 
 STACK = """
 jobs:
@@ -43,3 +46,23 @@ def test_job_runs_on_request_and_survives_a_deployment(cluster: AnyCluster) -> N
     assert hivewire("job run st_backup") == "saved"
     assert hivewire("job logs st_backup").count("==>") == 3
     assert "PROBLEM" not in hivewire("service ls")
+
+
+@simulated
+def test_derived_job_interrupts_its_parent_again_for_a_retry(world: World) -> None:
+    (m1,) = world.form_cluster(1, 0)
+    mounts = [{"Type": "volume", "Source": "rows", "Target": "/data"}]
+
+    def wait_for(service: str) -> str:
+        def running() -> list[str]:
+            return [it.task_id for it in m1.runtime.running() if it.name.startswith(service)]
+
+        return world.wait_until(f"{service} runs", running)[0]
+
+    m1.client.post("/services/create", body=service_spec("db", Mounts=mounts))
+    wait_for("db")
+    job = {"Mode": {"ReplicatedJob": {"MaxConcurrent": 1}}, "Labels": {"hivewire.job-of": "db"}}
+    m1.client.post("/services/create", body=service_spec("job", Mounts=mounts) | job)
+    for exit_code in (1, 0):
+        m1.runtime.finish(wait_for("job"), exit_code)
+    wait_for("db")
