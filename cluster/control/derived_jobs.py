@@ -3,7 +3,7 @@
 A *derived job* has the label `hivewire.job-of`. If it writes to an at-most-one volume of its
 parent, it interrupts the parent:
 
-1. When the orchestrator creates the job's task or a retry, it stops the parent's tasks, once.
+1. Each new task of the job, including a retry or a scheduled run, stops the parent's tasks once.
 2. The scheduler assigns the job's task when they have ended, ahead of their replacements.
 3. The replacements stay pending until the job's task has ended, with any result.
 

@@ -19,6 +19,7 @@ from dataclasses import replace
 from random import Random
 
 from cluster.control.clock import DeadlineClock
+from cluster.control.derived_jobs import interrupt_parent
 from cluster.control.moves import Moves
 from cluster.control.slot_updates import EligibleNodes, SlotUpdates
 from cluster.control.slots import is_outdated, should_run, slots_of, stop
@@ -64,6 +65,7 @@ def decide(snapshot: Snapshot, service: Service, clock: DeadlineClock, rng: Rand
         elif recent <= now or not settings.skips_missed_runs:
             task = _new_task(snapshot, service, now, rng)
             runs = replace(runs, task=task.id)
+            changes += interrupt_parent(snapshot, service.spec, now)
     elif earliest < math.inf:
         clock.is_past(min(earliest, now + RECHECK_S))
     if runs != service.runs:

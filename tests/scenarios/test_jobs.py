@@ -7,6 +7,7 @@ from tests.clusters.scenario import (
     cluster_scenario,
 )
 from tests.simulator.launcher import simulated
+from tests.simulator.machine import Machine
 from tests.simulator.specs import service_spec
 from tests.simulator.world import World
 
@@ -48,21 +49,40 @@ def test_job_runs_on_request_and_survives_a_deployment(cluster: AnyCluster) -> N
     assert "PROBLEM" not in hivewire("service ls")
 
 
-@simulated
-def test_derived_job_interrupts_its_parent_again_for_a_retry(world: World) -> None:
+def wait_for_task(machine: Machine, service: str) -> str:
+    def running() -> list[str]:
+        return [it.task_id for it in machine.runtime.running() if it.name.startswith(service)]
+
+    return machine.world.wait_until(f"{service} runs", running)[0]
+
+
+def deploy_derived_job(world: World, labels: dict[str, str]) -> Machine:
+    """Return a manager with the service `db`, and with a `job` that writes to its volume."""
     (m1,) = world.form_cluster(1, 0)
     mounts = [{"Type": "volume", "Source": "rows", "Target": "/data"}]
-
-    def wait_for(service: str) -> str:
-        def running() -> list[str]:
-            return [it.task_id for it in m1.runtime.running() if it.name.startswith(service)]
-
-        return world.wait_until(f"{service} runs", running)[0]
-
     m1.client.post("/services/create", body=service_spec("db", Mounts=mounts))
-    wait_for("db")
-    job = {"Mode": {"ReplicatedJob": {"MaxConcurrent": 1}}, "Labels": {"hivewire.job-of": "db"}}
+    wait_for_task(m1, "db")
+    job = {
+        "Mode": {"ReplicatedJob": {"MaxConcurrent": 1}},
+        "Labels": {"hivewire.job-of": "db", **labels},
+    }
     m1.client.post("/services/create", body=service_spec("job", Mounts=mounts) | job)
+    return m1
+
+
+@simulated
+def test_derived_job_interrupts_its_parent_again_for_a_retry(world: World) -> None:
+    m1 = deploy_derived_job(world, {})
     for exit_code in (1, 0):
-        m1.runtime.finish(wait_for("job"), exit_code)
-    wait_for("db")
+        m1.runtime.finish(wait_for_task(m1, "job"), exit_code)
+    wait_for_task(m1, "db")
+
+
+@simulated
+def test_scheduled_derived_job_interrupts_its_parent(world: World) -> None:
+    m1 = deploy_derived_job(world, {"hivewire.schedule": "* * * * *"})
+    m1.runtime.finish(wait_for_task(m1, "job"), 0)
+    wait_for_task(m1, "db")
+    m1.client.post("/hivewire/services/job/run")
+    m1.runtime.finish(wait_for_task(m1, "job"), 0)
+    wait_for_task(m1, "db")

@@ -8,6 +8,7 @@ from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.lookup import find_service
 from cluster.api.http.request import fresh_snapshot, json_response
 from cluster.api.http.routes import RouteTable
+from cluster.control.derived_jobs import interrupt_parent
 from cluster.control.jobs import start_now
 from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.model.service import Service
@@ -30,8 +31,9 @@ async def start_run(backend: ClusterStore, request: web.Request) -> web.Response
     """
     for _ in range(START_ATTEMPTS_MAX):
         snapshot = await fresh_snapshot(backend)
-        change = start_now(snapshot, _find_job(snapshot, request), backend.now(), backend.rng)
-        await backend.propose([change])
+        job, now = _find_job(snapshot, request), backend.now()
+        change = start_now(snapshot, job, now, backend.rng)
+        await backend.propose([*interrupt_parent(snapshot, job.spec, now), change])
         if change.runs.task in (await fresh_snapshot(backend)).tasks:
             return json_response({"TaskID": change.runs.task}, 201)
     raise ConflictError("failed to run the job: its state keeps changing. Try again")
