@@ -27,8 +27,10 @@ from dataplane.haproxy.config import POOLING
 from dataplane.haproxy.controller import DIRECTORY, HaproxyController
 from dataplane.haproxy.generations import list_generations
 from dataplane.haproxy.sites import Affinity, PathRule, Site, Upstream
-from dataplane.ingress.client import SOCKET, ProxyClient
-from dataplane.ingress.routes import (
+from dataplane.kernel.netns import run_in_namespace
+from dataplane.kernel.node import prepare_for_proxy
+from dataplane.proxy.client import SOCKET, ProxyClient
+from dataplane.proxy.routes import (
     Credential,
     ProtocolMode,
     ProxyBackend,
@@ -36,10 +38,8 @@ from dataplane.ingress.routes import (
     ProxyRoute,
     TproxyConfig,
 )
-from dataplane.kernel.netns import run_in_namespace
-from dataplane.kernel.node import prepare_for_proxy
 from dataplane.sidecar.spawn import process_id
-from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.proxy.authority import authority
 
 ROUNDS = 5
 REQUESTS = 6400

@@ -26,10 +26,11 @@ from bench.support.peers import require_program, running
 from bench.support.processes import cpu_time_s
 from bench.support.web import SERVERS, haproxy_config, servers, wrk
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
-from dataplane.ingress.client import ProxyClient
-from dataplane.ingress.controller import ProxyController
-from dataplane.ingress.relay import BUFFER_BYTES
-from dataplane.ingress.routes import (
+from dataplane.kernel.netns import run_in_namespace
+from dataplane.proxy.client import ProxyClient
+from dataplane.proxy.controller import ProxyController
+from dataplane.proxy.relay import BUFFER_BYTES
+from dataplane.proxy.routes import (
     Credential,
     ProcessLimits,
     ProtocolMode,
@@ -37,10 +38,9 @@ from dataplane.ingress.routes import (
     ProxyPort,
     ProxyRoute,
 )
-from dataplane.ingress.sockets import listen
-from dataplane.kernel.netns import run_in_namespace
+from dataplane.proxy.sockets import listen
 from dataplane.sidecar.spawn import process_id
-from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.proxy.authority import authority
 
 ROUNDS = 3
 SECONDS = 2

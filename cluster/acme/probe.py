@@ -14,8 +14,8 @@ from ipaddress import ip_address, ip_network
 from cluster.acme.crypto import first_certificate
 from cluster.model.acme_certificate import Challenge, ChallengeType
 from cluster.model.https import ACME_PROTOCOL, PORT, REDIRECT_PORT
-from dataplane.ingress.proxy_protocol import LOCAL_HEADER
-from dataplane.ingress.responses import CHALLENGE_PATH
+from dataplane.proxy.proxy_protocol import LOCAL_HEADER
+from dataplane.proxy.responses import CHALLENGE_PATH
 
 PROBE_S_MAX = 3.0
 _PROBE_ERRORS = (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError)

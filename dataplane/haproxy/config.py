@@ -18,12 +18,12 @@ from dataplane.affinity import bucket_table
 from dataplane.haproxy.descriptors import ROOT_VARIABLE, Descriptor
 from dataplane.haproxy.records import LINE_BYTES_MAX, LOG_FORMAT
 from dataplane.haproxy.sites import Affinity, Hsts, PathRule, Site, Upstream, upstreams_of
-from dataplane.ingress.connections import FIRST_REQUEST_S_MAX, HTTP_IDLE_S_MAX, STREAM_IDLE_S_MAX
-from dataplane.ingress.connector import CONNECT_S_MAX
-from dataplane.ingress.handover import SEPARATOR, SessionField, site_key
-from dataplane.ingress.http1 import HEAD_BYTES_MAX
-from dataplane.ingress.routes import ProxyBackend
-from dataplane.ingress.table import TRIES_MAX
+from dataplane.proxy.connections import FIRST_REQUEST_S_MAX, HTTP_IDLE_S_MAX, STREAM_IDLE_S_MAX
+from dataplane.proxy.connector import CONNECT_S_MAX
+from dataplane.proxy.handover import SEPARATOR, SessionField, site_key
+from dataplane.proxy.http1 import HEAD_BYTES_MAX
+from dataplane.proxy.routes import ProxyBackend
+from dataplane.proxy.table import TRIES_MAX
 
 OLD_PROCESS_S_MAX = 24 * 3600
 """Time after a reload at which the replaced process closes its remaining connections."""
@@ -62,7 +62,7 @@ _REMOVED_HEADERS = (
     "|(original|rewrite)[^a-z0-9](ur[il]|host|for|proto|prefix|method|forwarded.*))|proxy"
     "|content[^a-z0-9-]length|transfer[^a-z0-9-]encoding)$"
 )
-"""The same fields that `dataplane.ingress.http1` removes. HAProxy has lowercased the names."""
+"""The same fields that `dataplane.proxy.http1` removes. HAProxy has lowercased the names."""
 
 
 @dataclass(frozen=True, slots=True)

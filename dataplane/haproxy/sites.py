@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from ipaddress import IPv4Address
 
-from dataplane.ingress.routes import ProxyBackend
+from dataplane.proxy.routes import ProxyBackend
 
 HOSTNAME_LENGTH_MAX = 253
 PREFIX_LENGTH_MAX = 200

@@ -1,6 +1,6 @@
 """Starts, confines and controls the sidecars: processes that keep running without the daemon.
 
-A node's sidecars are DNS (`dataplane.dns.sidecar`), the HTTPS proxy (`dataplane.ingress`), HAProxy
+A node's sidecars are DNS (`dataplane.dns.sidecar`), the HTTPS proxy (`dataplane.proxy`), HAProxy
 and its collector (`dataplane.haproxy`), and userspace WireGuard (`dataplane.wireguard`). They are
 separate processes because they need different privileges. Each defines its own messages and event
 loop, and uses this package for everything else:

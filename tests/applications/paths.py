@@ -13,8 +13,8 @@ from pathlib import Path
 from dataplane.kernel.netns import open_socket_in
 from tests.applications.lab import Lab
 from tests.e2e.lab import wait_until
-from tests.unit.dataplane.ingress.authority import authority
-from tests.unit.dataplane.ingress.site import client_context
+from tests.unit.dataplane.proxy.authority import authority
+from tests.unit.dataplane.proxy.site import client_context
 
 _SERVER = r'read line; printf "HTTP/1.1 101 $NODE\r\n\r\n"; exec cat >/dev/null'
 """Accepts a WebSocket upgrade, responds with its node's hostname, and sends nothing more."""

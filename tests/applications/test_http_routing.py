@@ -26,7 +26,7 @@ from tests.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node
 from tests.clusters.base import HIVEWIRE, run
 from tests.e2e.lab import wait_until
 from tests.prerequisites import Prerequisite, program, requires, succeeds
-from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.proxy.authority import authority
 
 GRPC = Prerequisite("grpcio for Python", probe=succeeds(f"{PYTHON} -Ic 'import grpc'"))
 pytestmark = requires(program("haproxy"), program("curl"))

@@ -26,7 +26,7 @@ from tests.applications.lab import IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running
 from tests.clusters.base import HIVEWIRE, run
 from tests.e2e.lab import wait_until
 from tests.recovery import assert_recovered
-from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.proxy.authority import authority
 
 PORT = 8080
 PYTHON = str(Path(sys.executable).resolve())

@@ -14,7 +14,7 @@ from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.e2e.networking.test_https import exchange
 from tests.prerequisites import HAPROXY, LOCAL_CLUSTER, requires
 from tests.recovery import assert_recovered
-from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.proxy.authority import authority
 
 pytestmark = requires(LOCAL_CLUSTER, HAPROXY)
 SERVER = """

@@ -29,8 +29,8 @@ from tests.chaos.traffic_faults import broken_link, broken_tunnel, closable, clo
 from tests.e2e.lab import wait_until
 from tests.prerequisites import HAPROXY, TUN, USER_NAMESPACES, program, require, requires
 from tests.recovery import assert_recovered
-from tests.unit.dataplane.ingress.authority import authority
-from tests.unit.dataplane.ingress.site import client_context
+from tests.unit.dataplane.proxy.authority import authority
+from tests.unit.dataplane.proxy.site import client_context
 
 logger = logging.getLogger(__name__)
 pytestmark = requires(HAPROXY, TUN)

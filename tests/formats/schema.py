@@ -54,7 +54,7 @@ OLDER_PROCESSES = (
     "cluster.local.control:ControlRequest,ControlResponse",
     "dataplane.dns.sidecar.messages",
     "dataplane.haproxy.messages",
-    "dataplane.ingress.messages",
+    "dataplane.proxy.messages",
     "dataplane.wireguard.messages:Command,WireGuardStatus",
 )
 """The messages of processes that still run the previous release after an upgrade."""

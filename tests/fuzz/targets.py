@@ -53,12 +53,12 @@ from dataplane.dns import codec as dns
 from dataplane.dns.egress import EgressGuard
 from dataplane.dns.zone import Forward, Zone
 from dataplane.egress import EgressPolicy
-from dataplane.ingress.client_hello import MalformedHelloError, read_hello_untrusted
-from dataplane.ingress.http1 import MalformedRequestError
-from dataplane.ingress.proxy_protocol import write_proxy_header
-from dataplane.ingress.responses import read_plain_untrusted
 from dataplane.kernel.netlink import codec, dumps
 from dataplane.plan import Protocol
+from dataplane.proxy.client_hello import MalformedHelloError, read_hello_untrusted
+from dataplane.proxy.http1 import MalformedRequestError
+from dataplane.proxy.proxy_protocol import write_proxy_header
+from dataplane.proxy.responses import read_plain_untrusted
 from dataplane.wireguard.macs import CookieGenerator
 from gossip import packets as gossip
 from gossip.core import GossipConfig
@@ -86,10 +86,10 @@ from gossip.messages import (
 from tests.unit.consensus.test_messages import EXAMPLES as RAFT_MESSAGES
 from tests.unit.dataplane.dns import test_dhcp as dhcp
 from tests.unit.dataplane.dns import test_egress as dns_egress
-from tests.unit.dataplane.ingress import test_http1 as web
-from tests.unit.dataplane.ingress import test_http1_differential as differential
-from tests.unit.dataplane.ingress.test_client_hello import hello_of, in_records
-from tests.unit.dataplane.ingress.test_proxy_protocol import V4, V6, check_any_cut
+from tests.unit.dataplane.proxy import test_http1 as web
+from tests.unit.dataplane.proxy import test_http1_differential as differential
+from tests.unit.dataplane.proxy.test_client_hello import hello_of, in_records
+from tests.unit.dataplane.proxy.test_proxy_protocol import V4, V6, check_any_cut
 from tests.unit.dataplane.wireguard import known as wireguard
 from tests.unit.dataplane.wireguard.link import Link, inner
 from tests.unit.dataplane.wireguard.link import packet as ip_packet

@@ -19,7 +19,7 @@ from cluster.model.version import VERSION
 from tests import previous_release
 from tests.e2e.lab import wait_until
 from tests.machines.hosts import CHECKOUT, DEPLOY, PACKAGES, Host, Site
-from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.proxy.authority import authority
 
 PASSWORD = "it's a $ecret"  # noqa: S105
 WEB = "host python3 -m http.server 8000"

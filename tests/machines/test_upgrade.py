@@ -50,7 +50,7 @@ from tests.machines.upgrade_load import (
     path_client,
 )
 from tests.prerequisites import LOCAL_CLUSTER, TUN, program, requires
-from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.proxy.authority import authority
 
 logger = logging.getLogger(__name__)
 pytestmark = requires(LOCAL_CLUSTER, TUN, program("haproxy"))

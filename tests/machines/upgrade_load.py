@@ -14,10 +14,10 @@ from functools import partial
 from cluster.local.control import ControlRequest, send_request_with_socket
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
-from dataplane.ingress.http2 import PREFACE
+from dataplane.proxy.http2 import PREFACE
 from deploy.demo.traffic import HTTPS_HOSTNAME, PORT, fetch
 from tests.unit.dataplane.haproxy.node import SETTINGS, frame, h2_request, request
-from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.proxy.authority import authority
 
 Client = Callable[[LocalNode], bytes]
 """Sends a request to a node on a new connection, and returns the response."""

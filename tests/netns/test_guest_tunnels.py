@@ -26,7 +26,7 @@ from dataplane.wireguard.messages import WireGuardPeer
 from dataplane.wireguard.noise import Identity
 from tests import live_files
 from tests.prerequisites import TUN, requires
-from tests.unit.dataplane.ingress.workers.test_processes import has_exited
+from tests.unit.dataplane.proxy.workers.test_processes import has_exited
 from tests.unit.polling import wait_until
 
 pytestmark = requires(TUN)

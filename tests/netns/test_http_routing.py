@@ -12,14 +12,14 @@ from pathlib import Path
 
 from dataplane.haproxy.controller import HaproxyController
 from dataplane.haproxy.sites import Upstream
-from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from dataplane.kernel import netns
+from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from tests.netns.lab import Lab, connection
 from tests.netns.test_https_proxy import APP, HTTPS, NODES, https_proxy
 from tests.netns.world import TCP_PORT, Replica, World, underlay
 from tests.prerequisites import HAPROXY, SOCKET_DESTROY, requires
 from tests.unit.dataplane.haproxy.node import request, site_of
-from tests.unit.dataplane.ingress.site import client_context
+from tests.unit.dataplane.proxy.site import client_context
 
 LOCAL, REMOTE = Replica("a", 1, 11), Replica("c", 3, 13)
 

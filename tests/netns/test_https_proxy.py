@@ -12,14 +12,14 @@ from ipaddress import IPv4Address
 from pathlib import Path
 
 from dataplane.addressing import GATEWAY_POOL
-from dataplane.ingress.client import ProxyClient
-from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute, TproxyConfig
 from dataplane.kernel import netns
 from dataplane.kernel.node import prepare_for_proxy
+from dataplane.proxy.client import ProxyClient
+from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute, TproxyConfig
 from tests.netns.lab import Lab, count, tcp_request
 from tests.netns.world import PUBLISHED, TCP_PORT, Replica, World, underlay
-from tests.unit.dataplane.ingress.authority import authority
-from tests.unit.dataplane.ingress.site import client_context
+from tests.unit.dataplane.proxy.authority import authority
+from tests.unit.dataplane.proxy.site import client_context
 
 WEB = (Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13))
 APP = authority().issue("app.test")

@@ -23,8 +23,8 @@ from tests.chaos.traffic_faults import closable
 from tests.clusters.base import Host
 from tests.clusters.scenario import AnyLab, AnyLabNode
 from tests.e2e.lab import wait_until
-from tests.unit.dataplane.ingress.authority import authority
-from tests.unit.dataplane.ingress.site import client_context
+from tests.unit.dataplane.proxy.authority import authority
+from tests.unit.dataplane.proxy.site import client_context
 
 NAMED_S = 30.0
 """Time within which a fault must be healed or named."""

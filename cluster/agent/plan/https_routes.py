@@ -26,7 +26,9 @@ from dataplane.access import IPV6, Access, IpNetwork, networks, of_family
 from dataplane.addressing import ingress_address
 from dataplane.affinity import ROUND_ROBIN, Balancing
 from dataplane.haproxy.sites import Affinity, Hsts, PathRule, RateLimit, Site, Upstream
-from dataplane.ingress.routes import (
+from dataplane.memo import Memo, subset
+from dataplane.plan import Protocol, PublishedPort
+from dataplane.proxy.routes import (
     UDP,
     V6,
     Credential,
@@ -37,8 +39,6 @@ from dataplane.ingress.routes import (
     TproxyConfig,
     wildcard,
 )
-from dataplane.memo import Memo, subset
-from dataplane.plan import Protocol, PublishedPort
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,9 +51,9 @@ from cluster.model.task import Task
 from dataplane.addressing import gateway_subnet
 from dataplane.driver import ApplyResult, Driver, DriverError, Listener
 from dataplane.guests import GuestStatus
-from dataplane.ingress.routes import socket_of
 from dataplane.memo import Memo
 from dataplane.plan import NodePlan, Sandbox
+from dataplane.proxy.routes import socket_of
 from gossip.notes import NotesByNode
 
 logger = logging.getLogger(__name__)

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from cluster.allocation.records import EndpointRecord
     from dataplane.flows import NodeFlows
     from dataplane.http_traffic import AccessPage, ServiceTraffic
-    from dataplane.ingress.messages import RouteStats
+    from dataplane.proxy.messages import RouteStats
     from gossip.peer import LogView, MemberView, StoredView
 
 

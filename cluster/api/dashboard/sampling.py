@@ -37,8 +37,8 @@ from cluster.runtime.base import TaskRuntimeError, TaskUsage
 from dataplane.driver import NamespaceCounters, port_target, vip_target
 from dataplane.floating.driver import AddressState
 from dataplane.http_traffic import LATENCY_BOUNDS_MS, ServiceTraffic
-from dataplane.ingress.messages import RouteStats
-from dataplane.ingress.routes import protocol_and_port
+from dataplane.proxy.messages import RouteStats
+from dataplane.proxy.routes import protocol_and_port
 
 PERIOD_S = 3.0
 """The minimum interval between two reports of this node's load and traffic.

@@ -25,7 +25,7 @@ from cluster.node.process.log_format import LogFormat
 from cluster.node.storage import directories
 from cluster.node.storage.config import BackupPlan, NodeConfig, Profile, proxy_limits
 from cluster.node.storage.config_file import NO_FILE
-from dataplane.ingress.routes import DEFAULT_PROCESSES_MAX, PROCESSES_MAX
+from dataplane.proxy.routes import DEFAULT_PROCESSES_MAX, PROCESSES_MAX
 
 logger = logging.getLogger(__name__)
 

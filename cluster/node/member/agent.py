@@ -67,8 +67,8 @@ from dataplane.dns.server import (
     DnsStats,
 )
 from dataplane.driver import DriverStats, GuestTunnel
-from dataplane.ingress.client import proxy_ports
 from dataplane.plan import NodePlan
+from dataplane.proxy.client import proxy_ports
 from gossip.peer import MemberState, PeerStats
 
 logger = logging.getLogger(__name__)

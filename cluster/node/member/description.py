@@ -19,10 +19,10 @@ from cluster.node.member.addresses import is_ipv6
 from cluster.node.member.host_system import HostSystem
 from cluster.node.storage.config import NodeConfig
 from dataplane.haproxy.program import find_haproxy
-from dataplane.ingress.client import proxy_ports
 from dataplane.kernel import ipv6
 from dataplane.kernel.host.uplink import node_addresses, own_networks
 from dataplane.kernel.listeners import has_sctp, listening_programs
+from dataplane.proxy.client import proxy_ports
 
 HAPROXY_CHECK_S = 5.0
 """Interval at which a node checks whether HAProxy was installed or removed."""

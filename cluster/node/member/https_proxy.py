@@ -31,9 +31,12 @@ from cluster.model.https import LABEL
 from cluster.model.ids import NodeId
 from dataplane.haproxy.controller import HaproxyController, HaproxyStats
 from dataplane.http_traffic import CLIENT_CLOSED, CLIENT_GAVE_UP, ServiceTraffic, TrafficCounter
-from dataplane.ingress.controller import ProxyController
-from dataplane.ingress.messages import Failure, RouteStats
-from dataplane.ingress.routes import (
+from dataplane.kernel.netns import run_in_namespace
+from dataplane.kernel.node import prepare_for_proxy
+from dataplane.memo import Memo
+from dataplane.proxy.controller import ProxyController
+from dataplane.proxy.messages import Failure, RouteStats
+from dataplane.proxy.routes import (
     ONE_PROCESS,
     V6,
     Credential,
@@ -42,9 +45,6 @@ from dataplane.ingress.routes import (
     ProxyPort,
     protocol_and_port,
 )
-from dataplane.kernel.netns import run_in_namespace
-from dataplane.kernel.node import prepare_for_proxy
-from dataplane.memo import Memo
 
 logger = logging.getLogger(__name__)
 

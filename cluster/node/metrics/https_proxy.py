@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from cluster.api.backend.exposition import Histogram, Metric, MetricKind, metrics_of
 from cluster.node.member.https_proxy import ProxyStats, RoutingStats
 from dataplane.http_traffic import LATENCY_BOUNDS_MS, STATUSES, ServiceTraffic
-from dataplane.ingress.messages import RouteStats
+from dataplane.proxy.messages import RouteStats
 
 NAMES_MAX = 1000
 """Maximum number of hostnames with their own series, chosen in alphabetical order."""

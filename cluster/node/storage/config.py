@@ -11,7 +11,7 @@ from pathlib import Path
 from cluster.linux.default_paths import API_SOCKET_NAME, default_data_root, default_run_root
 from cluster.model.generic_resources import GenericResource
 from cluster.model.node import GOSSIP_PORT
-from dataplane.ingress.routes import ProcessLimits
+from dataplane.proxy.routes import ProcessLimits
 
 CONTROL_PORT = 2377
 

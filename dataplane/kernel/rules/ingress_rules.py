@@ -14,7 +14,7 @@ The source is translated (SNAT) to the entry node's address only if replies coul
 otherwise: for loopback clients, for clients on the backend's own node, and between sandboxes on the
 same node, including a sandbox that reaches itself.
 
-The HTTPS proxy (`dataplane.ingress`) connects to replicas from its clients' addresses. Those
+The HTTPS proxy (`dataplane.proxy`) connects to replicas from its clients' addresses. Those
 connections are marked, so that replies are routed to the proxy's local sockets instead of to the
 client. The proxy must not do this for clients that are nodes or sandboxes, because a node drops
 incoming packets that have its own source address.

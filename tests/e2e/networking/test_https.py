@@ -16,13 +16,13 @@ from cluster.local.control import ControlRequest, send_request_with_socket
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout, LocalNode
 from cluster.model.errors import ClusterError
 from dataplane.addressing import GATEWAY_POOL
-from dataplane.ingress.client import ProxyClient
+from dataplane.proxy.client import ProxyClient
 from dataplane.sidecar.privileges import TLS_PROXY
 from dataplane.sidecar.spawn import connect, kill
 from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.prerequisites import HAPROXY, LOCAL_CLUSTER, requires
-from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.proxy.authority import authority
 
 pytestmark = requires(LOCAL_CLUSTER)
 NAME = "app.example.com"

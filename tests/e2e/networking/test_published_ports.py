@@ -24,7 +24,7 @@ from deploy.demo.api import Api
 from tests.deadlines import PROMPT_S
 from tests.e2e import lab, port_probe
 from tests.prerequisites import LOCAL_CLUSTER, program, requires
-from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.proxy.authority import authority
 
 pytestmark = requires(LOCAL_CLUSTER, program("ip"))
 Request = tuple[str, str, str, int]

@@ -23,7 +23,7 @@ from tests.e2e.networking.test_published_ports import (
     publish,
 )
 from tests.prerequisites import LOCAL_CLUSTER, TUN, USER_NAMESPACES, program, requires
-from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.proxy.authority import authority
 
 pytestmark = [
     requires(LOCAL_CLUSTER, USER_NAMESPACES, TUN, program("pasta"), program("ip")),

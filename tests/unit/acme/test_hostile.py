@@ -32,8 +32,8 @@ from cluster.state.changes import PutCertificate, PutCluster, PutService
 from cluster.state.codec import decode_changes, encode_changes
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
-from dataplane.ingress.routes import Credential, ProtocolMode
-from dataplane.ingress.tls import server_context
+from dataplane.proxy.routes import Credential, ProtocolMode
+from dataplane.proxy.tls import server_context
 from tests.fakes.consensus import LocalConsensus
 from tests.unit.acme.directory import EXPIRES_AT, ISSUED_AT, Directory, issue, resolves
 

@@ -16,8 +16,8 @@ from cluster.acme.steps import AcmeError, place_order, poll_order, request_valid
 from cluster.model.acme_certificate import AcmeCertificate, ChallengeType, Order
 from cluster.state.changes import PutCertificate
 from cluster.state.codec import decode_changes, encode_changes
-from dataplane.ingress.routes import Credential, ProtocolMode
-from dataplane.ingress.tls import server_context
+from dataplane.proxy.routes import Credential, ProtocolMode
+from dataplane.proxy.tls import server_context
 from tests.unit.acme.directory import EXPIRES_AT, ISSUED_AT, Directory
 
 NAME = "a.org"

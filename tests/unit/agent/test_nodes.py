@@ -19,8 +19,8 @@ from cluster.model.ids import NodeId
 from cluster.model.node import NodeState
 from cluster.model.service import EndpointMode
 from cluster.model.task import Task, TaskState, is_ended
-from dataplane.ingress.routes import ProtocolMode
 from dataplane.plan import Protocol
+from dataplane.proxy.routes import ProtocolMode
 from gossip.messages import MemberState
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.ether import Ether

@@ -1897,7 +1897,7 @@ dataplane.http_traffic.ServiceTraffic:
   service: ['str(max_length=512 pattern=\A[ -~]*\Z)', false, null]
   stalls: [int(ge=0 le=9223372036854775807), true, null]
   statuses: [dict(int(ge=0 le=599) int(ge=0 le=9223372036854775807)), true, null]
-dataplane.ingress.messages.Command:
+dataplane.proxy.messages.Command:
   APPLY: ['''apply''', false, null]
   COUNTERS: ['''counters''', false, null]
   HANDOVER: ['''handover''', false, null]
@@ -1905,7 +1905,7 @@ dataplane.ingress.messages.Command:
   SCALE: ['''scale''', false, null]
   STATUS: ['''status''', false, null]
   STOP: ['''stop''', false, null]
-dataplane.ingress.messages.Failure:
+dataplane.proxy.messages.Failure:
   CONNECTION_REFUSED: ['''connection_refused''', false, null]
   CONNECTION_TIMEOUT: ['''connection_timeout''', false, null]
   CREDENTIAL: ['''credential''', false, null]
@@ -1921,12 +1921,12 @@ dataplane.ingress.messages.Failure:
   TOO_MANY_OF_ADDRESS: ['''too_many_of_address''', false, null]
   TOO_SLOW: ['''too_slow''', false, null]
   UNKNOWN_NAME: ['''unknown_name''', false, null]
-dataplane.ingress.messages.ProxyRequest:
+dataplane.proxy.messages.ProxyRequest:
   command: [Command, false, null]
   config: [Update, true, null]
   limits: [ProcessLimits, true, null]
   listeners: [vartuple(int), true, null]
-dataplane.ingress.messages.ProxyStatus:
+dataplane.proxy.messages.ProxyStatus:
   has_lost_worker: [bool, true, null]
   is_out_of_sync: [bool, true, null]
   needs_worker: [bool, true, null]
@@ -1934,14 +1934,14 @@ dataplane.ingress.messages.ProxyStatus:
   processes: [int(ge=0 le=9223372036854775807), true, null]
   routes: [vartuple(RouteStats), true, null]
   version: ['str(max_length=512 pattern=\A[ -~]*\Z)', true, null]
-dataplane.ingress.messages.RouteStats:
+dataplane.proxy.messages.RouteStats:
   connections: [int(ge=0 le=9223372036854775807), true, null]
   failures: ['dict(str(max_length=512 pattern=\A[ -~]*\Z) int(ge=0 le=9223372036854775807) max_length=64)', true, null]
   name: ['str(max_length=512 pattern=\A[ -~]*\Z)', false, null]
   port: [int(ge=0 le=9223372036854775807), false, null]
   requests: [int(ge=0 le=9223372036854775807), true, null]
   traffic: [ServiceTraffic | none, true, null]
-dataplane.ingress.routes.ProcessLimits:
+dataplane.proxy.routes.ProcessLimits:
   maximum: [int, true, null]
   minimum: [int, true, null]
 dataplane.kernel.host.forwarding6._Settings:

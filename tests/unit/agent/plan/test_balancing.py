@@ -22,14 +22,14 @@ from cluster.model.labels import (
 )
 from cluster.model.service import EndpointMode, ServiceSpec, TaskSpec, check_label_requirements
 from dataplane.affinity import BUCKETS, bucket_of, bucket_table
-from dataplane.ingress.routes import ProxyConfig, ProxyRoute
-from dataplane.ingress.table import Target
 from dataplane.plan import Protocol, PublishedPort, VirtualService
+from dataplane.proxy.routes import ProxyConfig, ProxyRoute
+from dataplane.proxy.table import Target
 from dataplane.state import desired_state
 from tests.fakes.specs import with_labels
 from tests.unit.agent import objects
 from tests.unit.agent.objects import NET, WEB, A, B, ingress_record, record, task
-from tests.unit.dataplane.ingress.test_messages import received
+from tests.unit.dataplane.proxy.test_messages import received
 
 BACKENDS = st.lists(st.ip_addresses(v=4), min_size=2, max_size=6, unique=True).map(tuple)
 

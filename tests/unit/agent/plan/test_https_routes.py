@@ -26,9 +26,9 @@ from cluster.model.assignment import (
 )
 from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId
 from cluster.model.node import NodeState, Role
-from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from dataplane.memo import Memo
 from dataplane.plan import Protocol
+from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from tests.unit.agent.objects import WEB, A, B, ingress_record
 
 SITE = HttpsInfo(WEB, ("b.org", "*.b.org"), "http", FileId("pair"), FileId("ca"))

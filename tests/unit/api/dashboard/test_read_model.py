@@ -44,9 +44,9 @@ from cluster.model.task import Attachment, Task, TaskState, TaskStatus
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
 from dataplane.addressing import GATEWAY_POOL
-from dataplane.ingress.messages import RouteStats
-from dataplane.ingress.routes import UDP, V6
 from dataplane.plan import Protocol
+from dataplane.proxy.messages import RouteStats
+from dataplane.proxy.routes import UDP, V6
 from tests.fakes.backend import make_node
 from tests.fakes.specs import with_labels
 

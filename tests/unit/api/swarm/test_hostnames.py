@@ -6,7 +6,7 @@ import base64
 
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, service_spec
-from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.proxy.authority import authority
 
 IN_2150 = 5_680_000_000.0
 

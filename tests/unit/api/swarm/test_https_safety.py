@@ -30,8 +30,8 @@ from cluster.model.service import (
 from cluster.model.task import TaskState, TaskStatus
 from cluster.state.apply import apply
 from cluster.state.changes import Change, PutService, ReportStatus
-from dataplane.ingress.table import RouteTable
 from dataplane.memo import Memo
+from dataplane.proxy.table import RouteTable
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import Caller, container
 from tests.unit.api.swarm.test_hostnames import secret, version, web

@@ -20,8 +20,8 @@ from cluster.node.member.https_proxy import routing_stats
 from cluster.state.changes import PutNode, PutService, RollBackService
 from cluster.state.snapshot import Snapshot
 from dataplane.haproxy.controller import HaproxyStats
-from dataplane.ingress.routes import ProxyBackend
 from dataplane.memo import Memo
+from dataplane.proxy.routes import ProxyBackend
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, service_spec
 from tests.unit.api.swarm.test_hostnames import secret, version, web

@@ -13,10 +13,10 @@ from dataplane.access import OPEN, Access
 from dataplane.haproxy.controller import DIRECTORY, HaproxyController
 from dataplane.haproxy.generations import Generation, list_generations
 from dataplane.haproxy.sites import PathRule, Site, Upstream
-from dataplane.ingress.http2 import PREFACE
-from dataplane.ingress.routes import ProtocolMode, ProxyRoute
-from tests.unit.dataplane.ingress import site as proxy
-from tests.unit.dataplane.ingress.authority import authority
+from dataplane.proxy.http2 import PREFACE
+from dataplane.proxy.routes import ProtocolMode, ProxyRoute
+from tests.unit.dataplane.proxy import site as proxy
+from tests.unit.dataplane.proxy.authority import authority
 
 HOSTNAMES = ("app.test", "other.test", "*.wild.test")
 DATA, HEADERS, RST_STREAM, SETTINGS, GOAWAY = 0, 1, 3, 4, 7

@@ -21,7 +21,7 @@ from dataplane.haproxy.descriptors import Descriptor
 from dataplane.haproxy.program import find_haproxy
 from dataplane.haproxy.runtime_api import server_commands
 from dataplane.haproxy.sites import Affinity, Hsts, PathRule, RateLimit, Site, Upstream
-from dataplane.ingress.routes import ProxyBackend
+from dataplane.proxy.routes import ProxyBackend
 from tests.prerequisites import HAPROXY, requires
 from tests.unit.dataplane.haproxy.node import site_of
 

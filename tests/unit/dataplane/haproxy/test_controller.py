@@ -25,8 +25,8 @@ from dataplane.haproxy.config import render
 from dataplane.haproxy.controller import HaproxyController
 from dataplane.haproxy.sites import Hsts, Site, Upstream
 from dataplane.http_traffic import GAVE_UP_S_MIN
-from dataplane.ingress.controller import ProxyController
-from dataplane.ingress.routes import (
+from dataplane.proxy.controller import ProxyController
+from dataplane.proxy.routes import (
     ProcessLimits,
     ProtocolMode,
     ProxyBackend,
@@ -53,8 +53,8 @@ from tests.unit.dataplane.haproxy.node import (
     running_node,
     site_of,
 )
-from tests.unit.dataplane.ingress.site import LOOPBACK, Streams, answering, replica
-from tests.unit.dataplane.ingress.workers.test_processes import has_exited
+from tests.unit.dataplane.proxy.site import LOOPBACK, Streams, answering, replica
+from tests.unit.dataplane.proxy.workers.test_processes import has_exited
 from tests.unit.free_port import free_port
 from tests.unit.polling import wait_until
 

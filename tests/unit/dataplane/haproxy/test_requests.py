@@ -21,8 +21,8 @@ from dataplane.haproxy import config, controller
 from dataplane.haproxy.controller import HaproxyController
 from dataplane.haproxy.program import find_haproxy
 from dataplane.haproxy.sites import Affinity, Hsts, PathRule, RateLimit, Site, Upstream
-from dataplane.ingress.proxy_protocol import AddressPair, write_proxy_header
-from dataplane.ingress.routes import ProxyBackend
+from dataplane.proxy.proxy_protocol import AddressPair, write_proxy_header
+from dataplane.proxy.routes import ProxyBackend
 from tests.prerequisites import HAPROXY, requires
 from tests.unit.dataplane.haproxy.node import (
     DATA,
@@ -40,7 +40,7 @@ from tests.unit.dataplane.haproxy.node import (
     running_node,
     site_of,
 )
-from tests.unit.dataplane.ingress.site import LOOPBACK, answering, client_context, replica
+from tests.unit.dataplane.proxy.site import LOOPBACK, answering, client_context, replica
 
 pytestmark = requires(HAPROXY)
 

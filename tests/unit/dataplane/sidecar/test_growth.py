@@ -20,17 +20,17 @@ from cluster.node.member.https_proxy import HttpsProxy
 from dataplane.dns.server import Sockets
 from dataplane.dns.sidecar.controller import DnsController
 from dataplane.dns.sidecar.process import DnsSidecar
-from dataplane.ingress.process import ProxyProcess
-from dataplane.ingress.proxy import Proxy
-from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
-from dataplane.ingress.workers.pool import Pool
 from dataplane.plan import Name, Network, NodePlan, Pointer, VirtualService
+from dataplane.proxy.process import ProxyProcess
+from dataplane.proxy.proxy import Proxy
+from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
+from dataplane.proxy.workers.pool import Pool
 from dataplane.sidecar.ipc import as_sockets
 from dataplane.sidecar.server import RequestHandler
 from dataplane.sidecar.spawn import code_version
 from tests.operations import count_calls
 from tests.unit.dataplane.dns.test_zone import PLAN, RED
-from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.proxy.authority import authority
 
 SMALL, LARGE = 10, 50
 PAIR = authority().issue("app.test")
@@ -53,7 +53,7 @@ class Wire:
         patch.setattr("dataplane.sidecar.client.connect", self._connect)
         patch.setattr("dataplane.sidecar.client.send", self._send)
         patch.setattr("dataplane.sidecar.client.receive", self._receive)
-        patch.setattr("dataplane.ingress.controller.listen", self._listen)
+        patch.setattr("dataplane.proxy.controller.listen", self._listen)
         patch.setattr("cluster.node.member.https_proxy.prepare_for_proxy", lambda: None)
         patch.setattr(asyncio, "to_thread", self._call)
 
@@ -147,7 +147,7 @@ async def test_proxy_update_does_not_encode_existing_routes(
 
     daemon, costs = HttpsProxy(tmp_path), list[Cost]()
     with contextlib.closing(Proxy()) as proxy, socket.socket() as unused:
-        ProxyProcess(unused, proxy, Pool(proxy), code_version("dataplane.ingress"))
+        ProxyProcess(unused, proxy, Pool(proxy), code_version("dataplane.proxy"))
         for count in (SMALL, LARGE):
             await daemon.apply(routes(count), contents)
             costs.append(await wire.cost(daemon.apply(routes(count + 1), contents)))

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dataplane.dns.sidecar.client import DnsClient
-from dataplane.ingress.client import ProxyClient
+from dataplane.proxy.client import ProxyClient
 from dataplane.sidecar.spawn import kill, process_id
 from dataplane.wireguard.client import WireGuardClient
 from tests.prerequisites import NAMESPACES, OTHER_USERS, USER_NAMESPACES, requires

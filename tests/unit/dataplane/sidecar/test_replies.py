@@ -20,9 +20,9 @@ from dataplane.dns.server import DnsStats, Sockets
 from dataplane.dns.sidecar import messages as dns
 from dataplane.dns.sidecar.controller import DnsController
 from dataplane.haproxy import messages as collector
-from dataplane.ingress import messages as proxy
-from dataplane.ingress.client import ProxyClient
 from dataplane.memfd import memfd_create
+from dataplane.proxy import messages as proxy
+from dataplane.proxy.client import ProxyClient
 from dataplane.sidecar import ipc
 from dataplane.sidecar.controller import RETRY_S
 from dataplane.wireguard import messages as wireguard

@@ -14,7 +14,7 @@ import pytest
 
 from dataplane.dns.sidecar.client import DnsClient
 from dataplane.haproxy.client import CollectorClient
-from dataplane.ingress.client import ProxyClient
+from dataplane.proxy.client import ProxyClient
 from dataplane.sidecar import controller, spawn
 from dataplane.sidecar.controller import SidecarController
 from dataplane.sidecar.spawn import source_files

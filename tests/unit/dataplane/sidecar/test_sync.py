@@ -21,15 +21,15 @@ from hypothesis import strategies as st
 
 from dataplane.dns.from_plan import NameBuilder
 from dataplane.dns.sidecar.messages import NO_NAMES, decode_names, encode_names
-from dataplane.ingress.controller import ProxyController
-from dataplane.ingress.messages import NO_CONFIG, decode_config, encode_config
-from dataplane.ingress.routes import Credential, ProtocolMode, ProxyConfig, ProxyPort, ProxyRoute
-from dataplane.ingress.tls import TlsContexts
 from dataplane.plan import Name, Network, NodePlan, Pointer, VirtualService
+from dataplane.proxy.controller import ProxyController
+from dataplane.proxy.messages import NO_CONFIG, decode_config, encode_config
+from dataplane.proxy.routes import Credential, ProtocolMode, ProxyConfig, ProxyPort, ProxyRoute
+from dataplane.proxy.tls import TlsContexts
 from dataplane.sidecar.sync import Receiver, Sender, Update
 from tests.unit.dataplane.dns.names import names_of
 from tests.unit.dataplane.dns.test_zone import BLUE, PLAN, RED
-from tests.unit.dataplane.ingress.test_messages import ROUTE, TPROXY
+from tests.unit.dataplane.proxy.test_messages import ROUTE, TPROXY
 from tests.unit.free_port import free_port
 
 T = TypeVar("T")

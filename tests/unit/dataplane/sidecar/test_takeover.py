@@ -17,16 +17,16 @@ import pytest
 from dataplane.dns.server import Sockets, open_listening_sockets
 from dataplane.dns.sidecar.client import DnsClient, socket_path
 from dataplane.dns.sidecar.controller import DnsController
-from dataplane.ingress.client import ProxyClient
-from dataplane.ingress.controller import ProxyController
-from dataplane.ingress.routes import ProcessLimits, ProtocolMode, ProxyPort, ProxyRoute
+from dataplane.proxy.client import ProxyClient
+from dataplane.proxy.controller import ProxyController
+from dataplane.proxy.routes import ProcessLimits, ProtocolMode, ProxyPort, ProxyRoute
 from dataplane.sidecar.spawn import kill, process_id
 from dataplane.wireguard.client import WireGuardClient
 from dataplane.wireguard.messages import WireGuardPeer
 from tests import previous_release
 from tests.unit.dataplane.dns.test_zone import PLAN
-from tests.unit.dataplane.ingress.authority import authority
-from tests.unit.dataplane.ingress.site import LOOPBACK, Site, answering, replica
+from tests.unit.dataplane.proxy.authority import authority
+from tests.unit.dataplane.proxy.site import LOOPBACK, Site, answering, replica
 from tests.unit.polling import wait_until
 
 TIMEOUT_S = 30.0

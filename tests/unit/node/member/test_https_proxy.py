@@ -30,9 +30,9 @@ from cluster.node.member.https_proxy import (
 )
 from dataplane.haproxy.controller import HaproxyStats
 from dataplane.http_traffic import ServiceTraffic, TrafficCounter
-from dataplane.ingress.messages import Failure, RouteStats
-from dataplane.ingress.routes import V6, Credential, ProtocolMode, ProxyPort, ProxyRoute
-from tests.unit.dataplane.ingress.authority import authority
+from dataplane.proxy.messages import Failure, RouteStats
+from dataplane.proxy.routes import V6, Credential, ProtocolMode, ProxyPort, ProxyRoute
+from tests.unit.dataplane.proxy.authority import authority
 
 
 def counted(name: str, **failures: int) -> RouteStats:
@@ -188,7 +188,7 @@ def test_abandoned_long_polls_are_no_hung_replica(share: float) -> None:
 async def test_proxy_that_cannot_start_is_a_fault_while_it_is_needed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dataplane.ingress.controller.has_ipv6", lambda: True)
+    monkeypatch.setattr("dataplane.proxy.controller.has_ipv6", lambda: True)
     proxy = HttpsProxy(tmp_path / "missing")
     port = ProxyPort(443 | V6, (ProxyRoute("", (), ProtocolMode.PLAIN),))
     assert not list(proxy.faults())

@@ -45,7 +45,7 @@ from dataplane.driver import DriverStats, Tunnel
 from dataplane.floating.driver import AddressState, AddressStatus
 from dataplane.haproxy.controller import HaproxyStats
 from dataplane.http_traffic import ServiceTraffic
-from dataplane.ingress.messages import RouteStats
+from dataplane.proxy.messages import RouteStats
 from gossip.peer import PeerStats
 from gossip.views import Counters, GossipStats, TransportCounters
 from tests.fakes.specs import with_labels

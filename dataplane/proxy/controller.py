@@ -1,0 +1,278 @@
+"""Keeps the node's HTTPS proxy process running, with the installed code and up-to-date routes.
+
+No proxy runs while there are no ports to serve. During an upgrade, the old proxy hands its
+listening sockets to the new one and exits after its last connection closes, so no connection is
+dropped. Until then, it gets the same changes as the new one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import operator
+import socket
+from collections.abc import Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from random import SystemRandom
+
+from dataplane.memo import Memo
+from dataplane.proxy.client import LOG, SOCKET, ProxyClient
+from dataplane.proxy.messages import NO_CONFIG, RouteStats, encode_config
+from dataplane.proxy.routes import (
+    ONE_PROCESS,
+    V6,
+    Credential,
+    ProcessLimits,
+    ProtocolMode,
+    ProxyConfig,
+    ProxyPort,
+    ProxyRoute,
+    TproxyConfig,
+    socket_of,
+)
+from dataplane.proxy.sockets import has_ipv6, listen
+from dataplane.proxy.workers.launcher import Configure, InNamespace, Launcher
+from dataplane.sidecar.controller import SidecarController
+from dataplane.sidecar.sync import Sender
+
+logger = logging.getLogger(__name__)
+
+_DesiredState = tuple[Sequence[ProxyPort], Mapping[str, Credential], TproxyConfig | None, bool]
+
+
+class ProxyController(SidecarController):
+    """Starts, updates and replaces the HTTPS proxy of this node."""
+
+    def __init__(
+        self,
+        directory: Path,
+        in_namespace: InNamespace = operator.call,
+        limits: ProcessLimits = ONE_PROCESS,
+    ) -> None:
+        """Initialize the controller. A proxy from a previous daemon is left alone until `apply`.
+
+        Args:
+            directory: Run directory, which holds the control socket and the log.
+            in_namespace: Starts a process in the network namespace that can reach the replicas.
+            limits: The range for the number of processes.
+        """
+        super().__init__(ProxyClient.name, directory / SOCKET, directory / LOG)
+        self._directory = directory
+        self._in_namespace = in_namespace
+        self._workers = Launcher(directory, limits, in_namespace, self._record_exit)
+        self._is_served = False
+        """Whether the proxy has accepted the latest configuration."""
+        self._configure_worker: Configure | None = None
+        """Sends that configuration, or None if it lacks the credentials that a new worker needs."""
+        self.processes = 0
+        """Number of the proxy's processes at the last check."""
+        self._unavailable: frozenset[int] = frozenset()
+        """Ports that could not be bound, usually because another program uses them."""
+        self._held: frozenset[int] = frozenset()
+        """Ports that the proxy listens on."""
+        self._desired: _DesiredState = ((), {}, None, False)
+        self._sender = Sender(NO_CONFIG, encode_config, SystemRandom())
+        self._memo = Memo()
+        self._handover: socket.socket | None = None
+
+    async def apply(
+        self,
+        ports: Sequence[ProxyPort],
+        credentials: Mapping[str, Credential],
+        transparency: TproxyConfig | None,
+        *,
+        keeps_hostnames: bool = False,
+        handover: socket.socket | None = None,
+    ) -> frozenset[int]:
+        """Make the proxy serve exactly these ports, starting or stopping it as needed.
+
+        A port that another program listens on is skipped, and tried again on the next call.
+
+        Args:
+            ports: All ports to serve, with their routes.
+            credentials: Certificates and keys, by the name that the routes use for them.
+            transparency: Selects the clients whose source address is preserved, or None for no
+                clients.
+            keeps_hostnames: Replace only the PLAIN ports, because the credentials are unavailable.
+            handover: The channel to HAProxy, for ROUTED routes. The caller still owns it. If it
+                is None or closed, the proxy keeps the channel that it has: HAProxy outlives the
+                daemon, which may be stopping or may have failed to get the channel.
+
+        Returns:
+            The ports that the proxy listens on, as in `ProxyPort.port`.
+
+        Raises:
+            OSError: If the proxy cannot be started or does not reply.
+        """
+        usable = [port for port in ports if not port.port & V6 or has_ipv6()]
+        self._desired = usable, credentials, transparency, keeps_hostnames
+        self._handover = handover
+        await self._execute(self._reconcile)
+        return self._held
+
+    @property
+    def has_all_ports(self) -> bool:
+        """Whether every port of the latest `apply` could be bound."""
+        return not self.unavailable_ports
+
+    @property
+    def unavailable_ports(self) -> frozenset[int]:
+        """The ports of the latest `apply` that could not be bound, as in `ProxyPort.port`."""
+        return self._unavailable if self._desired[0] else frozenset()
+
+    async def stats(self) -> tuple[RouteStats, ...]:
+        """Return each route's counters, or nothing if the proxy is absent or does not reply."""
+        try:
+            return await asyncio.to_thread(self._stats)
+        except OSError as error:
+            logger.warning("failed to read the HTTPS proxy's counters: error=%s", error)
+            return ()
+
+    def _stats(self) -> tuple[RouteStats, ...]:
+        found = ProxyClient.find(self._directory)
+        if found is None:
+            return ()
+        with found:
+            return found.stats()
+
+    def _check(self) -> bool:
+        """Restart the proxy if it has exited, and start the workers that it needs.
+
+        The caller of `apply` retries other failures.
+        """
+        ports, *_ = self._desired
+        if not any(port.is_listening for port in ports):
+            return True
+        if (found := ProxyClient.find(self._directory)) is not None:
+            with found:
+                if self._is_served:
+                    self._workers.configure(ProxyClient.status)  # kills those that hang
+                    self.processes = self._workers.scale(found, self._configure_worker)
+            return True
+        if self._is_converged:
+            self._log_restart()
+        return self._reconcile()
+
+    def _reconcile(self) -> bool:
+        ports, credentials, transparency, keeps_hostnames = self._desired
+        # Also if no proxy is needed, so that the daemon forgets the keys that were removed.
+        credentials = self._memo.each("", _unchanged, dict(credentials))
+        served = self._with_digests(ports, credentials)
+        keys = {it.digest: it for it in credentials.values()}
+        self._sender.set(ProxyConfig(served, keys, transparency, keeps_hostnames))
+        is_needed = any(port.is_listening for port in ports)
+        self._is_served, self._configure_worker = False, None
+        found = ProxyClient.find(self._directory) if keeps_hostnames or not is_needed else None
+        if found is None:
+            self._held = self._serve() if is_needed else frozenset()
+        elif keeps_hostnames:
+            found.close()
+            self._held = self._serve()
+        else:
+            found.stop()
+            self._held = frozenset()
+        if not is_needed and (found is None or not keeps_hostnames):
+            self._workers.stop()
+            self.processes = 0
+        return True
+
+    def _serve(self) -> frozenset[int]:
+        """Start or update the proxy, and return the ports that it listens on."""
+        ports, _, _, keeps_hostnames = self._desired
+        unavailable: dict[int, str] = {}
+        is_routed = any(it.mode is ProtocolMode.ROUTED for port in ports for it in port.routes)
+
+        def missing(held: AbstractSet[int]) -> list[ProxyPort]:
+            known = held | unavailable.keys()
+            return [port for port in ports if port.is_listening and port.port not in known]
+
+        def configure(process: ProxyClient, sockets: Mapping[int, socket.socket] = {}) -> None:
+            if is_routed and self._handover is not None and self._handover.fileno() >= 0:
+                process.set_handover(self._handover)
+            process.update(self._sender, sockets)
+
+        with ExitStack() as opened:
+            # Without credentials, a successor could not serve the hostnames.
+            listeners = {} if keeps_hostnames else self._retire_old(opened)
+            self._workers.configure(configure)  # before they get connections for a new port
+            found = ProxyClient.find(self._directory)
+            proxy = opened.enter_context(found or self._start())
+            held = proxy.ports().union(listeners)
+            # The proxy closes a socket whose address has changed. The second round replaces it.
+            for _ in range(2):
+                for port in missing(held):
+                    try:
+                        listeners[port.port] = opened.enter_context(listen(port))
+                    except OSError as error:
+                        unavailable[port.port] = str(error)
+                configure(proxy, listeners)
+                while listeners:
+                    listeners.popitem()[1].close()
+                if not missing(held := proxy.ports()):
+                    break
+            self._is_served, self._configure_worker = True, None if keeps_hostnames else configure
+            self.processes = self._workers.scale(proxy, self._configure_worker)
+        if unavailable.keys() - self._unavailable:
+            errors = {_name(port): error for port, error in unavailable.items()}
+            logger.warning("failed to bind ports for the HTTPS proxy, retrying: errors=%s", errors)
+        self._unavailable = frozenset(unavailable)
+        return held
+
+    def _with_digests(
+        self, ports: Sequence[ProxyPort], credentials: Mapping[str, Credential]
+    ) -> dict[int, ProxyPort]:
+        """Return the ports with routes that refer to their credentials by digest, not by name."""
+        named = {
+            (port.port, route.name): (route, credentials[route.credential].digest)
+            for port in ports
+            for route in port.routes
+            if route.credential in credentials
+        }
+        routes, served = (
+            self._memo.each("", _with_credential, named),
+            {port.port: port for port in ports},
+        )
+        for port in (served[number] for number in {number for number, _ in named}):
+            updated = [routes.get((port.port, it.name), it) for it in port.routes]
+            served[port.port] = replace(port, routes=tuple(updated))
+        return served
+
+    def _start(self) -> ProxyClient:
+        return self._in_namespace(lambda: ProxyClient.start(self._directory))
+
+    def _retire_old(self, opened: ExitStack) -> dict[int, socket.socket]:
+        """Retire a proxy of another version and return its listening sockets."""
+        found = ProxyClient.find(self._directory)
+        if found is None:
+            return {}
+        with found:
+            if found.is_current():
+                return {}
+            listeners = found.retire()
+        logger.info(
+            (
+                "replacing the HTTPS proxy after a version change, the old process exits when its "
+                "connections close: ports=%s"
+            ),
+            sorted(listeners),
+        )
+        self._workers.keep_retired(self._socket_path)
+        return {port: opened.enter_context(it) for port, it in listeners.items()}
+
+
+def _name(port: int) -> str:
+    protocol, number, version = socket_of(port)
+    return f"{number}/{protocol} (IPv{version})"
+
+
+def _unchanged(credential: Credential) -> Credential:
+    """Make a memo keep the first of equal credentials, whose digest is already computed."""
+    return credential
+
+
+def _with_credential(pair: tuple[ProxyRoute, str]) -> ProxyRoute:
+    route, digest = pair
+    return replace(route, credential=digest)

@@ -1,0 +1,1 @@
+"""Tests of `dataplane.proxy`, the HTTPS proxy."""
