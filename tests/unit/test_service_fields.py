@@ -22,10 +22,10 @@ from cluster.api.server import serve
 from cluster.compose.reader import read_yaml
 from cluster.compose.tree import plain
 from cluster.images.reference import parse_reference
-from cluster.migration.bundle import ImportBundle, bundle_untrusted
 from cluster.model.service import ServiceSpec
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import PutVolumeBinding
+from cluster.swarm_import.bundle import ImportBundle, bundle_untrusted
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, auth, call_with, serving
 from tests.unit.api.round_trip import with_values

@@ -13,8 +13,8 @@ from cluster.client.endpoint import resolve_host
 from cluster.client.errors import ApiError, CliError, DaemonUnreachableError
 from cluster.client.ssh_address import parse_ssh_address
 from cluster.linux.atomic_file import write_private
-from cluster.migration.bundle import GUIDE, SCRIPT, ImportBundle, bundle_untrusted
 from cluster.model.errors import ClusterError
+from cluster.swarm_import.bundle import GUIDE, SCRIPT, ImportBundle, bundle_untrusted
 
 _KINDS = ("swarm", "nodes", "services", "networks", "secrets", "configs")
 _DOCKER = "unix:///var/run/docker.sock"

@@ -18,8 +18,8 @@ from cluster.local.layout import Layout
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import wait_until
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
-from tests.unit.migration import test_command
-from tests.unit.migration.recorded import docker_api, recorded
+from tests.unit.swarm_import import test_command
+from tests.unit.swarm_import.recorded import docker_api, recorded
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow, pytest.mark.shared_cluster]
 STACKS = Path(__file__).parents[2] / "data/stacks"

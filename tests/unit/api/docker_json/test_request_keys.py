@@ -19,7 +19,7 @@ from cluster.model.errors import UnimplementedError
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, container, service_spec
 from tests.unit.compose.record import RECORDED
-from tests.unit.migration.recorded import recorded
+from tests.unit.swarm_import.recorded import recorded
 
 PROCESS = {"Image": "host", "Args": ["true"]}
 

@@ -8,13 +8,13 @@ from dataclasses import dataclass, field
 
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.secret_config import read_file_spec
-from cluster.migration.guide import write_guide
-from cluster.migration.review import ImportNote, review
-from cluster.migration.script import write_script
-from cluster.migration.source import read_source
-from cluster.migration.stack_file import StackFile
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.secret_config import FileKind
+from cluster.swarm_import.guide import write_guide
+from cluster.swarm_import.review import ImportNote, review
+from cluster.swarm_import.script import write_script
+from cluster.swarm_import.source import read_source
+from cluster.swarm_import.stack_file import StackFile
 
 SCRIPT = "apply.sh"
 GUIDE = "README.md"

@@ -16,11 +16,11 @@ from cluster.api.docker_json.fields import as_list, as_object
 from cluster.compose.plan import differences
 from cluster.compose.project import load
 from cluster.compose.stack import Stack, translate
-from cluster.migration.bundle import GUIDE, SCRIPT, ImportBundle, bundle_untrusted
 from cluster.model.errors import ClusterError, InvalidArgumentError
+from cluster.swarm_import.bundle import GUIDE, SCRIPT, ImportBundle, bundle_untrusted
 from tests.unit.compose.record import HOME, NAME, STACKS
 from tests.unit.compose.test_stack import FILES, container, read
-from tests.unit.migration.recorded import recorded
+from tests.unit.swarm_import.recorded import recorded
 
 
 def read_back(bundle: ImportBundle, name: str) -> Stack:

@@ -14,8 +14,8 @@ import shlex
 from collections.abc import Iterator, Mapping
 
 from cluster.api.docker_json.fields import Fields
-from cluster.migration.source import SourceSwarm, is_overlay, supported
 from cluster.model.cluster import DEFAULT_ADDRESS_POOL, DEFAULT_SUBNET_SIZE
+from cluster.swarm_import.source import SourceSwarm, is_overlay, supported
 
 _HEAD = """\
 #!/bin/sh

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from cluster.cli.main import main
 from tests.unit import test_advice
-from tests.unit.migration.recorded import docker_api, recorded
+from tests.unit.swarm_import.recorded import docker_api, recorded
 
 
 def run(host: str, directory: Path, *options: str, code: int = 0) -> str:

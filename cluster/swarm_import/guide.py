@@ -14,10 +14,10 @@ from collections.abc import Iterator, Sequence
 from itertools import count
 
 from cluster.api.docker_json.fields import Fields
-from cluster.migration.review import ImportNote
-from cluster.migration.script import repeated, used_secrets
-from cluster.migration.source import SourceSwarm
 from cluster.model.units import exact_duration
+from cluster.swarm_import.review import ImportNote
+from cluster.swarm_import.script import repeated, used_secrets
+from cluster.swarm_import.source import SourceSwarm
 
 _CONTROL_PORT = 12377
 _GOSSIP_PORT = 17946

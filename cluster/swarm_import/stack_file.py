@@ -13,8 +13,8 @@ from cluster.api.docker_json.fields import Fields, Json
 from cluster.compose.fields import non_empty, scoped
 from cluster.compose.interpolation import escaped
 from cluster.compose.reader import write_yaml
-from cluster.migration.service import renamed, user_labels, write_service
-from cluster.migration.source import SourceSwarm, attachments, is_overlay, stack_label, supported
+from cluster.swarm_import.service import renamed, user_labels, write_service
+from cluster.swarm_import.source import SourceSwarm, attachments, is_overlay, stack_label, supported
 
 NO_NETWORK = "bridge"
 """Network to list in the Compose file for a service that has no networks in the Swarm.

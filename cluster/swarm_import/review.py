@@ -19,12 +19,12 @@ from cluster.compose.project import load
 from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import translate
 from cluster.compose.tree import ComposeError
-from cluster.migration.service import extra_hosts, user_labels
-from cluster.migration.source import SourceSwarm, attachments, is_overlay, supported
-from cluster.migration.stack_file import NO_NETWORK, StackFile
 from cluster.model.container import ENGINE_SOCKETS
 from cluster.model.errors import ClusterError
 from cluster.model.network import ENCRYPTED_OPTION
+from cluster.swarm_import.service import extra_hosts, user_labels
+from cluster.swarm_import.source import SourceSwarm, attachments, is_overlay, supported
+from cluster.swarm_import.stack_file import NO_NETWORK, StackFile
 
 _FILE = "/stack.yml"
 _VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
