@@ -240,7 +240,7 @@ class SetRules:
 
 
 @dataclass(frozen=True, slots=True)
-class Flow:
+class ConntrackFilter:
     """A filter that selects the conntrack entries of connections to one backend."""
 
     backend: Address
@@ -258,7 +258,7 @@ class FlushFlows:
 
     sandbox: str | None
     """ID of the sandbox that tracks the flows, or None for the node's own namespace."""
-    flows: tuple[Flow, ...]
+    flows: tuple[ConntrackFilter, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,7 +270,7 @@ class FlushRemovedBackends:
     """
 
     sandbox: str
-    flows: tuple[Flow, ...]
+    flows: tuple[ConntrackFilter, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -508,7 +508,7 @@ def _flows(found: NodeState, desired: NodeState) -> list[Operation]:
     flushes: list[Operation] = []
     gone = sorted(_gone_endpoints(found, desired), key=lambda it: (it[0], address_order(it[1])))
     released = _released_flows(found, desired)
-    known: dict[tuple[int, int], tuple[list[Flow], frozenset[Address]]] = {}
+    known: dict[tuple[int, int], tuple[list[ConntrackFilter], frozenset[Address]]] = {}
     for name, sandbox in desired.sandboxes.items():
         before = found.sandboxes.get(name)
         if before is None or (before is sandbox and not gone and not released):
@@ -523,7 +523,7 @@ def _flows(found: NodeState, desired: NodeState) -> list[Operation]:
         if vips:
             flushes.append(FlushUnbalanced(name, vips=vips))
         flows = [
-            Flow(address)
+            ConntrackFilter(address)
             for network, address in gone
             if any(
                 isinstance(interface, Port) and interface.network == network
@@ -541,7 +541,7 @@ def _flows(found: NodeState, desired: NodeState) -> list[Operation]:
     return flushes
 
 
-def _released_flows(found: NodeState, desired: NodeState) -> list[Flow]:
+def _released_flows(found: NodeState, desired: NodeState) -> list[ConntrackFilter]:
     """Return the UDP flows of replicas that were avoided and have not become backends again."""
     released = found.avoided - desired.avoided
     if not released or desired.rules is None:
@@ -549,7 +549,10 @@ def _released_flows(found: NodeState, desired: NodeState) -> list[Flow]:
     released -= {a for port in desired.rules.ports for a, _ in desired.rules.destinations(port)}
     for sandbox in desired.sandboxes.values():
         released -= {backend for service in sandbox.services or () for backend in service.backends}
-    return [Flow(address, None, Protocol.UDP) for address in sorted(released, key=address_order)]
+    return [
+        ConntrackFilter(address, None, Protocol.UDP)
+        for address in sorted(released, key=address_order)
+    ]
 
 
 def _served(services: Sequence[VirtualService]) -> frozenset[Address]:
@@ -602,18 +605,18 @@ def _local_endpoints(sandboxes: Iterable[SandboxState]) -> set[tuple[str, Addres
 
 def _datagram_flows(
     before: Sequence[VirtualService], after: Sequence[VirtualService]
-) -> list[Flow]:
+) -> list[ConntrackFilter]:
     """Return the UDP flows to removed backends. TCP connections may finish during the drain."""
     left = {service.vip: service.backends for service in after}
     return [
-        Flow(backend, service.vip, Protocol.UDP)
+        ConntrackFilter(backend, service.vip, Protocol.UDP)
         for service in before
         if service.backends != left.get(service.vip)
         for backend in sorted({*service.backends} - {*left.get(service.vip, ())})
     ]
 
 
-def _port_flows(before: IngressRules | None, after: IngressRules | None) -> list[Flow]:
+def _port_flows(before: IngressRules | None, after: IngressRules | None) -> list[ConntrackFilter]:
     if before is None:
         return []
     were, will_be = before.ports, after.ports if after else ()
@@ -621,7 +624,7 @@ def _port_flows(before: IngressRules | None, after: IngressRules | None) -> list
         were, will_be = map(tuple, differing(were, will_be))
     left = {(p.protocol, p.port): {*after.destinations(p)} for p in will_be if after}
     return [
-        Flow(address, None, port.protocol, target)
+        ConntrackFilter(address, None, port.protocol, target)
         for port in were
         if port.protocol is Protocol.UDP or after is None  # `DropPeers` handles dead nodes
         for address, target in before.destinations(port)

@@ -33,9 +33,9 @@ from dataplane.addressing import Address, address_order, is_wireguard_address
 from dataplane.diff import (
     Attach,
     ConnectGuest,
+    ConntrackFilter,
     CreateSandbox,
     Detach,
-    Flow,
     FlushRemovedBackends,
     FlushUnbalanced,
     Operation,
@@ -58,7 +58,7 @@ from dataplane.driver import (
 )
 from dataplane.guests import GuestStatus, GuestTarget
 from dataplane.kernel import egress, encryption, ipv6, names, path_probes, pmtu, resets, sandboxes
-from dataplane.kernel.deferred_flows import DeferredFlows
+from dataplane.kernel.deferred_flushes import DeferredFlushes
 from dataplane.kernel.executor import Executor, OperationFailures, subject
 from dataplane.kernel.features import detect_features
 from dataplane.kernel.guests.namespaces import inspect_target
@@ -156,7 +156,7 @@ class KernelDriver:
         self._shares = SandboxShares(NodeState(), (), self.sandbox_path)
         self._reading_s = 0.0
         self._stats = DriverStats()
-        self._deferred = DeferredFlows()
+        self._deferred = DeferredFlushes()
         self._enforced: IngressRules | None = None
         """The rules whose restrictions all established connections are known to meet."""
         self._unchecked: list[str] = []
@@ -667,7 +667,12 @@ class KernelDriver:
             return
         gone = backends - {address for _, address in endpoints(state)}
         self._deferred.add(
-            [FlushRemovedBackends(name, tuple(map(Flow, sorted(gone, key=address_order))))], state
+            [
+                FlushRemovedBackends(
+                    name, tuple(map(ConntrackFilter, sorted(gone, key=address_order)))
+                )
+            ],
+            state,
         )
 
     def _prepare(self) -> Executor:

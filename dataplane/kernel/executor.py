@@ -399,7 +399,7 @@ class Executor:
         return None if sandbox is None else names.sandbox_path(self._directory, sandbox)
 
 
-def _flush_flow(channel: Channel, flow: diff.Flow) -> None:
+def _flush_flow(channel: Channel, flow: diff.ConntrackFilter) -> None:
     try:
         channel.request(conntrack.flush(flow))
     except OSError as error:

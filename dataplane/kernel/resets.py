@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterable
 from itertools import product
 
 from dataplane.addressing import Address, Prefix
-from dataplane.diff import Flow, ReclaimPorts, ResetForbidden
+from dataplane.diff import ConntrackFilter, ReclaimPorts, ResetForbidden
 from dataplane.kernel.names import REJECT_ADDRESSES
 from dataplane.kernel.netlink import conntrack
 from dataplane.kernel.netlink.channel import (
@@ -50,7 +50,7 @@ _TCP_HEADER = struct.Struct("!HH8xH2xH2x")
 _OFFSET_AND_ACK = 0x5010
 
 
-def reset_flows(flows: Iterable[Flow]) -> None:
+def reset_flows(flows: Iterable[ConntrackFilter]) -> None:
     """Reset the current namespace's connections to the backends of `flows`.
 
     Raises:

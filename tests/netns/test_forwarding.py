@@ -27,7 +27,7 @@ import pytest
 
 from dataplane.access import OPEN, Access
 from dataplane.addressing import INGRESS_VNI, Address, ingress_mac
-from dataplane.diff import Flow
+from dataplane.diff import ConntrackFilter
 from dataplane.egress import EgressPolicy
 from dataplane.kernel import netns
 from dataplane.kernel.host import firewalls
@@ -404,7 +404,7 @@ async def test_backend_connections_outlast_a_drain_but_not_an_exclusion(site: La
         assert (deliver(*backend), deliver(*published)) == (False, True)
 
         # Without its conntrack entry, the connection must not continue as one that the task opened.
-        flush = partial(reset_flows, [Flow(WEB.gateway_address)])
+        flush = partial(reset_flows, [ConntrackFilter(WEB.gateway_address)])
         netns.run_in_namespace(site.nodes[1].namespace, flush)
         _, server = backend
         server.settimeout(TIMEOUT_S)

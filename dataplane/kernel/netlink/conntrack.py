@@ -18,7 +18,7 @@ from enum import Enum
 from ipaddress import ip_address
 
 from dataplane.addressing import Address
-from dataplane.diff import Flow, FlushUnbalanced
+from dataplane.diff import ConntrackFilter, FlushUnbalanced
 from dataplane.kernel.names import REJECT_ADDRESSES
 from dataplane.kernel.netlink.codec import (
     Message,
@@ -97,18 +97,18 @@ def read_count(response: Received) -> int:
     return int.from_bytes(found[_CTA_STATS_GLOBAL_ENTRIES], "big")
 
 
-def flush(flow: Flow) -> Message:
+def flush(flow: ConntrackFilter) -> Message:
     """Build a request that deletes all conntrack entries matching `flow`, if there are any."""
     # With header version 0, the kernel ignores the address family and thus the addresses.
     return Message(_DELETE, 0, _HEADER.pack(family_of(flow.backend), 1) + _filter(flow))
 
 
-def list_entries(flow: Flow) -> Message:
+def list_entries(flow: ConntrackFilter) -> Message:
     """Build a dump request for the conntrack entries that match `flow`."""
     return Message(_LIST, 0, _HEADER.pack(family_of(flow.backend), 0) + _filter(flow))
 
 
-def _filter(flow: Flow) -> bytes:
+def _filter(flow: ConntrackFilter) -> bytes:
     source, destination = _CTA_IP[family_of(flow.backend)]
     reply_flags = _MATCH_IP_SRC
     reply = [nested(_CTA_TUPLE_IP, attribute(source, flow.backend.packed))]
@@ -215,11 +215,11 @@ def is_unbalanced(entry: Received, operation: FlushUnbalanced) -> bool:
     return is_selected and flow.backend in {flow.destination, *REJECT_ADDRESSES}
 
 
-def matches_datagram(entry: Received, flows: AbstractSet[Flow]) -> bool:
+def matches_datagram(entry: Received, flows: AbstractSet[ConntrackFilter]) -> bool:
     """Return whether one of the UDP filters in `flows` selects a UDP conntrack entry."""
     it = read_connection(entry)
     return any(
-        Flow(it.backend, vip, Protocol.UDP, port) in flows
+        ConntrackFilter(it.backend, vip, Protocol.UDP, port) in flows
         for vip in (None, it.destination)
         for port in (None, it.backend_port)
     )

@@ -280,7 +280,7 @@ def test_network_is_removed_before_its_vni_is_reused() -> None:
 
 def flows(
     kind: type[diff.FlushFlows | diff.FlushRemovedBackends], before: World, after: World
-) -> set[tuple[str | None, diff.Flow]]:
+) -> set[tuple[str | None, diff.ConntrackFilter]]:
     todo = diff.operations(desired_state(before.plan(1)), desired_state(after.plan(1)))
     return {
         (operation.sandbox, flow)
@@ -301,9 +301,9 @@ def test_draining_backend_loses_only_its_udp_flows() -> None:
     drains = replace(FULL, backends=WEB[:1])
     assert not flows(diff.FlushRemovedBackends, FULL, drains)
     assert flows(diff.FlushFlows, FULL, drains) == {
-        (None, diff.Flow(drained.gateway_address, None, Protocol.UDP, 9001)),
-        (WEB[0].name, diff.Flow(drained.address, VIP, Protocol.UDP)),
-        (CLIENT.name, diff.Flow(drained.address, VIP, Protocol.UDP)),
+        (None, diff.ConntrackFilter(drained.gateway_address, None, Protocol.UDP, 9001)),
+        (WEB[0].name, diff.ConntrackFilter(drained.address, VIP, Protocol.UDP)),
+        (CLIENT.name, diff.ConntrackFilter(drained.address, VIP, Protocol.UDP)),
     }
 
 
@@ -313,8 +313,8 @@ def test_removed_endpoint_loses_all_its_flows() -> None:
     gone = replace(drained, replicas=(WEB[0], CLIENT))
     assert not flows(diff.FlushFlows, drained, gone)
     assert flows(diff.FlushRemovedBackends, drained, gone) == {
-        (WEB[0].name, diff.Flow(WEB[1].address)),
-        (CLIENT.name, diff.Flow(WEB[1].address)),
+        (WEB[0].name, diff.ConntrackFilter(WEB[1].address)),
+        (CLIENT.name, diff.ConntrackFilter(WEB[1].address)),
     }
 
 

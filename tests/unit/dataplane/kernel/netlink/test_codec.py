@@ -11,7 +11,7 @@ from ipaddress import IPv4Address, IPv4Network
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dataplane.diff import Flow
+from dataplane.diff import ConntrackFilter
 from dataplane.kernel.netlink import conntrack, dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.codec import (
@@ -184,7 +184,7 @@ def test_set_is_known_empty_only_if_listed_without_elements() -> None:
 
 
 def test_conntrack_flush_filters_on_every_flow_field() -> None:
-    flow = Flow(IPv4Address("10.0.0.1"), IPv4Address("10.0.0.9"), Protocol.UDP, 53)
+    flow = ConntrackFilter(IPv4Address("10.0.0.1"), IPv4Address("10.0.0.9"), Protocol.UDP, 53)
     message = conntrack.flush(flow)
     attributes = unpack_attributes(message.body[4:])
     orig, reply, flags = (unpack_attributes(attributes[kind]) for kind in (1, 2, 25))

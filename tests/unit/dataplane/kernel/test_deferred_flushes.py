@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dataplane.diff import Flow, FlushRemovedBackends, FlushUnbalanced
-from dataplane.kernel.deferred_flows import DEFERRED_MAX, DeferredFlows
+from dataplane.diff import ConntrackFilter, FlushRemovedBackends, FlushUnbalanced
+from dataplane.kernel.deferred_flushes import DEFERRED_MAX, DeferredFlushes
 from dataplane.state import desired_state
 from tests.netns.world import Replica, World
 
@@ -13,11 +13,11 @@ A, B, CLIENT = Replica("a", 1, 11), Replica("b", 2, 12), Replica("client", 1, 21
 FULL = World(2, (A, B, CLIENT), (A, B))
 STATE = desired_state(FULL.plan(1))
 WITHOUT_B = desired_state(replace(FULL, replicas=(A, CLIENT), backends=(A,)).plan(1))
-FLOW = Flow(B.address)
+FLOW = ConntrackFilter(B.address)
 
 
 def test_flushes_are_deduplicated_and_taken_in_order() -> None:
-    queue = DeferredFlows()
+    queue = DeferredFlushes()
     queue.add(
         [FlushRemovedBackends(A.name, (FLOW,)), FlushRemovedBackends(CLIENT.name, (FLOW,))],
         WITHOUT_B,
@@ -30,7 +30,7 @@ def test_flushes_are_deduplicated_and_taken_in_order() -> None:
 
 
 def test_flush_is_cancelled_when_address_is_reused() -> None:
-    queue = DeferredFlows()
+    queue = DeferredFlushes()
     queue.add([FlushRemovedBackends(CLIENT.name, (FLOW,))], WITHOUT_B)
     queue.add([], STATE)
 
@@ -39,7 +39,7 @@ def test_flush_is_cancelled_when_address_is_reused() -> None:
 
 
 def test_flush_is_dropped_when_sandbox_is_gone() -> None:
-    queue = DeferredFlows()
+    queue = DeferredFlushes()
     queue.add(
         [FlushRemovedBackends("unknown", (FLOW,)), FlushRemovedBackends(CLIENT.name, (FLOW,))],
         WITHOUT_B,
@@ -49,7 +49,7 @@ def test_flush_is_dropped_when_sandbox_is_gone() -> None:
 
 
 def test_unbalanced_flushes_are_merged_and_taken_first() -> None:
-    queue, vip = DeferredFlows(), B.address
+    queue, vip = DeferredFlushes(), B.address
     early = FlushUnbalanced(CLIENT.name, vips=frozenset({vip}))
     queue.add([FlushRemovedBackends(A.name, (FLOW,)), early], WITHOUT_B)
     queue.add([FlushUnbalanced(CLIENT.name, vips=frozenset({vip + 1}))], WITHOUT_B)
@@ -61,8 +61,8 @@ def test_unbalanced_flushes_are_merged_and_taken_first() -> None:
 
 
 def test_oldest_flushes_are_dropped_and_counted_when_queue_is_full() -> None:
-    queue = DeferredFlows()
-    flows = tuple(Flow(B.address + 256 + number) for number in range(DEFERRED_MAX + 2))
+    queue = DeferredFlushes()
+    flows = tuple(ConntrackFilter(B.address + 256 + number) for number in range(DEFERRED_MAX + 2))
     queue.add([FlushRemovedBackends(CLIENT.name, flows)], WITHOUT_B)
 
     assert (len(queue), queue.dropped) == (DEFERRED_MAX, 2)

@@ -10,13 +10,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from dataplane.diff import Flow, FlushRemovedBackends, FlushUnbalanced, Operation, endpoints
+from dataplane.diff import (
+    ConntrackFilter,
+    FlushRemovedBackends,
+    FlushUnbalanced,
+    Operation,
+    endpoints,
+)
 from dataplane.state import NodeState
 
 DEFERRED_MAX = 4096
 
 
-class DeferredFlows:
+class DeferredFlushes:
     """A FIFO queue of pending conntrack flushes.
 
     If more than `DEFERRED_MAX` flows are pending, the oldest are discarded and counted in
@@ -24,7 +30,7 @@ class DeferredFlows:
     """
 
     def __init__(self) -> None:
-        self._flows: dict[tuple[str, Flow], None] = {}
+        self._flows: dict[tuple[str, ConntrackFilter], None] = {}
         self._unbalanced: dict[str | None, FlushUnbalanced] = {}
         """Pending flushes of UDP flows without a backend, merged into one per sandbox."""
         self.dropped = 0
