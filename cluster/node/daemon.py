@@ -28,7 +28,8 @@ from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidA
 from cluster.model.health import Fault, FaultKind
 from cluster.node.linux_host import TASKS_DIRECTORY, LinuxHost
 from cluster.node.node import Node
-from cluster.node.process import egress, http_log, memory_tuning, open_files, rootless, systemd
+from cluster.node.process import http_log, memory_tuning, open_files, rootless, systemd
+from cluster.node.process import pasta as egress
 from cluster.node.process.http_parser import patch_payload_parser
 from cluster.node.storage import directories, state_file
 from cluster.node.storage.config import NodeConfig

@@ -9,7 +9,7 @@ import signal
 import subprocess
 from pathlib import Path
 
-from cluster.node.process import egress
+from cluster.node.process import pasta as egress
 from dataplane.kernel.netns import create_namespace, delete_namespace, run_in_namespace
 from tests.prerequisites import TUN, program, requires
 
