@@ -31,7 +31,7 @@ from cluster.control.slots import (
 )
 from cluster.model.assignment import ClusterInfo
 from cluster.model.compose_defaults import default_start_period_s
-from cluster.model.health import Fault, FaultKind, safe_identifier
+from cluster.model.faults import Fault, FaultKind, safe_identifier
 from cluster.model.https import PORT
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.node import (

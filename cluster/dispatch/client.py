@@ -39,7 +39,7 @@ from cluster.dispatch.messages import NODE_ALLOWANCE_S_MAX, DialBack, ManagerAdd
 from cluster.dispatch.outbox import StatusOutbox
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import ClusterError
-from cluster.model.health import Fault
+from cluster.model.faults import Fault
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import Condition
 from cluster.model.task import TaskStatus

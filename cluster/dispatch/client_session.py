@@ -42,7 +42,7 @@ from cluster.dispatch.messages import (
 )
 from cluster.dispatch.outbox import StatusOutbox
 from cluster.model.assignment import ClusterInfo
-from cluster.model.health import Fault
+from cluster.model.faults import Fault
 from cluster.model.node import Condition
 
 logger = logging.getLogger(__name__)

@@ -17,8 +17,8 @@ import msgspec
 
 from cluster.model.assignment import Assignment, ClusterInfo, HttpsInfo, NodeInfo
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.faults import FAULTS_MAX, Fault, bounded_faults
 from cluster.model.generic_resources import check_resources
-from cluster.model.health import FAULTS_MAX, Fault, bounded_faults
 from cluster.model.ids import ID_LENGTH, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.node import Condition, ListeningPort, NodeDescription, sanitized_description
 from cluster.model.protocol_level import LEVEL_MAX

@@ -16,8 +16,8 @@ from enum import StrEnum
 from ipaddress import ip_address
 from typing import Annotated
 
+from cluster.model.faults import Fault, bounded_faults
 from cluster.model.generic_resources import GenericResource
-from cluster.model.health import Fault, bounded_faults
 from cluster.model.ids import Meta, NodeId, ServiceId
 from cluster.model.protocol_level import Since
 from cluster.model.service import PortSpec

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from cluster.model.health import FaultKind
+from cluster.model.faults import FaultKind
 from cluster.model.node import Severity
 from cluster.model.text import printable
 

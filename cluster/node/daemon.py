@@ -25,7 +25,7 @@ from cluster.api import tcp_port
 from cluster.api.server import serve
 from cluster.images.gc import GarbageCollector
 from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
-from cluster.model.health import Fault, FaultKind
+from cluster.model.faults import Fault, FaultKind
 from cluster.node.linux_host import TASKS_DIRECTORY, LinuxHost
 from cluster.node.node import Node
 from cluster.node.process import http_log, memory_tuning, open_files, rootless, systemd

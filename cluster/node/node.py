@@ -30,7 +30,7 @@ from cluster.images.relay import Relay
 from cluster.images.store import ImageStore
 from cluster.model.cluster import Cluster
 from cluster.model.errors import UnavailableError
-from cluster.model.health import FaultBoard
+from cluster.model.faults import FaultBoard
 from cluster.model.ids import NodeId
 from cluster.model.node import Condition, Finding, describe_conditions
 from cluster.model.protocol_level import check_features

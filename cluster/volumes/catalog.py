@@ -40,7 +40,7 @@ from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
 from cluster.linux.state_version import encode_json, read_json
 from cluster.model.errors import ConflictError, NotFoundError
-from cluster.model.health import Fault, FaultKind
+from cluster.model.faults import Fault, FaultKind
 from cluster.model.image_volumes import SERVICE_LABEL, is_random_name
 from cluster.model.task import Task
 from cluster.volumes.driver import check_name

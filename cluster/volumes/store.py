@@ -28,7 +28,7 @@ from cluster.aio.local_events import LocalEvents
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import measure_tree, remove_tree
 from cluster.model.errors import FailedPreconditionError
-from cluster.model.health import Fault, FaultBoard
+from cluster.model.faults import Fault, FaultBoard
 from cluster.model.task import Task
 from cluster.volumes.catalog import Catalog, Volume, VolumeRequest
 from cluster.volumes.driver import DRIVER, BoundDirectory, FileSystem, backing

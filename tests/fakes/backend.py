@@ -50,7 +50,7 @@ from cluster.model.errors import (
     InvalidArgumentError,
     UnavailableError,
 )
-from cluster.model.health import FaultBoard
+from cluster.model.faults import FaultBoard
 from cluster.model.ids import ClusterId, Meta, NetworkId, NodeId, TaskId, new_id
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Feature, Finding, Node, NodeDescription, NodeSpec, NodeState, Role

@@ -18,7 +18,7 @@ from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import FloatingAddress
 from cluster.model.errors import UnavailableError
-from cluster.model.health import FaultBoard
+from cluster.model.faults import FaultBoard
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import Condition, Finding
 from cluster.model.standalone import ProcessHistory

@@ -10,7 +10,7 @@ from cluster.dispatch.admission import describe_change, storable_description
 from cluster.dispatch.messages import Registration
 from cluster.dispatch.sessions.statuses import RETRY_S, Propose
 from cluster.model.errors import ClusterError
-from cluster.model.health import Fault
+from cluster.model.faults import Fault
 from cluster.model.ids import NodeId
 from cluster.model.node import Condition
 from cluster.store.replica import Replica

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from cluster.linux.atomic_file import write_private
 from cluster.model.errors import ClusterError
-from cluster.model.health import Fault, FaultBoard, FaultKind
+from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.node.storage.config import BackupPlan
 
 logger = logging.getLogger(__name__)

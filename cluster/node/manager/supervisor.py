@@ -22,7 +22,7 @@ from cluster.consensus.errors import StorageError, VoterRemovedError, WrongKeyEr
 from cluster.consensus.storage import wal
 from cluster.linux.damage import DamagedFileError
 from cluster.linux.file_tree import remove_tree
-from cluster.model.health import Fault, FaultBoard, FaultKind
+from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.node.manager.runner import Manager
 from cluster.node.storage.bootstrap import RAFT_DIRECTORY, delete_manager_state
 from cluster.node.storage.keystore import DATA_KEY

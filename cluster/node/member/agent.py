@@ -39,7 +39,7 @@ from cluster.images.peers.provider import ClusterImages
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import UnavailableError
-from cluster.model.health import RETAINED_VOLUMES, Fault, FaultBoard, FaultKind, FaultTimer
+from cluster.model.faults import RETAINED_VOLUMES, Fault, FaultBoard, FaultKind, FaultTimer
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import Condition, NodeDescription, go_architecture
 from cluster.model.task import Task

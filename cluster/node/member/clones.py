@@ -29,7 +29,7 @@ from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import Challenge, ManagerAddress
 from cluster.dispatch.requests import ChallengeReply, original_of
 from cluster.model.errors import ConflictError
-from cluster.model.health import Fault, FaultBoard, FaultKind
+from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.model.host_port import host_port
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState

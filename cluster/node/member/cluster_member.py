@@ -22,7 +22,7 @@ from cluster.dispatch.messages import ManagerAddress
 from cluster.images.store import ImageStore
 from cluster.model.assignment import ClusterInfo
 from cluster.model.errors import ClusterError, UnavailableError
-from cluster.model.health import Fault, FaultBoard, FaultKind
+from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.model.node import NodeDescription, Role
 from cluster.node.manager.backup_schedule import keep_backups
 from cluster.node.manager.runner import Manager

@@ -19,7 +19,7 @@ from typing import Annotated
 from cluster.aio.task_group import TaskGroup
 from cluster.model.assignment import ClusterInfo
 from cluster.model.cluster import FloatingAddress, FloatingInfo
-from cluster.model.health import Fault, FaultKind
+from cluster.model.faults import Fault, FaultKind
 from cluster.model.ids import NodeId
 from cluster.node.member.address_hook import AddressHook
 from cluster.node.member.readiness import Readiness

@@ -26,7 +26,7 @@ from cluster.agent.tasks.files import Contents
 from cluster.aio.task_group import TaskGroup
 from cluster.model.acme_certificate import FILE_PREFIX
 from cluster.model.assignment import ClusterInfo, HttpsInfo
-from cluster.model.health import Fault, FaultBoard, FaultKind
+from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.model.https import LABEL
 from cluster.model.ids import NodeId
 from dataplane.haproxy.controller import HaproxyController, HaproxyStats

@@ -32,7 +32,7 @@ from cluster.model.errors import (
     InvalidArgumentError,
     UnavailableError,
 )
-from cluster.model.health import Fault, FaultBoard, FaultKind
+from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.model.ids import NodeId
 from cluster.node.member import addresses
 from cluster.node.member.cluster_member import ClusterMember

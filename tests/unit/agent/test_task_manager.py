@@ -21,7 +21,7 @@ from cluster.allocation.records import INGRESS_SCOPE, Phase, decode_untrusted
 from cluster.linux.atomic_file import next_of
 from cluster.model.assignment import Assignment, FileContent
 from cluster.model.container import ContainerOptions, FileReference, HealthCheck, NodeNetwork
-from cluster.model.health import Fault, FaultKind
+from cluster.model.faults import Fault, FaultKind
 from cluster.model.ids import FileId, NodeId
 from cluster.model.labels import (
     ServiceSettings,

@@ -20,7 +20,7 @@ from cluster.control.problems import (
 )
 from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.assignment import ClusterInfo
-from cluster.model.health import (
+from cluster.model.faults import (
     FAULTS_PER_KIND_MAX,
     LASTING_S,
     Fault,

@@ -61,7 +61,7 @@ from cluster.dispatch.handlers import Handlers
 from cluster.model.assignment import Assignment
 from cluster.model.container import FileReference
 from cluster.model.errors import ClusterError, InvalidArgumentError
-from cluster.model.health import Fault, FaultKind
+from cluster.model.faults import Fault, FaultKind
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Availability, ListeningPort, NodeDescription, NodeSpec, Role

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.model.errors import ConflictError, NotFoundError
-from cluster.model.health import Fault, FaultKind
+from cluster.model.faults import Fault, FaultKind
 from cluster.runtime.prepare import save_mounts
 from cluster.volumes.catalog import ANONYMOUS, Catalog, Volume, VolumeRequest
 from cluster.volumes.plan import MountPoint

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cluster.model.container import Mount, MountKind
-from cluster.model.health import FaultBoard
+from cluster.model.faults import FaultBoard
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.labels import STACK_LABEL
 from cluster.model.service import TaskSpec

@@ -909,10 +909,10 @@ cluster.model.generic_resources.GenericResource:
   count: [int, false, 0]
   kind: [str, false, 0]
   names: [vartuple(str), true, 0]
-cluster.model.health.Fault:
+cluster.model.faults.Fault:
   kind: [FaultKind, false, 0]
   subject: [str, true, 0]
-cluster.model.health.FaultKind:
+cluster.model.faults.FaultKind:
   ADDRESS_HELD: ['''address-held''', false, null]
   ADDRESS_HOOK_FAILED: ['''address-hook-failed''', false, null]
   ADDRESS_NOT_HELD: ['''address-not-held''', false, null]

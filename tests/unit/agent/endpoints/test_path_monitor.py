@@ -13,7 +13,7 @@ import pytest
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords
 from cluster.agent.endpoints.path_monitor import PathMonitor
-from cluster.model.health import Fault, FaultKind
+from cluster.model.faults import Fault, FaultKind
 from cluster.model.ids import NodeId
 from dataplane.driver import PeerPath
 from tests.operations import count_calls

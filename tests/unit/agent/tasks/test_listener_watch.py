@@ -18,7 +18,7 @@ from cluster.agent.tasks.local_task import Port
 from cluster.allocation.records import Phase
 from cluster.model.assignment import Assignment
 from cluster.model.container import ContainerOptions
-from cluster.model.health import Fault, FaultKind
+from cluster.model.faults import Fault, FaultKind
 from cluster.model.service import EndpointMode
 from cluster.model.task import Task, TaskState
 from dataplane.driver import Listener

@@ -26,7 +26,7 @@ from cluster.api.dashboard.worker_snapshot import worker_snapshot
 from cluster.control.problems import RECENT_S, Observations, find_problems
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import FloatingAddress, FloatingInfo
-from cluster.model.health import Fault, FaultKind
+from cluster.model.faults import Fault, FaultKind
 from cluster.model.ids import ClusterId, Meta, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Availability, NodeDescription, Role

@@ -39,7 +39,7 @@ from cluster.dispatch.sessions.write_budget import BURST_BYTES, BYTES_PER_S
 from cluster.model import protocol_level
 from cluster.model.assignment import ClusterInfo
 from cluster.model.errors import UnavailableError
-from cluster.model.health import FAULTS_MAX, Fault, FaultKind
+from cluster.model.faults import FAULTS_MAX, Fault, FaultKind
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.node import Condition, NodeDescription, Role
 from cluster.model.protocol_level import Since

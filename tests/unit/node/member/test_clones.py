@@ -14,7 +14,7 @@ import pytest
 from cluster.dispatch.messages import Challenge, ManagerAddress
 from cluster.dispatch.requests import ChallengeReply
 from cluster.model.errors import ConflictError
-from cluster.model.health import Fault, FaultBoard, FaultKind
+from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import NodeState
 from cluster.node.member import clones, cluster_member

@@ -13,7 +13,7 @@ from cluster.agent.plan.readiness import Reachable, Serving
 from cluster.aio.task_group import TaskGroup
 from cluster.model.assignment import ClusterInfo, NodeInfo
 from cluster.model.cluster import FloatingAddress, FloatingInfo
-from cluster.model.health import Fault, FaultKind
+from cluster.model.faults import Fault, FaultKind
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import NodeState, Role
 from cluster.node.member.address_hook import AddressHook

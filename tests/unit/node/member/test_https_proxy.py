@@ -13,7 +13,7 @@ import pytest
 from cluster.acme.crypto import validity
 from cluster.agent.plan.https_routes import HttpsRoutes
 from cluster.model.assignment import ClusterInfo, HttpsInfo
-from cluster.model.health import Fault, FaultKind
+from cluster.model.faults import Fault, FaultKind
 from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId
 from cluster.node.member.https_proxy import (
     ERRORS_POLL_S,

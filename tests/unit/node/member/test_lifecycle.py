@@ -18,7 +18,7 @@ from cluster.api.docker_json.cluster import membership_view
 from cluster.api.http.errors import NodeRoleError
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.errors import FailedPreconditionError
-from cluster.model.health import Fault, FaultBoard, FaultKind
+from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
 from cluster.node.linux_host import LinuxHost

@@ -21,7 +21,7 @@ from cluster.control.liveness import LivenessInputs, LivenessMonitor, LivenessSa
 from cluster.control.problems import Observations, find_problems
 from cluster.model.cluster import Cluster, NextCa, RootCa
 from cluster.model.errors import InvalidArgumentError, UnavailableError
-from cluster.model.health import FaultBoard
+from cluster.model.faults import FaultBoard
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.volume import VolumeBinding

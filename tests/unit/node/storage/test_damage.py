@@ -24,7 +24,7 @@ from cluster.images.leases import CopyLeases
 from cluster.linux.damage import DamagedFileError, reading
 from cluster.linux.file_tree import remove_tree
 from cluster.model.errors import FailedPreconditionError, UnavailableError
-from cluster.model.health import Fault, FaultBoard, FaultKind
+from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.model.ids import NodeId
 from cluster.node.manager.supervisor import ManagerSupervisor
 from cluster.node.member.lifecycle import MembershipLifecycle
