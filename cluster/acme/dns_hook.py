@@ -13,7 +13,7 @@ from pathlib import Path
 
 from cluster.aio.hook import run_hook
 from cluster.aio.task_group import TaskGroup
-from cluster.model.acme_certificate import AcmeCertificate
+from cluster.model.https.acme_certificate import AcmeCertificate
 
 TIMEOUT_S = 300.0
 """Time after which the hook is killed. It includes the wait for the record to propagate."""

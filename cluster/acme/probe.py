@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address, ip_network
 
 from cluster.acme.crypto import first_certificate
-from cluster.model.acme_certificate import Challenge, ChallengeType
-from cluster.model.https import ACME_PROTOCOL, PORT, REDIRECT_PORT
+from cluster.model.https.acme_certificate import Challenge, ChallengeType
+from cluster.model.https.settings import ACME_PROTOCOL, PORT, REDIRECT_PORT
 from dataplane.proxy.proxy_protocol import LOCAL_HEADER
 from dataplane.proxy.responses import CHALLENGE_PATH
 

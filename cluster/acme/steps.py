@@ -25,7 +25,7 @@ from cluster.acme.crypto import (
 )
 from cluster.acme.resources import Authorization, NewOrder, OrderStatus, parse_untrusted
 from cluster.control.certificates.acme_certificates import renewal_time
-from cluster.model.acme_certificate import (
+from cluster.model.https.acme_certificate import (
     FILE_PREFIX,
     AcmeCertificate,
     Challenge,

@@ -31,7 +31,7 @@ from cluster.images.image import ImageError
 from cluster.images.layer_archive import GZIP_MAGIC
 from cluster.images.transfer.layout import ZSTD_MAGIC, blob_name, read_names_untrusted
 from cluster.images.transfer.tar_file import ArchiveError
-from cluster.model.units import human_size
+from cluster.model.syntax.units import human_size
 
 GZIP_LEVEL = 1
 """The fastest level. The default takes three times as long, for layers that are 10% smaller."""

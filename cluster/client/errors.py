@@ -8,7 +8,7 @@ from typing import IO, Any
 
 import click
 
-from cluster.model.text import printable
+from cluster.model.syntax.text import printable
 
 EXIT_ERROR = 1
 """Exit code when the daemon rejects a request or the command fails."""

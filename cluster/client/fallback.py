@@ -18,7 +18,7 @@ from cluster.client import contexts
 from cluster.client.api import Client
 from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.client.ssh_address import LOGIN_TIMEOUT_S
-from cluster.model.text import printable
+from cluster.model.syntax.text import printable
 
 QUICK_TIMEOUT_S = 5
 """Time for a manager's SSH server, and then its daemon, to respond if there is an alternative."""

@@ -14,7 +14,7 @@ from cluster.compose.fields import Json, non_empty, service_name, words
 from cluster.compose.merge import as_mapping
 from cluster.compose.service import entry_point, with_tag
 from cluster.compose.tree import ComposeError, YamlNode
-from cluster.model.names import fitted_name
+from cluster.model.stack.names import fitted_name
 
 PRE_START_KEYS = "command entrypoint env_file environment image per_replica user working_dir"
 """The keys of a `pre_start` step, separated by spaces. All others are rejected."""

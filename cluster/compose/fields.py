@@ -9,8 +9,8 @@ from decimal import Decimal
 
 from cluster.compose.merge import as_list, as_mapping
 from cluster.compose.tree import YamlNode
-from cluster.model.names import FILE_NAME_LENGTH_MAX, fitted_name
-from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
+from cluster.model.stack.names import FILE_NAME_LENGTH_MAX, fitted_name
+from cluster.model.syntax.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
 
 Json = dict[str, object]
 

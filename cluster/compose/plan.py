@@ -9,7 +9,7 @@ from enum import StrEnum
 from typing import cast
 
 from cluster.compose.fields import IMAGE_LABEL, Json
-from cluster.model.text import short_image
+from cluster.model.syntax.text import short_image
 
 _USER_KEYS = frozenset({"Labels", "Options", "DriverOpts", "Sysctls"})
 """Objects with user-defined keys, in which empty values are significant."""

@@ -32,9 +32,9 @@ from cluster.compose.mounts import external_name, is_external, read_mounts
 from cluster.compose.ports import read_ports, with_host_addresses
 from cluster.compose.project import Project
 from cluster.compose.tree import Problems, YamlNode
-from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL, has_compose_defaults
 from cluster.model.container import NO_ENTRY_POINT
-from cluster.model.names import fitted_name
+from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL, has_compose_defaults
+from cluster.model.stack.names import fitted_name
 
 DEFAULT_NETWORK = "default"
 NODE_NETWORKS = ("host", "none", "bridge")

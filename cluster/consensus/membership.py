@@ -29,7 +29,7 @@ from cluster.model.errors import (
     InvalidArgumentError,
     UnavailableError,
 )
-from cluster.model.host_port import host_port
+from cluster.model.syntax.host_port import host_port
 
 _JOINER_S = 5.0
 """Timeout for connecting to a joining manager."""

@@ -24,8 +24,8 @@ from cluster.control.moves import Moves
 from cluster.control.slot_updates import EligibleNodes, SlotUpdates
 from cluster.control.slots import is_outdated, should_run, slots_of, stop
 from cluster.model.errors import ConflictError
-from cluster.model.schedule import due_times
 from cluster.model.service import JobRuns, RunResult, Service
+from cluster.model.syntax.schedule import due_times
 from cluster.model.task import Task, TaskState, is_ended
 from cluster.state.apply import apply
 from cluster.state.changes import Change, SetJobRuns

@@ -30,9 +30,8 @@ from cluster.control.slots import (
     slot_key,
 )
 from cluster.model.assignment import ClusterInfo
-from cluster.model.compose_defaults import default_start_period_s
 from cluster.model.faults import Fault, FaultKind, safe_identifier
-from cluster.model.https import PORT
+from cluster.model.https.settings import PORT
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.node import (
     Condition,
@@ -47,6 +46,7 @@ from cluster.model.node import (
 )
 from cluster.model.problems import KINDS, Problem, problem
 from cluster.model.service import RestartCondition, Service, ServiceMode, ServiceSpec, UpdateState
+from cluster.model.stack.compose_defaults import default_start_period_s
 from cluster.model.task import (
     Task,
     TaskState,

@@ -13,7 +13,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from cluster.control.clock import wait_start
-from cluster.model.compose_defaults import has_compose_defaults
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.service import (
     PortSpec,
@@ -24,6 +23,7 @@ from cluster.model.service import (
     TaskSpec,
     host_ports,
 )
+from cluster.model.stack.compose_defaults import has_compose_defaults
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended
 from cluster.state.changes import Change, PutTask, ReportStatus, SetDesiredState
 from cluster.state.snapshot import Snapshot

@@ -29,7 +29,6 @@ from cluster.model.errors import (
     ForbiddenError,
     UnavailableError,
 )
-from cluster.model.host_port import host_port
 from cluster.model.ids import Meta, NodeId
 from cluster.model.node import (
     GOSSIP_PORT,
@@ -41,6 +40,7 @@ from cluster.model.node import (
     Role,
 )
 from cluster.model.protocol_level import without_newer_fields
+from cluster.model.syntax.host_port import host_port
 from cluster.state.changes import ABSENT, Change, DescribeNode, PutNode
 from cluster.state.snapshot import Snapshot, has_ipv6_nodes
 from cluster.store.replica import Replica

@@ -42,12 +42,12 @@ from cluster.model.assignment import (
     ServiceInfo,
 )
 from cluster.model.errors import Barrier, no_barrier
-from cluster.model.https import balancers_of
+from cluster.model.https.settings import balancers_of
 from cluster.model.ids import ClusterId, FileId, Meta, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.node import Availability, Node, Role
 from cluster.model.service import Endpoint, EndpointMode, Service
+from cluster.model.syntax.text import printable
 from cluster.model.task import Task, TaskStatus, is_ended, is_standalone
-from cluster.model.text import printable
 from cluster.model.volume import is_at_most_one
 from cluster.state.guests import guest_ports
 from cluster.state.secrets_configs import references

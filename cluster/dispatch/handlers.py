@@ -94,8 +94,8 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Role
+from cluster.model.syntax.text import loggable
 from cluster.model.task import TaskState, is_ended, is_standalone
-from cluster.model.text import loggable
 from cluster.state.changes import Change
 from cluster.store.replica import Replica
 from gossip.connections import source_network

@@ -6,9 +6,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from cluster.model.acme_certificate import Challenge, ChallengeType
 from cluster.model.assignment import HttpsInfo, PathInfo, RoutingInfo
-from cluster.model.https import ACME_PROTOCOL
+from cluster.model.https.acme_certificate import Challenge, ChallengeType
+from cluster.model.https.settings import ACME_PROTOCOL
 from cluster.model.ids import FileId, ServiceId
 from cluster.model.labels import RequestOptions
 from cluster.state.https import covers, secrets_by_name

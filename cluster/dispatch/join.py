@@ -45,9 +45,9 @@ from cluster.dispatch.requests import (
     decode_untrusted,
 )
 from cluster.model.errors import InvalidArgumentError, UnavailableError
-from cluster.model.host_port import host_port, split_host_port
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Availability
+from cluster.model.syntax.host_port import host_port, split_host_port
 
 DEFAULT_PORT = 2377
 REQUEST_TIMEOUT_S = 30.0

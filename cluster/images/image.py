@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from cluster.model.container import HealthCheck
-from cluster.model.units import human_size
+from cluster.model.syntax.units import human_size
 
 
 class ImageError(Exception):

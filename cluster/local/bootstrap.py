@@ -13,8 +13,8 @@ from cluster.client.objects import Node, Port, Service, Swarm, Task
 from cluster.local.daemons import LocalCluster
 from cluster.local.layout import LocalNode, fatal_error, last_log_line
 from cluster.local.smoke_test import run_smoke_test
-from cluster.model import https
 from cluster.model.errors import ClusterError
+from cluster.model.https import settings as https
 
 START_TIMEOUT_S = 150.0
 REPLACEMENT_DELAY_S = 2

@@ -22,7 +22,6 @@ from dataclasses import dataclass, replace
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NetworkId, NodeId
-from cluster.model.label_syntax import read_restriction
 from cluster.model.labels import (
     ALLOW_LABEL,
     EGRESS_LABEL,
@@ -31,10 +30,11 @@ from cluster.model.labels import (
     PORT_SOURCES_MAX,
     STACK_LABEL,
 )
-from cluster.model.names import fitted_name
 from cluster.model.network import Network
 from cluster.model.port_labels import ADDRESS, FROM, port_label, split_port_label
 from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec
+from cluster.model.stack.names import fitted_name
+from cluster.model.syntax.label_values import read_restriction
 from cluster.model.task import Task, is_standalone
 from dataplane.access import Access, shortened
 

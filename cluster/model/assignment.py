@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from cluster.model.access import AccessPolicy
 from cluster.model.cluster import FloatingInfo
-from cluster.model.https import ACME_PROTOCOL
+from cluster.model.https.settings import ACME_PROTOCOL
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import RequestOptions, ServiceSettings
 from cluster.model.network import MTU_OPTION, Network

@@ -17,7 +17,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from cluster.model.ids import FileId
-from cluster.model.units import parse_size_bytes
+from cluster.model.syntax.units import parse_size_bytes
 
 NO_ENTRY_POINT = ("",)
 """The entry point that removes the image's, as in Docker. An empty one keeps the image's."""

@@ -22,7 +22,9 @@ import msgspec
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import ID_LENGTH
-from cluster.model.label_syntax import (
+from cluster.model.port_labels import ADDRESS, FROM, PORT_LABEL, port_label, split_port_label
+from cluster.model.protocol_level import Since
+from cluster.model.syntax.label_values import (
     BOOLEAN,
     DURATION,
     DURATION_S_MAX,
@@ -33,9 +35,7 @@ from cluster.model.label_syntax import (
     one_of,
     read_labels,
 )
-from cluster.model.port_labels import ADDRESS, FROM, PORT_LABEL, port_label, split_port_label
-from cluster.model.protocol_level import Since
-from cluster.model.schedule import SCHEDULE, TIMEZONE
+from cluster.model.syntax.schedule import SCHEDULE, TIMEZONE
 from dataplane.egress import DESTINATIONS_MAX, EgressPolicy, parse_destination
 
 NODE_BOUND_LABEL = "hivewire.node-bound"
@@ -527,7 +527,7 @@ _COMPOUND_LABELS = (
 )
 """The labels that depend on each other or on the service's ports, and so are parsed together.
 
-See `cluster.model.https` and `cluster.model.access`.
+See `cluster.model.https.settings` and `cluster.model.access`.
 """
 _SETTINGS_LABELS = (
     *declared_labels(TrafficSettings).values(),

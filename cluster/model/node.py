@@ -21,7 +21,7 @@ from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import Meta, NodeId, ServiceId
 from cluster.model.protocol_level import Since
 from cluster.model.service import PortSpec
-from cluster.model.text import printable
+from cluster.model.syntax.text import printable
 
 GOSSIP_PORT = 7946
 RESTART_GRACE_S = 120.0

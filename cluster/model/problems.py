@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from cluster.model.faults import FaultKind
 from cluster.model.node import Severity
-from cluster.model.text import printable
+from cluster.model.syntax.text import printable
 
 WARNING, ERROR = Severity.WARNING, Severity.ERROR
 _LOGS = "Read `hivewire service logs {service}` and `hivewire service ps --no-trunc {service}`"

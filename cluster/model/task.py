@@ -12,7 +12,7 @@ from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import ServiceSettings
 from cluster.model.service import PortSpec, TaskSpec
 from cluster.model.standalone import ContainerSettings, GuestSpec
-from cluster.model.text import printable
+from cluster.model.syntax.text import printable
 
 SHORT_ID_LENGTH = 12
 STATUS_TEXT_LENGTH_MAX = 1024

@@ -26,7 +26,7 @@ from pathlib import Path
 
 from cluster.linux.file_tree import TreeUsage, measure_tree, remove_tree
 from cluster.model.node import Resource, ResourceSample
-from cluster.model.units import human_size
+from cluster.model.syntax.units import human_size
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.oci import ETC_FILES
 from cluster.runtime.prepare import LAYER

@@ -18,7 +18,7 @@ from cluster.linux.damage import DamagedFileError
 from cluster.linux.state_version import encode_json, read_json
 from cluster.model.container import HOST_IMAGE, find_signal
 from cluster.model.ids import TaskId
-from cluster.model.log_forwarding import (
+from cluster.model.syntax.log_forwarding import (
     FORWARDING_OPTIONS,
     log_tag,
     syslog_facility,

@@ -15,9 +15,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.cluster import Cluster
 from cluster.model.generic_resources import GenericResource
+from cluster.model.https.acme_certificate import AcmeCertificate
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.local_image import ImageCopies, ImageTag
 from cluster.model.network import Network

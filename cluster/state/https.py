@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 
-from cluster.model.acme_certificate import AcmeCertificate, CertificateState
-from cluster.model.https import LABEL, Https
+from cluster.model.https.acme_certificate import AcmeCertificate, CertificateState
+from cluster.model.https.settings import LABEL, Https
+from cluster.model.https.sharing import claim_conflict, disagreement
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec
-from cluster.model.sharing import claim_conflict, disagreement
 from cluster.state.snapshot import Snapshot
 
 
@@ -38,7 +38,7 @@ def https_problem(spec: ServiceSpec, snapshot: Snapshot) -> str | None:
 
 
 def name_conflict(spec: ServiceSpec, snapshot: Snapshot) -> str | None:
-    """Return an error message if `spec` shares a hostname against `cluster.model.sharing`."""
+    """Return an error message if `spec` shares a hostname against `cluster.model.https.sharing`."""
     if spec.https is None:
         return None
     if conflict := routing_conflict(spec, snapshot):

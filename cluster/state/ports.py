@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from cluster.model.host_port import split_host_port
 from cluster.model.ids import ServiceId
 from cluster.model.node import GOSSIP_PORT, Role
 from cluster.model.service import PortSpec, PublishMode, Service
+from cluster.model.syntax.host_port import split_host_port
 from cluster.state.guests import (
     is_binding,
     standalone_port_error,

@@ -14,9 +14,9 @@ from cluster.model.errors import (
     OutOfSequenceError,
 )
 from cluster.model.ids import FileId, Meta, ServiceId
-from cluster.model.release import RELEASE_KEEPS_LABEL
 from cluster.model.secret_config import FILES_BYTES_MAX, FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec, TaskSpec
+from cluster.model.stack.release import RELEASE_KEEPS_LABEL
 from cluster.state.changes import DeleteFile, PutFile, RelabelFile
 
 Files = Mapping[FileId, SecretOrConfig]

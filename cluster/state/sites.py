@@ -1,6 +1,6 @@
 """Determines the settings of each HTTPS hostname from the services that have it (pure).
 
-Services that share a hostname normally agree (see `cluster.model.sharing`). This module does not
+Services that share a hostname normally agree (see `cluster.model.https.sharing`). This module does not
 rely on that: a service that cannot be served as it specifies keeps its paths, but gets no requests.
 """
 
@@ -10,10 +10,10 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from cluster.model.https import LABEL, Https
+from cluster.model.https.settings import LABEL, Https
+from cluster.model.https.sharing import admits_no_more
 from cluster.model.secret_config import SecretOrConfig
 from cluster.model.service import Service
-from cluster.model.sharing import admits_no_more
 from cluster.state.https import https_services, missing_secret, secrets_by_name
 from cluster.state.snapshot import Snapshot
 

@@ -9,8 +9,8 @@ from itertools import chain, compress, filterfalse
 from operator import is_not
 from typing import TypeVar
 
-from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.cluster import Cluster
+from cluster.model.https.acme_certificate import AcmeCertificate
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId
 from cluster.model.local_image import ImageCopies, ImageTag
 from cluster.model.network import Network

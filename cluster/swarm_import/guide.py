@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from itertools import count
 
 from cluster.api.docker_json.fields import Fields
-from cluster.model.units import exact_duration
+from cluster.model.syntax.units import exact_duration
 from cluster.swarm_import.review import ImportNote
 from cluster.swarm_import.script import repeated, used_secrets
 from cluster.swarm_import.source import SourceSwarm

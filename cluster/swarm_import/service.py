@@ -9,7 +9,7 @@ from decimal import Decimal
 
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL, non_empty
-from cluster.model.units import exact_duration, exact_size
+from cluster.model.syntax.units import exact_duration, exact_size
 
 
 def write_service(spec: Fields) -> Json:

@@ -41,7 +41,7 @@ from cluster.linux.free_space import check_space
 from cluster.linux.state_version import encode_json, read_json
 from cluster.model.errors import ConflictError, NotFoundError
 from cluster.model.faults import Fault, FaultKind
-from cluster.model.image_volumes import SERVICE_LABEL, is_random_name
+from cluster.model.stack.image_volumes import SERVICE_LABEL, is_random_name
 from cluster.model.task import Task
 from cluster.volumes.driver import check_name
 from cluster.volumes.plan import MountPoint

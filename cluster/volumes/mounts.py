@@ -29,7 +29,7 @@ from cluster.model.container import (
     numeric_owner,
 )
 from cluster.model.errors import ForbiddenError, NotFoundError
-from cluster.model.image_volumes import enclosing_volume
+from cluster.model.stack.image_volumes import enclosing_volume
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.path_aliases import aliases_of, is_in
 from cluster.volumes.plan import MountPoint, plan, with_volumes_of

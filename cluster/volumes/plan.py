@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from posixpath import normpath
 
 from cluster.model.container import Mount, MountKind, is_engine_socket
-from cluster.model.image_volumes import enclosing_volume
+from cluster.model.stack.image_volumes import enclosing_volume
 from cluster.volumes.path_aliases import is_in
 
 _TMPFS_MODE = 0o1777

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-from cluster.model.image_volumes import (
+from cluster.model.labels import JOB_OF_LABEL, SCHEDULE_LABEL, STACK_LABEL
+from cluster.model.stack.image_volumes import (
     SERVICE_LABEL,
     SLOT_LABEL,
     TARGET_LABEL,
     enclosing_volume,
     is_random_name,
 )
-from cluster.model.labels import JOB_OF_LABEL, SCHEDULE_LABEL, STACK_LABEL
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.model.volume import mounted_volumes
 

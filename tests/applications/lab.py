@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from cluster.linux import syscalls
-from cluster.model.host_port import host_port
+from cluster.model.syntax.host_port import host_port
 from cluster.runtime.cgroups import Cgroups
 from dataplane.kernel.netns import run_in_namespace
 from deploy.demo.registry.server import Registry, running_registry, write_registries_conf

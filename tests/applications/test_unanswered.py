@@ -21,7 +21,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.model.host_port import host_port
+from cluster.model.syntax.host_port import host_port
 from dataplane.kernel.netns import open_socket_in
 from tests.applications.http_servers import PYTHON
 from tests.applications.lab import Lab, powered_off_lab

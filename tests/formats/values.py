@@ -63,7 +63,7 @@ CONSTANTS = {
     # Labels that are stored in the cluster state.
     "cluster.compose.fields": r"\w+_LABEL",
     "cluster.model.labels": r"\w+_LABEL",
-    "cluster.model.release": r"\w+_LABEL",
+    "cluster.model.stack.release": r"\w+_LABEL",
 }
 """For each module, a regular expression for the names of its constants."""
 

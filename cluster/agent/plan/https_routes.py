@@ -19,7 +19,7 @@ from cluster.model.assignment import (
     PathInfo,
     RoutingInfo,
 )
-from cluster.model.https import PORT, REDIRECT_PORT
+from cluster.model.https.settings import PORT, REDIRECT_PORT
 from cluster.model.ids import FileId, NodeId, ServiceId
 from cluster.model.node import NodeState
 from dataplane.access import IPV6, Access, IpNetwork, networks, of_family

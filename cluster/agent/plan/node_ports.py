@@ -7,8 +7,8 @@ from ipaddress import ip_address
 
 from cluster.agent.plan.port_access import Port
 from cluster.model.assignment import ClusterInfo, NodeInfo
-from cluster.model.host_port import split_host_port
 from cluster.model.node import GOSSIP_PORT
+from cluster.model.syntax.host_port import split_host_port
 from dataplane.addressing import Address
 from dataplane.driver import Listener
 from dataplane.plan import Protocol

@@ -45,7 +45,7 @@ from cluster.allocation.build import gateway_address
 from cluster.allocation.records import INGRESS_SCOPE, Phase, RecordKey
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.faults import Fault, FaultKind
-from cluster.model.https import PORT
+from cluster.model.https.settings import PORT
 from cluster.model.ids import FileId, NodeId, TaskId
 from cluster.model.task import Task
 from dataplane.addressing import gateway_subnet

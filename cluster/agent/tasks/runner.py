@@ -29,10 +29,10 @@ from cluster.agent.tasks.local_restart import ExitCause, restart_delay_s, restar
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.run_spec import build_run_spec
 from cluster.aio.waiting import wait_for_event
-from cluster.model.compose_defaults import default_start_period_s, has_compose_defaults
 from cluster.model.container import HealthCheck
 from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.service import RestartCondition
+from cluster.model.stack.compose_defaults import default_start_period_s, has_compose_defaults
 from cluster.model.task import (
     NODE_SHUT_DOWN,
     Health,

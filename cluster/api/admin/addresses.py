@@ -39,7 +39,7 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import NodeId
 from cluster.model.node import Node, NodeState, node_name
-from cluster.model.text import printable
+from cluster.model.syntax.text import printable
 from cluster.state.changes import PutCluster
 from cluster.state.snapshot import Snapshot
 from dataplane.floating.driver import AddressState, AddressStatus

@@ -25,9 +25,9 @@ from cluster.api.http.reader_slots import SCANS
 from cluster.api.http.request import json_response
 from cluster.api.http.routes import RouteTable
 from cluster.model.errors import NotFoundError, UnavailableError
-from cluster.model.host_port import host_port
 from cluster.model.node import Finding, Severity
 from cluster.model.problems import BREAKS_LINKS, Problem
+from cluster.model.syntax.host_port import host_port
 
 if TYPE_CHECKING:
     from gossip.peer import LogView, MemberView, StoredView

@@ -40,6 +40,7 @@ from cluster.model.service import (
     PublishMode,
     Service,
 )
+from cluster.model.syntax.text import short_image
 from cluster.model.task import (
     Task,
     TaskState,
@@ -50,7 +51,6 @@ from cluster.model.task import (
     replica_name,
     restart_count,
 )
-from cluster.model.text import short_image
 from cluster.state.https import acme_certificates
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS

@@ -14,7 +14,7 @@ from dataclasses import replace
 
 from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, EndpointRecord, Phase
 from cluster.model.assignment import Assignment, ClusterInfo, HttpsInfo
-from cluster.model.https import HttpRouting, Https, Location
+from cluster.model.https.settings import HttpRouting, Https, Location
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.node import Node, NodeDescription, NodeSpec
 from cluster.model.service import (

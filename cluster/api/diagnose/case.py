@@ -18,9 +18,9 @@ from cluster.model.labels import Balance
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeState, node_name
 from cluster.model.service import EndpointMode, Service
+from cluster.model.syntax.text import loggable
 from cluster.model.task import Task, TaskState, is_standalone, short_id, slot_name, task_name
 from cluster.model.templates import with_hostname
-from cluster.model.text import loggable
 from cluster.state.snapshot import Snapshot
 from dataplane.addressing import gateway_address
 from dataplane.affinity import score

@@ -9,8 +9,8 @@ from cluster.api.diagnose.case import Case
 from cluster.api.diagnose.messages import ConnectResult, DoctorFinding, ProbeResult
 from cluster.model.ids import NodeId
 from cluster.model.node import Severity
+from cluster.model.syntax.text import loggable
 from cluster.model.task import Task
-from cluster.model.text import loggable
 
 NAMES_SHOWN_MAX = 5
 """Maximum number of replicas, ports or addresses that one message lists."""

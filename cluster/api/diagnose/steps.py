@@ -19,8 +19,8 @@ from cluster.model.ids import NetworkId
 from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL, STACK_LABEL, Balance
 from cluster.model.node import NodeState
 from cluster.model.service import ServiceSpec
+from cluster.model.syntax.text import loggable
 from cluster.model.task import Task, TaskState, can_use_ipv6, is_standalone
-from cluster.model.text import loggable
 from dataplane import egress
 from dataplane.dns.codec import Rcode
 from dataplane.dns.resolv_conf import is_ip_address

@@ -22,6 +22,7 @@ from cluster.model.container import NodeNetwork, command_line, is_container_imag
 from cluster.model.network import Network, SubnetSpec
 from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode
 from cluster.model.standalone import RESTARTING, ProcessHistory
+from cluster.model.syntax.units import human_duration
 from cluster.model.task import (
     Health,
     HealthReport,
@@ -34,7 +35,6 @@ from cluster.model.task import (
     is_standalone,
     task_name,
 )
-from cluster.model.units import human_duration
 from cluster.state.task_networks import is_on_bridge
 from dataplane.access import networks
 from dataplane.addressing import endpoint_mac

@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 from cluster.api.docker_json.fields import INT64_MAX
 from cluster.model.container import SIGNAL_NAMES, find_signal
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.names import NAME_LENGTH_MAX
-from cluster.model.units import parse_duration_ns
+from cluster.model.stack.names import NAME_LENGTH_MAX
+from cluster.model.syntax.units import parse_duration_ns
 
 _RFC3339_S_MAX = 253_402_300_799
 """Unix time of the last second of the year 9999."""

@@ -14,11 +14,11 @@ from cluster.api.docker_json.service_spec import read_ports
 from cluster.api.docker_json.service_view import access_view
 from cluster.control.guests import AttachGuest, check_request
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.host_port import host_port
 from cluster.model.ids import NetworkId, TaskId
 from cluster.model.network import Network
 from cluster.model.service import EndpointMode, PortSpec, PublishMode
 from cluster.model.standalone import GuestKind, GuestSpec, is_tunnel_port
+from cluster.model.syntax.host_port import host_port
 from cluster.model.task import Task, guest_state
 from dataplane.addressing import endpoint_mac
 from dataplane.dns.zone import SEARCH_DOMAIN

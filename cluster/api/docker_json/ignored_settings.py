@@ -16,7 +16,7 @@ from cluster.api.docker_json.log_driver import ignored_log_options
 from cluster.api.docker_json.request_keys import SECRET_CONFIG_SPEC, canonical
 from cluster.api.docker_json.service_defaults import objects_at
 from cluster.model.cluster import ClusterSpec
-from cluster.model.https import LABEL
+from cluster.model.https.settings import LABEL
 from cluster.model.service import ServiceSpec
 
 _CONTAINER = ("TaskTemplate", "ContainerSpec")

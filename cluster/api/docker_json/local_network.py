@@ -17,8 +17,8 @@ from cluster.model.assignment import Assignment, ClusterInfo, NodeInfo
 from cluster.model.ids import NetworkId, NodeId
 from cluster.model.network import Network
 from cluster.model.node import NodeState
+from cluster.model.syntax.text import printable
 from cluster.model.task import container_id, is_ended, task_name
-from cluster.model.text import printable
 
 Announcement = tuple[str, NodeId, EndpointRecord]
 """A gossip scope, and a record that a node has published in it."""

@@ -2,7 +2,7 @@
 
 Nodes store logs in their own format for every driver. `json-file` and `local` honor only the size
 limits. Their options that matter only to readers of Docker's log files, such as `tag`, produce a
-warning. `journald` and `syslog` also forward the log (see `cluster.model.log_forwarding`).
+warning. `journald` and `syslog` also forward the log (see `cluster.model.syntax.log_forwarding`).
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from cluster.api.docker_json.fields import INT64_MAX, Fields
 from cluster.api.docker_json.formats import parse_bounded_int
 from cluster.model.container import LogDriver
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
-from cluster.model.log_forwarding import FORWARDING_OPTIONS, check_forwarding
-from cluster.model.units import parse_size_bytes
+from cluster.model.syntax.log_forwarding import FORWARDING_OPTIONS, check_forwarding
+from cluster.model.syntax.units import parse_size_bytes
 
 SUPPORTED_DRIVERS = ("json-file", "local", *FORWARDING_OPTIONS)
 _WITHOUT_EFFECT = frozenset({"compress", "env", "env-regex", "labels", "labels-regex", "mode",

@@ -14,8 +14,8 @@ from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.request_keys import SECRET_CONFIG_SPEC, canonical
 from cluster.api.docker_json.service_view import meta_view
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
-from cluster.model.names import FILE_NAME_LENGTH_MAX
 from cluster.model.secret_config import FileKind, SecretOrConfig
+from cluster.model.stack.names import FILE_NAME_LENGTH_MAX
 
 TEMPLATE_DRIVER = "golang"
 _NAME = re.compile(r"[a-zA-Z0-9](?:[-_.]*[A-Za-z0-9])*")

@@ -19,8 +19,8 @@ from cluster.api.docker_json.service_defaults import normalized_spec, replace_ne
 from cluster.api.docker_json.updates import update_config_view, update_status_view
 from cluster.control.slots import completed_replicas
 from cluster.model.access import AccessPolicy, access_policy, service_names
-from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.generic_resources import GenericResource
+from cluster.model.https.acme_certificate import AcmeCertificate
 from cluster.model.ids import Meta, NetworkId, ServiceId
 from cluster.model.local_image import ImageCopies, digest_of
 from cluster.model.node import NodeState, node_name

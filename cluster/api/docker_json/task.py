@@ -17,6 +17,7 @@ from cluster.api.docker_json.service_view import (
 from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.node import port_conflicts
 from cluster.model.service import PublishMode, TaskSpec
+from cluster.model.syntax.text import printable
 from cluster.model.task import (
     Attachment,
     Task,
@@ -27,7 +28,6 @@ from cluster.model.task import (
     is_not_listening,
     sanitized_status,
 )
-from cluster.model.text import printable
 from cluster.state.snapshot import Snapshot
 
 

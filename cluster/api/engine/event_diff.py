@@ -14,10 +14,10 @@ from typing import Generic, Protocol, TypeVar
 from cluster.api.docker_json.fields import Json
 from cluster.api.http.allowlist import EVENT_ATTRIBUTES, visible
 from cluster.api.http.filters import Filters
-from cluster.model.acme_certificate import AcmeCertificate
+from cluster.model.https.acme_certificate import AcmeCertificate
 from cluster.model.node import Node, node_name
-from cluster.model.release import LOCK_LABEL
 from cluster.model.service import Service, ServiceMode
+from cluster.model.stack.release import LOCK_LABEL
 from cluster.state.https import https_services
 from cluster.state.snapshot import Snapshot
 

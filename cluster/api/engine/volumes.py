@@ -25,7 +25,7 @@ from cluster.model.errors import (
     UnavailableError,
     UnimplementedError,
 )
-from cluster.model.image_volumes import is_random_name
+from cluster.model.stack.image_volumes import is_random_name
 from cluster.model.task import Task, is_ended, is_standalone
 from cluster.volumes.catalog import ANONYMOUS, Volume
 from cluster.volumes.driver import DRIVER, check_driver

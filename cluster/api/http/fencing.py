@@ -16,7 +16,7 @@ from cluster.api.http.request import fresh_snapshot
 from cluster.api.http.routes import Route
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import FileId
-from cluster.model.release import LOCK_HEADER, LOCK_LABEL, LOCK_LOST
+from cluster.model.stack.release import LOCK_HEADER, LOCK_LABEL, LOCK_LOST
 from cluster.state.changes import RelabelFile
 from cluster.store.proposer import FENCE
 

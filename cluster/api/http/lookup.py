@@ -12,8 +12,8 @@ from cluster.model.network import Network
 from cluster.model.node import Node
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service
+from cluster.model.syntax.text import printable
 from cluster.model.task import Task, is_standalone, task_name
-from cluster.model.text import printable
 from cluster.state.snapshot import Snapshot
 
 _DISTINCT_PREFIX_LENGTH = 4

@@ -24,7 +24,7 @@ from cluster.api.backend.remote_nodes import RemoteNodes
 from cluster.model.errors import ConflictError, InvalidArgumentError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import Node, node_name
-from cluster.model.text import loggable
+from cluster.model.syntax.text import loggable
 
 READ_BYTES_MAX = 256 * 1024
 HEAD_BYTES_MAX = 32 * 1024

@@ -19,7 +19,7 @@ from cluster.api.backend.cluster_store import ClusterStore, RaftView, Reachabili
 from cluster.api.backend.node_context import ActiveState, LocalState
 from cluster.api.http import errors
 from cluster.model.errors import ClusterError, ConflictError
-from cluster.model.host_port import split_host_port
+from cluster.model.syntax.host_port import split_host_port
 
 State = LocalState | ActiveState
 STATES = tuple(it for it in (*LocalState, *ActiveState) if it is not LocalState.ACTIVE)

@@ -43,7 +43,7 @@ from cluster.model.errors import (
     InvalidArgumentError,
     UnavailableError,
 )
-from cluster.model.https import LABEL
+from cluster.model.https.settings import LABEL
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import Node, node_name
 from cluster.model.task import LogOptions, Task, slot_name

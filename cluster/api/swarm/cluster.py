@@ -43,8 +43,8 @@ from cluster.model.cluster import JoinTokens
 from cluster.model.errors import ConflictError, FailedPreconditionError
 from cluster.model.ids import NodeId
 from cluster.model.node import Role, node_name
+from cluster.model.syntax.text import printable
 from cluster.model.task import is_standalone
-from cluster.model.text import printable
 from cluster.state.changes import PutCluster
 from cluster.state.guests import guests
 from cluster.state.snapshot import Snapshot

@@ -9,7 +9,7 @@ from cluster.api.swarm.key_pairs import check_key_pair
 from cluster.control.certificates.acme_certificates import managers_without_dns_hook
 from cluster.model.cluster import LETS_ENCRYPT, ClusterSpec
 from cluster.model.errors import FailedPreconditionError
-from cluster.model.https import LABEL, PORT, Https, balancers_of
+from cluster.model.https.settings import LABEL, PORT, Https, balancers_of
 from cluster.model.ids import ServiceId
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import PortSpec, ServiceSpec

@@ -5,10 +5,10 @@ from __future__ import annotations
 from cluster.api.swarm.service_warnings import abbreviated
 from cluster.control.certificates.tls_nodes import nodes_without_haproxy
 from cluster.model.errors import FailedPreconditionError
-from cluster.model.https import LABEL
+from cluster.model.https.settings import LABEL
+from cluster.model.https.sharing import admits_no_more, disagreement
 from cluster.model.node import node_name
 from cluster.model.service import ServiceSpec
-from cluster.model.sharing import admits_no_more, disagreement
 from cluster.state.https import https_services
 from cluster.state.snapshot import Snapshot
 from dataplane.haproxy.program import INSTALL_COMMAND, VERSION_MIN

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.https import Https
+from cluster.model.https.settings import Https
 from cluster.state.https import covers, missing_secret, secrets_by_name
 from cluster.state.snapshot import Snapshot
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from cluster.control.constraints import meets
-from cluster.model import https
 from cluster.model.access import LOOSENED_WARNING, loosened
 from cluster.model.errors import FailedPreconditionError
+from cluster.model.https import settings as https
 from cluster.model.labels import HTTPS_LABEL
 from cluster.model.node import SCTP_NEEDS, Node, node_name
 from cluster.model.port_labels import FROM

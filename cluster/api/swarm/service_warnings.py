@@ -22,7 +22,7 @@ from cluster.model.container import (
     NodeNetwork,
     is_engine_socket,
 )
-from cluster.model.https import REDIRECT_PORT
+from cluster.model.https.settings import REDIRECT_PORT
 from cluster.model.labels import (
     ALLOW_LABEL,
     ANTI_SPOOFING_LABEL,

@@ -74,7 +74,6 @@ from cluster.model.errors import (
 from cluster.model.ids import Meta, ServiceId, is_same_name, new_id
 from cluster.model.labels import SCHEDULE_LABEL
 from cluster.model.problems import by_object
-from cluster.model.release import PEERS_HEADER
 from cluster.model.service import (
     Service,
     ServiceSpec,
@@ -84,6 +83,7 @@ from cluster.model.service import (
     differs_only_in_update_settings,
     with_order_of,
 )
+from cluster.model.stack.release import PEERS_HEADER
 from cluster.state.changes import ABSENT, DeleteService, PutService
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS

@@ -13,7 +13,7 @@ from cluster.api.http.routes import RouteTable
 from cluster.api.swarm.service_warnings import abbreviated
 from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.model.errors import FailedPreconditionError
-from cluster.model.https import LABEL, Https
+from cluster.model.https.settings import LABEL, Https
 from cluster.model.node import Availability, NodeState, node_name
 from cluster.model.service import ServiceSpec
 from cluster.state.changes import PutCertificate

@@ -13,7 +13,7 @@ from cluster.cli.terminal.options import client
 from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.output_file import output_file
 from cluster.client.api import Client
-from cluster.model.text import printable
+from cluster.model.syntax.text import printable
 
 _KEY_HEADER = "Hivewire-Backup-Key"
 """Request header that carries the backup key. See `cluster.api.admin.backups`."""

@@ -14,10 +14,10 @@ from cluster.cli.terminal.output import Table, echo, show, time_fields
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import service_name
-from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL, has_compose_defaults
 from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL
-from cluster.model.text import printable
-from cluster.model.units import human_duration
+from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL, has_compose_defaults
+from cluster.model.syntax.text import printable
+from cluster.model.syntax.units import human_duration
 
 _HEADERS = {
     "Source": "SOURCE", "Destination": "DESTINATION", "Port": "PORT", "Verdict": "VERDICT",

@@ -14,7 +14,7 @@ from cluster.cli.terminal.options import client, format_option
 from cluster.cli.terminal.output import Table, show, time_fields
 from cluster.client.api import segment
 from cluster.client.json_object import JsonObject
-from cluster.model.units import human_duration
+from cluster.model.syntax.units import human_duration
 
 _API = "/hivewire/gossip"
 _MEMBERS = {

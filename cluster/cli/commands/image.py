@@ -27,7 +27,7 @@ from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import segment
 from cluster.client.errors import CliError, for_each
 from cluster.client.json_object import JsonObject, decode
-from cluster.model.units import human_size
+from cluster.model.syntax.units import human_size
 
 _HEADERS = {
     "Repository": "REPOSITORY", "Tag": "TAG", "ImageID": "IMAGE ID", "Created": "CREATED",

@@ -18,7 +18,7 @@ from cluster.cli.terminal.values import PORT_MAX
 from cluster.client.api import Client, Hijacked
 from cluster.client.errors import ApiError, CliError
 from cluster.model.confirmed_stream import FINISH_ON_CLOSE, RESET_ON_CLOSE
-from cluster.model.host_port import host_port
+from cluster.model.syntax.host_port import host_port
 
 CONNECTIONS_MAX = 24
 """Maximum number of connections that `port-forward` forwards at once. Additional ones wait.

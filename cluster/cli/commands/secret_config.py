@@ -15,7 +15,7 @@ from cluster.cli.terminal.values import key_values
 from cluster.client.api import segment
 from cluster.client.errors import for_each
 from cluster.client.json_object import JsonObject
-from cluster.model.release import LOCK_LABEL, RELEASE_LABEL
+from cluster.model.stack.release import LOCK_LABEL, RELEASE_LABEL
 
 _HEADERS = {"ID": "ID", "Name": "NAME", "Created": "CREATED", "Updated": "UPDATED"}
 

@@ -13,7 +13,7 @@ from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.errors import DaemonUnreachableError
 from cluster.client.json_object import JsonObject, decode
-from cluster.model.units import human_size
+from cluster.model.syntax.units import human_size
 from cluster.model.version import VERSION, release_of
 
 

@@ -27,8 +27,8 @@ from cluster.cli.terminal.output import is_terminal
 from cluster.client.api import Client
 from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.client.termination import unwind_on_termination
-from cluster.model.text import printable
-from cluster.model.units import human_duration
+from cluster.model.syntax.text import printable
+from cluster.model.syntax.units import human_duration
 
 Row = dict[str, Any]
 Tables = defaultdict[str, dict[str, Row]]

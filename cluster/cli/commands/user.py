@@ -15,7 +15,7 @@ from cluster.client.endpoint import CA_FILE, CERTIFICATE_FILE, KEY_FILE, TLS_POR
 from cluster.client.errors import CliError, for_each
 from cluster.linux.atomic_file import write_private
 from cluster.model.cluster import UserRole
-from cluster.model.host_port import host_port
+from cluster.model.syntax.host_port import host_port
 
 _PATH = "/hivewire/users"
 _HEADERS = {"Name": "NAME", "Role": "ROLE", "ExpiresAt": "EXPIRES"}

@@ -29,8 +29,8 @@ from cluster.cli.terminal.values import key_values
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError, DaemonUnreachableError, for_each
 from cluster.client.json_object import JsonObject, decode
-from cluster.model.text import printable
-from cluster.model.units import human_size
+from cluster.model.syntax.text import printable
+from cluster.model.syntax.units import human_size
 from cluster.volumes.record import EXTENT_BYTES_MAX
 from cluster.volumes.tar_format import ArchiveReader
 

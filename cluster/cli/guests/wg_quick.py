@@ -6,7 +6,7 @@ Source: wg(8), wg-quick(8).
 from __future__ import annotations
 
 from cluster.client.json_object import JsonObject
-from cluster.model.text import printable
+from cluster.model.syntax.text import printable
 
 KEEPALIVE_S = 25
 """Keeps NAT mappings open, so that tasks can reach the peer. wg(8) recommends this interval."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from cluster.client.api import Client, segment
-from cluster.model.label_syntax import read_labels
 from cluster.model.labels import ServiceSettings
+from cluster.model.syntax.label_values import read_labels
 
 DRAIN_MARGIN_S = 300.0
 """Extra time that `machine rm` waits for a node to drain, beyond its services' drain timeout.

@@ -16,7 +16,7 @@ from cluster.cli.provision import packages, wheel
 from cluster.cli.provision.ssh import RemoteShell, stop_sharing
 from cluster.client.json_object import JsonObject, decode
 from cluster.linux.default_paths import SYSTEM_API_SOCKET
-from cluster.model.text import printable
+from cluster.model.syntax.text import printable
 
 # needrestart is suspended because it would restart the host's other services.
 _APT = (

@@ -32,7 +32,7 @@ from cluster.compose.plan import StackAction, StackChange, differences, render
 from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import ExternalObject, Stack
 from cluster.model.labels import ATTACH_CONSTRAINT_LABEL
-from cluster.model.release import PEERS_HEADER
+from cluster.model.stack.release import PEERS_HEADER
 
 _DRY_RUN = {"dryRun": "true"}
 _FILE_KINDS = ("secret", "config")

@@ -32,7 +32,7 @@ from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode
 from cluster.compose.fields import SOURCE_LABEL, STACK_LABEL
 from cluster.model.local_image import digest_of
-from cluster.model.release import RELEASE_KEEPS_LABEL, RELEASE_LABEL
+from cluster.model.stack.release import RELEASE_KEEPS_LABEL, RELEASE_LABEL
 
 FORMAT = "1"
 """Version of a release's config. Increment it for anything that an older client must not ignore."""

@@ -24,7 +24,7 @@ from cluster.compose.fields import MOUNTS, STACK_LABEL, Json
 from cluster.compose.service import is_written_for_compose
 from cluster.compose.stack import Stack
 from cluster.model.container import Mount, MountKind
-from cluster.model.image_volumes import SERVICE_LABEL, TARGET_LABEL, enclosing_volume
+from cluster.model.stack.image_volumes import SERVICE_LABEL, TARGET_LABEL, enclosing_volume
 
 _SLOT = "{{.Task.Slot}}"
 _NAME = re.compile(rf"[^/]*-[0-9a-f]{{10}}\.([0-9]+|{re.escape(_SLOT)})")

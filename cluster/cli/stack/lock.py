@@ -25,8 +25,8 @@ from cluster.cli.terminal.output import echo
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
 from cluster.client.termination import unwind_on_termination
-from cluster.model.release import LOCK_HEADER, LOCK_LABEL, LOCK_LOST
-from cluster.model.text import printable
+from cluster.model.stack.release import LOCK_HEADER, LOCK_LABEL, LOCK_LOST
+from cluster.model.syntax.text import printable
 
 RENEWAL_PERIOD_S = 5.0
 EXPIRY_S = 30.0

@@ -14,7 +14,7 @@ from cluster.cli.stack.derived_jobs import is_job_spec
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
 from cluster.compose.tree import YamlNode
-from cluster.model.compose_defaults import has_compose_defaults
+from cluster.model.stack.compose_defaults import has_compose_defaults
 
 _CONDITION = "TaskTemplate.RestartPolicy.Condition"
 

@@ -16,7 +16,7 @@ from cluster.client.errors import ApiError, CliError, without_grpc_status
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
 from cluster.compose.plan import StackAction, StackChange
-from cluster.model.text import printable
+from cluster.model.syntax.text import printable
 
 
 class Outcome(Enum):

@@ -29,8 +29,8 @@ from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import Condition
 from cluster.compose.fields import STACK_LABEL
-from cluster.model.compose_defaults import START_PERIOD_S, has_compose_defaults
-from cluster.model.text import printable
+from cluster.model.stack.compose_defaults import START_PERIOD_S, has_compose_defaults
+from cluster.model.syntax.text import printable
 
 STUCK_S = 15.0
 """Time that a task may remain unschedulable before its service counts as failed."""

@@ -20,7 +20,7 @@ from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.stack import Stack
-from cluster.model.text import short_image
+from cluster.model.syntax.text import short_image
 
 GIT_TIMEOUT_S = 10.0
 

@@ -23,7 +23,7 @@ from cluster.client.json_object import JsonObject
 from cluster.compose.plan import StackAction, StackChange, differences, render
 from cluster.model.access import LOOSENED_WARNING
 from cluster.model.container import is_container_image
-from cluster.model.release import PEERS_HEADER
+from cluster.model.stack.release import PEERS_HEADER
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import STACK_LABEL, Json
 from cluster.compose.plan import differences
-from cluster.model.compose_defaults import has_compose_defaults
+from cluster.model.stack.compose_defaults import has_compose_defaults
 
 _ACTIVE = ("assigned", "accepted", "preparing", "ready", "starting", "running")
 _RUNS = "TaskTemplate.ForceUpdate"

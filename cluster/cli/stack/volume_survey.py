@@ -26,7 +26,12 @@ from cluster.compose.fields import Json
 from cluster.compose.stack import Stack
 from cluster.compose.tree import Problems
 from cluster.model.container import is_container_image
-from cluster.model.image_volumes import SERVICE_LABEL, SLOT_LABEL, TARGET_LABEL, is_random_name
+from cluster.model.stack.image_volumes import (
+    SERVICE_LABEL,
+    SLOT_LABEL,
+    TARGET_LABEL,
+    is_random_name,
+)
 from cluster.model.templates import is_template
 from cluster.model.volume import RESTORED
 from cluster.runtime.shim.rootfs import is_kernel_path

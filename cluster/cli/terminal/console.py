@@ -20,7 +20,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from cluster.model.text import printable
+from cluster.model.syntax.text import printable
 
 _COLUMN_GAP = 3
 _WRAPPED_FIELDS = ("Error", "Ports", "Problem", "Text")

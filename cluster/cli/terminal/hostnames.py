@@ -14,7 +14,7 @@ from cluster.cli.terminal.values import key_values
 from cluster.client.json_object import JsonObject
 
 _LABEL = "hivewire.https"
-"""Copy of `cluster.model.https.LABEL`. Importing that module would slow down `service ls`."""
+"""Copy of `cluster.model.https.settings.LABEL`. Importing that module would slow down `service ls`."""
 _PORT = "443"
 _AUTOMATIC = "auto"
 """Value of `tls=` that selects an ACME certificate. It is the default, so no label is set."""

@@ -12,7 +12,7 @@ from cluster.client import contexts, fallback
 from cluster.client.api import Client
 from cluster.client.endpoint import resolve_host
 from cluster.client.errors import CliError
-from cluster.model.units import parse_duration_ns
+from cluster.model.syntax.units import parse_duration_ns
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _READ_ONLY = (

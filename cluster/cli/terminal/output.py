@@ -18,8 +18,8 @@ import click
 
 from cluster.cli.terminal import template
 from cluster.client.json_object import JsonObject
-from cluster.model.text import printable, short_image
-from cluster.model.units import human_duration
+from cluster.model.syntax.text import printable, short_image
+from cluster.model.syntax.units import human_duration
 
 ID_LENGTH_SHORT = 12
 STYLED_ROWS_MAX = 60

@@ -14,7 +14,7 @@ from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
-from cluster.model.text import printable
+from cluster.model.syntax.text import printable
 
 POLL_PERIOD_S = 0.2
 """Interval between status requests, the same as in the Docker CLI."""

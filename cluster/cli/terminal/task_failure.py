@@ -16,7 +16,7 @@ from cluster.cli.terminal.target import slot_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
-from cluster.model.text import loggable
+from cluster.model.syntax.text import loggable
 
 LOG_LINES_MAX = 10
 LOG_TIMEOUT_S = 10.0

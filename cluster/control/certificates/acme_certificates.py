@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from cluster.model.acme_certificate import AcmeCertificate
+from cluster.model.https.acme_certificate import AcmeCertificate
 from cluster.model.node import Role, node_name
 from cluster.state.changes import DeleteCertificate
 from cluster.state.https import https_services

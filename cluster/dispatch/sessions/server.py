@@ -58,7 +58,7 @@ from cluster.model.errors import FailedPreconditionError, NotFoundError
 from cluster.model.ids import NodeId, new_id
 from cluster.model.node import NodeDescription, NodeState
 from cluster.model.protocol_level import check_features, check_node_level, without_newer_fields
-from cluster.model.text import loggable
+from cluster.model.syntax.text import loggable
 from cluster.state.tasks import NO_TASKS
 from cluster.store.replica import Replica
 from gossip.timers import TokenBuckets

@@ -31,7 +31,7 @@ from cluster.images.store import LOCK, PULLS_MAX, ImageStore
 from cluster.images.transfer.importer import NewImage, add_images
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
-from cluster.model.text import loggable
+from cluster.model.syntax.text import loggable
 
 logger = logging.getLogger(__name__)
 

@@ -19,9 +19,9 @@ from cluster.dispatch.client import ClientStats
 from cluster.dispatch.messages import ManagerAddress
 from cluster.model.assignment import NodeInfo
 from cluster.model.errors import ClusterError
-from cluster.model.host_port import split_host_port
 from cluster.model.ids import NodeId
 from cluster.model.node import Finding, Severity
+from cluster.model.syntax.host_port import split_host_port
 from cluster.node.member.agent import Agent
 from cluster.node.member.cluster_member import ClusterMember
 from cluster.node.member.host_system import HostSystem

@@ -12,7 +12,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 
 from cluster.model.assignment import ClusterInfo
-from cluster.model.https import PORT, REDIRECT_PORT
+from cluster.model.https.settings import PORT, REDIRECT_PORT
 from cluster.model.node import Finding, Severity
 from cluster.node.member.addresses import device_of
 from dataplane.access import IPV4

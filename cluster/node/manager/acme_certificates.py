@@ -35,10 +35,10 @@ from cluster.acme.steps import (
 from cluster.aio.reconcile import reconcile
 from cluster.aio.task_group import TaskGroup
 from cluster.control.certificates import acme_certificates as control
-from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
 from cluster.model.cluster import Cluster
 from cluster.model.errors import UnavailableError
-from cluster.model.https import REDIRECT_PORT, balancers_of
+from cluster.model.https.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
+from cluster.model.https.settings import REDIRECT_PORT, balancers_of
 from cluster.model.node import Node, NodeState
 from cluster.state.changes import DeleteCertificate, PutCertificate, PutCluster
 from cluster.state.snapshot import Snapshot

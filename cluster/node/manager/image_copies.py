@@ -30,7 +30,7 @@ from cluster.images.peers.pace import Pace, paced
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId
 from cluster.model.node import Node, Role
-from cluster.model.text import loggable
+from cluster.model.syntax.text import loggable
 from cluster.state.changes import Change
 from cluster.state.local_images import is_up, live_copies
 from cluster.state.snapshot import Snapshot

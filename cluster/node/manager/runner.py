@@ -36,8 +36,8 @@ from cluster.dispatch.sessions.reporter import RaftStatus
 from cluster.dispatch.sessions.server import ServerStats, SessionServer
 from cluster.linux.damage import DamagedFileError
 from cluster.model.errors import ClusterError, UnavailableError
-from cluster.model.host_port import host_port, split_host_port
 from cluster.model.ids import NodeId
+from cluster.model.syntax.host_port import host_port, split_host_port
 from cluster.node.manager.acme_certificates import AcmeCertificates
 from cluster.node.manager.image_copies import ImageCopyMonitor
 from cluster.node.manager.leader import Leader

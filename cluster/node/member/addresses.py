@@ -17,7 +17,7 @@ from itertools import chain
 
 from cluster.api.backend.membership import InitRequest
 from cluster.model.errors import ConflictError, InvalidArgumentError
-from cluster.model.host_port import host_port, split_host_port
+from cluster.model.syntax.host_port import host_port, split_host_port
 from cluster.node.storage.config import CONTROL_PORT
 from cluster.node.storage.state_file import MembershipRecord
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, GATEWAY_POOLS, conflicting_network

@@ -30,9 +30,9 @@ from cluster.dispatch.messages import Challenge, ManagerAddress
 from cluster.dispatch.requests import ChallengeReply, original_of
 from cluster.model.errors import ConflictError
 from cluster.model.faults import Fault, FaultBoard, FaultKind
-from cluster.model.host_port import host_port
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState
+from cluster.model.syntax.host_port import host_port
 from cluster.node.member.addresses import Interfaces, is_behind_nat
 from cluster.node.member.host_system import HostSystem
 from cluster.node.process.boot import boot_id

@@ -23,7 +23,7 @@ from cluster.model.node import (
     ResourceSample,
     Severity,
 )
-from cluster.model.units import human_size
+from cluster.model.syntax.units import human_size
 from cluster.runtime.eviction import sample_disk
 from dataplane.kernel.host import tables
 from dataplane.kernel.netns import run_in_namespace

@@ -23,9 +23,9 @@ from cluster.model.errors import (
     InvalidArgumentError,
     UnavailableError,
 )
-from cluster.model.host_port import host_port, split_host_port
 from cluster.model.ids import ID_LENGTH, ClusterId, NodeId
 from cluster.model.node import ENCRYPTION_NEEDS, ROOTLESS_IPV6, Feature, NodeDescription, Role
+from cluster.model.syntax.host_port import host_port, split_host_port
 from cluster.node.member import addresses
 from cluster.node.member.host_system import HostSystem
 from cluster.node.storage import bootstrap, gossip_keys, recovery, state_file

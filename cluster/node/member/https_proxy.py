@@ -24,10 +24,10 @@ from cluster.acme.crypto import validity
 from cluster.agent.plan.https_routes import HttpsRoutes, credentials, secrets_named
 from cluster.agent.tasks.files import Contents
 from cluster.aio.task_group import TaskGroup
-from cluster.model.acme_certificate import FILE_PREFIX
 from cluster.model.assignment import ClusterInfo, HttpsInfo
 from cluster.model.faults import Fault, FaultBoard, FaultKind
-from cluster.model.https import LABEL
+from cluster.model.https.acme_certificate import FILE_PREFIX
+from cluster.model.https.settings import LABEL
 from cluster.model.ids import NodeId
 from dataplane.haproxy.controller import HaproxyController, HaproxyStats
 from dataplane.http_traffic import CLIENT_CLOSED, CLIENT_GAVE_UP, ServiceTraffic, TrafficCounter

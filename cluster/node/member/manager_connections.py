@@ -26,8 +26,8 @@ from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress
 from cluster.model.assignment import ClusterInfo
 from cluster.model.errors import ClusterError, UnavailableError
-from cluster.model.host_port import host_port, split_host_port
 from cluster.model.ids import NodeId
+from cluster.model.syntax.host_port import host_port, split_host_port
 from cluster.node.member.addresses import local_address
 from cluster.node.storage.state_file import MembershipRecord
 

@@ -20,10 +20,10 @@ from cluster.linux.damage import DamagedFileError, reading
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.state_version import text_header
 from cluster.model.cluster import BACKUP_KEY_BYTES, Cluster
-from cluster.model.host_port import host_port
 from cluster.model.ids import ClusterId, Meta, NetworkId, new_id
 from cluster.model.network import ENCRYPTED_OPTION, INGRESS_NETWORK_NAME, Network, NetworkSpec
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.syntax.host_port import host_port
 from cluster.node.storage.keystore import DATA_KEY, KeyStore
 from cluster.state.changes import ABSENT, Change, PutCluster, PutNetwork, PutNode
 from cluster.state.codec import CorruptStateError, decode_changes, encode_changes

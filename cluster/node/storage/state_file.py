@@ -13,8 +13,8 @@ import msgspec
 from cluster.linux.atomic_file import sync_directory, write_private
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.state_version import encode_json, read_json
-from cluster.model.host_port import split_host_port
 from cluster.model.ids import ClusterId, NodeId
+from cluster.model.syntax.host_port import split_host_port
 
 FILE_NAME = "node.json"
 

@@ -14,7 +14,7 @@ from random import Random
 import aiohttp
 
 from cluster.client.json_object import JsonObject, decode
-from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL
+from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from tests.simulator.machine import Machine
 from tests.simulator.specs import service_spec
 from tests.simulator.world import World

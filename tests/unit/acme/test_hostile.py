@@ -22,9 +22,9 @@ from cluster.acme.client import AcmeClient, retry_after_s
 from cluster.acme.crypto import base64url, new_key, self_signed, signing_request
 from cluster.acme.steps import AcmeError, AcmeResponse, place_order, poll_order
 from cluster.control.certificates import acme_certificates as control
-from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType
 from cluster.model.cluster import Acme, Cluster, ClusterSpec, JoinTokens
-from cluster.model.https import Https
+from cluster.model.https.acme_certificate import AcmeCertificate, Challenge, ChallengeType
+from cluster.model.https.settings import Https
 from cluster.model.ids import ClusterId, FileId, ServiceId
 from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.node.manager.acme_certificates import AcmeCertificates

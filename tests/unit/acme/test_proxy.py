@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cluster.model.cluster import Acme, Cluster, ClusterSpec, JoinTokens
-from cluster.model.https import Https
+from cluster.model.https.settings import Https
 from cluster.model.ids import ClusterId, ServiceId
 from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.node.manager.acme_certificates import AcmeCertificates

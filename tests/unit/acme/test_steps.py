@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 
 from cluster.acme.crypto import key_authorization, new_key, public_jwk, signed
 from cluster.acme.steps import AcmeError, place_order, poll_order, request_validation
-from cluster.model.acme_certificate import AcmeCertificate, ChallengeType, Order
+from cluster.model.https.acme_certificate import AcmeCertificate, ChallengeType, Order
 from cluster.state.changes import PutCertificate
 from cluster.state.codec import decode_changes, encode_changes
 from dataplane.proxy.routes import Credential, ProtocolMode

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from cluster.agent.task_manager import TaskManager
-from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.service import RestartCondition, RestartPolicy
+from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.task import Task, TaskState
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import assignment, info, task

@@ -16,7 +16,7 @@ from cluster.compose.project import load
 from cluster.compose.reader import write_yaml
 from cluster.compose.stack import Stack, translate
 from cluster.compose.tree import ComposeError
-from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL
+from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from tests.unit.compose.record import HOME, NAME, RECORDED, STACKS
 
 FILES = sorted(path.stem for path in STACKS.glob("*.yml"))

@@ -20,7 +20,7 @@ from cluster.control.standalone import (
     decide,
 )
 from cluster.model.errors import ClusterError, ConflictError, NotFoundError, UnavailableError
-from cluster.model.https import Https
+from cluster.model.https.settings import Https
 from cluster.model.ids import NetworkId, NodeId, TaskId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Availability, NodeState

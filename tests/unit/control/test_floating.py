@@ -9,7 +9,7 @@ import pytest
 from cluster.control.floating import check_not_floating, decide, floating_info, with_address
 from cluster.model.cluster import FloatingAddress, parse_address
 from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
-from cluster.model.https import Https
+from cluster.model.https.settings import Https
 from cluster.model.ids import NetworkId, NodeId, ServiceId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Availability, Node, NodeDescription, NodeSpec, NodeState, Role

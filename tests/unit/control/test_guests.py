@@ -18,7 +18,7 @@ from cluster.control.ipam.allocator import DYNAMIC_PORTS
 from cluster.control.standalone import ConnectContainer, RemoveContainer, StartContainer
 from cluster.dispatch.assignments import cluster_info
 from cluster.model.errors import ClusterError, ForbiddenError
-from cluster.model.https import Https
+from cluster.model.https.settings import Https
 from cluster.model.ids import NetworkId, NodeId, TaskId
 from cluster.model.labels import PUBLISH_LABEL
 from cluster.model.node import Availability, NodeState, Role

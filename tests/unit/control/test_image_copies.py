@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from cluster.control.image_copies import decide, is_assigned, sources
 from cluster.model.ids import FileId, NodeId
 from cluster.model.local_image import ImageTag
-from cluster.model.release import RELEASE_KEEPS_LABEL
 from cluster.model.secret_config import FileKind, SecretOrConfig
+from cluster.model.stack.release import RELEASE_KEEPS_LABEL
 from cluster.state.changes import DeleteFile, PutFile, PutService, SetImageTag
 from cluster.state.local_images import live_copies
 from tests.unit.control.world import World

@@ -18,7 +18,6 @@ from cluster.control.problems import (
     Observations,
     find_problems,
 )
-from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.assignment import ClusterInfo
 from cluster.model.faults import (
     FAULTS_PER_KIND_MAX,
@@ -28,7 +27,8 @@ from cluster.model.faults import (
     FaultTimer,
     bounded_faults,
 )
-from cluster.model.https import Https
+from cluster.model.https.acme_certificate import AcmeCertificate
+from cluster.model.https.settings import Https
 from cluster.model.ids import ClusterId, NodeId, ServiceId
 from cluster.model.node import NodeState
 from cluster.model.problems import BREAKS_LINKS, KINDS, Problem

@@ -33,10 +33,10 @@ from cluster.model.errors import (
     InvalidArgumentError,
     UnavailableError,
 )
-from cluster.model.host_port import host_port
 from cluster.model.ids import ClusterId, NetworkId, NodeId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, Role
+from cluster.model.syntax.host_port import host_port
 from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
 from tests.unit.dispatch.control_plane import REGISTRATION, World, join_with

@@ -35,7 +35,6 @@ from cluster.dispatch.messages import (
     Removed,
     encode,
 )
-from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
 from cluster.model.assignment import (
     Allocation,
     Assignment,
@@ -45,7 +44,8 @@ from cluster.model.assignment import (
 )
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.container import FileReference
-from cluster.model.https import Https
+from cluster.model.https.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
+from cluster.model.https.settings import Https
 from cluster.model.ids import ClusterId, FileId, Meta, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Availability, Node, NodeDescription, NodeSpec, NodeState, Role

@@ -13,7 +13,7 @@ from cluster.api.swarm.service_warnings import access_warnings
 from cluster.dispatch.assignments import view_of
 from cluster.model.access import access_policy, may_call, service_names
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.https import Https
+from cluster.model.https.settings import Https
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import (
     ALLOW_LABEL,

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.model.host_port import PORT_MAX, host_port, split_host_port
+from cluster.model.syntax.host_port import PORT_MAX, host_port, split_host_port
 
 
 @given(st.ip_addresses().map(str) | st.just("m1.example.com"), st.integers(1, PORT_MAX))

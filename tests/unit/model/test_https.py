@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.https import HttpRouting, Https, read_https
+from cluster.model.https.settings import HttpRouting, Https, read_https
 from cluster.model.labels import read_settings
 
 

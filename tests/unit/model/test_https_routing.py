@@ -9,7 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.https import OPTIONS, HttpRouting, Https, Location, Redirect, read_locations
+from cluster.model.https.settings import (
+    OPTIONS,
+    HttpRouting,
+    Https,
+    Location,
+    Redirect,
+    read_locations,
+)
 from cluster.model.labels import RateLimit, RequestOptions
 from dataplane.haproxy import sites
 from tests.unit.model.test_https import read

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.label_syntax import declared_labels
 from cluster.model.labels import (
     NETWORK_LABELS,
     NODE_LABELS,
@@ -19,6 +18,7 @@ from cluster.model.labels import (
     reject_service_labels,
 )
 from cluster.model.service import ServiceMode, ServiceSpec, TaskSpec, check_label_requirements
+from cluster.model.syntax.label_values import declared_labels
 
 SETTINGS = [
     label.name

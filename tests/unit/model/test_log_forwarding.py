@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.log_forwarding import (
+from cluster.model.syntax.log_forwarding import (
     FORWARDING_OPTIONS,
     check_forwarding,
     log_tag,

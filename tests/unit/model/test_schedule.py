@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.model.schedule import MANUAL, SCHEDULE, TIMEZONE, due_times
+from cluster.model.syntax.schedule import MANUAL, SCHEDULE, TIMEZONE, due_times
 
 
 def due_after(start: str, schedule: str) -> list[str]:

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 
 from cluster.api.docker_json.formats import read_until_filter_untrusted
 from cluster.cli.terminal import values
-from cluster.model import units
 from cluster.model.labels import (
     STOP_DELAY_LABEL,
     read_settings,
 )
+from cluster.model.syntax import units
 from tests.unit.compose.test_stack import container, deploy
 
 UNITS_NS = {

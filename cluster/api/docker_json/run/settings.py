@@ -11,8 +11,6 @@ import msgspec
 from cluster.api.docker_json.fields import Fields, Json, as_object
 from cluster.api.docker_json.formats import parse_bounded_int
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.host_port import PORT_MAX
-from cluster.model.label_syntax import read_restriction
 from cluster.model.labels import PORT_ADDRESSES_MAX
 from cluster.model.standalone import (
     CONTAINER_PORTS_MAX,
@@ -21,6 +19,8 @@ from cluster.model.standalone import (
     PortRequest,
     RestartMode,
 )
+from cluster.model.syntax.host_port import PORT_MAX
+from cluster.model.syntax.label_values import read_restriction
 from dataplane.plan import Protocol
 
 VERBATIM_BYTES_MAX = 64 * 1024

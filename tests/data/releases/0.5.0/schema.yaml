@@ -632,7 +632,7 @@ cluster.local.layout._File:
 cluster.model.access.AccessPolicy:
   guests: [vartuple(str), true, null]
   services: [vartuple(str), true, null]
-cluster.model.acme_certificate.AcmeCertificate:
+cluster.model.https.acme_certificate.AcmeCertificate:
   cleanup_error: [str, true, 0]
   credential: [bytes, true, 0]
   directory: [str, true, 0]
@@ -650,17 +650,17 @@ cluster.model.acme_certificate.AcmeCertificate:
   retry_at: [float, true, 0]
   service_updated_at: [float, true, 0]
   txt_value: [str, true, 0]
-cluster.model.acme_certificate.Challenge:
+cluster.model.https.acme_certificate.Challenge:
   credential: [bytes, false, 0]
   file: [str, false, 0]
   name: [str, false, 0]
   type: [ChallengeType, true, 0]
   url: [str, false, 0]
-cluster.model.acme_certificate.ChallengeType:
+cluster.model.https.acme_certificate.ChallengeType:
   DNS: ['''dns-01''', false, null]
   HTTP: ['''http-01''', false, null]
   TLS_ALPN: ['''tls-alpn-01''', false, null]
-cluster.model.acme_certificate.Order:
+cluster.model.https.acme_certificate.Order:
   begun_at: [float, true, 0]
   challenges: [vartuple(Challenge), true, 0]
   finalize: [str, false, 0]
@@ -940,14 +940,14 @@ cluster.model.faults.FaultKind:
   VOLUME_OPTIONS_LOST: ['''volume-options-lost''', false, null]
   VXLAN_BROKEN: ['''vxlan-broken''', false, null]
   WIREGUARD_BROKEN: ['''wireguard-broken''', false, null]
-cluster.model.https.HttpRouting:
+cluster.model.https.settings.HttpRouting:
   hsts_s: [int | none, true, 0]
   locations: [vartuple(Location), false, 0]
   offers_http2: [bool | none, true, 0]
   options: [RequestOptions, true, 0]
   redirects: [vartuple(Redirect), true, 0]
   revision: [int, true, 0]
-cluster.model.https.Https:
+cluster.model.https.settings.Https:
   backend_protocol: [str, true, 0]
   balancers: [vartuple(str), true, 0]
   client_ca: [str, true, 0]
@@ -959,10 +959,10 @@ cluster.model.https.Https:
   secret: [str, true, 0]
   sources: [vartuple(str), true, 0]
   uses_dns_challenge: [bool, true, 0]
-cluster.model.https.Location:
+cluster.model.https.settings.Location:
   hostname: [str, false, 0]
   prefix: [str, true, 0]
-cluster.model.https.Redirect:
+cluster.model.https.settings.Redirect:
   source: [str, false, 0]
   target: [str, false, 0]
 cluster.model.ids.Meta:
@@ -1149,7 +1149,7 @@ cluster.model.node.Role:
   WORKER: ['''worker''', false, null]
 cluster.model.protocol_level:
   LEVEL: ['2', true, null]
-cluster.model.release:
+cluster.model.stack.release:
   LOCK_LABEL: [com.docker.stack.lock, true, null]
   RELEASE_KEEPS_LABEL: [com.docker.stack.release.keeps, true, null]
   RELEASE_LABEL: [com.docker.stack.release, true, null]

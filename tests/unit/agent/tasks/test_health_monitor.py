@@ -15,8 +15,8 @@ from cluster.agent.tasks.health import Probe
 from cluster.agent.tasks.health_monitor import OUTPUT_BYTES_MAX, HealthChecks
 from cluster.aio.task_group import TaskGroup
 from cluster.allocation.records import Phase, decode_untrusted
-from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.container import HealthCheck
+from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.task import Health, HealthReport, LogStream, TaskState
 from cluster.runtime.base import Exec, ExecSpec, RunSpec
 from tests.fakes.runtime import MemoryRuntime

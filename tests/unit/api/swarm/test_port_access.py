@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from cluster.control.orchestrator import _rollback_problem  # pyright: ignore[reportPrivateUsage]
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import ServiceId
-from cluster.model.label_syntax import read_restriction
 from cluster.model.service import Endpoint, Service
+from cluster.model.syntax.label_values import read_restriction
 from cluster.state.changes import AllocateService
 from dataplane.access import contains
 from tests.fakes.backend import MemoryBackend

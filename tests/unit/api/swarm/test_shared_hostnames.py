@@ -11,9 +11,9 @@ from cluster.agent.plan.https_routes import Replicas, plan_sites
 from cluster.control.certificates.acme_certificates import due
 from cluster.control.problems import Observations, find_problems
 from cluster.dispatch.assignments import cluster_info
-from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.assignment import HttpsInfo
 from cluster.model.errors import FailedPreconditionError
+from cluster.model.https.acme_certificate import AcmeCertificate
 from cluster.model.ids import FileId
 from cluster.model.service import UpdateState, UpdateStatus
 from cluster.node.member.https_proxy import routing_stats

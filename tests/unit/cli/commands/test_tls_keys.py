@@ -7,8 +7,8 @@ import pytest
 from cluster.allocation.issue import Issuer
 from cluster.control.certificates.acme_certificates import due
 from cluster.dispatch.assignments import assignment_of, view_of
-from cluster.model.acme_certificate import AcmeCertificate
-from cluster.model.https import Https
+from cluster.model.https.acme_certificate import AcmeCertificate
+from cluster.model.https.settings import Https
 from cluster.model.ids import FileId, NodeId, ServiceId
 from cluster.model.node import Role
 from cluster.model.secret_config import FileKind, SecretOrConfig

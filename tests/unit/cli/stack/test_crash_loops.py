@@ -12,7 +12,7 @@ from cluster.cli.terminal.progress import wait_until_converged
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
-from cluster.model.compose_defaults import COMPOSE, DEFAULTS_LABEL
+from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 
 RESTART_DELAY_S = 5
 

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from cluster.cli.stack.volume_survey import plain_paths
 from cluster.images.store import ImageStore
 from cluster.model.ids import NodeId
-from cluster.model.image_volumes import SERVICE_LABEL, SLOT_LABEL, TARGET_LABEL
 from cluster.model.node import Role
+from cluster.model.stack.image_volumes import SERVICE_LABEL, SLOT_LABEL, TARGET_LABEL
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import PutNode, PutVolumeBinding
 from cluster.volumes.catalog import VolumeRequest

@@ -12,8 +12,8 @@ from cluster.api.http import fencing
 from cluster.cli.stack import lock
 from cluster.client.api import Client
 from cluster.client.errors import CliError
-from cluster.model.release import LOCK_LABEL
 from cluster.model.secret_config import SecretOrConfig
+from cluster.model.stack.release import LOCK_LABEL
 from cluster.state.changes import Change, PutService, RelabelFile
 from cluster.state.snapshot import Snapshot
 from cluster.store.proposer import FENCE

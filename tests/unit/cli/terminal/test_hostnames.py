@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from cluster.api.engine.event_diff import events_between
 from cluster.cli.terminal.hostnames import with_hostnames
-from cluster.model.acme_certificate import AcmeCertificate
+from cluster.model.https.acme_certificate import AcmeCertificate
 from cluster.model.ids import FileId
 from cluster.state.changes import PutCertificate
 from tests.unit.cli.conftest import Shell

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.cli.terminal.task_failure import inert_line
-from cluster.model.text import LOGGED_LENGTH_MAX
+from cluster.model.syntax.text import LOGGED_LENGTH_MAX
 
 
 def test_colors_are_removed_and_other_sequences_are_neutralized() -> None:

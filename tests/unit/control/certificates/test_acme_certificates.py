@@ -19,9 +19,9 @@ from cluster.control.certificates.acme_certificates import (
     obsolete,
     renewal_time,
 )
-from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
 from cluster.model.cluster import Acme, Cluster, ClusterSpec, JoinTokens
-from cluster.model.https import Https
+from cluster.model.https.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
+from cluster.model.https.settings import Https
 from cluster.model.ids import ClusterId, FileId, ServiceId
 from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.state.apply import apply

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from cluster.control.certificates import acme_certificates as control
-from cluster.model.acme_certificate import AcmeCertificate, Challenge
 from cluster.model.cluster import Acme, Cluster, ClusterSpec, JoinTokens
-from cluster.model.https import Https
+from cluster.model.https.acme_certificate import AcmeCertificate, Challenge
+from cluster.model.https.settings import Https
 from cluster.model.ids import ClusterId, NodeId, ServiceId
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.service import Service, ServiceSpec, TaskSpec

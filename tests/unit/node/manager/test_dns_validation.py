@@ -14,9 +14,9 @@ from cluster.acme import dns_hook
 from cluster.acme.steps import AcmeResponse
 from cluster.control.certificates import acme_certificates as control
 from cluster.dispatch.https_info import challenges
-from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.cluster import Acme, Cluster, ClusterSpec, JoinTokens
-from cluster.model.https import Https
+from cluster.model.https.acme_certificate import AcmeCertificate
+from cluster.model.https.settings import Https
 from cluster.model.ids import ClusterId, ServiceId
 from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.node.manager import acme_certificates as manager

@@ -15,7 +15,7 @@ from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 from typing import TypeVar, cast, get_args, get_type_hints
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.units import parse_duration_ns
+from cluster.model.syntax.units import parse_duration_ns
 from dataplane.access import IpNetwork
 
 DURATION_S_MAX = 24 * 3600.0

@@ -14,9 +14,14 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.label_syntax import declared_labels, read_labels, read_networks, read_restriction
 from cluster.model.labels import HOSTNAMES_MAX, HTTPS_LABEL, HTTPS_SOURCES_MAX, RequestOptions
-from cluster.model.units import SECOND_NS, parse_duration_ns
+from cluster.model.syntax.label_values import (
+    declared_labels,
+    read_labels,
+    read_networks,
+    read_restriction,
+)
+from cluster.model.syntax.units import SECOND_NS, parse_duration_ns
 
 LABEL = HTTPS_LABEL
 """The label that lists the hostnames, separated by commas. Options use `LABEL.<option>`."""
@@ -75,7 +80,7 @@ class HttpRouting:
     hsts_s: int | None = None
     """The `max-age` of HSTS (RFC 6797). None leaves it to the other services of the hostname."""
     revision: int = 0
-    """Orders the settings of services that share a hostname (see `cluster.model.sharing`)."""
+    """Orders the settings of services that share a hostname (see `cluster.model.https.sharing`)."""
 
     @property
     def needs_haproxy(self) -> bool:
@@ -277,7 +282,7 @@ class Https:
 
     @property
     def revision(self) -> int:
-        """The value of the label `hivewire.https.revision` (see `cluster.model.sharing`)."""
+        """The value of the label `hivewire.https.revision` (see `cluster.model.https.sharing`)."""
         return self.routing.revision if self.routing else 0
 
     def redirect_of(self, hostname: str) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.host_port import split_host_port
+from cluster.model.syntax.host_port import split_host_port
 
 FORWARDING_OPTIONS = {
     "journald": ("mode", "tag"),

@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from cronsim import CronSim, CronSimError
 
-from cluster.model.label_syntax import Syntax
+from cluster.model.syntax.label_values import Syntax
 
 MANUAL = "manual"
 """The schedule of a job that runs only on request."""

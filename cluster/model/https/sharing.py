@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cluster.model.https import LABEL, Https
+from cluster.model.https.settings import LABEL, Https
 from dataplane.access import Access
 
 

@@ -1,0 +1,1 @@
+"""A service's HTTPS settings, shared hostnames and automatic certificates (pure)."""

@@ -1,0 +1,1 @@
+"""The conventions that `stack deploy` and the daemons share (pure)."""

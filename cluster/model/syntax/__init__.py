@@ -1,0 +1,1 @@
+"""Parses and formats values that users write, such as sizes and cron expressions (pure)."""
