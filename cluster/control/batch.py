@@ -11,10 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from random import Random
 
-from cluster.control import moves, orchestrator, reaper, standalone, stateful, volume_moves
+from cluster.control import moves, orchestrator, reaper, stateful
 from cluster.control.ipam import allocator
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.scheduler import assign
+from cluster.control.standalone import containers as standalone
+from cluster.control.volumes import moves as volume_moves
 from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import ServiceId
 from cluster.state.apply import apply

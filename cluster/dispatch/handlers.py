@@ -36,9 +36,9 @@ from cluster.ca.certificates import PeerIdentity
 from cluster.ca.errors import CertificateError
 from cluster.ca.tls import identity_of
 from cluster.control import image_copies
-from cluster.control.guests import decide
-from cluster.control.standalone import ConnectContainer, CreateContainer, UpdateContainer
-from cluster.control.volume_removal import VolumeRemoval, decide_removal
+from cluster.control.standalone.containers import ConnectContainer, CreateContainer, UpdateContainer
+from cluster.control.standalone.guests import decide
+from cluster.control.volumes.removal import VolumeRemoval, decide_removal
 from cluster.dispatch.admission import Admission
 from cluster.dispatch.channel import CLOSE_S, WebSocketChannel
 from cluster.dispatch.messages import (

@@ -12,8 +12,7 @@ from typing import TypeVar, assert_never
 
 from cluster.aio.task_group import TaskGroup
 from cluster.ca.tls import TlsContexts
-from cluster.control.guests import AttachGuest, StandaloneRequest
-from cluster.control.standalone import (
+from cluster.control.standalone.containers import (
     ConnectContainer,
     CreateContainer,
     DisconnectContainer,
@@ -22,7 +21,8 @@ from cluster.control.standalone import (
     StartContainer,
     UpdateContainer,
 )
-from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
+from cluster.control.standalone.guests import AttachGuest, StandaloneRequest
+from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.channel import Channel
 from cluster.dispatch.http_client import (
     HttpSession,

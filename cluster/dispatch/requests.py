@@ -8,8 +8,7 @@ from typing import TypeVar, cast
 
 import msgspec
 
-from cluster.control.guests import AttachGuest
-from cluster.control.standalone import (
+from cluster.control.standalone.containers import (
     ConnectContainer,
     ContainerRequest,
     CreateContainer,
@@ -19,7 +18,8 @@ from cluster.control.standalone import (
     StartContainer,
     UpdateContainer,
 )
-from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
+from cluster.control.standalone.guests import AttachGuest
+from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.messages import (
     DECODE_ERRORS,
     Challenge,

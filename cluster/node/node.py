@@ -22,8 +22,8 @@ from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequ
 from cluster.api.backend.node_context import EngineInfo, Membership
 from cluster.api.dashboard.overview import ClusterView
 from cluster.ca.tokens import new_token
-from cluster.control.guests import StandaloneRequest, decide
-from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
+from cluster.control.standalone.guests import StandaloneRequest, decide
+from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch.http_client import StreamedResponse
 from cluster.images.registry import Registry
 from cluster.images.relay import Relay

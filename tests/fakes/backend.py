@@ -37,9 +37,9 @@ from cluster.api.backend.local_node import (
 )
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
-from cluster.control.guests import StandaloneRequest, decide
 from cluster.control.ipam.ipv6 import allocate_subnet6
-from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
+from cluster.control.standalone.guests import StandaloneRequest, decide
+from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch.http_client import StreamedResponse
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo, ServiceInfo

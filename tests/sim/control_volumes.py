@@ -10,8 +10,8 @@ from contextlib import suppress
 from itertools import repeat
 
 from cluster.api.swarm.volume_bindings import release_changes
-from cluster.control.volume_moves import LEASE_S, check_move, volume_group
-from cluster.control.volume_removal import VolumeRemoval, decide_removal
+from cluster.control.volumes.moves import LEASE_S, check_move, volume_group
+from cluster.control.volumes.removal import VolumeRemoval, decide_removal
 from cluster.model.errors import ConflictError, FailedPreconditionError
 from cluster.model.ids import NodeId, new_id
 from cluster.model.volume import VolumeMove, mounted_volumes

@@ -18,7 +18,7 @@ from cluster.aio.reconcile import RESYNC_AFTER_S
 from cluster.allocation.issue import Issuer
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import LivenessInputs, LivenessMonitor, LivenessSample
-from cluster.control.volume_moves import MoveLeases
+from cluster.control.volumes.moves import MoveLeases
 from cluster.dispatch.assignments import Sources, assignment_of, is_same, sources_of, view_of
 from cluster.model.assignment import Assignment
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens

@@ -23,7 +23,7 @@ from cluster.agent.tasks.local_restart import backoff_s
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.runner import TaskRunner
 from cluster.agent.tasks.table import TaskTable
-from cluster.control.standalone import RunContainer
+from cluster.control.standalone.containers import RunContainer
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import TaskId
 from cluster.model.standalone import RESTARTING, ContainerSettings, ProcessHistory, RestartMode

@@ -35,7 +35,7 @@ from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, stream_written
 from cluster.api.swarm.existing_volumes import report_departure, volume_names
 from cluster.control.slots import is_live, should_run
-from cluster.control.volume_moves import LEASE_S, check_move, volume_group
+from cluster.control.volumes.moves import LEASE_S, check_move, volume_group
 from cluster.linux.file_tree import TreeUsage
 from cluster.model.container import is_container_image
 from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError, UnavailableError

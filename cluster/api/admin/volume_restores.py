@@ -25,8 +25,8 @@ from cluster.api.http.request import fresh_snapshot, json_response
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import while_connected
 from cluster.api.swarm.existing_volumes import volume_names
-from cluster.control.volume_moves import volume_group
-from cluster.control.volume_restores import plan_restore
+from cluster.control.volumes.moves import volume_group
+from cluster.control.volumes.restores import plan_restore
 from cluster.model.errors import ClusterError, ConflictError
 from cluster.model.ids import new_id
 from cluster.model.volume import VolumeMove

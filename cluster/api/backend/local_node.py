@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Protocol
 from cluster.aio.local_events import LocalEvents
 from cluster.api.backend.exposition import MetricFamily
 from cluster.api.backend.node_context import NodeContext
-from cluster.control.guests import StandaloneRequest
-from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
+from cluster.control.standalone.guests import StandaloneRequest
+from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import FloatingAddress

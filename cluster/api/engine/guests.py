@@ -23,8 +23,8 @@ from cluster.api.docker_json.guest import guest_view, read_guest, tunnel_view
 from cluster.api.engine.containers.routes import POLL_S, REMOVAL_TIMEOUT_S, remove_container
 from cluster.api.http.request import fresh_snapshot, json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
-from cluster.control.guests import AttachGuest
 from cluster.control.slots import stop
+from cluster.control.standalone.guests import AttachGuest
 from cluster.model.errors import (
     ClusterError,
     ConflictError,

@@ -16,7 +16,7 @@ from cluster.api.docker_json.request_keys import VOLUME_CREATE, canonical, warni
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import client_version, json_response, query_flag, read_body_untrusted
 from cluster.api.http.routes import RouteTable
-from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
+from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval
 from cluster.linux.file_identity import file_identity
 from cluster.model.errors import (
     ClusterError,

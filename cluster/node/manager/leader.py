@@ -17,7 +17,7 @@ from cluster.control import floating
 from cluster.control.certificates import ca_rotation, guest_key
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import LivenessInputs, LivenessMonitor
-from cluster.control.volume_moves import MoveLeases
+from cluster.control.volumes.moves import MoveLeases
 from cluster.model.errors import UnavailableError
 from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot

@@ -17,8 +17,8 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from random import Random
 
-from cluster.control.guests import StandaloneRequest
-from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
+from cluster.control.standalone.guests import StandaloneRequest
+from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.assignments import managers_in
 from cluster.dispatch.channel import Channel
 from cluster.dispatch.http_client import StreamedResponse

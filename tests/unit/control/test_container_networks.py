@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.allocation.build import gateway_address
-from cluster.control.standalone import (
+from cluster.control.standalone.containers import (
     ConnectContainer,
     ContainerRequest,
     DisconnectContainer,

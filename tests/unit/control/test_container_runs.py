@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from cluster.api.docker_json.run.spec import validate_container
 from cluster.api.swarm.port_checks import port_warnings
 from cluster.control import reaper
-from cluster.control.standalone import (
+from cluster.control.standalone.containers import (
     NODE_PORTS_MAX,
     ContainerRequest,
     CreateContainer,

@@ -13,9 +13,9 @@ from cluster.api.docker_json.guest import read_guest
 from cluster.api.swarm.hostnames import check_hostnames
 from cluster.control import reaper
 from cluster.control.admission import check_ports
-from cluster.control.guests import AttachGuest, decide
 from cluster.control.ipam.allocator import DYNAMIC_PORTS
-from cluster.control.standalone import ConnectContainer, RemoveContainer, StartContainer
+from cluster.control.standalone.containers import ConnectContainer, RemoveContainer, StartContainer
+from cluster.control.standalone.guests import AttachGuest, decide
 from cluster.dispatch.assignments import cluster_info
 from cluster.model.errors import ClusterError, ForbiddenError
 from cluster.model.https.settings import Https

@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from cluster.control import standalone
 from cluster.control.batch import decide_all
-from cluster.control.standalone import (
+from cluster.control.standalone import containers as standalone
+from cluster.control.standalone.containers import (
     ConnectContainer,
     CreateContainer,
     RemoveContainer,

@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from cluster.control.batch import decide_all
-from cluster.control.volume_moves import LEASE_S, MoveLeases, check_move, volume_group
-from cluster.control.volume_removal import VolumeRemoval, decide_removal
+from cluster.control.volumes.moves import LEASE_S, MoveLeases, check_move, volume_group
+from cluster.control.volumes.removal import VolumeRemoval, decide_removal
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
 from cluster.model.volume import VolumeMove

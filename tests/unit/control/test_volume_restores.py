@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from cluster.api.swarm.volume_bindings import release_changes
-from cluster.control.volume_restores import plan_restore
+from cluster.control.volumes.restores import plan_restore
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
 from cluster.model.volume import VolumeMove

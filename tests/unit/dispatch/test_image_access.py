@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.control.standalone import CreateContainer
+from cluster.control.standalone.containers import CreateContainer
 from cluster.dispatch import listener
 from cluster.dispatch.manager_client import ManagerClient
 from cluster.model.errors import ForbiddenError, InvalidArgumentError

@@ -20,8 +20,8 @@ from cluster.aio import request_shares
 from cluster.ca.certificates import new_request, read_identity_untrusted
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import pinning_context
-from cluster.control import standalone
-from cluster.control.standalone import (
+from cluster.control.standalone import containers as standalone
+from cluster.control.standalone.containers import (
     CreateContainer,
     RemoveContainer,
     RunContainer,

@@ -40,10 +40,10 @@ from cluster.ca.authority import authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import new_request
 from cluster.cli.commands import stats, top
 from cluster.client.json_object import JsonObject
-from cluster.control import guests
 from cluster.control.batch import decide_all
 from cluster.control.problems import Observations, find_problems
-from cluster.control.standalone import (
+from cluster.control.standalone import guests
+from cluster.control.standalone.containers import (
     ConnectContainer,
     CreateContainer,
     DisconnectContainer,
@@ -52,7 +52,7 @@ from cluster.control.standalone import (
     StartContainer,
     UpdateContainer,
 )
-from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
+from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch import messages as m
 from cluster.dispatch import requests as r
 from cluster.dispatch.admission import check_networks, describe_change, new_node

@@ -29,7 +29,7 @@ from cluster.api.docker_json.request_keys import (
 )
 from cluster.api.docker_json.run.settings import check_restart, check_settings, read_restart
 from cluster.api.docker_json.service_view import task_spec_view
-from cluster.control.standalone import ConnectContainer, CreateContainer, UpdateContainer
+from cluster.control.standalone.containers import ConnectContainer, CreateContainer, UpdateContainer
 from cluster.images.manifest import is_digest
 from cluster.model.container import NO_ENTRY_POINT, NodeNetwork, parse_tmpfs
 from cluster.model.errors import InvalidArgumentError, UnimplementedError

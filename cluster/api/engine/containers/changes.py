@@ -26,7 +26,7 @@ from cluster.api.engine.containers.routes import (
 )
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
-from cluster.control.standalone import RunContainer, StartContainer, UpdateContainer
+from cluster.control.standalone.containers import RunContainer, StartContainer, UpdateContainer
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnavailableError
 from cluster.model.standalone import ContainerSettings
 from cluster.model.task import Task, TaskState, is_standalone, task_name

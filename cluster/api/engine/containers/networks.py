@@ -23,7 +23,7 @@ from cluster.api.engine.containers.routes import POLL_S, find_container
 from cluster.api.http.lookup import find_network
 from cluster.api.http.request import fresh_snapshot, read_body_untrusted
 from cluster.api.http.routes import RouteTable
-from cluster.control.standalone import ConnectContainer, DisconnectContainer
+from cluster.control.standalone.containers import ConnectContainer, DisconnectContainer
 from cluster.model.container import NodeNetwork
 from cluster.model.errors import (
     ClusterError,

@@ -34,7 +34,7 @@ from cluster.api.http.request import json_response, query_flag, query_integer
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import stream
 from cluster.api.swarm.logs import read_options_untrusted, stream_logs
-from cluster.control.standalone import RemoveContainer
+from cluster.control.standalone.containers import RemoveContainer
 from cluster.model.errors import (
     ConflictError,
     InvalidArgumentError,

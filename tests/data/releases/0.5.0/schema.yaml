@@ -398,7 +398,7 @@ cluster.consensus.storage.wal._Vote:
   (tag): ['3', false, null]
   term: [int at 0, false, null]
   voted_for: [none | str at 1, false, null]
-cluster.control.guests.AttachGuest:
+cluster.control.standalone.guests.AttachGuest:
   aliases: [vartuple(str), true, null]
   guest: [GuestSpec, false, null]
   id: [str, false, null]
@@ -406,26 +406,26 @@ cluster.control.guests.AttachGuest:
   labels: [dict(str str), true, null]
   name: [str, false, null]
   network: [str, false, null]
-cluster.control.standalone.ConnectContainer:
+cluster.control.standalone.containers.ConnectContainer:
   id: [str, false, null]
   network: [NetworkAttachmentSpec, false, null]
-cluster.control.standalone.CreateContainer:
+cluster.control.standalone.containers.CreateContainer:
   id: [str, false, null]
   is_removed_at_end: [bool, true, null]
   name: [str, false, null]
   settings: [ContainerSettings, true, null]
   spec: [TaskSpec, false, null]
-cluster.control.standalone.DisconnectContainer:
+cluster.control.standalone.containers.DisconnectContainer:
   id: [str, false, null]
   network: [str, false, null]
-cluster.control.standalone.RemoveContainer:
+cluster.control.standalone.containers.RemoveContainer:
   id: [str, false, null]
-cluster.control.standalone.RunContainer:
+cluster.control.standalone.containers.RunContainer:
   after: [int, false, null]
   id: [str, false, null]
-cluster.control.standalone.StartContainer:
+cluster.control.standalone.containers.StartContainer:
   id: [str, false, null]
-cluster.control.standalone.UpdateContainer:
+cluster.control.standalone.containers.UpdateContainer:
   id: [str, false, null]
   name: [str, true, null]
   restart: [ContainerRestart | none, true, null]

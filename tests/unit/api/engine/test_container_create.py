@@ -20,7 +20,7 @@ from cluster.api.docker_json.request_keys import CONTAINER_CREATE, canonical
 from cluster.api.docker_json.run.settings import read_settings
 from cluster.api.docker_json.run.spec import read_run
 from cluster.api.server import serve
-from cluster.control.standalone import ContainerRequest, decide
+from cluster.control.standalone.containers import ContainerRequest, decide
 from cluster.images.image import ImageConfig
 from cluster.model.container import Mount, MountKind, NodeNetwork
 from cluster.model.errors import ClusterError

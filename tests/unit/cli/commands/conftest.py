@@ -12,7 +12,7 @@ import pytest
 
 from cluster.aio.reconcile import reconcile
 from cluster.api.server import serve
-from cluster.control.volume_moves import stop_users
+from cluster.control.volumes.moves import stop_users
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
 from cluster.model.volume import VolumeBinding

@@ -15,10 +15,10 @@ from collections.abc import Container, Iterable
 from dataclasses import dataclass, fields, replace
 from typing import assert_never
 
-from cluster.control import container_networks
 from cluster.control.constraints import meets
 from cluster.control.ipam import container_claims as claims
 from cluster.control.slots import stop
+from cluster.control.standalone import networks as container_networks
 from cluster.model.container import NodeNetwork
 from cluster.model.errors import (
     ConflictError,

@@ -20,13 +20,13 @@ from msgspec import structs
 from cluster.allocation.records import ALIASES_MAX, is_name
 from cluster.control.admission import check_task_ports
 from cluster.control.ipam.allocator import DYNAMIC_PORTS
-from cluster.control.standalone import (
+from cluster.control.standalone.containers import (
     ContainerRequest,
     CreateContainer,
     new_task,
     resolve_networks,
 )
-from cluster.control.standalone import decide as decide_container
+from cluster.control.standalone.containers import decide as decide_container
 from cluster.model.access import with_access
 from cluster.model.container import HOST_IMAGE
 from cluster.model.errors import (

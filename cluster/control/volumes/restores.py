@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from cluster.control.reaper import may_run_orphans
 from cluster.control.slots import is_live
-from cluster.control.volume_moves import check_move
+from cluster.control.volumes.moves import check_move
 from cluster.model.errors import ConflictError
 from cluster.model.node import Node, NodeState, node_name
 from cluster.model.task import Task, is_standalone, slot_name

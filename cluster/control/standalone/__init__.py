@@ -1,0 +1,1 @@
+"""Handles a node's requests for tasks without a service: containers and guests (pure)."""

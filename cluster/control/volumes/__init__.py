@@ -1,0 +1,1 @@
+"""Decides when a volume may be moved, restored or deleted (pure)."""
