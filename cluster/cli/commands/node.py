@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import click
 
-from cluster.cli.commands.task import show_tasks
+from cluster.cli.commands.tasks.task import show_tasks
 from cluster.cli.terminal.options import client, format_option, list_options
 from cluster.cli.terminal.output import Table, echo, show, show_objects, with_problems
 from cluster.cli.terminal.values import duration_ns, key_values

@@ -7,7 +7,7 @@ import time
 import click
 
 from cluster.cli.commands.service_run import run
-from cluster.cli.commands.task import show_tasks
+from cluster.cli.commands.tasks.task import show_tasks
 from cluster.cli.service_options.declarations import create_options, update_options
 from cluster.cli.service_options.document import Options, Spec, texts
 from cluster.cli.service_options.file_reference import with_references

@@ -10,7 +10,7 @@ from http import HTTPStatus
 
 import click
 
-from cluster.cli.commands.execute import (
+from cluster.cli.commands.tasks.execute import (
     check_command,
     environment,
     process_options,

@@ -16,7 +16,7 @@ import click
 
 from cluster.cli.commands.service import show_services
 from cluster.cli.commands.stack_logs import logs
-from cluster.cli.commands.task import show_tasks
+from cluster.cli.commands.tasks.task import show_tasks
 from cluster.cli.stack.lock import locked
 from cluster.cli.terminal.options import client, detach_options, format_option, list_options
 from cluster.cli.terminal.output import Table, echo, image_name, show, time_fields

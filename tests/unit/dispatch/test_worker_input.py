@@ -38,7 +38,7 @@ from cluster.api.docker_json.run.spec import read_run, validate_container
 from cluster.api.engine.event_diff import event_view, events_between
 from cluster.ca.authority import authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import new_request
-from cluster.cli.commands import stats, top
+from cluster.cli.commands.monitoring import stats, top
 from cluster.client.json_object import JsonObject
 from cluster.control.batch import decide_all
 from cluster.control.problems import Observations, find_problems

@@ -13,7 +13,7 @@ import pytest
 from aiohttp import ClientSession
 from yarl import URL
 
-from cluster.cli.commands.ui import BODY_BYTES_MAX, TOKEN_HEADER, DashboardProxy
+from cluster.cli.commands.monitoring.ui import BODY_BYTES_MAX, TOKEN_HEADER, DashboardProxy
 from cluster.client.api import Client
 from tests.unit.cli.conftest import Shell
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from cluster.cli.commands.attach import attach, attachments, detach
-from cluster.cli.commands.flows import flows
+from cluster.cli.commands.networks.attach import attach, attachments, detach
+from cluster.cli.commands.networks.flows import flows
 from cluster.cli.terminal.ipam import ipam_config
 from cluster.cli.terminal.options import client, format_option, list_options
 from cluster.cli.terminal.output import Table, echo, short, show, show_objects

@@ -1,0 +1,1 @@
+"""The commands that show how the cluster is doing."""

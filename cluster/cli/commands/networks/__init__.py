@@ -1,0 +1,1 @@
+"""The commands for networks, their guests and flows, and floating addresses."""

@@ -1,0 +1,1 @@
+"""The commands that list tasks or connect to one."""
