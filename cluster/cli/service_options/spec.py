@@ -10,10 +10,10 @@ from collections.abc import Sequence
 import click
 
 from cluster.cli.service_options.document import CONTAINER, Options, Spec, put, texts
+from cluster.cli.service_options.hostnames import split_hostnames, with_hostnames, without_hostnames
+from cluster.cli.service_options.publish import read_publish, updated_port_labels
 from cluster.cli.service_options.repeated import apply_repeated_options
 from cluster.cli.service_options.single import apply_single_options
-from cluster.cli.terminal.hostnames import split_hostnames, with_hostnames, without_hostnames
-from cluster.cli.terminal.publish import read_publish, updated_port_labels
 from cluster.cli.terminal.values import key_values, networks
 from cluster.client.json_object import JsonObject
 

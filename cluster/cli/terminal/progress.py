@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from cluster.cli.terminal.hostnames import format_hostnames
+from cluster.cli.service_options.hostnames import format_hostnames
 from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display
 from cluster.cli.terminal.target import slot_of
 from cluster.cli.terminal.task_failure import failure_lines

@@ -6,7 +6,7 @@ import click
 
 from cluster.cli.commands.networks.attach import attach, attachments, detach
 from cluster.cli.commands.networks.flows import flows
-from cluster.cli.terminal.ipam import ipam_config
+from cluster.cli.commands.networks.ipam import ipam_config
 from cluster.cli.terminal.options import client, format_option, list_options
 from cluster.cli.terminal.output import Table, echo, short, show, show_objects
 from cluster.cli.terminal.values import filters as parse_filters

@@ -7,8 +7,8 @@ from collections import defaultdict
 import click
 import pytest
 
+from cluster.cli.service_options.publish import read_publish
 from cluster.cli.service_options.spec import changed_spec
-from cluster.cli.terminal.publish import read_publish
 from cluster.client.json_object import JsonObject
 
 ADDRESS, FROM = "hivewire.port.8080.address", "hivewire.port.8080.from"

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from cluster.api.engine.event_diff import events_between
-from cluster.cli.terminal.hostnames import with_hostnames
+from cluster.cli.service_options.hostnames import with_hostnames
 from cluster.model.https.acme_certificate import AcmeCertificate
 from cluster.model.ids import FileId
 from cluster.state.changes import PutCertificate

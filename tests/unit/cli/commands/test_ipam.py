@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.cli.terminal.ipam import ipam_config
+from cluster.cli.commands.networks.ipam import ipam_config
 
 VALUES = st.lists(st.text("0123456789./:f", max_size=14) | st.just("10.0.0.0/24"), max_size=3)
 
