@@ -1,4 +1,4 @@
-"""Settings of all suites, and the handling of prerequisites (`tests.prerequisites`)."""
+"""Settings of all suites, and the handling of prerequisites (`tests.support.prerequisites`)."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from cluster.node.process.memory_tuning import aiohttp_environment
-from tests import daemon_logs
-from tests.prerequisites import MARKER, require
+from tests.support import daemon_logs
+from tests.support.prerequisites import MARKER, require
 
 NO_SKIPS = "HIVEWIRE_NO_SKIPS"
 """Environment variable, set by CI, that makes a skipped test fail the run."""

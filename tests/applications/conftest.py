@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.applications.lab import require_lab
-from tests.prerequisites import program, require
+from tests.support.prerequisites import program, require
 
 
 @pytest.fixture(scope="package", autouse=True)

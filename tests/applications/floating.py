@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from tests.applications.lab import SUBNET, Lab, Node
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
+from tests.support.deadlines import PROMPT_S
 
 ADDRESS = f"{SUBNET}.50"
 _CLOSED_PORT = 9

@@ -35,9 +35,9 @@ from tests.applications.images import Image
 from tests.applications.load import http_load
 from tests.chaos import traffic_faults
 from tests.clusters.base import COMMAND_TIMEOUT_S, HIVEWIRE, Cluster, Host, fetch_responses, run
-from tests.daemon_logs import kept_on_failure
 from tests.e2e.lab import short_directory, wait_until
-from tests.prerequisites import (
+from tests.support.daemon_logs import kept_on_failure
+from tests.support.prerequisites import (
     CGROUPS,
     CONTAINERS,
     DOCKER,

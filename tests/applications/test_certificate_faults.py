@@ -12,8 +12,8 @@ from tests.applications.test_server_errors import doctor
 from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.e2e.networking.test_acme import LABELS, SERVICE, configure_acme, get
 from tests.e2e.pebble import running_pebble_without_records
-from tests.prerequisites import LOCAL_CLUSTER, program, requires
-from tests.recovery import assert_recovered
+from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
+from tests.support.recovery import assert_recovered
 
 pytestmark = requires(LOCAL_CLUSTER, *map(program, ("pebble", "pebble-challtestsrv", "openssl")))
 GOOD, LATE, MOVED, OLD = "good.test", "late.test", "moved.test", "old.test"

@@ -8,9 +8,9 @@ from tests.applications.database import SERVICE, running_database
 from tests.applications.images import POSTGRES
 from tests.applications.lab import running_lab
 from tests.e2e.lab import wait_until
-from tests.prerequisites import program, requires
-from tests.recovery import assert_recovered
 from tests.scenarios.test_clones import errors, sessions_started, wait_until_refused
+from tests.support.prerequisites import program, requires
+from tests.support.recovery import assert_recovered
 
 
 @requires(program("psql"))

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests.applications.lab import Lab, Node, running_lab
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.scenarios.test_problems import conditions
+from tests.support.deadlines import PROMPT_S
 
 MIB = 1 << 20
 DISK_BYTES = 1024 * MIB

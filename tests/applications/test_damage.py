@@ -17,8 +17,8 @@ from tests.e2e.lab import (
     wait_until,
 )
 from tests.e2e.test_damage import hivewire, stopped
-from tests.recovery import assert_recovered
-from tests.state_files import NOT_DIRECTORIES
+from tests.support.recovery import assert_recovered
+from tests.support.state_files import NOT_DIRECTORIES
 
 
 @pytest.mark.parametrize("damage", NOT_DIRECTORIES)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.applications.lab import Lab, Node, running_lab
-from tests.prerequisites import program, requires
+from tests.support.prerequisites import program, requires
 
 RULE = 'iifname != "tailscale0" ip saddr 100.64.0.0/10 drop'
 NFT = f"nft 'table inet mine {{ chain input {{ type filter hook input priority 0; {RULE}; }}; }}'"

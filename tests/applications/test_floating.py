@@ -20,9 +20,9 @@ from tests.applications.floating import ADDRESS, has_address, responds, wait_for
 from tests.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
 from tests.applications.paths import ServicePath, deploy, wait_until_balanced
 from tests.clusters.base import run
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
-from tests.recovery import assert_recovered
+from tests.support.deadlines import PROMPT_S
+from tests.support.recovery import assert_recovered
 
 ADDRESS6 = f"{IPV6_PREFIX}50"
 ROUTED = "203.0.113.7"

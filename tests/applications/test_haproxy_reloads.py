@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.prerequisites import HAPROXY, program, requires
+from tests.support.prerequisites import HAPROXY, program, requires
 from tests.unit.dataplane.haproxy.node import running_node
 from tests.unit.dataplane.haproxy.test_controller import reconfigure_under_load
 

@@ -25,7 +25,7 @@ from tests.applications.http_servers import ECHO, GRPC_CLIENT, GRPC_SERVER, PYTH
 from tests.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
 from tests.clusters.base import HIVEWIRE, run
 from tests.e2e.lab import wait_until
-from tests.prerequisites import Prerequisite, program, requires, succeeds
+from tests.support.prerequisites import Prerequisite, program, requires, succeeds
 from tests.unit.dataplane.proxy.authority import authority
 
 GRPC = Prerequisite("grpcio for Python", probe=succeeds(f"{PYTHON} -Ic 'import grpc'"))

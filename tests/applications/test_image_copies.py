@@ -15,7 +15,7 @@ from deploy.demo.registry.images import base
 from deploy.demo.registry.packing import Layer, archive
 from tests.applications.lab import Lab, Node, running_lab
 from tests.e2e.lab import wait_until
-from tests.image_archives import docker_entries, text_layer
+from tests.support.image_archives import docker_entries, text_layer
 
 ROOT = Path(__file__).parents[2]
 CREATE = "service create --detach --restart-delay 1s --stop-grace-period 0s"

@@ -13,11 +13,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tests import previous_release
 from tests.applications.images import NGINX, POSTGRES, REDIS
 from tests.applications.lab import Lab, Node, running_lab
 from tests.clusters.base import run
 from tests.e2e.lab import wait_until
+from tests.support import previous_release
 
 WEB = replace(NGINX, config={**NGINX.config, "Volumes": {"/uploads": {}}})
 COMPOSE_FILE = """

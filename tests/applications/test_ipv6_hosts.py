@@ -25,7 +25,7 @@ from cluster.local import whoami
 from tests.applications.lab import IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
 from tests.clusters.base import HIVEWIRE, run
 from tests.e2e.lab import wait_until
-from tests.recovery import assert_recovered
+from tests.support.recovery import assert_recovered
 from tests.unit.dataplane.proxy.authority import authority
 
 PORT = 8080

@@ -7,7 +7,7 @@ import socket
 
 from tests.applications.lab import GATEWAY, running_lab
 from tests.e2e.lab import wait_until
-from tests.prerequisites import program, requires
+from tests.support.prerequisites import program, requires
 
 STACK = f"""
 services:

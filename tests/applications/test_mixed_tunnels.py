@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from tests.applications.lab import running_lab
 from tests.chaos.traffic_faults import broken_tunnel
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.e2e.networking.test_encryption import encrypted_ingress
-from tests.prerequisites import TUN, requires
-from tests.recovery import assert_recovered
+from tests.support.deadlines import PROMPT_S
+from tests.support.prerequisites import TUN, requires
+from tests.support.recovery import assert_recovered
 
 pytestmark = requires(TUN)
 

@@ -24,8 +24,8 @@ from tests.applications.database import SERVICE, STACK_FILE, VOLUME, Database, r
 from tests.applications.images import POSTGRES
 from tests.applications.lab import Lab, Node, running_lab
 from tests.e2e.lab import wait_until
-from tests.prerequisites import program, requires
-from tests.recovery import assert_recovered
+from tests.support.prerequisites import program, requires
+from tests.support.recovery import assert_recovered
 
 MINUTES = float(os.environ.get("HIVEWIRE_MINUTES", "0"))
 SEED = int(os.environ.get("HIVEWIRE_SEED") or random.getrandbits(32))

@@ -10,7 +10,7 @@ from tests.applications.images import NGINX
 from tests.applications.lab import Lab, running_lab
 from tests.applications.load import get
 from tests.e2e.lab import wait_until
-from tests.recovery import assert_recovered
+from tests.support.recovery import assert_recovered
 
 
 @pytest.fixture(scope="module")

@@ -10,10 +10,10 @@ import psutil
 import pytest
 
 from tests.applications.lab import Lab, Node, running_lab
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
-from tests.recovery import assert_recovered
 from tests.scenarios.test_problems import assert_named, assert_no_problem, deploy, kinds
+from tests.support.deadlines import PROMPT_S
+from tests.support.recovery import assert_recovered
 
 LISTENER = "import socket; s = socket.create_server(('', 8090)); print(flush=True); input()"
 

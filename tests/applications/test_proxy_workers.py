@@ -17,7 +17,7 @@ import pytest
 from tests.applications.lab import Lab, Node, running_lab
 from tests.applications.paths import ServicePath, deploy, wait_until_balanced
 from tests.e2e.lab import wait_until
-from tests.prerequisites import SOCKET_DESTROY, Prerequisite, require
+from tests.support.prerequisites import SOCKET_DESTROY, Prerequisite, require
 
 CLIENTS = 16
 TWO_CPUS = Prerequisite(

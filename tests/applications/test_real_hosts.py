@@ -11,9 +11,9 @@ import pytest
 
 from tests.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
 from tests.clusters.base import run
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
-from tests.recovery import assert_recovered
+from tests.support.deadlines import PROMPT_S
+from tests.support.recovery import assert_recovered
 
 ON_W1 = "service create -d --constraint node.hostname==w1 --stop-grace-period 0s"
 FIREWALL = """nft -f - <<END

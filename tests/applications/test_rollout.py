@@ -8,9 +8,9 @@ import pytest
 
 from tests.applications.lab import Lab, running_lab
 from tests.applications.load import get, http_load
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.scenarios.test_rollout import CREATE, UPDATE, wait_for_update
+from tests.support.deadlines import PROMPT_S
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,8 @@ from cluster.local.layout import Layout
 from deploy.demo.api import Api
 from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.e2e.networking.test_https import exchange
-from tests.prerequisites import HAPROXY, LOCAL_CLUSTER, requires
-from tests.recovery import assert_recovered
+from tests.support.prerequisites import HAPROXY, LOCAL_CLUSTER, requires
+from tests.support.recovery import assert_recovered
 from tests.unit.dataplane.proxy.authority import authority
 
 pytestmark = requires(LOCAL_CLUSTER, HAPROXY)

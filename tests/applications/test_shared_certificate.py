@@ -12,7 +12,7 @@ from deploy.demo.api import Api
 from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.e2e.networking.test_acme import LABELS, NAMES, SERVICE, configure_acme, get, public_key
 from tests.e2e.pebble import running_pebble
-from tests.prerequisites import LOCAL_CLUSTER, program, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 
 pytestmark = requires(
     LOCAL_CLUSTER, *map(program, ("haproxy", "pebble", "pebble-challtestsrv", "openssl"))

@@ -10,8 +10,8 @@ import pytest
 from tests.applications.images import NGINX
 from tests.applications.lab import Lab, running_lab
 from tests.applications.load import http_load
-from tests.recovery import assert_recovered
 from tests.scenarios.test_shutdown import PORT, deploy, wait_until_back
+from tests.support.recovery import assert_recovered
 
 GRACE_S = 14
 CLEANUP_S = 11

@@ -16,8 +16,8 @@ from cluster.agent.plan.port_conflicts import FREE_AFTER_S, POLL_INTERVAL_S
 from tests.applications.lab import Lab, Node, running_lab
 from tests.clusters.base import run
 from tests.e2e.lab import wait_until
-from tests.prerequisites import program, requires
-from tests.recovery import assert_recovered
+from tests.support.prerequisites import program, requires
+from tests.support.recovery import assert_recovered
 
 IDLE = "--init alpine sleep 1000"
 COMPOSE_FILE = """

@@ -14,8 +14,8 @@ import pytest
 from tests.applications.lab import Lab, running_lab
 from tests.applications.paths import ServicePath, deploy, wait_until_balanced
 from tests.e2e.lab import wait_until
-from tests.prerequisites import SOCKET_DESTROY, require
-from tests.recovery import assert_recovered
+from tests.support.prerequisites import SOCKET_DESTROY, require
+from tests.support.recovery import assert_recovered
 
 NODES = {"m1", "w1", "w2"}
 ROUND = len(NODES) ** 2

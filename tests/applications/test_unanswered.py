@@ -27,8 +27,8 @@ from tests.applications.http_servers import PYTHON
 from tests.applications.lab import Lab, powered_off_lab
 from tests.chaos.traffic_faults import broken_link, broken_tunnel, closable, closed_listener
 from tests.e2e.lab import wait_until
-from tests.prerequisites import HAPROXY, TUN, USER_NAMESPACES, program, require, requires
-from tests.recovery import assert_recovered
+from tests.support.prerequisites import HAPROXY, TUN, USER_NAMESPACES, program, require, requires
+from tests.support.recovery import assert_recovered
 from tests.unit.dataplane.proxy.authority import authority
 from tests.unit.dataplane.proxy.site import client_context
 

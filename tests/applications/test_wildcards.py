@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.applications.lab import GATEWAY, Node, running_lab
 from tests.e2e.lab import wait_until
 from tests.e2e.pebble import running_pebble_at
-from tests.prerequisites import program, requires
+from tests.support.prerequisites import program, requires
 
 pytestmark = requires(*map(program, ("pebble", "pebble-challtestsrv", "openssl", "curl")))
 HOOK = f"""#!/bin/sh -e

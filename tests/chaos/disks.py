@@ -13,7 +13,7 @@ from pathlib import Path
 
 from cluster.local.layout import Layout
 from tests.e2e import lab
-from tests.prerequisites import LOOP_DEVICES
+from tests.support.prerequisites import LOOP_DEVICES
 
 DISK_BYTES = 256 << 20
 _EXT4_IOC_SHUTDOWN = 0x8004587D

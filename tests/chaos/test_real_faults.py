@@ -47,7 +47,7 @@ from tests.chaos.faults import (
 )
 from tests.chaos.register import REQUEST_ERRORS, Register, check_history
 from tests.e2e import lab
-from tests.prerequisites import LOCAL_CLUSTER, program, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 
 logger = logging.getLogger(__name__)
 

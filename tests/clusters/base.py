@@ -15,8 +15,8 @@ from typing import Generic, TypeVar
 
 from cluster.client.json_object import JsonObject, decode
 from deploy.demo.api import Api
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
+from tests.support.deadlines import PROMPT_S
 
 COMMAND_TIMEOUT_S = 240.0
 HIVEWIRE = f"{sys.prefix}/bin/hivewire"

@@ -21,9 +21,9 @@ from tests.applications.lab import Lab, Node, require_lab, running_lab
 from tests.clusters.local import LocalCluster, LocalHost
 from tests.clusters.simulated import SimulatedCluster, SimulatedNode
 from tests.e2e.lab import local_cluster, short_directory, wait_until
-from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, LOCAL_CLUSTER, require
 from tests.simulator.launcher import simulated
 from tests.simulator.world import World
+from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, LOCAL_CLUSTER, require
 
 AnyCluster = LocalCluster | SimulatedCluster
 AnyHost = LocalHost | SimulatedNode

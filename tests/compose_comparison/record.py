@@ -18,7 +18,7 @@ from tests.compose_comparison.cases import (
     generated,
 )
 from tests.compose_comparison.comparison import ask_compose
-from tests.conda import conda_program
+from tests.support.conda import conda_program
 
 ANSWERS = Path(__file__).with_name("answers.json")
 _CASES_PER_TOPIC = 25

@@ -10,8 +10,8 @@ import pytest
 from tests.compose_comparison.cases import TOPICS, generated
 from tests.compose_comparison.comparison import ask_compose, assert_agreement
 from tests.compose_comparison.record import compose
-from tests.conda import MICROMAMBA
-from tests.prerequisites import requires
+from tests.support.conda import MICROMAMBA
+from tests.support.prerequisites import requires
 
 CASES_PER_TOPIC = 100
 

@@ -24,9 +24,9 @@ from cluster.model.cluster import REPLACEMENT_DELAY_S
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from deploy.demo.traffic import fetch_whoami
-from tests import live_files
-from tests.daemon_logs import kept_on_failure
-from tests.deadlines import DEADLINE_S
+from tests.support import live_files
+from tests.support.daemon_logs import kept_on_failure
+from tests.support.deadlines import DEADLINE_S
 
 T = TypeVar("T")
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 0.3

@@ -9,7 +9,7 @@ from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
 from tests.clusters.local import LocalCluster, LocalHost
 from tests.e2e.lab import daemon_of, wait_until
-from tests.recovery import assert_recovered
+from tests.support.recovery import assert_recovered
 
 
 @contextmanager

@@ -14,8 +14,8 @@ from cluster.volumes.catalog import data_directory
 from tests.clusters.local import LocalCluster
 from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.e2e.test_damage import hivewire as run
-from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.scenarios.test_backup import back_up
+from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 

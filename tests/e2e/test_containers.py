@@ -15,8 +15,8 @@ from docker import DockerClient
 from cluster.local.layout import Layout
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import wait_until
-from tests.images import libraries_of
-from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
+from tests.support.images import libraries_of
+from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.shared_cluster]
 NODES = ("manager", "worker")

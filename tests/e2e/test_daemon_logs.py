@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
 FAILING_TEST = """
 import pytest
-from tests.daemon_logs import kept_on_failure
+from tests.support.daemon_logs import kept_on_failure
 from tests.e2e.lab import local_cluster, short_directory
 
 @pytest.fixture

@@ -26,9 +26,9 @@ from tests.e2e.lab import (
     short_directory,
     wait_until,
 )
-from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
-from tests.recovery import assert_recovered
-from tests.state_files import DAMAGES, put_back, replaceable, unclassified
+from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
+from tests.support.recovery import assert_recovered
+from tests.support.state_files import DAMAGES, put_back, replaceable, unclassified
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow]
 VICTIM = "m3"

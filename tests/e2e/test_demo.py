@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from tests.e2e.lab import short_directory
-from tests.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, requires
 
 RUN = "from deploy.demo.local_cluster import run; exit(run())"
 BROKEN_SETSID = f"""#!/bin/sh

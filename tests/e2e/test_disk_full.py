@@ -22,11 +22,11 @@ from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
-from tests import live_files
-from tests.deadlines import PROMPT_S
 from tests.e2e import lab
-from tests.prerequisites import LOCAL_CLUSTER, NAMESPACES, requires
-from tests.recovery import assert_recovered
+from tests.support import live_files
+from tests.support.deadlines import PROMPT_S
+from tests.support.prerequisites import LOCAL_CLUSTER, NAMESPACES, requires
+from tests.support.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER, NAMESPACES), pytest.mark.slow]
 DISK_MB = 24

@@ -15,10 +15,10 @@ import pytest
 
 from cluster.local.layout import Layout
 from deploy.demo.api import Api
-from tests.deadlines import PROMPT_S
 from tests.e2e import lab
-from tests.prerequisites import LOCAL_CLUSTER, LOOP_DEVICES, requires
-from tests.recovery import assert_recovered
+from tests.support.deadlines import PROMPT_S
+from tests.support.prerequisites import LOCAL_CLUSTER, LOOP_DEVICES, requires
+from tests.support.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER, LOOP_DEVICES), pytest.mark.slow]
 DISK_BYTES = 64 << 20

@@ -12,7 +12,7 @@ from cluster.local.layout import Layout
 from deploy.demo.registry.server import PASSWORD, USER, Registry
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import wait_until
-from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
+from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow, pytest.mark.shared_cluster]
 

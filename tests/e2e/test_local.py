@@ -22,7 +22,6 @@ from cluster.local.layout import Layout, LocalNode
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import (
     create_web,
     daemon_of,
@@ -33,8 +32,9 @@ from tests.e2e.lab import (
     short_directory,
     wait_until,
 )
-from tests.prerequisites import LOCAL_CLUSTER, requires
-from tests.recovery import assert_recovered
+from tests.support.deadlines import PROMPT_S
+from tests.support.prerequisites import LOCAL_CLUSTER, requires
+from tests.support.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 CLI = (sys.executable, "-m", "cluster.cli.main")

@@ -20,8 +20,8 @@ from cluster.local.layout import load
 from cluster.local.lifecycle import stop
 from deploy.demo.registry.server import Registry, write_registries_conf
 from tests.e2e.lab import api_of, short_directory, wait_until
-from tests.prerequisites import CLUSTER_CONTAINERS, program, requires
-from tests.walkthrough import CHECKOUT, Walkthrough, walkthrough
+from tests.support.prerequisites import CLUSTER_CONTAINERS, program, requires
+from tests.support.walkthrough import CHECKOUT, Walkthrough, walkthrough
 
 pytestmark = [
     requires(CLUSTER_CONTAINERS, program("curl")),

@@ -36,9 +36,9 @@ from dataplane.kernel.netns import create_namespace, delete_namespace, run_in_na
 from dataplane.kernel.rules import vip_rules
 from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import Interface, Name, Network, NodePlan, Sandbox
-from tests.deadlines import DEADLINE_S
-from tests.images import DirectoryImages, copy_programs
-from tests.prerequisites import CGROUPS, NAMESPACES, OTHER_USERS, require, requires
+from tests.support.deadlines import DEADLINE_S
+from tests.support.images import DirectoryImages, copy_programs
+from tests.support.prerequisites import CGROUPS, NAMESPACES, OTHER_USERS, require, requires
 from tests.unit.dataplane.dns.names import names_of
 
 _numbers = itertools.count(1)
@@ -49,7 +49,7 @@ from pathlib import Path
 from cluster.runtime.base import RunSpec
 from cluster.runtime.launcher import Launcher
 from cluster.runtime.supervised import SupervisedRuntime
-from tests.images import DirectoryImages
+from tests.support.images import DirectoryImages
 async def main():
     runtime = SupervisedRuntime(Path(sys.argv[1]), images=DirectoryImages())
     run_spec = RunSpec("adopted", "web.1", "host", tuple(sys.argv[2:]))

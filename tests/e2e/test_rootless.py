@@ -11,9 +11,9 @@ from pathlib import Path
 from stat import S_IMODE
 
 from cluster.node.process.rootless import HOLDER_FILE, NODE_FILE
-from tests import live_files
 from tests.e2e import lab
-from tests.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, program, requires
+from tests.support import live_files
+from tests.support.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, program, requires
 
 pytestmark = requires(LOCAL_CLUSTER, USER_NAMESPACES, program("pasta"))
 # Root's daemon would use /var/lib/hivewire, so root takes another ID in a user namespace.

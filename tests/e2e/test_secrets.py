@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from cluster.local.layout import Layout
-from tests import live_files
 from tests.e2e.clients.test_docker_cli import FAST, Docker
 from tests.e2e.lab import wait_until
-from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, LOCAL_CLUSTER, requires
+from tests.support import live_files
+from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER, DOCKER), pytest.mark.shared_cluster]
 IS_ROOT = os.geteuid() == 0

@@ -13,7 +13,7 @@ from cluster.local.layout import Layout
 from cluster.model.syntax.units import parse_size_bytes
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import api_of, wait_until
-from tests.prerequisites import CGROUPS, CLUSTER_CONTAINERS, DOCKER, requires
+from tests.support.prerequisites import CGROUPS, CLUSTER_CONTAINERS, DOCKER, requires
 
 pytestmark = [
     requires(CLUSTER_CONTAINERS, DOCKER, CGROUPS),

@@ -16,10 +16,10 @@ from cluster.linux import state_version
 from cluster.local.layout import Layout
 from cluster.node.storage.directories import VERSIONED_FILES
 from cluster.volumes.catalog import data_directory
-from tests import live_files
 from tests.e2e.lab import wait_until
 from tests.e2e.test_damage import hivewire, stopped
-from tests.prerequisites import CLUSTER_CONTAINERS, requires
+from tests.support import live_files
+from tests.support.prerequisites import CLUSTER_CONTAINERS, requires
 
 pytestmark = requires(CLUSTER_CONTAINERS)
 SCRIPT = (

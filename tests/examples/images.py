@@ -15,8 +15,8 @@ from deploy.demo.registry.packing import Entry, PackedImage, layer, pack
 from deploy.demo.registry.server import Registry
 from tests.applications.images import NGINX, POSTGRES, Image
 from tests.applications.lab import on_host_network
-from tests.conda import conda_program
-from tests.images import libraries_of
+from tests.support.conda import conda_program
+from tests.support.images import libraries_of
 
 EXAMPLES = Path(__file__).parents[2] / "deploy/examples"
 

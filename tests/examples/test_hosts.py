@@ -20,11 +20,11 @@ import pytest
 
 from tests.applications.lab import Lab, running_lab
 from tests.applications.load import get, http_load
-from tests.conda import MICROMAMBA
 from tests.e2e.lab import wait_until
 from tests.examples.images import EXAMPLES, serve_images
-from tests.prerequisites import program, requires
-from tests.walkthrough import Walkthrough, walkthrough
+from tests.support.conda import MICROMAMBA
+from tests.support.prerequisites import program, requires
+from tests.support.walkthrough import Walkthrough, walkthrough
 
 pytestmark = requires(program("curl"), program("openssl"))
 ETH_P_ALL = 3

@@ -14,8 +14,8 @@ from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.e2e.pebble import DIRECTORY, running_pebble
 from tests.e2e.test_manual import follow_readme
 from tests.examples.images import EXAMPLES, serve_images
-from tests.prerequisites import program, requires
-from tests.walkthrough import walkthrough
+from tests.support.prerequisites import program, requires
+from tests.support.walkthrough import walkthrough
 
 pytestmark = requires(*map(program, ("curl", "openssl", "pebble", "pebble-challtestsrv")))
 

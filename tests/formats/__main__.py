@@ -6,7 +6,7 @@ import sys
 
 from cluster.model.version import VERSION
 from tests.formats import RECORDS, SAMPLES_FILE, SCHEMA_FILE, samples, schema
-from tests.previous_release import CHECKOUT, is_released
+from tests.support.previous_release import CHECKOUT, is_released
 
 if is_released(CHECKOUT, VERSION):
     sys.exit(f"failed to record the formats: {VERSION} is released. Start the next version first")

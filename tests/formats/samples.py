@@ -35,7 +35,7 @@ from cluster.store.replica import Replica
 from cluster.volumes.catalog import data_directory
 from deploy.demo.registry.packing import archive
 from tests.e2e import lab
-from tests.image_archives import docker_entries, text_layer
+from tests.support.image_archives import docker_entries, text_layer
 
 IMAGE, VOLUME, PASSWORD = "sample:1", "shop_data", b"sample password"
 STACK = """

@@ -9,7 +9,7 @@ import pytest
 
 from tests.applications.lab import Lab, require_lab, running_lab
 from tests.guests.guest import NETWORK, REPLICAS, SUBNET
-from tests.prerequisites import TUN, require
+from tests.support.prerequisites import TUN, require
 
 WHOAMI = """
 cd /srv/www; mkdir cgi-bin

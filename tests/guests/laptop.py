@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.applications.lab import SUBNET, Node
 from tests.clusters.base import run
 from tests.guests.guest import NETWORK, Guest, web_server
-from tests.prerequisites import program, require
+from tests.support.prerequisites import program, require
 
 _ADDRESS = f"{SUBNET}.50"
 _BOOT = """

@@ -14,9 +14,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.applications.lab import Node, on_host_network
-from tests.conda import MICROMAMBA, conda_prefix
 from tests.guests.guest import NETWORK, Guest, web_server
-from tests.prerequisites import program, require
+from tests.support.conda import MICROMAMBA, conda_prefix
+from tests.support.prerequisites import program, require
 
 CONDA_VERSION = "5.8.2"
 """Debian 12's podman is too old for netavark plugins."""

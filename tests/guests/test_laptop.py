@@ -8,10 +8,10 @@ import pytest
 
 from tests.applications.lab import Lab
 from tests.clusters.base import run
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
 from tests.guests.guest import NETWORK, Guest, attachment, attachment_names
 from tests.guests.laptop import running_laptop
+from tests.support.deadlines import PROMPT_S
 
 
 @pytest.fixture(scope="module")

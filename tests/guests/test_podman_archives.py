@@ -14,8 +14,8 @@ from cluster.images.transfer import export
 from cluster.images.transfer.archive import stage_archive
 from cluster.images.transfer.load import StagedImage, load
 from deploy.demo.registry.packing import archive
-from tests.image_archives import docker_entries, text_layer
-from tests.prerequisites import IMAGES, program, requires
+from tests.support.image_archives import docker_entries, text_layer
+from tests.support.prerequisites import IMAGES, program, requires
 
 pytestmark = requires(IMAGES, program("podman"))
 

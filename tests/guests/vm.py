@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.applications.lab import Node, on_host_network
 from tests.clusters.base import HIVEWIRE
 from tests.guests.guest import NETWORK, Guest, web_server
-from tests.prerequisites import Prerequisite, program, require, succeeds
+from tests.support.prerequisites import Prerequisite, program, require, succeeds
 from tests.vm import kernels
 from tests.vm.machine import CPU
 

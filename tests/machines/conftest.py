@@ -7,7 +7,7 @@ from collections.abc import Generator
 import pytest
 
 from tests.machines.hosts import Site, running_site
-from tests.prerequisites import (
+from tests.support.prerequisites import (
     CGROUPS,
     KERNEL_NETWORKING,
     OTHER_USERS,

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster.linux import syscalls
-from tests.daemon_logs import kept_on_failure
 from tests.e2e.lab import wait_until
+from tests.support.daemon_logs import kept_on_failure
 
 CHECKOUT = Path(__file__).parents[2]
 PACKAGES, DEPLOY = "/srv/dist", "/srv/deploy"

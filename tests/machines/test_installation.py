@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 from cluster.model.version import VERSION
-from tests import previous_release
 from tests.e2e.lab import wait_until
 from tests.machines.hosts import CHECKOUT, DEPLOY, PACKAGES, Host, Site
+from tests.support import previous_release
 from tests.unit.dataplane.proxy.authority import authority
 
 PASSWORD = "it's a $ecret"  # noqa: S105

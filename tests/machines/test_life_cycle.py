@@ -22,8 +22,8 @@ from tests.applications.images import POSTGRES, Image
 from tests.e2e.lab import wait_until
 from tests.e2e.pebble import Pebble, running_pebble_at
 from tests.machines.hosts import CHECKOUT, GATEWAY, Host, Site
-from tests.prerequisites import CONTAINERS, IMAGES, program, requires
-from tests.walkthrough import Walkthrough, walkthrough
+from tests.support.prerequisites import CONTAINERS, IMAGES, program, requires
+from tests.support.walkthrough import Walkthrough, walkthrough
 
 pytestmark = [
     pytest.mark.thorough,

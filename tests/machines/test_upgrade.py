@@ -4,7 +4,7 @@ Clients run throughout, with a new connection per request. From outside, they us
 published port, an HTTPS hostname and an HTTP/2 hostname. A task on every node calls a service and a
 standalone container by name. All networks are encrypted.
 
-The cluster is upgraded to `tests.next_release`, which always has a feature that the old nodes lack.
+The cluster is upgraded to `tests.support.next_release`, which always has a feature that the old nodes lack.
 """
 
 from __future__ import annotations
@@ -37,7 +37,6 @@ from cluster.model.errors import ClusterError
 from cluster.model.version import VERSION
 from deploy.demo.api import Api
 from deploy.demo.traffic import HTTPS_HOSTNAME, PORT
-from tests import next_release, previous_release
 from tests.e2e import lab
 from tests.e2e.networking.test_encryption import encrypted_ingress
 from tests.machines.upgrade_load import (
@@ -49,7 +48,8 @@ from tests.machines.upgrade_load import (
     load,
     path_client,
 )
-from tests.prerequisites import LOCAL_CLUSTER, TUN, program, requires
+from tests.support import next_release, previous_release
+from tests.support.prerequisites import LOCAL_CLUSTER, TUN, program, requires
 from tests.unit.dataplane.proxy.authority import authority
 
 logger = logging.getLogger(__name__)

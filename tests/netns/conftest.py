@@ -14,7 +14,7 @@ import pytest
 
 from dataplane.kernel.encryption import can_encrypt
 from tests.netns.lab import Lab, lab
-from tests.prerequisites import KERNEL_NETWORKING, TUN, Prerequisite, requires
+from tests.support.prerequisites import KERNEL_NETWORKING, TUN, Prerequisite, requires
 
 _ALL_USERS = ["0", "0", "4294967295"]
 _IS_ROOT = Path("/proc/self/uid_map").read_text().split() == _ALL_USERS

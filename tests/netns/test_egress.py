@@ -11,7 +11,7 @@ from pathlib import Path
 
 from cluster.node.process import pasta as egress
 from dataplane.kernel.netns import create_namespace, delete_namespace, run_in_namespace
-from tests.prerequisites import TUN, program, requires
+from tests.support.prerequisites import TUN, program, requires
 
 pytestmark = requires(program("pasta"), TUN)
 

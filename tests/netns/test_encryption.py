@@ -49,7 +49,7 @@ from tests.netns.world import (
     World,
     underlay,
 )
-from tests.prerequisites import TUN, requires
+from tests.support.prerequisites import TUN, requires
 
 pytestmark = NEEDS_TUNNELS
 WEB = (Replica("a", 1, 11), Replica("b", 2, 12))

@@ -39,7 +39,7 @@ from dataplane.sidecar.privileges import HAPROXY, TLS_PROXY, reset_connection, u
 from tests.netns.lab import Lab, lab
 from tests.netns.test_hostile import PORT, datagram, send_raw
 from tests.netns.world import CLIENT, PUBLISHED, VNI, Replica, World, lan6, underlay
-from tests.prerequisites import program, requires
+from tests.support.prerequisites import program, requires
 
 WEB, REMOTE_WEB = Replica("web", 1, 11), Replica("remote-web", 2, 12)
 TASK, REMOTE_TASK = Replica("task", 1, 21), Replica("remote-task", 2, 22)

@@ -38,7 +38,7 @@ from tests.netns.test_forwarding import (
 )
 from tests.netns.test_hostile import PORT
 from tests.netns.world import CLIENT, POOL6, PUBLISHED, SUBNET6, lan6, underlay
-from tests.prerequisites import program, requires
+from tests.support.prerequisites import program, requires
 
 site = ipv4.site
 PRIVATE_HOST = IPv6Address("2001:db8:1::2")

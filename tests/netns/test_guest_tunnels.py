@@ -24,8 +24,8 @@ from dataplane.sidecar.spawn import kill, process_id
 from dataplane.wireguard.client import WireGuardClient
 from dataplane.wireguard.messages import WireGuardPeer
 from dataplane.wireguard.noise import Identity
-from tests import live_files
-from tests.prerequisites import TUN, requires
+from tests.support import live_files
+from tests.support.prerequisites import TUN, requires
 from tests.unit.dataplane.proxy.workers.test_processes import has_exited
 from tests.unit.polling import wait_until
 

@@ -41,7 +41,7 @@ from tests.netns.lab import Lab, lab, tcp_request
 from tests.netns.test_dual_stack import shell
 from tests.netns.wire import encode_plan
 from tests.netns.world import NETWORK, TCP_PORT, VIP, Replica, World
-from tests.prerequisites import LIBNFTABLES, requires
+from tests.support.prerequisites import LIBNFTABLES, requires
 
 pytestmark = requires(LIBNFTABLES)
 

@@ -17,7 +17,7 @@ from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyR
 from tests.netns.lab import Lab, connection
 from tests.netns.test_https_proxy import APP, HTTPS, NODES, https_proxy
 from tests.netns.world import TCP_PORT, Replica, World, underlay
-from tests.prerequisites import HAPROXY, SOCKET_DESTROY, requires
+from tests.support.prerequisites import HAPROXY, SOCKET_DESTROY, requires
 from tests.unit.dataplane.haproxy.node import request, site_of
 from tests.unit.dataplane.proxy.site import client_context
 

@@ -9,7 +9,7 @@ import pytest
 
 from dataplane.kernel import netns
 from dataplane.kernel.host.input_rules import find_denied
-from tests.prerequisites import TUN, program, requires
+from tests.support.prerequisites import TUN, program, requires
 
 pytestmark = requires(TUN, program("nft"), program("iptables"), program("ip"))
 PROBES = {

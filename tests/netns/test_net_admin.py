@@ -25,7 +25,7 @@ from cluster.runtime.id_map import has_user
 from dataplane.kernel import netns
 from tests.netns.lab import Lab, lab
 from tests.netns.world import Replica, World
-from tests.prerequisites import CONTAINERS, TUN, program, requires
+from tests.support.prerequisites import CONTAINERS, TUN, program, requires
 from tests.unit.runtime.harness import Harness
 
 pytestmark = requires(CONTAINERS, TUN, program("nft"))

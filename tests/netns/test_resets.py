@@ -17,7 +17,7 @@ from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyR
 from tests.netns.lab import Lab, connection, tcp_request, udp_client, udp_exchange
 from tests.netns.test_https_proxy import HTTPS, NODES, https_proxy
 from tests.netns.world import NETWORK, PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, World, underlay
-from tests.prerequisites import SOCKET_DESTROY, require
+from tests.support.prerequisites import SOCKET_DESTROY, require
 
 CLIENT, SURVIVOR, VICTIM = Replica("client", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13)
 HEALTHY = World(3, (CLIENT, SURVIVOR, VICTIM), (VICTIM,))

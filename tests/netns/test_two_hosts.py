@@ -12,7 +12,7 @@ import pytest
 from bench.support.lab import inside
 from tests.netns.conftest import NEEDS_TUNNELS
 from tests.netns.encrypted import two_wireguard_nodes
-from tests.prerequisites import program, requires
+from tests.support.prerequisites import program, requires
 
 pytestmark = [requires(program("iperf3")), NEEDS_TUNNELS]
 COMMAND = (sys.executable, "-m", "bench.two_hosts")

@@ -25,7 +25,7 @@ from dataplane.plan import VirtualService
 from tests.netns.lab import lab, tcp_request
 from tests.netns.test_dual_stack import shell
 from tests.netns.world import TCP_PORT, VIP, Replica, World, with_service
-from tests.prerequisites import LIBNFTABLES, requires
+from tests.support.prerequisites import LIBNFTABLES, requires
 
 pytestmark = requires(LIBNFTABLES)
 

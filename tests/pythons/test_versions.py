@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.conda import MICROMAMBA, conda_install
-from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.simulator.launcher import BRIEF
+from tests.support.conda import MICROMAMBA, conda_install
+from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
 CHECKOUT = Path(__file__).parents[2]
 IMPORT_ALL = """

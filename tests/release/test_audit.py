@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 
-from tests.prerequisites import program, requires
 from tests.release_check import CHECKOUT
+from tests.support.prerequisites import program, requires
 
 pytestmark = requires(program("make"), program("npm"))
 CLEAN = "no known advisories"

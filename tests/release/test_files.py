@@ -22,8 +22,8 @@ from packaging.utils import canonicalize_name
 from referencing import Registry, Resource
 
 from cluster.model.version import VERSION
-from tests.prerequisites import NAMESPACES, program, requires
 from tests.release_check import CHECKOUT
+from tests.support.prerequisites import NAMESPACES, program, requires
 
 pytestmark = requires(NAMESPACES, *map(program, ("git", "ssh-keygen", "dpkg-deb", "rpm")))
 PYTHONS = os.environ.get("PYTHONS", "3.11 3.12 3.13").split()

@@ -17,8 +17,8 @@ from tests.clusters.scenario import (
     lab_scenario,
 )
 from tests.e2e.lab import managers, wait_until
-from tests.recovery import assert_recovered
 from tests.scenarios.test_liveness import is_serving, promote_workers
+from tests.support.recovery import assert_recovered
 
 
 def deploy(m1: Host) -> None:

@@ -13,7 +13,7 @@ from tests.clusters.scenario import (
     wait_until_served,
 )
 from tests.e2e.lab import managers, wait_until
-from tests.recovery import assert_recovered
+from tests.support.recovery import assert_recovered
 
 KEY = re.compile(r"SWMKEY-1-[A-Za-z0-9+/]{43}")
 STATE = "info --format {{.Swarm.LocalNodeState}}"

@@ -7,10 +7,10 @@ from tests.clusters.scenario import (
     cluster_scenario,
     wait_until_served,
 )
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import states, wait_until
-from tests.recovery import assert_recovered
 from tests.scenarios.test_lost_quorum import join_tokens, preserved_state
+from tests.support.deadlines import PROMPT_S
+from tests.support.recovery import assert_recovered
 
 
 def back_up(cluster: AnyCluster) -> str:

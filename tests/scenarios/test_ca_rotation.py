@@ -8,7 +8,7 @@ from tests.clusters.scenario import (
     cluster_scenario,
 )
 from tests.e2e.lab import managers, wait_until
-from tests.recovery import assert_recovered
+from tests.support.recovery import assert_recovered
 
 
 @cluster_scenario(managers=3, workers=1)

@@ -13,7 +13,7 @@ from tests.clusters.scenario import (
     lab_scenario,
 )
 from tests.e2e.lab import wait_until
-from tests.recovery import assert_recovered
+from tests.support.recovery import assert_recovered
 
 
 def errors(node: Host) -> list[str]:

@@ -16,9 +16,9 @@ from tests.clusters.scenario import (
     cluster_scenario,
 )
 from tests.e2e.lab import wait_until
-from tests.recovery import assert_recovered
 from tests.scenarios.test_backup import back_up
-from tests.state_files import DAMAGES
+from tests.support.recovery import assert_recovered
+from tests.support.state_files import DAMAGES
 
 
 @contextmanager

@@ -13,9 +13,9 @@ from tests.clusters.scenario import (
     cluster_scenario,
     wait_until_served,
 )
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import states, wait_until
-from tests.recovery import assert_recovered
+from tests.support.deadlines import PROMPT_S
+from tests.support.recovery import assert_recovered
 
 REPLICAS = 4
 

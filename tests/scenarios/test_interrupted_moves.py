@@ -18,7 +18,7 @@ from tests.clusters.scenario import (
     lab_scenario,
 )
 from tests.e2e.lab import leader, wait_until
-from tests.recovery import assert_recovered
+from tests.support.recovery import assert_recovered
 
 WRITER = "trap 'echo stop >>/log/log; exit' TERM; echo start >>/log/log; sleep 9999 & wait"
 

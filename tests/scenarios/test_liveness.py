@@ -12,9 +12,9 @@ from tests.clusters.scenario import (
     AnyLabNode,
     lab_scenario,
 )
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
-from tests.recovery import assert_recovered
+from tests.support.deadlines import PROMPT_S
+from tests.support.recovery import assert_recovered
 
 STACK = """
 version: "3.8"

@@ -10,11 +10,11 @@ from tests.clusters.scenario import (
     AnyCluster,
     cluster_scenario,
 )
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import managers, wait_until
-from tests.recovery import assert_recovered
 from tests.simulator.launcher import simulated
 from tests.simulator.world import World
+from tests.support.deadlines import PROMPT_S
+from tests.support.recovery import assert_recovered
 
 FORCE = "swarm init --force-new-cluster"
 

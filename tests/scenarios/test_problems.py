@@ -11,9 +11,9 @@ from tests.clusters.scenario import (
     AnyLab,
     lab_scenario,
 )
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
-from tests.recovery import assert_recovered
+from tests.support.deadlines import PROMPT_S
+from tests.support.recovery import assert_recovered
 
 
 def deploy(m1: Host) -> None:

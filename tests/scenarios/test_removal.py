@@ -15,8 +15,8 @@ from tests.clusters.scenario import (
     cluster_scenario,
     wait_until_served,
 )
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import states, wait_until
+from tests.support.deadlines import PROMPT_S
 
 REPLICAS = 4
 MANAGERS = ("m1", "m2", "m3")

@@ -8,7 +8,7 @@ from tests.clusters.scenario import (
     lab_scenario,
 )
 from tests.e2e.lab import wait_until
-from tests.recovery import assert_recovered
+from tests.support.recovery import assert_recovered
 
 PORTS = {"digest": 8081, "tag": 8082, "single": 8083}
 

@@ -10,7 +10,7 @@ from tests.clusters.scenario import (
     cluster_scenario,
 )
 from tests.e2e.lab import managers, states, wait_until
-from tests.recovery import assert_recovered
+from tests.support.recovery import assert_recovered
 
 SECRETS = ("raft", "raft.key")
 """Entries of the data root that only managers have."""

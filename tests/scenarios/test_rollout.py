@@ -9,8 +9,8 @@ from tests.clusters.scenario import (
     AnyLab,
     lab_scenario,
 )
-from tests.deadlines import PROMPT_S
 from tests.e2e.lab import wait_until
+from tests.support.deadlines import PROMPT_S
 
 CREATE = "service create --detach --no-resolve-image --update-monitor 1s --restart-delay 1s"
 UPDATE = "service update --detach --no-resolve-image"

@@ -13,7 +13,7 @@ from tests.clusters.scenario import (
     lab_scenario,
 )
 from tests.e2e.lab import leader, wait_until
-from tests.recovery import assert_recovered
+from tests.support.recovery import assert_recovered
 
 PORT = 8080
 POLICY = "--restart-condition on-failure --restart-max-attempts 1"

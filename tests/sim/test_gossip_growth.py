@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.operations import count_calls
 from tests.sim.gossip_network import SimNetwork
+from tests.support.operations import count_calls
 
 
 def settled(nodes: int, scopes: int) -> SimNetwork:

@@ -28,10 +28,10 @@ from gossip.messages import (
     Update,
 )
 from gossip.views import Event, MemberChanged, RecordsChanged
-from tests.datadriven import run_file
 from tests.sim.gossip_network import decrypt_packet
 from tests.sim.gossip_simulator.hosts import Node
 from tests.sim.gossip_simulator.network import SimNetwork
+from tests.support.datadriven import run_file
 
 _FILES = sorted((Path(__file__).parent / "testdata").glob("*.txt"))
 _LATENCY_S = 0.001

@@ -7,8 +7,8 @@ from collections.abc import Generator
 import pytest
 
 from tests.applications.lab import require_lab, running_lab
-from tests.prerequisites import TUN, require
 from tests.status.world import World
+from tests.support.prerequisites import TUN, require
 
 
 @pytest.fixture(scope="module")

@@ -19,10 +19,10 @@ import pytest
 
 from cluster.model.errors import ClusterError
 from tests.clusters.base import Host
-from tests.recovery import assert_recovered
 from tests.status.clients import Client, running_clients
 from tests.status.faults import FAULTS, Fault, Target
 from tests.status.world import NAMED_S, SERVICES, World
+from tests.support.recovery import assert_recovered
 
 logger = logging.getLogger(__name__)
 

@@ -12,10 +12,10 @@ from contextlib import AbstractContextManager
 import pytest
 
 from tests.e2e.lab import wait_until
-from tests.recovery import assert_recovered
 from tests.status.clients import running_clients
 from tests.status.faults import FAULTS, Fault, Target
 from tests.status.world import NAMED_S, Line, World
+from tests.support.recovery import assert_recovered
 
 logger = logging.getLogger(__name__)
 

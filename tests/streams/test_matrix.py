@@ -31,8 +31,8 @@ from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from deploy.demo.registry.server import running_registry, write_registries_conf
 from tests.e2e import lab
-from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, OTHER_USERS, requires
 from tests.streams.relay import CHUNK_BYTES, Relay
+from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, OTHER_USERS, requires
 
 logger = logging.getLogger(__name__)
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER, OTHER_USERS), pytest.mark.timeout(900)]

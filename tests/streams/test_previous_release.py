@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from cluster.local.lifecycle import start, stop
-from tests import previous_release
 from tests.e2e import lab
-from tests.prerequisites import CLUSTER_CONTAINERS, requires
+from tests.support import previous_release
+from tests.support.prerequisites import CLUSTER_CONTAINERS, requires
 
 pytestmark = requires(CLUSTER_CONTAINERS)
 

@@ -7,7 +7,7 @@ from collections.abc import Generator
 import pytest
 
 from tests.applications.lab import require_lab
-from tests.prerequisites import program, require
+from tests.support.prerequisites import program, require
 from tests.tutorial.site import Site, running_site
 
 

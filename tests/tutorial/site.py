@@ -19,7 +19,7 @@ from pathlib import Path
 from tests.applications.lab import Lab, Node, running_lab
 from tests.clusters.base import COMMAND_TIMEOUT_S, HIVEWIRE, run
 from tests.e2e.lab import wait_until
-from tests.walkthrough import CHECKOUT
+from tests.support.walkthrough import CHECKOUT
 
 NODE = "node1.example.com"
 HOST = f"ssh://admin@{NODE}"

@@ -14,8 +14,8 @@ from typing import IO
 import pytest
 
 from cluster.client.errors import EXIT_UNREACHABLE
-from tests import live_files
 from tests.e2e.lab import wait_until
+from tests.support import live_files
 from tests.tutorial.site import HARDENED_PORT, HOST, NODE, Site
 
 BOTH_PORTS = pytest.mark.parametrize("host", [HOST, f"{HOST}:{HARDENED_PORT}"])

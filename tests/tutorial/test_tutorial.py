@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from tests.applications.lab import GATEWAY
 from tests.e2e.lab import wait_until
 from tests.e2e.pebble import running_pebble_at
-from tests.prerequisites import program, requires
+from tests.support.prerequisites import program, requires
+from tests.support.walkthrough import CHECKOUT, walkthrough
 from tests.tutorial.site import HOST, Site
-from tests.walkthrough import CHECKOUT, walkthrough
 
 pytestmark = requires(*map(program, ("chromium", "curl", "pebble", "pebble-challtestsrv")))
 DOMAIN = "shop.example.com"

@@ -12,8 +12,8 @@ from aiohttp import web_app
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
 from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
-from tests.prerequisites import NAMESPACES, require
-from tests.throwaway_root import throwaway_root
+from tests.support.prerequisites import NAMESPACES, require
+from tests.support.throwaway_root import throwaway_root
 
 
 def pytest_runtest_teardown() -> None:

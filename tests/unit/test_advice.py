@@ -15,7 +15,7 @@ import click
 import cluster
 import dataplane
 from cluster.cli.main import main
-from tests.prerequisites import DOCKER, requires
+from tests.support.prerequisites import DOCKER, requires
 
 ROOTS = [Path(package.__file__ or "").parent for package in (cluster, dataplane)]
 QUOTED = re.compile(r"""["`'](?:echo \S+ \| )?((?:docker|hivewire) [a-z][^"`']*)["`']""")

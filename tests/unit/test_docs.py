@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.previous_release import CHECKOUT
+from tests.support.previous_release import CHECKOUT
 
 COLUMNS_MAX = 100
 PAGES = sorted(

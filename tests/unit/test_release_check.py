@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.prerequisites import program, requires
 from tests.release_check import CHECKOUT, RECORD, STAGES, run_stage
+from tests.support.prerequisites import program, requires
 
 pytestmark = requires(program("make"), program("git"))
 MAKEFILE = """

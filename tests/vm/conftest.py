@@ -13,7 +13,14 @@ from pathlib import Path
 import pytest
 
 from cluster.model.version import VERSION
-from tests.prerequisites import NAMESPACES, OTHER_USERS, Prerequisite, program, requires, succeeds
+from tests.support.prerequisites import (
+    NAMESPACES,
+    OTHER_USERS,
+    Prerequisite,
+    program,
+    requires,
+    succeeds,
+)
 from tests.vm import kernels, systems
 from tests.vm.cluster import Cluster
 from tests.vm.machine import CHECKOUT, FILE_SERVERS, Machine

@@ -14,7 +14,7 @@ from collections.abc import Generator
 
 import pytest
 
-from tests.prerequisites import requires
+from tests.support.prerequisites import requires
 from tests.vm import kernels
 from tests.vm.conftest import VIRTUAL_MACHINES
 from tests.vm.machine import CHECKOUT, Machine

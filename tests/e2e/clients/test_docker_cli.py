@@ -14,7 +14,7 @@ import pytest
 
 from cluster.local.layout import Layout
 from tests.e2e.lab import wait_until
-from tests.prerequisites import DOCKER, LOCAL_CLUSTER, requires
+from tests.support.prerequisites import DOCKER, LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER, DOCKER), pytest.mark.shared_cluster]
 

@@ -12,7 +12,7 @@ import pytest
 
 from cluster.local.layout import Layout
 from tests.e2e.lab import wait_until
-from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow, pytest.mark.shared_cluster]
 

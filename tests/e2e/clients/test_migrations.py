@@ -12,7 +12,7 @@ import pytest
 from cluster.local.layout import Layout
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import wait_until
-from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
+from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow, pytest.mark.shared_cluster]
 STACK = """

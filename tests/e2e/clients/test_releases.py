@@ -12,9 +12,9 @@ from deploy.demo.registry.images import base
 from deploy.demo.registry.packing import archive
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import wait_until
-from tests.image_archives import docker_entries, text_layer
-from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
-from tests.walkthrough import CHECKOUT, walkthrough
+from tests.support.image_archives import docker_entries, text_layer
+from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
+from tests.support.walkthrough import CHECKOUT, walkthrough
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow, pytest.mark.shared_cluster]
 STACK = """

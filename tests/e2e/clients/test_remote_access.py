@@ -16,9 +16,9 @@ from cluster.client.errors import ApiError
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.local.layout import Layout
 from deploy.demo.registry.server import Registry, write_registries_conf
-from tests.deadlines import PROMPT_S
 from tests.e2e import lab
-from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
+from tests.support.deadlines import PROMPT_S
+from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow]
 CLIENTS = pytest.mark.parametrize("client", ["docker", "hivewire"])

@@ -14,7 +14,7 @@ import pytest
 
 from cluster.local.layout import Layout, LocalNode
 from tests.e2e.lab import api_of, daemon_of, leader, local_cluster, short_directory, wait_until
-from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 STACK = """

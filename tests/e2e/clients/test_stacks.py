@@ -17,7 +17,7 @@ import pytest
 from cluster.local.layout import Layout
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import wait_until
-from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
+from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 from tests.unit.swarm_import import test_command
 from tests.unit.swarm_import.recorded import docker_api, recorded
 

@@ -18,7 +18,7 @@ from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from tests.e2e.lab import leader, local_cluster, short_directory, wait_until
 from tests.e2e.pebble import DIRECTORY, Pebble, running_pebble
-from tests.prerequisites import LOCAL_CLUSTER, program, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 
 pytestmark = [
     requires(LOCAL_CLUSTER, *map(program, ("pebble", "pebble-challtestsrv", "openssl"))),

@@ -28,8 +28,8 @@ from tests.e2e.lab import (
     wait_until,
 )
 from tests.e2e.networking.test_encryption import encrypted_ingress
-from tests.prerequisites import LOCAL_CLUSTER, TUN, requires
-from tests.recovery import assert_recovered
+from tests.support.prerequisites import LOCAL_CLUSTER, TUN, requires
+from tests.support.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 

@@ -11,10 +11,10 @@ import pytest
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
-from tests.deadlines import PROMPT_S
 from tests.e2e import lab
 from tests.e2e.networking.guests import Place, attach, hivewire, new_namespace, sandbox_of
-from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.support.deadlines import PROMPT_S
+from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 MANAGER, WORKER = "m1", "w1"

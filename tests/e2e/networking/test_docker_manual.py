@@ -20,7 +20,7 @@ from cluster.local.layout import Layout
 from deploy.demo.traffic import fetch
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import api_of, wait_until
-from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
+from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow]
 FETCH = "timeout 5 wget -qO-"

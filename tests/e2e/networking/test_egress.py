@@ -15,10 +15,10 @@ import pytest
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import UNDERLAY_GATEWAY, Layout
 from deploy.demo.api import Api
-from tests.deadlines import PROMPT_S
 from tests.e2e import lab
 from tests.e2e.networking.guests import Place
-from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.support.deadlines import PROMPT_S
+from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 NAME, PUBLIC, PUBLIC6 = "api.example.com", "93.184.0.1", "2606:2800::1"

@@ -9,7 +9,7 @@ from cluster.local.layout import Layout
 from deploy.demo import probe
 from deploy.demo.api import Api
 from tests.e2e import lab
-from tests.prerequisites import LOCAL_CLUSTER, TUN, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, TUN, requires
 
 pytestmark = requires(LOCAL_CLUSTER, TUN)
 

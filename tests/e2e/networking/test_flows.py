@@ -16,7 +16,7 @@ from cluster.local import whoami
 from cluster.local.layout import Layout
 from tests.e2e import lab
 from tests.e2e.networking.guests import sandbox_of
-from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 NODES = {"web": "m1", "api": "w1", "worker": "m1", "db": "w2", "intruder": "w1"}

@@ -21,7 +21,7 @@ from dataplane.sidecar.privileges import TLS_PROXY
 from dataplane.sidecar.spawn import connect, kill
 from deploy.demo.api import Api
 from tests.e2e import lab
-from tests.prerequisites import HAPROXY, LOCAL_CLUSTER, requires
+from tests.support.prerequisites import HAPROXY, LOCAL_CLUSTER, requires
 from tests.unit.dataplane.proxy.authority import authority
 
 pytestmark = requires(LOCAL_CLUSTER)

@@ -19,10 +19,10 @@ import pytest
 
 from cluster.local.layout import Layout
 from deploy.demo.api import Api
-from tests.deadlines import PROMPT_S
 from tests.e2e import lab
 from tests.e2e.networking.guests import attach, new_namespace
-from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.support.deadlines import PROMPT_S
+from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
 pytestmark = requires(LOCAL_CLUSTER)
 NETWORKS = ("red", "blue")

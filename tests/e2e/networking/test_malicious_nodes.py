@@ -25,7 +25,7 @@ from tests.e2e.lab import (
     short_directory,
     wait_until,
 )
-from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
 pytestmark = requires(LOCAL_CLUSTER)
 PORT = 8080

@@ -22,7 +22,7 @@ from cluster.local.control import ControlRequest, send_request, send_request_wit
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout
 from deploy.demo.api import Api
 from tests.e2e import lab
-from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
 CONNECTIONS = 2000

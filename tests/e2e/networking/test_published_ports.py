@@ -21,9 +21,9 @@ from cluster.cli.main import main
 from cluster.local import whoami
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout
 from deploy.demo.api import Api
-from tests.deadlines import PROMPT_S
 from tests.e2e import lab, port_probe
-from tests.prerequisites import LOCAL_CLUSTER, program, requires
+from tests.support.deadlines import PROMPT_S
+from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 from tests.unit.dataplane.proxy.authority import authority
 
 pytestmark = requires(LOCAL_CLUSTER, program("ip"))

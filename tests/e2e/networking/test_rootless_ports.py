@@ -22,7 +22,7 @@ from tests.e2e.networking.test_published_ports import (
     hivewire_at,
     publish,
 )
-from tests.prerequisites import LOCAL_CLUSTER, TUN, USER_NAMESPACES, program, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, TUN, USER_NAMESPACES, program, requires
 from tests.unit.dataplane.proxy.authority import authority
 
 pytestmark = [

@@ -10,10 +10,10 @@ import pytest
 from cluster.local import whoami
 from cluster.local.layout import Layout
 from tests.chaos.traffic_faults import broken_tunnel, closable, closed_listener
-from tests.deadlines import PROMPT_S
 from tests.e2e import lab
-from tests.prerequisites import LOCAL_CLUSTER, program, requires
-from tests.recovery import assert_recovered
+from tests.support.deadlines import PROMPT_S
+from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
+from tests.support.recovery import assert_recovered
 
 pytestmark = [requires(LOCAL_CLUSTER, program("nft")), pytest.mark.slow]
 

@@ -21,7 +21,7 @@ from cluster.model.assignment import Assignment, DirectoryEntry
 from cluster.model.ids import ServiceId
 from cluster.model.task import NODE_SHUT_DOWN, TaskState, TaskStatus
 from cluster.runtime.base import Exit
-from tests.operations import count_calls
+from tests.support.operations import count_calls
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import NET, B, assignment, desire, info, record, signed, task
 from tests.unit.polling import wait_until

@@ -22,8 +22,8 @@ from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.container import ContainerDriver
 from deploy.demo.registry.packing import Layer, archive
 from deploy.demo.registry.server import Registry
-from tests.image_archives import config_of, docker_entries, leftovers, text_layer
-from tests.prerequisites import CONTAINERS, DOCKER, IMAGES, require, requires
+from tests.support.image_archives import config_of, docker_entries, leftovers, text_layer
+from tests.support.prerequisites import CONTAINERS, DOCKER, IMAGES, require, requires
 from tests.unit.cli.conftest import Shell
 
 pytestmark = requires(IMAGES)

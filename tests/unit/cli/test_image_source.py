@@ -20,7 +20,7 @@ from cluster.images.transfer import tar_file
 from cluster.images.transfer.load import own_architecture
 from cluster.images.transfer.tar_file import ArchiveError
 from deploy.demo.registry.packing import Entry, archive
-from tests.image_archives import docker_entries, oci_entries, text_layer
+from tests.support.image_archives import docker_entries, oci_entries, text_layer
 
 LAYERS = [text_layer("base"), text_layer("top")]
 DOCKER = archive(docker_entries((["web:1"], LAYERS)))

@@ -20,8 +20,8 @@ from cluster.state.changes import SetImageCopies, SetImageTag
 from deploy.demo.registry.images import base
 from deploy.demo.registry.packing import Entry, archive
 from deploy.demo.registry.server import Registry
-from tests.image_archives import docker_entries, leftovers, oci_entries, text_layer
-from tests.prerequisites import IMAGES, requires
+from tests.support.image_archives import docker_entries, leftovers, oci_entries, text_layer
+from tests.support.prerequisites import IMAGES, requires
 from tests.unit.cli.conftest import Shell
 
 pytestmark = requires(IMAGES)

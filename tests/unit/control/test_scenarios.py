@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.datadriven import run_file
+from tests.support.datadriven import run_file
 from tests.unit.control.world import World
 
 SCENARIOS = sorted((Path(__file__).parent / "testdata").glob("*.txt"))

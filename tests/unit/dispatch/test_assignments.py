@@ -65,7 +65,7 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
 from tests.fakes.backend import make_node
 from tests.fakes.specs import with_labels
-from tests.operations import count_calls
+from tests.support.operations import count_calls
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 SPEC = TaskSpec("host", ("true",))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.previous_release import RELEASE, is_released, release_commit
+from tests.support.previous_release import RELEASE, is_released, release_commit
 
 LATER = "9.0.0"
 DATE = "2027-01-02"

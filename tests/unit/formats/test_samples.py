@@ -27,7 +27,7 @@ from cluster.state.codec import decode_snapshot
 from cluster.volumes.catalog import Catalog
 from tests.formats import RECORDS, SAMPLES_FILE, recorded_versions
 from tests.formats.samples import IMAGE, PASSWORD, VOLUME, replayed
-from tests.prerequisites import USER_NAMESPACES, requires
+from tests.support.prerequisites import USER_NAMESPACES, requires
 from tests.unit.volumes.test_archive import ROOTLESS, helper
 
 

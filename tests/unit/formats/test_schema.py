@@ -12,11 +12,11 @@ import pytest
 
 from cluster.model.protocol_level import LEVEL
 from cluster.model.version import VERSION
-from tests import next_release
 from tests.formats import RECORDS, SCHEMA_FILE, recorded_versions, schema
 from tests.formats.schema import Member, Schema, incompatible
 from tests.formats.values import LEVEL_MODULE
-from tests.previous_release import CHECKOUT, RELEASE
+from tests.support import next_release
+from tests.support.previous_release import CHECKOUT, RELEASE
 
 PAGE = (CHECKOUT / "docs/reference/formats.md").read_text()
 VERSIONS = re.findall(r"^\|[^|]+\| `([^`]+)` \| `([\w.]+)\.(\w+)` \|", PAGE, re.MULTILINE)

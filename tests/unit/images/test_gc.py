@@ -17,7 +17,7 @@ from cluster.images.locks import locked
 from cluster.images.store import LOCK, ImageStore
 from cluster.linux.atomic_file import write_private
 from cluster.model.errors import ConflictError
-from tests.prerequisites import IMAGES, requires
+from tests.support.prerequisites import IMAGES, requires
 from tests.unit.polling import wait_until
 from tests.unit.trees import nest
 

@@ -32,7 +32,7 @@ from deploy.demo.registry.packing import (
     symlink,
 )
 from deploy.demo.registry.server import Registry
-from tests.prerequisites import IMAGES, requires
+from tests.support.prerequisites import IMAGES, requires
 
 pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
 

@@ -29,7 +29,7 @@ from cluster.images.store import ImageStore
 from deploy.demo.registry.packing import Blob, Entry, layer, pack
 from deploy.demo.registry.server import PASSWORD
 from deploy.demo.registry.server import Registry as LoopbackRegistry
-from tests.prerequisites import IMAGES, USER_NAMESPACES, program, requires
+from tests.support.prerequisites import IMAGES, USER_NAMESPACES, program, requires
 from tests.unit.api.caller import auth
 from tests.unit.images.test_hostile import HONEST, compressed
 

@@ -19,7 +19,7 @@ from cluster.images.skopeo import REGISTRIES_CONF, OnLine, SkopeoCall, SkopeoRes
 from cluster.images.store import ImageStore
 from deploy.demo.registry.server import PASSWORD, USER, write_registries_conf
 from deploy.demo.registry.server import Registry as LoopbackRegistry
-from tests.prerequisites import IMAGES, requires
+from tests.support.prerequisites import IMAGES, requires
 from tests.unit.api.caller import auth
 from tests.unit.virtual_time import virtual
 

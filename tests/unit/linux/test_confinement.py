@@ -19,7 +19,7 @@ from cluster.linux.confinement import helper_command
 from cluster.runtime import archiver
 from cluster.runtime.remount import remount
 from deploy.demo.registry.packing import Blob, Entry, archive
-from tests.prerequisites import USER_NAMESPACES, requires
+from tests.support.prerequisites import USER_NAMESPACES, requires
 
 pytestmark = pytest.mark.usefixtures("canary")
 

@@ -16,7 +16,7 @@ from cluster.local.layout import make_layout, save
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import FailedPreconditionError, InvalidArgumentError
 from cluster.volumes.catalog import data_directory
-from tests.prerequisites import LOCAL_CLUSTER, OTHER_USERS, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, OTHER_USERS, requires
 
 pytestmark = requires(LOCAL_CLUSTER)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.local.lifecycle import unmet_requirement
-from tests.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, requires
 
 
 @requires(LOCAL_CLUSTER, USER_NAMESPACES)

@@ -12,8 +12,8 @@ import pytest
 from cluster.runtime.base import RunSpec, Runtime, ignore
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.fakes.runtime import MemoryRuntime
-from tests.images import DirectoryImages, copy_programs, directory_image
-from tests.prerequisites import CONTAINERS, NAMESPACES, require
+from tests.support.images import DirectoryImages, copy_programs, directory_image
+from tests.support.prerequisites import CONTAINERS, NAMESPACES, require
 from tests.unit.runtime.harness import Harness
 
 

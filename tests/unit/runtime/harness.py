@@ -16,7 +16,7 @@ from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
 from cluster.volumes.mounts import TaskMounts
 from cluster.volumes.store import VolumeStore
-from tests.images import DirectoryImages, directory_image
+from tests.support.images import DirectoryImages, directory_image
 
 KINDS = ("container", "directory", "host")
 _numbers = itertools.count()

@@ -17,7 +17,7 @@ from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.mount_points import MountPoints
 from cluster.runtime.stats import processes_of
-from tests.prerequisites import OTHER_USERS, requires
+from tests.support.prerequisites import OTHER_USERS, requires
 from tests.unit.runtime.harness import KINDS, Harness
 
 SHOW_IDS = "echo $(grep -E '^(Uid|Gid|Groups)' /proc/self/status)"

@@ -14,7 +14,7 @@ import pytest
 from cluster.model.container import ContainerOptions
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.cgroups import Cgroups
-from tests.prerequisites import DEVICE_CGROUPS, LOOP_DEVICES, requires
+from tests.support.prerequisites import DEVICE_CGROUPS, LOOP_DEVICES, requires
 from tests.unit.runtime.harness import KINDS, Harness
 
 pytestmark = requires(LOOP_DEVICES, DEVICE_CGROUPS)

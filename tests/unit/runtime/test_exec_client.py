@@ -25,8 +25,8 @@ from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError
 from cluster.runtime.launcher import wait_for_exit
 from cluster.runtime.shim.config import ShimConfig, encode_exec
 from cluster.runtime.supervised import SupervisedRuntime
-from tests.images import DirectoryImages, copy_programs, directory_image
-from tests.prerequisites import OTHER_USERS, requires
+from tests.support.images import DirectoryImages, copy_programs, directory_image
+from tests.support.prerequisites import OTHER_USERS, requires
 from tests.unit.polling import wait_until
 
 SHELL = ("sh", "-c")

@@ -21,7 +21,7 @@ from cluster.model.container import HealthCheck
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.shim.rootfs import StartError
 from cluster.runtime.shim.users import resolve_user
-from tests.prerequisites import CONTAINERS, requires
+from tests.support.prerequisites import CONTAINERS, requires
 from tests.unit.runtime.harness import Harness
 
 DIGEST = "sha256:" + "0" * 64

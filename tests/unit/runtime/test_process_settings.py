@@ -10,8 +10,8 @@ import pytest
 from cluster.model.container import ContainerOptions, Ulimit
 from cluster.runtime.base import RunSpec
 from cluster.runtime.supervised import SupervisedRuntime
-from tests.images import DirectoryImages
-from tests.prerequisites import NAMESPACES, OTHER_USERS, requires
+from tests.support.images import DirectoryImages
+from tests.support.prerequisites import NAMESPACES, OTHER_USERS, requires
 from tests.unit.runtime.harness import KINDS, Harness
 
 pytestmark = requires(OTHER_USERS)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.prerequisites import USER_NAMESPACES, requires
+from tests.support.prerequisites import USER_NAMESPACES, requires
 
 pytestmark = requires(USER_NAMESPACES)
 

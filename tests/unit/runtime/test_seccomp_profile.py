@@ -15,7 +15,7 @@ from typing import Any
 
 from cluster.runtime.capabilities import NAMES
 from cluster.runtime.seccomp import oci_profile
-from tests.prerequisites import INSTALL, Prerequisite, requires
+from tests.support.prerequisites import INSTALL, Prerequisite, requires
 
 Json = dict[str, Any]
 PROFILE = Path("/usr/share/containers/seccomp.json")

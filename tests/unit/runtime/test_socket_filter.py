@@ -16,7 +16,7 @@ import pytest
 from cluster.api.swarm.service_warnings import socketcall_warnings
 from cluster.model.labels import ServiceSettings
 from cluster.model.service import ServiceSpec, TaskSpec
-from tests.prerequisites import OTHER_USERS, X86_CALLS, requires
+from tests.support.prerequisites import OTHER_USERS, X86_CALLS, requires
 from tests.unit.runtime.harness import Harness
 
 OPEN_SOCKETS = """

@@ -19,9 +19,9 @@ from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
 from cluster.volumes.mounts import TaskMounts
 from cluster.volumes.store import VolumeStore
-from tests import live_files
-from tests.images import DirectoryImages, copy_programs, directory_image
-from tests.prerequisites import CONTAINERS, NAMESPACES, OTHER_USERS, require, requires
+from tests.support import live_files
+from tests.support.images import DirectoryImages, copy_programs, directory_image
+from tests.support.prerequisites import CONTAINERS, NAMESPACES, OTHER_USERS, require, requires
 from tests.unit.trees import nest
 
 MS_SHARED = 1 << 20

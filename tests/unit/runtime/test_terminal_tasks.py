@@ -14,7 +14,7 @@ from cluster.model.container import ContainerOptions
 from cluster.model.task import LogStream
 from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.supervised import SupervisedRuntime
-from tests.images import DirectoryImages, copy_programs, directory_image
+from tests.support.images import DirectoryImages, copy_programs, directory_image
 
 
 class Start(Protocol):

@@ -22,7 +22,7 @@ from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import remove_tree
 from cluster.volumes.record import Record
 from cluster.volumes.tar_format import encode_member
-from tests.prerequisites import OTHER_USERS, USER_NAMESPACES, requires
+from tests.support.prerequisites import OTHER_USERS, USER_NAMESPACES, requires
 from tests.unit.volumes.test_tar_format import MANIFEST, archive_of
 
 pytestmark = pytest.mark.usefixtures("canary")

@@ -15,7 +15,7 @@ from cluster.model.faults import Fault, FaultKind
 from cluster.runtime.prepare import save_mounts
 from cluster.volumes.catalog import ANONYMOUS, Catalog, Volume, VolumeRequest
 from cluster.volumes.plan import MountPoint
-from tests.state_files import DAMAGES, NOT_DIRECTORIES, fingerprint, put_back
+from tests.support.state_files import DAMAGES, NOT_DIRECTORIES, fingerprint, put_back
 from tests.unit.power_loss import SyncedFiles
 
 CHURN = """

@@ -16,7 +16,7 @@ from cluster.model.errors import FailedPreconditionError
 from cluster.volumes.catalog import Catalog, VolumeRequest
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 from cluster.volumes.store import VolumeStore
-from tests.prerequisites import NAMESPACES, OTHER_USERS, USER_NAMESPACES, requires
+from tests.support.prerequisites import NAMESPACES, OTHER_USERS, USER_NAMESPACES, requires
 
 
 @pytest.fixture

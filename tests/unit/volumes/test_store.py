@@ -14,7 +14,7 @@ from cluster.linux.confinement import helper_command
 from cluster.model.errors import FailedPreconditionError
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.store import AttachedVolume, VolumeStore
-from tests.prerequisites import NAMESPACES, OTHER_USERS, requires
+from tests.support.prerequisites import NAMESPACES, OTHER_USERS, requires
 from tests.unit.polling import wait_until
 from tests.unit.trees import nest
 

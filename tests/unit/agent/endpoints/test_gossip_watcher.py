@@ -21,7 +21,7 @@ from cluster.allocation.records import INGRESS_SCOPE, Phase
 from gossip.messages import MemberState, Record, Stamp
 from gossip.record_log import RecordLog
 from gossip.views import RecordView
-from tests.operations import count_calls
+from tests.support.operations import count_calls
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.ether import Ether, EtherPeer
 from tests.unit.agent.objects import NET, A, B, C, assignment, info, record, signed, task

@@ -16,7 +16,7 @@ from cluster.agent.endpoints.path_monitor import PathMonitor
 from cluster.model.faults import Fault, FaultKind
 from cluster.model.ids import NodeId
 from dataplane.driver import PeerPath
-from tests.operations import count_calls
+from tests.support.operations import count_calls
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import NET, B, assignment, info, record, signed, task
 from tests.unit.agent.test_nodes import backends

@@ -30,7 +30,7 @@ from dataplane.addressing import GATEWAY_POOL, gateway_subnet
 from dataplane.driver import PeerPath
 from dataplane.memo import Memo
 from dataplane.plan import Protocol
-from tests.operations import count_calls
+from tests.support.operations import count_calls
 from tests.unit.agent.objects import (
     INDEX,
     NET,

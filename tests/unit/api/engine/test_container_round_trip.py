@@ -13,7 +13,7 @@ from cluster.images.image import Image
 from cluster.model.standalone import ContainerSettings
 from cluster.model.task import container_id
 from tests.fakes.backend import MemoryBackend
-from tests.images import directory_image
+from tests.support.images import directory_image
 from tests.unit.api.caller import Caller
 from tests.unit.api.round_trip import docker_fields
 

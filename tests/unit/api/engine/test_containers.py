@@ -8,8 +8,8 @@ import pytest
 
 from cluster.model.task import Health, HealthReport, Task, container_id, hostname, task_name
 from cluster.runtime.base import Streams, TaskRuntimeError
-from tests.deadlines import DEADLINE_S
 from tests.fakes.backend import MemoryBackend
+from tests.support.deadlines import DEADLINE_S
 from tests.unit.api.caller import Caller, container, filters
 
 SCRIPT = ["sh", "-c", "echo hello; echo oh >&2; sleep infinity"]

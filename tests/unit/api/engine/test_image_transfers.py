@@ -22,10 +22,16 @@ from cluster.images.store import ImageStore
 from cluster.images.transfer.layout import read_names_untrusted
 from deploy.demo.registry.packing import Blob, Entry, Layer, archive, symlink
 from deploy.demo.registry.server import Registry
-from tests import live_files
 from tests.fakes.backend import MemoryBackend
-from tests.image_archives import config_of, docker_entries, leftovers, oci_entries, text_layer
-from tests.prerequisites import IMAGES, requires
+from tests.support import live_files
+from tests.support.image_archives import (
+    config_of,
+    docker_entries,
+    leftovers,
+    oci_entries,
+    text_layer,
+)
+from tests.support.prerequisites import IMAGES, requires
 from tests.unit.api.caller import ALICE, Caller
 from tests.unit.polling import wait_until
 

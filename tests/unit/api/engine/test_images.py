@@ -14,7 +14,7 @@ from cluster.images.store import ImageStore
 from deploy.demo.registry.images import image_of
 from deploy.demo.registry.server import Registry
 from tests.fakes.backend import MemoryBackend
-from tests.prerequisites import IMAGES, requires
+from tests.support.prerequisites import IMAGES, requires
 from tests.unit.api.caller import ALICE, Caller, filters
 
 pytestmark = requires(IMAGES)

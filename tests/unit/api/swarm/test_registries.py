@@ -14,7 +14,7 @@ from cluster.images.store import ImageStore
 from cluster.model.errors import ForbiddenError, NotFoundError, UnavailableError
 from deploy.demo.registry.server import PASSWORD, USER, Registry
 from tests.fakes.backend import MemoryBackend
-from tests.prerequisites import IMAGES, requires
+from tests.support.prerequisites import IMAGES, requires
 from tests.unit.api.caller import ALICE, Caller, call_with
 
 

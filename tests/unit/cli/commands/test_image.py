@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from cluster.images.store import ImageStore
-from tests.prerequisites import IMAGES, requires
+from tests.support.prerequisites import IMAGES, requires
 from tests.unit.cli.conftest import Shell
 
 pytestmark = requires(IMAGES)

@@ -22,8 +22,8 @@ from cluster.state.changes import BeginMove, Change, DeleteNode, PutVolumeBindin
 from cluster.state.volumes import bindings_of
 from cluster.volumes.catalog import Catalog, VolumeRequest, data_directory
 from cluster.volumes.store import VolumeStore
-from tests import live_files
-from tests.prerequisites import NAMESPACES, requires
+from tests.support import live_files
+from tests.support.prerequisites import NAMESPACES, requires
 from tests.unit.cli.commands.conftest import WORKER
 from tests.unit.cli.conftest import Shell
 from tests.unit.polling import wait_until

@@ -33,7 +33,7 @@ from cluster.volumes.catalog import Volume, VolumeRequest, data_directory
 from cluster.volumes.record import Record
 from cluster.volumes.store import VolumeStore
 from tests.fakes.backend import MemoryBackend
-from tests.prerequisites import NAMESPACES, requires
+from tests.support.prerequisites import NAMESPACES, requires
 from tests.unit.api.caller import serving
 from tests.unit.cli.commands.conftest import WORKER
 from tests.unit.cli.conftest import Shell

@@ -13,7 +13,7 @@ import pytest
 
 from cluster.cli.commands.service import service
 from cluster.model.service import ServiceSpec
-from tests.prerequisites import DOCKER, requires
+from tests.support.prerequisites import DOCKER, requires
 from tests.unit.cli.conftest import Shell
 
 pytestmark = requires(DOCKER)

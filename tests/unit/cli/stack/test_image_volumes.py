@@ -23,7 +23,7 @@ from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.store import VolumeStore
 from deploy.demo.registry.server import Registry
 from tests.fakes.backend import make_node
-from tests.prerequisites import IMAGES, requires
+from tests.support.prerequisites import IMAGES, requires
 from tests.unit.cli.conftest import Shell
 from tests.unit.cli.stack.test_relative_mounts import Client
 from tests.unit.cli.stack.test_stages import end, running, specs

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.prerequisites import program, requires
+from tests.support.prerequisites import program, requires
 from tests.unit.cli.conftest import Shell
 
 APP = {"image": "host", "command": "true"}

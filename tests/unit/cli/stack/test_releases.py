@@ -25,8 +25,8 @@ from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatu
 from cluster.model.task import TaskState, TaskStatus
 from cluster.state.changes import Change, PutService, ReportStatus, RollBackService
 from deploy.demo.registry.packing import archive
-from tests.image_archives import docker_entries, text_layer
-from tests.prerequisites import IMAGES, program, requires
+from tests.support.image_archives import docker_entries, text_layer
+from tests.support.prerequisites import IMAGES, program, requires
 from tests.unit.cli.conftest import Shell
 
 VOLUME = {"volumes": ["data:/data"]}

@@ -18,7 +18,7 @@ from cluster.consensus.storage.reserve import ReservedDirectory
 from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
 from cluster.consensus.storage.wal import BOOTSTRAP_LOG, Identity, Wal, create_log
 from tests.e2e import lab
-from tests.prerequisites import LOOP_DEVICES, NAMESPACES, require
+from tests.support.prerequisites import LOOP_DEVICES, NAMESPACES, require
 
 KEY = bytes(32)
 IDENTITY = Identity("node", "cluster", "disk", 0, ())

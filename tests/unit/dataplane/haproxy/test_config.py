@@ -22,7 +22,7 @@ from dataplane.haproxy.program import find_haproxy
 from dataplane.haproxy.runtime_api import server_commands
 from dataplane.haproxy.sites import Affinity, Hsts, PathRule, RateLimit, Site, Upstream
 from dataplane.proxy.routes import ProxyBackend
-from tests.prerequisites import HAPROXY, requires
+from tests.support.prerequisites import HAPROXY, requires
 from tests.unit.dataplane.haproxy.node import site_of
 
 ONE, OTHER = (ProxyBackend(IPv4Address(f"10.0.0.{host}"), 80) for host in (1, 2))

@@ -35,7 +35,7 @@ from dataplane.proxy.routes import (
 )
 from dataplane.sidecar.controller import CRASH_LOOP_EXITS
 from dataplane.sidecar.spawn import kill, process_id
-from tests.prerequisites import (
+from tests.support.prerequisites import (
     HAPROXY,
     NAMESPACES,
     OTHER_USERS,
@@ -43,7 +43,7 @@ from tests.prerequisites import (
     program,
     requires,
 )
-from tests.previous_release import CHECKOUT
+from tests.support.previous_release import CHECKOUT
 from tests.unit.dataplane.haproxy.node import (
     Node,
     h2_request,

@@ -23,7 +23,7 @@ from dataplane.haproxy.program import find_haproxy
 from dataplane.haproxy.sites import Affinity, Hsts, PathRule, RateLimit, Site, Upstream
 from dataplane.proxy.proxy_protocol import AddressPair, write_proxy_header
 from dataplane.proxy.routes import ProxyBackend
-from tests.prerequisites import HAPROXY, requires
+from tests.support.prerequisites import HAPROXY, requires
 from tests.unit.dataplane.haproxy.node import (
     DATA,
     END_HEADERS,

@@ -20,7 +20,7 @@ from dataplane.proxy.proxy_protocol import (
     write_proxy_header,
 )
 from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyRoute
-from tests.prerequisites import program, requires
+from tests.support.prerequisites import program, requires
 from tests.unit.dataplane.proxy.authority import authority
 from tests.unit.dataplane.proxy.site import (
     LOOPBACK,

@@ -17,7 +17,7 @@ from dataplane.proxy.messages import Command, ProxyRequest
 from dataplane.proxy.proxy import Proxy
 from dataplane.proxy.routes import UDP, ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX
-from tests.deadlines import DEADLINE_S
+from tests.support.deadlines import DEADLINE_S
 from tests.unit.dataplane.proxy.site import LOOPBACK
 
 

@@ -28,7 +28,7 @@ from dataplane.proxy.workers.pool import Pool
 from dataplane.sidecar.ipc import as_sockets
 from dataplane.sidecar.server import RequestHandler
 from dataplane.sidecar.spawn import code_version
-from tests.operations import count_calls
+from tests.support.operations import count_calls
 from tests.unit.dataplane.dns.test_zone import PLAN, RED
 from tests.unit.dataplane.proxy.authority import authority
 

@@ -14,7 +14,7 @@ from dataplane.dns.sidecar.client import DnsClient
 from dataplane.proxy.client import ProxyClient
 from dataplane.sidecar.spawn import kill, process_id
 from dataplane.wireguard.client import WireGuardClient
-from tests.prerequisites import NAMESPACES, OTHER_USERS, USER_NAMESPACES, requires
+from tests.support.prerequisites import NAMESPACES, OTHER_USERS, USER_NAMESPACES, requires
 
 CAP_NET_RAW = 1 << 13
 

@@ -18,7 +18,7 @@ from dataplane.proxy.client import ProxyClient
 from dataplane.sidecar import controller, spawn
 from dataplane.sidecar.controller import SidecarController
 from dataplane.sidecar.spawn import source_files
-from tests.previous_release import CHECKOUT
+from tests.support.previous_release import CHECKOUT
 
 LIST_MODULES = """
 import importlib, sys

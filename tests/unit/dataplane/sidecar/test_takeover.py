@@ -23,7 +23,7 @@ from dataplane.proxy.routes import ProcessLimits, ProtocolMode, ProxyPort, Proxy
 from dataplane.sidecar.spawn import kill, process_id
 from dataplane.wireguard.client import WireGuardClient
 from dataplane.wireguard.messages import WireGuardPeer
-from tests import previous_release
+from tests.support import previous_release
 from tests.unit.dataplane.dns.test_zone import PLAN
 from tests.unit.dataplane.proxy.authority import authority
 from tests.unit.dataplane.proxy.site import LOOPBACK, Site, answering, replica

@@ -35,8 +35,8 @@ from cluster.images.store import PULLS_MAX, ImageStore
 from cluster.model.errors import ConflictError, NotFoundError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import go_architecture
-from tests.image_archives import text_layer
-from tests.prerequisites import IMAGES, requires
+from tests.support.image_archives import text_layer
+from tests.support.prerequisites import IMAGES, requires
 from tests.unit.images.test_gc import now
 from tests.unit.images.transfer.test_importer import NAME, add, contents
 from tests.unit.polling import wait_until

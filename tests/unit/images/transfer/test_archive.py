@@ -31,8 +31,14 @@ from cluster.images.transfer import extractor, tar_file
 from cluster.images.transfer.layout import blob_name, read_names_untrusted
 from cluster.linux.confinement import helper_command
 from deploy.demo.registry.packing import Blob, Entry, archive, symlink
-from tests.image_archives import config_of, docker_entries, json_entry, oci_entries, text_layer
-from tests.prerequisites import IMAGES, requires
+from tests.support.image_archives import (
+    config_of,
+    docker_entries,
+    json_entry,
+    oci_entries,
+    text_layer,
+)
+from tests.support.prerequisites import IMAGES, requires
 
 pytestmark = requires(IMAGES)
 

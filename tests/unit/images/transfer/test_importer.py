@@ -19,9 +19,9 @@ from cluster.images.store import ImageStore
 from cluster.images.transfer.importer import NewImage, add_images
 from deploy.demo.registry import packing
 from deploy.demo.registry.server import Registry
-from tests import live_files
-from tests.image_archives import text_layer
-from tests.prerequisites import IMAGES, requires
+from tests.support import live_files
+from tests.support.image_archives import text_layer
+from tests.support.prerequisites import IMAGES, requires
 from tests.unit.images.test_gc import now
 
 pytestmark = requires(IMAGES)

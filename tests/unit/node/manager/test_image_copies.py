@@ -17,7 +17,7 @@ from cluster.node.manager.image_copies import ARRIVAL_S, ImageCopyMonitor
 from cluster.state.changes import Change, PutService, SetImageCopies
 from cluster.state.snapshot import Snapshot
 from deploy.demo.registry.packing import pack
-from tests.image_archives import text_layer
+from tests.support.image_archives import text_layer
 from tests.unit.control.world import World
 
 M1, W1 = NodeId("m1"), NodeId("w1")

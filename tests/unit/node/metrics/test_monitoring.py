@@ -10,7 +10,7 @@ from typing import Any
 
 from cluster.api.backend.exposition import MetricKind
 from cluster.compose.reader import read_yaml
-from tests.prerequisites import program, requires
+from tests.support.prerequisites import program, requires
 from tests.unit import test_advice
 from tests.unit.node.metrics.test_metrics import SUBJECTS, Filler, everything, values
 

@@ -32,7 +32,14 @@ from cluster.node.storage import bootstrap, directories, gossip_keys, state_file
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import DATA_KEY, GOSSIP_SECRET, KeyStore
 from cluster.store.replica import Replica
-from tests.state_files import DAMAGES, IDENTITY, NOT_DIRECTORIES, RAFT, fingerprint, put_back
+from tests.support.state_files import (
+    DAMAGES,
+    IDENTITY,
+    NOT_DIRECTORIES,
+    RAFT,
+    fingerprint,
+    put_back,
+)
 from tests.unit.node.founded import MADE
 from tests.unit.node.storage.test_backup import RECORD
 from tests.unit.polling import wait_until

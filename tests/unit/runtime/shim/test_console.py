@@ -19,7 +19,7 @@ from cluster.model.task import LogStream
 from cluster.runtime.console_client import ConsoleClient, attach
 from cluster.runtime.shim import console
 from cluster.runtime.shim.console import Console
-from tests.deadlines import DEADLINE_S
+from tests.support.deadlines import DEADLINE_S
 
 
 class Supervision:

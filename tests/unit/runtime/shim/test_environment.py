@@ -12,8 +12,8 @@ import pytest
 
 from cluster.model.container import ContainerOptions, Mount, MountKind
 from cluster.runtime.cgroups import Cgroups
-from tests.prerequisites import CGROUPS, requires
-from tests.previous_release import CHECKOUT
+from tests.support.prerequisites import CGROUPS, requires
+from tests.support.previous_release import CHECKOUT
 from tests.unit.runtime.harness import Harness
 
 OOM_SCORE = Path("/proc/self/oom_score_adj")

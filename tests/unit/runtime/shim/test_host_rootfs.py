@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from cluster.runtime.shim.host_rootfs import other_disks
-from tests.prerequisites import USER_NAMESPACES, requires
+from tests.support.prerequisites import USER_NAMESPACES, requires
 
 MOUNTS = """\
 21 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw

@@ -8,7 +8,7 @@ from dataplane.haproxy.controller import HaproxyController
 from dataplane.haproxy.sites import Upstream
 from dataplane.proxy.controller import ProxyController
 from dataplane.proxy.routes import ProcessLimits, ProtocolMode, ProxyPort, ProxyRoute
-from tests.prerequisites import HAPROXY, requires
+from tests.support.prerequisites import HAPROXY, requires
 from tests.unit.dataplane.haproxy.node import running_node, site_of
 from tests.unit.dataplane.proxy.site import answering, replica
 from tests.unit.free_port import free_port

@@ -17,7 +17,7 @@ from cluster.node.storage.directories import (
     REPLACEABLE_RUN_DIRECTORIES,
     REPLACEABLE_RUN_FILES,
 )
-from tests.live_files import matching
+from tests.support.live_files import matching
 
 IDENTITY = ("node.json", "certificates/ca.crt", "certificates/node.crt", "certificates/node.key")
 RAFT = ("raft.key", "raft/log", "raft/snapshot-*[0-9]")

@@ -7,7 +7,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from tests.prerequisites import Prerequisite, program
+from tests.support.prerequisites import Prerequisite, program
 
 MICROMAMBA = Prerequisite(
     "micromamba", "install it from https://mamba.readthedocs.io", program("micromamba").probe

@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests import live_files
+from tests.support import live_files
 
 LAST_LINES = 15
 _DUMP_S_MAX = 10.0

@@ -14,7 +14,7 @@ from pathlib import Path
 
 RELEASE = "0.4.0"
 """The oldest release from which an upgrade is tested."""
-CHECKOUT = Path(__file__).parents[1]
+CHECKOUT = Path(__file__).parents[2]
 
 
 def is_released(checkout: Path, release: str) -> bool:

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from cluster.local.layout import Layout
 
-CHECKOUT = Path(__file__).parents[1]
+CHECKOUT = Path(__file__).parents[2]
 _FENCE = re.compile(
     r"^(?:<!-- (?P<marker>not run|file): (?P<argument>[^>]+?) -->\n+)?"
     r"```(?P<language>[^\n`]*)\n(?P<body>.*?)^```$",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from cluster.model.protocol_level import LEVEL
-from tests.previous_release import copy_checkout, patch
+from tests.support.previous_release import copy_checkout, patch
 
 LABEL = "next"
 """The service label that sets the new field of `ServiceSpec`."""

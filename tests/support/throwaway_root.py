@@ -22,7 +22,7 @@ def throwaway_root(directory: Path) -> Generator[None]:
     exists inside too.
     """
     cwd = Path.cwd()
-    checkout = str(Path(__file__).parents[1])
+    checkout = str(Path(__file__).parents[2])
     interpreter = Path(sys.executable)
     shown = {*_SYSTEM, checkout, sys.prefix, sys.base_prefix}
     while interpreter.is_symlink():
