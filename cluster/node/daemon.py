@@ -28,8 +28,7 @@ from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidA
 from cluster.model.faults import Fault, FaultKind
 from cluster.node.linux_host import TASKS_DIRECTORY, LinuxHost
 from cluster.node.node import Node
-from cluster.node.process import http_log, memory_tuning, open_files, rootless, systemd
-from cluster.node.process import pasta as egress
+from cluster.node.process import http_log, memory_tuning, open_files, pasta, rootless, systemd
 from cluster.node.process.http_parser import patch_payload_parser
 from cluster.node.storage import directories, state_file
 from cluster.node.storage.config import NodeConfig
@@ -71,7 +70,7 @@ def run_daemon(config: NodeConfig) -> None:
             directories.write_versions(config.data_root, config.run_root)
             repair_lock_files(config.data_root / TASKS_DIRECTORY)
             if config.node_namespace is not None:
-                egress.open_first(config.node_namespace)
+                pasta.open_first(config.node_namespace)
             with asyncio.Runner(loop_factory=TimedLoop) as runner:
                 runner.run(_run(config, files_max))
             if config.node_namespace is not None and not state_file.is_member(config.data_root):
@@ -112,7 +111,7 @@ async def serve_node(config: NodeConfig, node: Node, stop: asyncio.Event) -> Non
         running = [node.run(), GarbageCollector(node.images).run(node.now)]
         running.append(node.volumes.report_damage(node.board))
         if config.node_namespace is not None:
-            running += [egress.keep(config.node_namespace), rootless.keep(config.run_root)]
+            running += [pasta.keep(config.node_namespace), rootless.keep(config.run_root)]
         tasks = [group.create_task(it) for it in running]
         systemd.notify_ready()
         await stop.wait()

@@ -1,7 +1,8 @@
 """Determines the settings of each HTTPS hostname from the services that have it (pure).
 
-Services that share a hostname normally agree (see `cluster.model.https.sharing`). This module does not
-rely on that: a service that cannot be served as it specifies keeps its paths, but gets no requests.
+Services that share a hostname normally agree (see `cluster.model.https.sharing`). This module does
+not rely on that: a service that cannot be served as it specifies keeps its paths, but gets no
+requests.
 """
 
 from __future__ import annotations

@@ -63,6 +63,19 @@ TAGS = (
     "cluster.dispatch.messages:MANAGER_MESSAGES",
     "cluster.state.changes:CHANGES",
 )
+MOVED = {
+    "cluster.compose.fields.STACK_LABEL": "cluster.model.label_names.STACK_LABEL",
+    "cluster.model.acme_certificate": "cluster.model.https.acme_certificate",
+    "cluster.model.health": "cluster.model.faults",
+    "cluster.model.https": "cluster.model.https.settings",
+    "cluster.model.labels.SCHEDULE_LABEL": "cluster.model.label_names.SCHEDULE_LABEL",
+    "cluster.model.labels.STACK_LABEL": "cluster.model.label_names.STACK_LABEL",
+    "cluster.model.release": "cluster.model.stack.release",
+    "cluster.model.schedule": "cluster.model.syntax.schedule",
+    "dataplane.ingress.messages": "dataplane.proxy.messages",
+    "dataplane.ingress.routes": "dataplane.proxy.routes",
+}
+"""The current names of modules and constants that earlier records know by another name."""
 _HEADER = "# Written by `make formats`. Each member is [shape, is optional, protocol level].\n"
 _NAMED = (inspect.StructType, inspect.DataclassType, inspect.NamedTupleType)
 _FIELD_LISTS = ("__struct_fields__", "__dataclass_fields__", "_fields")
@@ -128,7 +141,16 @@ def dump(schema: Schema) -> str:
 
 
 def load(text: str) -> Schema:
-    return msgspec.yaml.decode(text, type=Schema)
+    """Parse the result of `dump`, and give everything that has `MOVED` its current name."""
+    schema: Schema = {}
+    for recorded, members in msgspec.yaml.decode(text, type=Schema).items():
+        module, _, last = recorded.rpartition(".")
+        kind = MOVED.get(recorded, f"{MOVED.get(module, module)}.{last}")
+        schema.setdefault(kind, {})
+        for name, member in members.items():
+            owner = MOVED.get(f"{kind}.{name}", f"{kind}.{name}").removesuffix(f".{name}")
+            schema.setdefault(owner, {})[name] = member
+    return schema
 
 
 def find(place: str) -> list[Any]:

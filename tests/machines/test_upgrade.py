@@ -4,7 +4,8 @@ Clients run throughout, with a new connection per request. From outside, they us
 published port, an HTTPS hostname and an HTTP/2 hostname. A task on every node calls a service and a
 standalone container by name. All networks are encrypted.
 
-The cluster is upgraded to `tests.support.next_release`, which always has a feature that the old nodes lack.
+The cluster is upgraded to `tests.support.next_release`, which always has a feature that the old
+nodes lack.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ class Wire:
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self._handler: RequestHandler | None = None
         self._reply, self._size_bytes = b"", 0
-        for module in ("dns.sidecar", "ingress"):
+        for module in ("dns.sidecar", "proxy"):
             patch.setattr(f"dataplane.{module}.process.ControlServer", self._serve)
         patch.setattr("dataplane.sidecar.client.connect", self._connect)
         patch.setattr("dataplane.sidecar.client.send", self._send)

@@ -9,7 +9,7 @@ import signal
 import subprocess
 from pathlib import Path
 
-from cluster.node.process import pasta as egress
+from cluster.node.process import pasta
 from dataplane.kernel.netns import create_namespace, delete_namespace, run_in_namespace
 from tests.support.prerequisites import TUN, program, requires
 
@@ -36,16 +36,16 @@ def kill_pasta(node: Path) -> None:
 
 async def wait_until_open(node: Path) -> None:
     async with asyncio.timeout(10):
-        while not egress.is_open(node):
+        while not pasta.is_open(node):
             await asyncio.sleep(0.05)
 
 
 async def lose_and_regain(node: Path) -> None:
     async with asyncio.TaskGroup() as group:
-        keeping = group.create_task(egress.keep(node))
+        keeping = group.create_task(pasta.keep(node))
         await asyncio.sleep(0)  # let the task observe that egress works
         kill_pasta(node)
-        while egress.is_open(node):
+        while pasta.is_open(node):
             await asyncio.sleep(0.01)
         await wait_until_open(node)
         keeping.cancel()
@@ -57,8 +57,8 @@ def test_pasta_is_restarted_after_exit(tmp_path: Path) -> None:
         create_namespace(path)
     run_in_namespace(host, connect_host)
     try:
-        run_in_namespace(host, lambda: egress.open_first(node))
-        assert egress.is_open(node)
+        run_in_namespace(host, lambda: pasta.open_first(node))
+        assert pasta.is_open(node)
         run_in_namespace(host, lambda: asyncio.run(lose_and_regain(node)))
     finally:
         kill_pasta(node)
