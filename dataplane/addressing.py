@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
+PORT_MAX = 65_535
 Address = IPv4Address | IPv6Address
 """An IPv4 or IPv6 address of a task's interface, a node or a service (VIP).
 

@@ -15,12 +15,11 @@ from functools import cached_property
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_network
 
 from dataplane.access import IpNetwork
-from dataplane.addressing import Address
+from dataplane.addressing import PORT_MAX, Address
 
 DESTINATIONS_MAX = 64
 GRANT_TIMEOUT_S = 3600
 """Time for which an address stays open after a DNS answer, if the task does not use it."""
-_PORT_MAX = 65_535
 _NAME_LENGTH_MAX = 253
 _LABELS = r"(?:[a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}"
 _NAME = re.compile(_LABELS)
@@ -72,7 +71,7 @@ def parse_destination(text: str) -> Destination:
         ValueError: If the text is malformed.
     """
     match = _DESTINATION.fullmatch(text.lower()) if text.isascii() else None
-    if match is None or (port := int(match["port"] or 0)) > _PORT_MAX:
+    if match is None or (port := int(match["port"] or 0)) > PORT_MAX:
         raise ValueError(f"invalid destination {text!r}")
     if (name := match["name"]) is None:
         return Destination(ip_network(match["ipv4"] or match["ipv6"]), port)

@@ -11,9 +11,9 @@ import re
 from typing import NamedTuple
 
 from cluster.client.errors import CliError
+from cluster.model.syntax.host_port import PORT_MAX
 
 LOGIN_TIMEOUT_S = 30
-_PORT_MAX = 65535
 _ADDRESS = re.compile(
     r"ssh://(?:(?P<user>\w[\w.@-]*)@)?"
     r"(?:(?P<name>\w[\w.-]*)|\[(?P<ipv6>[0-9A-Fa-f:.]+)\])"
@@ -60,7 +60,7 @@ def parse_ssh_address(url: str) -> SshAddress:
     if ":" in url.removeprefix("ssh://").rpartition("@")[0].partition("/")[0]:
         raise CliError("invalid SSH host: the URL must not contain a password. Use an SSH key")
     match = _ADDRESS.fullmatch(url)
-    if match is None or not 0 < int(match["port"] or 1) <= _PORT_MAX:
+    if match is None or not 0 < int(match["port"] or 1) <= PORT_MAX:
         raise CliError(f"invalid host {url!r}: expected ssh://[USER@]HOST[:PORT][/SOCKET]")
     socket = match["socket"] or ""
     return SshAddress(

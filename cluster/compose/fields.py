@@ -16,8 +16,6 @@ Json = dict[str, object]
 
 MOUNTS = "TaskTemplate.ContainerSpec.Mounts"
 """The path of the mounts in a service spec."""
-STACK_LABEL = "com.docker.stack.namespace"
-"""The label by which both Docker's client and hivewire identify the objects of a stack."""
 IMAGE_LABEL = "com.docker.stack.image"
 SOURCE_LABEL = "com.docker.stack.source"
 """Marks a config that holds a file of a relative mount. The value is the file's path."""

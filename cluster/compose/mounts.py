@@ -6,18 +6,11 @@ import posixpath
 from collections.abc import Mapping
 from typing import cast
 
-from cluster.compose.fields import (
-    STACK_LABEL,
-    Json,
-    labels,
-    non_empty,
-    scoped,
-    size_bytes,
-    texts,
-)
+from cluster.compose.fields import Json, labels, non_empty, scoped, size_bytes, texts
 from cluster.compose.merge import merge
 from cluster.compose.tree import YamlNode
 from cluster.model.container import ENGINE_SOCKETS, parse_tmpfs
+from cluster.model.label_names import STACK_LABEL
 
 _SHM = "/dev/shm"  # noqa: S108
 _PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")

@@ -12,8 +12,7 @@ from cluster.model.port_labels import (
     with_addresses,
     without_brackets,
 )
-
-PORT_MAX = 65535
+from cluster.model.syntax.host_port import PORT_MAX
 
 
 def read_ports(node: YamlNode) -> list[Json]:

@@ -12,7 +12,6 @@ from typing import cast
 
 from cluster.compose.fields import (
     IMAGE_LABEL,
-    STACK_LABEL,
     Json,
     duration_ns,
     extra_hosts,
@@ -33,6 +32,7 @@ from cluster.compose.ports import read_ports, with_host_addresses
 from cluster.compose.project import Project
 from cluster.compose.tree import Problems, YamlNode
 from cluster.model.container import NO_ENTRY_POINT
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL, has_compose_defaults
 from cluster.model.stack.names import fitted_name
 

@@ -19,15 +19,7 @@ from cluster.compose.dependencies import (
     read_pre_start,
 )
 from cluster.compose.environment import service_environment
-from cluster.compose.fields import (
-    STACK_LABEL,
-    Json,
-    file_name,
-    labels,
-    local_path,
-    non_empty,
-    service_name,
-)
+from cluster.compose.fields import Json, file_name, labels, local_path, non_empty, service_name
 from cluster.compose.ignored import ignored_key_notes
 from cluster.compose.jobs import with_jobs_as_services
 from cluster.compose.merge import as_mapping
@@ -40,6 +32,7 @@ from cluster.compose.service import (
     with_compose_defaults,
 )
 from cluster.compose.tree import ComposeError, Location, Problem, Problems, YamlNode
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.templates import is_template
 
 _Definitions = dict[str, dict[str, YamlNode]]

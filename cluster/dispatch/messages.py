@@ -22,6 +22,7 @@ from cluster.model.generic_resources import check_resources
 from cluster.model.ids import ID_LENGTH, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.node import Condition, ListeningPort, NodeDescription, sanitized_description
 from cluster.model.protocol_level import LEVEL_MAX
+from cluster.model.syntax.host_port import PORT_MAX
 from cluster.model.task import STATUS_TEXT_LENGTH_MAX, TaskState, TaskStatus, sanitized_status
 from gossip.messages import PUBLIC_KEY_BYTES
 
@@ -37,7 +38,6 @@ NAME_LENGTH_MAX = 253
 LABELS_MAX = 100
 MACHINE_FACTS_MAX = 64
 """Maximum length of each host list that a node reports: networks, addresses, listening ports."""
-PORT_MAX = 65535
 TUNNEL_KEY_BYTES = 32
 DIGEST_BYTES = 32
 

@@ -22,6 +22,7 @@ import msgspec
 from cluster.images.image import ImageConfig, ImageError
 from cluster.model.container import HealthCheck, find_signal
 from cluster.model.service import Platform
+from cluster.model.syntax.host_port import PORT_MAX
 
 T = TypeVar("T")
 
@@ -68,7 +69,6 @@ _INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
 """Default media types. The `mediaType` field is required by Docker, but optional in OCI."""
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 _NANOSECONDS = 1e9
-_PORT_MAX = 65535
 
 
 class _Descriptor(msgspec.Struct):
@@ -421,8 +421,8 @@ def _port(text: str) -> tuple[str, int] | None:
     Return None for ranges and bad values.
     """
     number, _, protocol = text.partition("/")
-    if not (number.isascii() and number.isdecimal()) or len(number) > len(str(_PORT_MAX)):
+    if not (number.isascii() and number.isdecimal()) or len(number) > len(str(PORT_MAX)):
         return None
     protocol = protocol.lower() or "tcp"
-    is_valid = protocol in ("tcp", "udp", "sctp") and 0 < int(number) <= _PORT_MAX
+    is_valid = protocol in ("tcp", "udp", "sctp") and 0 < int(number) <= PORT_MAX
     return (protocol, int(number)) if is_valid else None

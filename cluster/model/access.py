@@ -22,14 +22,8 @@ from dataclasses import dataclass, replace
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NetworkId, NodeId
-from cluster.model.labels import (
-    ALLOW_LABEL,
-    EGRESS_LABEL,
-    HTTPS_LABEL,
-    PORT_ADDRESSES_MAX,
-    PORT_SOURCES_MAX,
-    STACK_LABEL,
-)
+from cluster.model.label_names import HTTPS_LABEL, STACK_LABEL
+from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL, PORT_ADDRESSES_MAX, PORT_SOURCES_MAX
 from cluster.model.network import Network
 from cluster.model.port_labels import ADDRESS, FROM, port_label, split_port_label
 from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec

@@ -22,6 +22,7 @@ import msgspec
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import ID_LENGTH
+from cluster.model.label_names import HTTPS_LABEL, SCHEDULE_LABEL
 from cluster.model.port_labels import ADDRESS, FROM, PORT_LABEL, port_label, split_port_label
 from cluster.model.protocol_level import Since
 from cluster.model.syntax.label_values import (
@@ -44,7 +45,6 @@ SHARED_VOLUMES_LABEL = "hivewire.shared-volumes"
 NEAR_VOLUMES_LABEL = "hivewire.near-volumes"
 NEAR_VOLUMES_MAX = 100
 STOP_DELAY_LABEL = "hivewire.stop-delay"
-SCHEDULE_LABEL = "hivewire.schedule"
 TIMEZONE_LABEL = f"{SCHEDULE_LABEL}.timezone"
 MISSED_RUNS_LABEL = f"{SCHEDULE_LABEL}.missed"
 ATTACHED_LABEL = "hivewire.attached"
@@ -69,7 +69,6 @@ PUBLISH_LABEL = "hivewire.attach.publish"
 """Node label that lets a worker's guests publish ports on every node."""
 ATTACH_CONSTRAINT_LABEL = "hivewire.attach.constraint"
 """Network label that selects the nodes whose containers and guests may join the network."""
-HTTPS_LABEL = "hivewire.https"
 PORT_ADDRESSES_MAX, PORT_SOURCES_MAX = 4, 32
 """Limits for the restrictions of one port, which must fit a gossip record together."""
 HOSTNAMES_MAX = HTTPS_SOURCES_MAX = 100
@@ -80,8 +79,6 @@ EGRESS_LABEL = "hivewire.egress"
 ANTI_SPOOFING_LABEL = "hivewire.anti-spoofing"
 LINK_LOCAL_LABEL = "hivewire.allow-link-local"
 SOCKETCALL_LABEL = "hivewire.allow-socketcall"
-STACK_LABEL = "com.docker.stack.namespace"
-"""Docker's label for the name of the stack that an object belongs to."""
 _PREFIX = "hivewire."
 ALLOWED_NAMES_MAX = 100
 REQUESTS_MAX = 1_000_000

@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import PortSpec
+from cluster.model.syntax.host_port import PORT_MAX
 from dataplane.guests import WIREGUARD_PORT
 
 RESTARTING = "restarting"
@@ -27,7 +28,6 @@ GUEST_PORTS_MAX = 48
 PATH_LENGTH_MAX = 1024
 _IDENTITY_LENGTH_MAX = 128
 _KEY_BYTES = 32
-_PORT_MAX = 65_535
 _PROTOCOLS = ("tcp", "udp")
 _INTERFACE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,14}")
 
@@ -184,8 +184,8 @@ def _check_ports(ports: tuple[PortSpec, ...]) -> None:
             raise InvalidArgumentError(
                 f"invalid protocol {port.protocol[:16]!r}: guests support only tcp and udp"
             )
-        if not (0 < port.target_port <= _PORT_MAX and 0 <= port.published_port <= _PORT_MAX):
-            raise InvalidArgumentError(f"invalid port: expected a number from 1 to {_PORT_MAX}")
+        if not (0 < port.target_port <= PORT_MAX and 0 <= port.published_port <= PORT_MAX):
+            raise InvalidArgumentError(f"invalid port: expected a number from 1 to {PORT_MAX}")
         if port != PortSpec(port.protocol, port.target_port, port.published_port, port.mode):
             raise InvalidArgumentError(
                 "invalid port: guests support only a protocol, port numbers and a mode"

@@ -8,7 +8,8 @@ from __future__ import annotations
 from decimal import Decimal
 
 from cluster.api.docker_json.fields import Fields, Json
-from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL, non_empty
+from cluster.compose.fields import IMAGE_LABEL, non_empty
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.syntax.units import exact_duration, exact_size
 
 

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from cluster.api.docker_json.fields import Fields, Json
-from cluster.compose.fields import STACK_LABEL, non_empty
+from cluster.compose.fields import non_empty
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.network import ENCRYPTED_OPTION, MTU_OPTION
 
 DEFAULT_STACK = "imported"

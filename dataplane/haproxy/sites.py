@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from ipaddress import IPv4Address
 
+from dataplane.addressing import PORT_MAX
 from dataplane.proxy.routes import ProxyBackend
 
 HOSTNAME_LENGTH_MAX = 253
@@ -19,7 +20,6 @@ PREFIX_LENGTH_MAX = 200
 REQUESTS_MAX = 1_000_000
 PERIOD_S_MAX = 24 * 3600
 HSTS_AGE_S_MAX = 2**31 - 1
-_PORT_MAX = 65535
 _HOSTNAME = re.compile(r"(?:[a-z0-9][a-z0-9-]{0,62}\.)*[a-z0-9-]{1,63}")
 _PREFIX = re.compile(r"/|(?:/(?!\.\.?(?:/|\Z))[A-Za-z0-9._~@-]+)+")
 _SERVICE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
@@ -83,7 +83,7 @@ class Upstream:
         if not _SERVICE.fullmatch(self.service):
             raise ValueError(f"invalid service ID {self.service!r}: expected letters and digits")
         for backend in self.backends:
-            _check_number("port", backend.port, 1, _PORT_MAX)
+            _check_number("port", backend.port, 1, PORT_MAX)
             # HAProxy would replace 0.0.0.0 with the address that the client connected to.
             if type(backend.address) is not IPv4Address or backend.address.is_unspecified:
                 raise ValueError(f"invalid backend {backend.address!r}: expected an IPv4 address")

@@ -14,6 +14,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
+from dataplane.addressing import PORT_MAX
+
 HEADER_BYTES_MAX = 4096
 """Maximum size of a version 2 header. Its addresses need 52 bytes; the rest is for extensions."""
 _V1_BYTES_MAX = 107
@@ -35,7 +37,6 @@ LOCAL_HEADER = _V2.pack(_SIGNATURE, _VERSION | _LOCAL, 0, 0)
 """Version 2 header for a connection that the sender makes on its own behalf, such as a health
 check.
 """
-_PORT_MAX = 65535
 
 
 class MalformedProxyHeaderError(Exception):
@@ -150,7 +151,7 @@ def _ends(
     server_port: int,
 ) -> AddressPair:
     """Validate the addresses and ports, and convert IPv4-mapped IPv6 addresses to IPv4."""
-    if client.version != server.version or max(client_port, server_port) > _PORT_MAX:
+    if client.version != server.version or max(client_port, server_port) > PORT_MAX:
         raise MalformedProxyHeaderError(
             "invalid PROXY header: mixed address families or port above 65535"
         )

@@ -62,6 +62,7 @@ CONSTANTS = {
     "gossip.messages": _PUBLIC,
     # Labels that are stored in the cluster state.
     "cluster.compose.fields": r"\w+_LABEL",
+    "cluster.model.label_names": r"\w+_LABEL",
     "cluster.model.labels": r"\w+_LABEL",
     "cluster.model.stack.release": r"\w+_LABEL",
 }

@@ -26,7 +26,7 @@ from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.allocation.records import Phase
 from cluster.model.assignment import Assignment, Directory
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.labels import STACK_LABEL
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.task import Task, TaskState
 
 START_WAIT_S_MAX = 5.0

@@ -30,7 +30,7 @@ from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, completed_replicas, slot_key
 from cluster.model.access import describe_access
 from cluster.model.ids import NetworkId, NodeId, ServiceId
-from cluster.model.labels import STACK_LABEL
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeState, Severity, node_name
 from cluster.model.problems import Problem

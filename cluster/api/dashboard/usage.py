@@ -21,7 +21,7 @@ from cluster.api.dashboard.reports import Usage, UsageReport
 from cluster.api.dashboard.sampling import report_usage
 from cluster.control.slots import is_live, should_run
 from cluster.model.ids import NodeId
-from cluster.model.labels import STACK_LABEL
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.node import NodeState, node_name
 from cluster.model.task import Task, has_failed, is_standalone, replica_name, restart_count
 from cluster.state.snapshot import Snapshot

@@ -18,6 +18,7 @@ from cluster.model.labels import Balance
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeState, node_name
 from cluster.model.service import EndpointMode, Service
+from cluster.model.syntax.host_port import PORT_MAX
 from cluster.model.syntax.text import loggable
 from cluster.model.task import Task, TaskState, is_standalone, short_id, slot_name, task_name
 from cluster.model.templates import with_hostname
@@ -31,7 +32,6 @@ from dataplane.egress import EgressPolicy
 
 REPLICAS_MAX = 100
 """Maximum number of a destination's replicas that are probed."""
-_PORT_MAX = 65_535
 _NAME_LENGTH_MAX = 253
 _TARGET = re.compile(
     r"(?:(?P<name>(?:[\w-]{1,63}\.)*[\w-]{1,63})\.?|\[(?P<address>[0-9a-f:.]+)\])"
@@ -190,7 +190,7 @@ def parse_target_untrusted(text: str) -> Target:
     if match := _TARGET.fullmatch(text):
         name, address, port = match["name"] or "", match["address"], int(match["port"] or 0)
         is_host_valid = is_ip_address(address) if address else len(name) <= _NAME_LENGTH_MAX
-        if is_host_valid and (match["port"] is None or 0 < port <= _PORT_MAX):
+        if is_host_valid and (match["port"] is None or 0 < port <= PORT_MAX):
             host = str(ip_address(address)) if address else name.lower()
             return Target(host, port, "udp" if text.lower().endswith("/udp") else "tcp")
     raise InvalidArgumentError(

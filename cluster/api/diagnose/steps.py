@@ -16,7 +16,8 @@ from cluster.api.diagnose.messages import DnsResult, Step, StepResult
 from cluster.model.access import guest_caller, may_call
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId
-from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL, STACK_LABEL, Balance
+from cluster.model.label_names import STACK_LABEL
+from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL, Balance
 from cluster.model.node import NodeState
 from cluster.model.service import ServiceSpec
 from cluster.model.syntax.text import loggable

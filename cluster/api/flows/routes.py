@@ -18,7 +18,7 @@ from cluster.api.http.request import json_response, query_flag
 from cluster.api.http.routes import RouteTable
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId
-from cluster.model.labels import STACK_LABEL
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.node import Node, NodeState
 from cluster.state.snapshot import Snapshot
 from dataplane.flows import NodeFlows, is_oversized

@@ -13,7 +13,8 @@ from msgspec import Struct
 from cluster.api.flows.parties import Kind, Party
 from cluster.api.swarm.egress_checks import bypasses
 from cluster.model.access import service_names
-from cluster.model.labels import ALLOWED_NAMES_MAX, STACK_LABEL
+from cluster.model.label_names import STACK_LABEL
+from cluster.model.labels import ALLOWED_NAMES_MAX
 from cluster.model.service import Service, ServiceSpec
 from cluster.model.task import TaskState, is_ended
 from cluster.state.snapshot import Snapshot

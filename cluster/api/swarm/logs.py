@@ -39,7 +39,7 @@ from cluster.api.swarm.log_collector import (
 from cluster.model import confirmed_stream
 from cluster.model.errors import InvalidArgumentError, NotFoundError
 from cluster.model.ids import NodeId, ServiceId
-from cluster.model.labels import STACK_LABEL
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.node import node_name
 from cluster.model.task import LogOptions, LogStream, Task, slot_name
 from cluster.state.snapshot import Snapshot

@@ -6,7 +6,7 @@ from cluster.control.constraints import meets
 from cluster.model.access import LOOSENED_WARNING, loosened
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.https import settings as https
-from cluster.model.labels import HTTPS_LABEL
+from cluster.model.label_names import HTTPS_LABEL
 from cluster.model.node import SCTP_NEEDS, Node, node_name
 from cluster.model.port_labels import FROM
 from cluster.model.service import ServiceSpec, publishes_sctp

@@ -19,7 +19,7 @@ from cluster.api.docker_json.container_spec import with_file
 from cluster.control.slots import has_completed
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import FileId
-from cluster.model.labels import STACK_LABEL
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec
 from cluster.state.changes import Change, DeleteFile, PutFile, PutService, RelabelFile

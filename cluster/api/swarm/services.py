@@ -72,7 +72,7 @@ from cluster.model.errors import (
     UnimplementedError,
 )
 from cluster.model.ids import Meta, ServiceId, is_same_name, new_id
-from cluster.model.labels import SCHEDULE_LABEL
+from cluster.model.label_names import SCHEDULE_LABEL
 from cluster.model.problems import by_object
 from cluster.model.service import (
     Service,

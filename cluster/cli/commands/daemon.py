@@ -13,13 +13,14 @@ from typing import NoReturn
 import click
 
 from cluster.cli.config_option import load_config, overridden_keys
-from cluster.cli.terminal.values import PORT_MAX, duration_ns, host_and_port, key_values
+from cluster.cli.terminal.values import duration_ns, host_and_port, key_values
 from cluster.linux.state_version import StateVersionError
 from cluster.linux.user_namespace import lowest_port
 from cluster.model.errors import ClusterError
 from cluster.model.generic_resources import GenericResource, parse_offers
 from cluster.model.node import GOSSIP_PORT
 from cluster.model.protocol_level import NewerStateError
+from cluster.model.syntax.host_port import PORT_MAX
 from cluster.node.process import log_format, memory_tuning, rootless
 from cluster.node.process.log_format import LogFormat
 from cluster.node.storage import directories

@@ -9,11 +9,12 @@ import click
 from cluster.cli.terminal.logs import LogStyle, print_logs
 from cluster.cli.terminal.options import client, list_options
 from cluster.cli.terminal.output import Table, echo, short, show, time_fields, with_problems
-from cluster.cli.terminal.progress import JOB_ENDED, POLL_PERIOD_S, SCHEDULE_LABEL
+from cluster.cli.terminal.progress import JOB_ENDED, POLL_PERIOD_S
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_ERROR, EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
+from cluster.model.label_names import SCHEDULE_LABEL
 
 _HEADERS = {
     "Name": "NAME", "Schedule": "SCHEDULE", "State": "STATE", "LastRun": "LAST RUN",

@@ -24,6 +24,7 @@ from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
+from cluster.model.label_names import STACK_LABEL
 
 if TYPE_CHECKING:
     from cluster.cli.stack.deploy import Deployment
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
     from cluster.compose.stack import Stack
     from cluster.compose.tree import Problem
 
-STACK_LABEL = "com.docker.stack.namespace"
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_-]{0,39}")
 _HEADERS = {"Name": "NAME", "Services": "SERVICES"}
 _RELEASE_COLUMNS = ("Release", "Created", "User", "Commit", "Result", "Images")

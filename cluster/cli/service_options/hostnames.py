@@ -11,10 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 import click
 
 from cluster.cli.terminal.values import key_values
-from cluster.client.json_object import JsonObject
+from cluster.model.label_names import HTTPS_LABEL
 
-_LABEL = "hivewire.https"
-"""Copy of `cluster.model.https.settings.LABEL`. Importing that module would slow down `service ls`."""
 _PORT = "443"
 _AUTOMATIC = "auto"
 """Value of `tls=` that selects an ACME certificate. It is the default, so no label is set."""
@@ -69,12 +67,12 @@ def with_hostnames(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str,
                     f"invalid hostname {text!r}: all hostnames of a service must have the "
                     f"same {key}= value"
                 )
-        known = filter(None, changed.get(_LABEL, "").split(","))
-        changed[_LABEL] = ",".join(dict.fromkeys((*known, host)))
+        known = filter(None, changed.get(HTTPS_LABEL, "").split(","))
+        changed[HTTPS_LABEL] = ",".join(dict.fromkeys((*known, host)))
     for key, value in settings.items():
-        changed[f"{_LABEL}.{key}"] = value
+        changed[f"{HTTPS_LABEL}.{key}"] = value
     if settings.get("tls") == _AUTOMATIC:
-        del changed[f"{_LABEL}.tls"]
+        del changed[f"{HTTPS_LABEL}.tls"]
     return changed
 
 
@@ -86,7 +84,7 @@ def without_hostnames(labels: Mapping[str, str], texts: Iterable[str]) -> dict[s
     Raises:
         click.UsageError: If the service has no such hostname.
     """
-    left = list(filter(None, labels.get(_LABEL, "").split(",")))
+    left = list(filter(None, labels.get(HTTPS_LABEL, "").split(",")))
     for text in texts:
         name = text.removeprefix("host=")
         if name not in left:
@@ -94,25 +92,5 @@ def without_hostnames(labels: Mapping[str, str], texts: Iterable[str]) -> dict[s
             raise click.UsageError(f"hostname {name} is not published (this service has {known})")
         left.remove(name)
     if left:
-        return {**labels, _LABEL: ",".join(left)}
-    return {key: it for key, it in labels.items() if not f"{key}.".startswith(f"{_LABEL}.")}
-
-
-def format_hostnames(item: JsonObject, *, full: bool) -> list[str]:
-    """Format a service's HTTPS URLs and any certificate problem for `service ls`.
-
-    Unless `full` is true, only the first URL is listed, followed by the number of others.
-    """
-    labels = item.fields("Spec.Labels")
-    names = list(filter(None, str(labels.get(_LABEL, "")).split(",")))
-    if not names:
-        return []
-    shown = [f"https://{name.strip()}" for name in (names if full else names[:1])]
-    if len(names) > len(shown):
-        shown[-1] += f" and {len(names) - len(shown)} more"
-    state = item.text("Certificate.State")
-    if error := item.text("HttpsError"):
-        shown[-1] += f" (not served: {error})"
-    elif state and state != "issued":
-        shown[-1] += f" (certificate {state})"
-    return shown
+        return {**labels, HTTPS_LABEL: ",".join(left)}
+    return {key: it for key, it in labels.items() if not f"{key}.".startswith(f"{HTTPS_LABEL}.")}

@@ -22,12 +22,13 @@ from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.build import Build
-from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL
+from cluster.compose.fields import IMAGE_LABEL
 from cluster.compose.project import Project
 from cluster.compose.stack import Stack
 from cluster.compose.tree import ComposeError, Problems
 from cluster.images.reference import parse_reference
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.node import go_architecture
 
 COPY_TIMEOUT_S = 300.0

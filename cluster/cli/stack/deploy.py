@@ -27,10 +27,11 @@ from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_INTERRUPTED, ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import awaited_jobs
-from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL, Json
+from cluster.compose.fields import IMAGE_LABEL, Json
 from cluster.compose.plan import StackAction, StackChange, differences, render
 from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import ExternalObject, Stack
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import ATTACH_CONSTRAINT_LABEL
 from cluster.model.stack.release import PEERS_HEADER
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 import re
 
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL, Json
+from cluster.compose.fields import IMAGE_LABEL, Json
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import JOB_OF_LABEL
 from cluster.model.volume import STOPS_PARENT
 

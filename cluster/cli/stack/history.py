@@ -30,7 +30,8 @@ from cluster.cli.terminal.progress import is_completion_expected, is_job, is_pub
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode
-from cluster.compose.fields import SOURCE_LABEL, STACK_LABEL
+from cluster.compose.fields import SOURCE_LABEL
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.local_image import digest_of
 from cluster.model.stack.release import RELEASE_KEEPS_LABEL, RELEASE_LABEL
 

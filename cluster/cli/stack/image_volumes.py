@@ -20,10 +20,11 @@ from posixpath import normpath
 from cluster.cli.stack.derived_jobs import is_job_spec
 from cluster.cli.stack.shipping import container_of, hashed_name
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import MOUNTS, STACK_LABEL, Json
+from cluster.compose.fields import MOUNTS, Json
 from cluster.compose.service import is_written_for_compose
 from cluster.compose.stack import Stack
 from cluster.model.container import Mount, MountKind
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.image_volumes import SERVICE_LABEL, TARGET_LABEL, enclosing_volume
 
 _SLOT = "{{.Task.Slot}}"

@@ -19,10 +19,11 @@ from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode
 from cluster.compose.build import Build
-from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL, Json
+from cluster.compose.fields import IMAGE_LABEL, Json
 from cluster.images.reference import parse_reference
 from cluster.model.container import is_container_image
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.label_names import STACK_LABEL
 
 DOCKER_HUB = "docker.io"
 _HUB_LOGIN = "https://index.docker.io/v1/"

@@ -17,10 +17,11 @@ from cluster.cli.stack.shipping import LocalFile, LocalSource, Shipper
 from cluster.cli.stack.volume_survey import VolumeSurvey
 from cluster.client.api import Client
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import MOUNTS, STACK_LABEL
+from cluster.compose.fields import MOUNTS
 from cluster.compose.project import Project
 from cluster.compose.stack import Stack
 from cluster.linux.file_identity import file_identity
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.secret_config import CONFIG_BYTES_MAX
 
 ENTRIES_MAX = 200

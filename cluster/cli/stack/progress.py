@@ -28,7 +28,7 @@ from cluster.client.api import Client
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import Condition
-from cluster.compose.fields import STACK_LABEL
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.compose_defaults import START_PERIOD_S, has_compose_defaults
 from cluster.model.syntax.text import printable
 

@@ -24,12 +24,13 @@ from cluster.cli.stack.shared_volumes import share_directories
 from cluster.cli.stack.shipping import LocalSource, Shipper, container_of, hashed_name, is_below
 from cluster.client.json_object import JsonObject
 from cluster.compose.build import read_build
-from cluster.compose.fields import STACK_LABEL, Json, non_empty
+from cluster.compose.fields import Json, non_empty
 from cluster.compose.mounts import client_paths
 from cluster.compose.project import Project
 from cluster.compose.stack import Stack
 from cluster.compose.tree import ComposeError, Problems, YamlNode
 from cluster.model.container import VOLUME_OWNER_LABEL, numeric_owner
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import NODE_BOUND_LABEL
 
 _FILE_NAME = re.compile(

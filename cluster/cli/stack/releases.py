@@ -18,11 +18,11 @@ from cluster.cli.stack.derived_jobs import is_job_spec
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
 from cluster.compose.plan import differences
+from cluster.model.label_names import SCHEDULE_LABEL
 from cluster.model.labels import (
     AT_MOST_ONE_LABEL,
     NEAR_VOLUMES_LABEL,
     NODE_BOUND_LABEL,
-    SCHEDULE_LABEL,
     SHARED_VOLUMES_LABEL,
 )
 

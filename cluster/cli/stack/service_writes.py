@@ -12,8 +12,9 @@ from cluster.cli.terminal.progress import is_completion_expected, is_job, is_pub
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import STACK_LABEL, Json
+from cluster.compose.fields import Json
 from cluster.compose.plan import differences
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.compose_defaults import has_compose_defaults
 
 _ACTIVE = ("assigned", "accepted", "preparing", "ready", "starting", "running")

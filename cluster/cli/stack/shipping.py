@@ -15,7 +15,8 @@ from hashlib import sha256
 from typing import cast
 
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import SOURCE_LABEL, STACK_LABEL, Json, non_empty, scoped
+from cluster.compose.fields import SOURCE_LABEL, Json, non_empty, scoped
+from cluster.model.label_names import STACK_LABEL
 
 _NAME_LENGTH_MAX = 64
 _HASH_LENGTH = 10

@@ -7,13 +7,14 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from cluster.cli.service_options.hostnames import format_hostnames
+from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display
 from cluster.cli.terminal.target import slot_of
 from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
+from cluster.model.label_names import SCHEDULE_LABEL
 from cluster.model.syntax.text import printable
 
 POLL_PERIOD_S = 0.2
@@ -44,8 +45,6 @@ FAILED = ("failed", "rejected")
 JOB_FAILED = (*FAILED, "shutdown", "orphaned")
 """The final states of a job's task other than `complete`."""
 JOB_ENDED = ("complete", *JOB_FAILED)
-SCHEDULE_LABEL = "hivewire.schedule"
-"""Repeats a constant of `cluster.model.labels`, which is slow to import."""
 _PAUSED = ("paused", "rollback_paused")
 _ROLLED_BACK = ("rollback_started", "rollback_completed")
 _PENDING = ("new", "allocated", "pending", "assigned", "accepted", "preparing", "ready", "starting")

@@ -14,7 +14,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.labels import HOSTNAMES_MAX, HTTPS_LABEL, HTTPS_SOURCES_MAX, RequestOptions
+from cluster.model.label_names import HTTPS_LABEL
+from cluster.model.labels import HOSTNAMES_MAX, HTTPS_SOURCES_MAX, RequestOptions
+from cluster.model.syntax.host_port import PORT_MAX
 from cluster.model.syntax.label_values import (
     declared_labels,
     read_labels,
@@ -406,7 +408,7 @@ def _sources(text: str | None) -> tuple[str, ...]:
 
 def _port(text: str, ports: tuple[int, ...]) -> int:
     if text:
-        if not text.isdecimal() or not 1 <= int(text[:6]) <= 65535:  # noqa: PLR2004
+        if not text.isdecimal() or not 1 <= int(text[:6]) <= PORT_MAX:
             raise InvalidArgumentError(
                 f"invalid label {LABEL}.port {text!r}: expected a port number from 1 to 65535"
             )

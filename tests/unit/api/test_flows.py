@@ -19,7 +19,8 @@ from cluster.model.access import AccessPolicy, access_policy
 from cluster.model.container import ContainerOptions, Mount, MountKind
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL, STACK_LABEL, read_settings
+from cluster.model.label_names import STACK_LABEL
+from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL, read_settings
 from cluster.model.node import Node, NodeDescription, NodeSpec, Role
 from cluster.model.service import NetworkAttachmentSpec, Service, ServiceSpec, TaskSpec
 from cluster.model.standalone import GuestKind, GuestSpec

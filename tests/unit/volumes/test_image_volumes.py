@@ -10,7 +10,7 @@ import pytest
 from cluster.model.container import Mount, MountKind
 from cluster.model.faults import FaultBoard
 from cluster.model.ids import ServiceId, TaskId
-from cluster.model.labels import STACK_LABEL
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.service import TaskSpec
 from cluster.model.task import Task
 from cluster.volumes.catalog import ANONYMOUS, Catalog, VolumeRequest

@@ -14,11 +14,10 @@ from cluster.cli.terminal.options import client
 from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.streams import receive_output, send_input
 from cluster.cli.terminal.target import container_path
-from cluster.cli.terminal.values import PORT_MAX
 from cluster.client.api import Client, Hijacked
 from cluster.client.errors import ApiError, CliError
 from cluster.model.confirmed_stream import FINISH_ON_CLOSE, RESET_ON_CLOSE
-from cluster.model.syntax.host_port import host_port
+from cluster.model.syntax.host_port import PORT_MAX, host_port
 
 CONNECTIONS_MAX = 24
 """Maximum number of connections that `port-forward` forwards at once. Additional ones wait.

@@ -17,7 +17,7 @@ from cluster.agent.tasks.health import Probe, hosts_of
 from cluster.allocation.records import EndpointRecord, Phase
 from cluster.model.assignment import Assignment, DirectoryEntry
 from cluster.model.ids import Meta, ServiceId
-from cluster.model.labels import STACK_LABEL
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.task import Task
 from dataplane.dns.codec import AnswerRecords, Rcode, Type
 from dataplane.dns.zone import Forward, Reply, Zone

@@ -17,7 +17,7 @@ from cluster.api.dashboard.sampling import usage_between
 from cluster.api.dashboard.state import volume_rows
 from cluster.api.server import serve
 from cluster.model.ids import Meta, NodeId, TaskId
-from cluster.model.labels import STACK_LABEL
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.node import Role
 from cluster.node.metrics.tasks import TASKS
 from cluster.runtime.base import TaskUsage, Throttling

@@ -12,7 +12,7 @@ from cluster.api.diagnose.evidence import Evidence
 from cluster.api.diagnose.messages import DnsResult, DoctorFinding, ProbeResult, Step, StepResult
 from cluster.api.diagnose.steps import explain
 from cluster.model.ids import ServiceId, TaskId
-from cluster.model.labels import STACK_LABEL
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.node import Severity
 from cluster.model.service import NetworkAttachmentSpec
 from cluster.model.task import Attachment

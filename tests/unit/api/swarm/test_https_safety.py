@@ -12,7 +12,7 @@ import pytest
 
 from cluster.agent.plan.https_routes import plan_proxy_ports
 from cluster.api.swarm.tls_keys import admission_warnings
-from cluster.cli.service_options.hostnames import format_hostnames
+from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.client.json_object import JsonObject
 from cluster.control.orchestrator import decide
 from cluster.dispatch.assignments import cluster_info

@@ -12,7 +12,7 @@ import pytest
 from cluster.cli.commands import job as job_commands
 from cluster.cli.terminal import progress
 from cluster.control import batch
-from cluster.model.labels import SCHEDULE_LABEL
+from cluster.model.label_names import SCHEDULE_LABEL
 from cluster.model.task import TaskState, TaskStatus
 from cluster.runtime.base import LogLine
 from cluster.runtime.logs import read_logs

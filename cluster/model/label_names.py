@@ -1,0 +1,11 @@
+"""The names of the labels that listing commands read (pure).
+
+They are apart from `cluster.model.labels`, whose import would slow down `service ls`.
+"""
+
+from __future__ import annotations
+
+HTTPS_LABEL = "hivewire.https"
+SCHEDULE_LABEL = "hivewire.schedule"
+STACK_LABEL = "com.docker.stack.namespace"
+"""The label by which both Docker's client and hivewire identify the objects of a stack."""
