@@ -65,9 +65,12 @@ TAGS = (
 )
 MOVED = {
     "cluster.compose.fields.STACK_LABEL": "cluster.model.label_names.STACK_LABEL",
+    "cluster.control.guests": "cluster.control.standalone.guests",
+    "cluster.control.standalone": "cluster.control.standalone.containers",
     "cluster.model.acme_certificate": "cluster.model.https.acme_certificate",
     "cluster.model.health": "cluster.model.faults",
     "cluster.model.https": "cluster.model.https.settings",
+    "cluster.model.labels.HTTPS_LABEL": "cluster.model.label_names.HTTPS_LABEL",
     "cluster.model.labels.SCHEDULE_LABEL": "cluster.model.label_names.SCHEDULE_LABEL",
     "cluster.model.labels.STACK_LABEL": "cluster.model.label_names.STACK_LABEL",
     "cluster.model.release": "cluster.model.stack.release",
