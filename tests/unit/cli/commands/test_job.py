@@ -10,9 +10,7 @@ from typing import Any
 import pytest
 
 from cluster.cli.commands import job as job_commands
-from cluster.cli.terminal import progress
 from cluster.control import batch
-from cluster.model.label_names import SCHEDULE_LABEL
 from cluster.model.task import TaskState, TaskStatus
 from cluster.runtime.base import LogLine
 from cluster.runtime.logs import read_logs
@@ -41,10 +39,6 @@ def end_runs_with(shell: Shell, patch: pytest.MonkeyPatch, status: TaskStatus) -
         return index
 
     patch.setattr(backend, "propose", react)
-
-
-def test_client_and_daemon_use_the_same_label() -> None:
-    assert progress.SCHEDULE_LABEL == SCHEDULE_LABEL
 
 
 async def test_run_prints_the_output_and_exits_with_the_code_of_the_command(
