@@ -36,9 +36,9 @@ class StateVersionError(Exception):
 
     def __init__(self, name: str | Path, version: int = 0) -> None:
         """Describe the file `name`, which has the given version, or none if it is 0."""
-        self.is_newer = version > FORMAT
+        release = "a newer" if version > FORMAT else "an earlier"
         super().__init__(
-            f"{name} is from {'a newer' if self.is_newer else 'an earlier'} release of hivewire "
+            f"{name} is from {release} release of hivewire "
             f"(format version {version or 'missing'}, expected {FORMAT})"
         )
 

@@ -31,7 +31,6 @@ from dataplane.proxy.routes import DEFAULT_PROCESSES_MAX, PROCESSES_MAX
 logger = logging.getLogger(__name__)
 
 _STDERR = 2
-_NEW_CLUSTER = ', then follow "Moving from 0.3" in the changelog to keep your volumes'
 _LEVELS = ("debug", "info", "warning", "error")
 
 
@@ -398,12 +397,10 @@ def _check_state(config: NodeConfig) -> None:
     try:
         directories.check(config.data_root, config.run_root, config.image_root)
     except StateVersionError as error:
-        remedy = "" if error.is_newer else _NEW_CLUSTER
         logger.critical(
             "refusing to start: %s. Nothing was changed, and running tasks keep running. Do not "
-            "delete the file: install the release that wrote it%s",
+            "delete the file: install the release that wrote it",
             error,
-            remedy,
         )
         sys.exit(os.EX_DATAERR)
     except OSError as error:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -21,7 +20,6 @@ from cluster.model.protocol_level import LEVEL
 from cluster.node import cleanup
 from cluster.node.storage import directories
 from cluster.node.storage.config import NodeConfig
-from cluster.volumes.catalog import Catalog
 
 CHECKOUT = Path(__file__).parents[4]
 OLD_VOLUMES = (
@@ -74,7 +72,7 @@ def tree(root: Path) -> dict[Path, tuple[object, ...]]:
 
 @pytest.fixture
 def old_root(tmp_path: Path) -> Path:
-    """Return the data root of a node of 0.3.0 that has left its cluster."""
+    """Return a data root whose files have no format version."""
     root = tmp_path / "old"
     write(root, "volumes.json", OLD_VOLUMES)
     write(root, "images/names/a.json", b'{"name": "a"}')
@@ -146,8 +144,7 @@ def test_daemon_refuses_old_state_and_changes_nothing(old_root: Path) -> None:
     assert tree(old_root.parent) == before
     unit = (CHECKOUT / "deploy/package/hivewire.service").read_text()
     assert f"\nRestartPreventExitStatus={done.returncode}\n" in unit
-    (section,) = re.findall(r'"(.*)" in the changelog', done.stderr)
-    assert f"\n### {section}\n" in (CHECKOUT / "CHANGELOG.md").read_text()
+    assert "install the release that wrote it" in done.stderr
 
 
 def test_daemon_refuses_tasks_above_its_protocol_level(tmp_path: Path) -> None:
@@ -175,18 +172,6 @@ def test_package_removal_leaves_old_state_alone(
     cleanup.main()
     assert "earlier release" in capsys.readouterr().err
     assert tree(old_root) == before
-
-
-def test_changelog_commands_keep_volumes_and_their_options(old_root: Path) -> None:
-    changelog = (CHECKOUT / "CHANGELOG.md").read_text()
-    (script,) = re.findall(r"root=/var/lib/hivewire\n(.*?)```", changelog, re.DOTALL)
-    for _ in range(2):
-        subprocess.run(["sh", "-ec", f"root={old_root}\n{script}"], check=True)
-    check(old_root)
-    catalog = Catalog(old_root, lambda: 0.0)
-    volume = catalog.find("db")
-    assert (volume.labels, volume.options["device"]) == ({"a": "b"}, "/srv/db")
-    assert (catalog.data("db") / "rows").read_bytes() == b"rows"
 
 
 def test_old_local_cluster_is_deleted_only_by_local_down(tmp_path: Path) -> None:
