@@ -28,37 +28,54 @@ RECOVERY_S = 400.0
 PROBE_PORT = 9000
 
 
+class Run:
+    """A cluster that runs the workloads' services, and whose invariants are being checked."""
+
+    def __init__(self, world: World, machines: Sequence[Machine]) -> None:
+        self.machines = machines
+        self.workloads = Workloads(world, machines)
+        self._world = world
+        self._checks = world.start(Invariants(world, machines).run())
+        world.run(self.workloads.deploy())
+        world.converge(lambda: unserved_ports(machines, {WEB_PORT: 3, DB_PORT: 1}))
+        time.sleep(1)  # the managers learn that `seed` has completed
+
+    def expect_recovery(self) -> None:
+        """Check that everything works again, and that removing the services leaves nothing."""
+        world = self._world
+        machines = self.machines
+        world.note("all faults have ended")
+        world.wait_until(
+            "the cluster accepts writes", lambda: undo_operations(machines), RECOVERY_S
+        )
+        world.converge(lambda: deviations(machines), RECOVERY_S)
+        world.run(self.workloads.check_ledger())
+        self._checks.cancel()
+        assert not list(copies_of_secret(world))
+
+        world.note("the cluster has recovered: start a new task on each node")
+        probe = service_spec("probe", port=PROBE_PORT) | {"Mode": {"Global": dict[str, object]()}}
+        client_of(machines).post("/services/create", body=probe)
+        world.converge(lambda: unserved_ports(machines, {PROBE_PORT: len(machines)}))
+
+        world.note("remove all services")
+        for service in client_of(machines).get("/services").items():
+            client_of(machines).delete(f"/services/{service.text('ID')}")
+        world.converge(lambda: leftovers(machines))
+
+
 def run(world: World, duration_s: float = DURATION_S) -> None:
     rng = Random(world.seed)
     raft = {"SnapshotInterval": rng.choice((50, 10_000)), "LogEntriesForSlowFollowers": 10}
-    machines = world.form_cluster(3, 2, Spec={"Raft": raft})
-    faults, workloads = Faults(world, machines), Workloads(world, machines)
-    checks = world.start(Invariants(world, machines).run())
-    world.run(workloads.deploy())
-    world.converge(lambda: unserved_ports(machines, {WEB_PORT: 3, DB_PORT: 1}))
-    time.sleep(1)  # the managers learn that `seed` has completed
+    cluster = Run(world, world.form_cluster(3, 2, Spec={"Raft": raft}))
+    faults = Faults(world, cluster.machines)
+    workloads = cluster.workloads
 
     until = world.loop.now + duration_s
     injectors = [faults.run(until, workloads.operation_began) for _ in range(rng.randint(1, 3))]
     operators = [workloads.operate(until) for _ in range(rng.randint(1, 2))]
     world.run(workloads.keep_ledger(until), *injectors, *operators)
-
-    world.note("all faults have ended")
-    world.wait_until("the cluster accepts writes", lambda: undo_operations(machines), RECOVERY_S)
-    world.converge(lambda: deviations(machines), RECOVERY_S)
-    world.run(workloads.check_ledger())
-    checks.cancel()
-    assert not list(copies_of_secret(world))
-
-    world.note("the cluster has recovered: start a new task on each node")
-    probe = service_spec("probe", port=PROBE_PORT) | {"Mode": {"Global": dict[str, object]()}}
-    client_of(machines).post("/services/create", body=probe)
-    world.converge(lambda: unserved_ports(machines, {PROBE_PORT: len(machines)}))
-
-    world.note("remove all services")
-    for service in client_of(machines).get("/services").items():
-        client_of(machines).delete(f"/services/{service.text('ID')}")
-    world.converge(lambda: leftovers(machines))
+    cluster.expect_recovery()
 
 
 def run_briefly(world: World) -> None:

@@ -1,0 +1,95 @@
+"""Faults that Raft must survive, at moments that random faults rarely hit."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+import pytest
+
+from cluster.client.errors import CliError
+from tests.simulator.launcher import simulated
+from tests.simulator.machine import Machine
+from tests.simulator.world import World
+
+
+def write(manager: Machine, name: str) -> None:
+    manager.client.post("/configs/create", body={"Name": name, "Data": "eA=="})
+
+
+def read(manager: Machine) -> set[str]:
+    return {it.text("Spec.Name") for it in manager.client.get("/configs").items()}
+
+
+def wait_for_leader(world: World, managers: Sequence[Machine], within_s: float = 60) -> Machine:
+    return world.wait_until("a leader", lambda: [it for it in managers if it.is_leader], within_s)[
+        0
+    ]
+
+
+def black_out(world: World, managers: Sequence[Machine]) -> Machine:
+    """Cut the power of managers at once, and return their next leader."""
+    for manager in managers:
+        manager.power_off()
+    for manager in managers:
+        manager.power_on()
+    return wait_for_leader(world, managers)
+
+
+@simulated
+def test_acknowledged_write_survives_an_immediate_power_loss(world: World) -> None:
+    """The power fails at each distance from a snapshot."""
+    raft = {"SnapshotInterval": 5, "LogEntriesForSlowFollowers": 1}
+    (manager,) = world.form_cluster(1, 0, Spec={"Raft": raft})
+    written: set[str] = set()
+    for writes in range(1, 13):
+        for name in (f"entry{writes}-{it}" for it in range(writes)):
+            write(manager, name)
+            written.add(name)
+        assert read(black_out(world, [manager])) == written
+
+
+@simulated
+def test_deposed_leader_answers_nothing_and_drops_its_writes(world: World) -> None:
+    old, *others = managers = world.form_cluster(3, 0)
+    with world.partition([old], others):
+        with pytest.raises(CliError):
+            write(old, "uncommitted")
+        write(wait_for_leader(world, others), "committed")
+        with pytest.raises(CliError):
+            read(old)
+        black_out(world, others)  # the next leader does not know where the logs diverge
+    assert world.wait_until("the old leader follows", lambda: read(old)) == {"committed"}
+    black_out(world, managers)
+    assert world.wait_until("the old leader follows", lambda: read(old)) == {"committed"}
+
+
+@simulated
+def test_half_of_the_managers_decide_nothing(world: World) -> None:
+    managers = world.form_cluster(2, 0)
+    for request in (read, lambda leader: write(leader, "second")):
+        leader = wait_for_leader(world, managers)
+        world.wait_until("both managers vote", lambda: read(managers[1]) == set())
+        with world.partition(managers[:1], managers[1:]), pytest.raises(CliError):
+            request(leader)
+
+
+@simulated
+def test_leader_is_kept_while_slow_and_replaced_once_it_hangs_or_dies(world: World) -> None:
+    first, *others = managers = world.form_cluster(3, 0)
+    time.sleep(10)
+    for slow in ([first], others):
+        for manager in slow:
+            manager.pause_daemon()
+        time.sleep(3)
+        assert [it for it in managers if it.is_leader] == [first]
+        for manager in slow:
+            manager.resume_daemon()
+        time.sleep(5)
+
+    first.pause_daemon()
+    second = wait_for_leader(world, others)
+    first.resume_daemon()
+    time.sleep(5)
+    second.power_off()
+    write(wait_for_leader(world, managers, within_s=10), "entry")

@@ -1,0 +1,85 @@
+"""The workloads and invariants of the random runs, in orders that chance rarely produces."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from tests.simulator.launcher import simulated
+from tests.simulator.machine import Machine
+from tests.simulator.programs import RUN_S
+from tests.simulator.random_faults.scenario import Run
+from tests.simulator.random_faults.workloads import RequestError
+from tests.simulator.world import World
+
+
+async def attempt(action: Callable[[], Awaitable[None]], after_s: float = 0.0) -> None:
+    await asyncio.sleep(after_s)
+    with suppress(RequestError):
+        await action()
+
+
+def database_host(world: World) -> Machine:
+    def find() -> list[Machine]:
+        tasks = ((it, task) for it in world.machines.values() for task in it.runtime.running())
+        return [machine for machine, task in tasks if task.name.startswith("db.")]
+
+    return world.wait_until("the database runs", find)[0]
+
+
+@simulated
+def test_operations_conflict_with_a_volume_move(world: World) -> None:
+    run = Run(world, world.form_cluster(1, 2))
+    workloads = run.workloads
+    rivals = (workloads.remove_volume, workloads.update_db, workloads.migrate_db)
+    for rival in (*rivals, *[workloads.move_any_copy] * 3):
+        database_host(world)
+        world.run(attempt(workloads.move_volume), attempt(rival, after_s=4 * RUN_S))
+        world.run(attempt(rival))
+    run.expect_recovery()
+
+
+@simulated
+def test_operations_conflict_with_a_database_that_is_cut_off(world: World) -> None:
+    run = Run(world, world.form_cluster(3, 0))
+    workloads = run.workloads
+    for action in (workloads.update_db, workloads.migrate_db, workloads.recreate_db):
+        host = database_host(world)
+        host.kill_daemon()
+        time.sleep(20)
+        world.run(attempt(action))
+        time.sleep(5)
+        host.start_daemon()
+        time.sleep(15)
+    run.expect_recovery()
+
+
+@simulated
+def test_jobs_run_once_despite_conflicts_and_clock_jumps(world: World) -> None:
+    run = Run(world, world.form_cluster(1, 0))
+    (manager,) = run.machines
+    world.run(run.workloads.run_job_twice(), run.workloads.update_twice())
+    for _ in range(8):
+        world.run(attempt(run.workloads.update_job))
+        time.sleep(45)
+    for offset_s in (-90, 7200, 0):
+        manager.set_clock(offset_s)
+        time.sleep(100)
+    started: list[str] = []
+    world.start_observers.append(lambda _machine, task: started.append(task.name))
+    world.wait_until("the job still runs", lambda: any("cron" in it for it in started), 180)
+    run.expect_recovery()
+
+
+@simulated
+def test_volume_move_outlasts_the_renewal_of_its_managers_certificate(world: World) -> None:
+    """A renewal restarts the member, which closes the HTTP session of the running request."""
+    run = Run(world, world.form_cluster(1, 1))
+    world.run(run.workloads.rotate_keys())
+    until = world.loop.now + 40
+    while world.loop.now < until:
+        database_host(world)
+        world.run(attempt(run.workloads.move_volume))
+    run.expect_recovery()
