@@ -1,4 +1,4 @@
-"""The interface that every data-plane driver implements, and its result types."""
+"""The interface that every data-plane driver implements, and its result types (pure)."""
 
 from __future__ import annotations
 

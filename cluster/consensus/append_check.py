@@ -1,4 +1,4 @@
-"""The AppendEntries consistency check against a follower's log (pure).
+"""The AppendEntries consistency check against a follower's log.
 
 The PySyncObj Raft library handles AppendEntries unsafely in two ways. First, it deletes all entries
 after `prevLogIdx` before it appends, even those that match the leader's. A delayed message could

@@ -1,4 +1,4 @@
-"""Applies one log entry, during normal operation or disaster recovery (pure)."""
+"""Applies one log entry, during normal operation or disaster recovery."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stored images with all their references: lookup, disk usage and expiry (pure)."""
+"""Stored images with all their references: lookup, disk usage and expiry."""
 
 from __future__ import annotations
 

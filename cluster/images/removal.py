@@ -1,4 +1,4 @@
-"""Decides which references `docker rmi` removes, or rejects it with Docker's messages (pure).
+"""Decides which references `docker rmi` removes, or rejects it with Docker's messages.
 
 Unlike Docker, hivewire keeps no dangling images. Once an image has lost its last reference, its
 files are deleted as soon as no task uses them.

@@ -1,6 +1,6 @@
-"""Converts a Docker Swarm's objects into files that recreate them, for `hivewire import`.
+"""Converts a Docker Swarm's objects into files that recreate them, for `hivewire import` (pure).
 
-The package is pure: it takes the Swarm's API responses as JSON and returns file contents.
+The package takes the Swarm's API responses as JSON and returns file contents.
 
 It also reports the settings that will behave differently in hivewire. To find them, it parses each
 generated Compose file as `stack deploy` would, and compares the result with the original service

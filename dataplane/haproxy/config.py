@@ -1,4 +1,4 @@
-"""Renders HAProxy's configuration and its routing map from the sites (pure).
+"""Renders HAProxy's configuration and its routing map from the sites.
 
 Invariants: the text contains only constants, digests and values that `sites` has validated.
 Hostnames and paths appear only in the map, which is data and has no directives. The same text works

@@ -1,4 +1,4 @@
-"""Builds the files that a task mounts from its secrets and configs (pure)."""
+"""Builds the files that a task mounts from its secrets and configs."""
 
 from __future__ import annotations
 

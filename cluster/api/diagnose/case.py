@@ -1,4 +1,4 @@
-"""Resolves the source and the destination of a diagnosis from the cluster state (pure)."""
+"""Resolves the source and the destination of a diagnosis from the cluster state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The observations of a diagnosis, and the facts that several of its steps derive (pure)."""
+"""The observations of a diagnosis, and the facts that several of its steps derive."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The steps that follow a packet: tunnel, path MTU, listener and connection (pure)."""
+"""The steps that follow a packet: tunnel, path MTU, listener and connection."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compares probe results with the cluster state, in the order of a connection's path (pure).
+"""Compares probe results with the cluster state, in the order of a connection's path.
 
 The report ends at the first failed step, because the later steps would only repeat its symptom.
 """

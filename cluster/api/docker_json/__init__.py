@@ -1,4 +1,4 @@
-"""Converts between the Docker Engine API's JSON and the cluster model (pure).
+"""Converts between the Docker Engine API's JSON and the cluster model.
 
 Clients send anything that Go's JSON decoder accepts: keys in upper or lower case, null for absent
 values, and unknown keys. `canonical` normalizes a body once, and the `read_*` functions then

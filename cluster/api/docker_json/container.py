@@ -1,4 +1,4 @@
-"""Renders a node's tasks as containers in Docker's JSON (pure)."""
+"""Renders a node's tasks as containers in Docker's JSON."""
 
 from __future__ import annotations
 

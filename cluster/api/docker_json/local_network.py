@@ -1,4 +1,4 @@
-"""Renders the parts of `network inspect` that a node knows without a manager (pure)."""
+"""Renders the parts of `network inspect` that a node knows without a manager."""
 
 from __future__ import annotations
 

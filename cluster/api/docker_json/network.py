@@ -1,4 +1,4 @@
-"""Converts overlay networks to and from Docker's JSON (pure)."""
+"""Converts overlay networks to and from Docker's JSON."""
 
 from __future__ import annotations
 

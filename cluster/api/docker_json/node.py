@@ -1,4 +1,4 @@
-"""Converts nodes to and from Docker's JSON (pure)."""
+"""Converts nodes to and from Docker's JSON."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Renders tasks in Docker's JSON (pure)."""
+"""Renders tasks in Docker's JSON."""
 
 from __future__ import annotations
 

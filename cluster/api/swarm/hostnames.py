@@ -1,4 +1,4 @@
-"""Validates a service's HTTPS settings against other services and the cluster state (pure)."""
+"""Validates a service's HTTPS settings against other services and the cluster state."""
 
 from __future__ import annotations
 

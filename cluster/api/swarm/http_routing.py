@@ -1,4 +1,4 @@
-"""Checks that the nodes can route a service's HTTP requests as its labels specify (pure)."""
+"""Checks that the nodes can route a service's HTTP requests as its labels specify."""
 
 from __future__ import annotations
 

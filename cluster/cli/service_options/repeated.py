@@ -1,4 +1,4 @@
-"""The options that fill a list or map of a service spec (pure).
+"""The options that fill a list or map of a service spec.
 
 `service create` has the option `--NAME`, and `service update` has `--NAME-add` and `--NAME-rm`. An
 update removes items first, so that one command can replace an item.

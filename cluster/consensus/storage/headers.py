@@ -1,4 +1,4 @@
-"""The file header, which holds the file type, format version and encryption salt (pure).
+"""The file header, which holds the file type, format version and encryption salt.
 
 An unsupported format version is reported separately from corruption, so that an operator who
 downgrades or skips a release gets an accurate error.

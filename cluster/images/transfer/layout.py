@@ -1,4 +1,4 @@
-"""Parses the untrusted names and indexes of images in archives and OCI layouts (pure).
+"""Parses the untrusted names and indexes of images in archives and OCI layouts.
 
 Source: OCI image-spec 1.0, "OCI Image Layout".
 """

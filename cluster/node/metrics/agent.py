@@ -1,4 +1,4 @@
-"""Metrics of every node: session, tasks, data plane, conditions and tunnels (pure)."""
+"""Metrics of every node: session, tasks, data plane, conditions and tunnels."""
 
 from __future__ import annotations
 

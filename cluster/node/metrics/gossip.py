@@ -1,4 +1,4 @@
-"""Metrics of the gossip layer (pure)."""
+"""Metrics of the gossip layer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Metrics of this node's HTTPS proxy, and of the requests that it or HAProxy handles (pure).
+"""Metrics of this node's HTTPS proxy, and of the requests that it or HAProxy handles.
 
 Label values are configured hostnames, service names and valid status codes only, so clients cannot
 create new series.

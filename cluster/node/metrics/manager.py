@@ -1,4 +1,4 @@
-"""Metrics of Raft, the control port, node sessions and the cluster state (pure)."""
+"""Metrics of Raft, the control port, node sessions and the cluster state."""
 
 from __future__ import annotations
 

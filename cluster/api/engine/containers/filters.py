@@ -1,4 +1,4 @@
-"""Evaluates the filters of `docker ps` (pure).
+"""Evaluates the filters of `docker ps`.
 
 Source: moby, `daemon/list.go`.
 """

@@ -1,0 +1,101 @@
+"""Pure modules import nothing that does I/O or reads a clock, and packages stay small.
+
+A module is pure if the first line of its docstring has the marker `(pure)` or `(pure, ...)`. In an
+`__init__.py`, the marker covers the whole package. The other import rules are in `pyproject.toml`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable
+
+import grimp
+import pytest
+
+from tests.support.previous_release import CHECKOUT
+
+PACKAGE_MODULES_MAX = 28
+"""Includes `__init__.py`."""
+ROOT_PACKAGES = ("cluster", "dataplane", "gossip")
+SOURCES = [
+    path.relative_to(CHECKOUT)
+    for package in ROOT_PACKAGES
+    for path in (CHECKOUT / package).rglob("*.py")
+    if "node_modules" not in path.parts
+]
+PURE_MARKER = re.compile(r".*\(pure\b")
+IMPURE_LIBRARIES = (
+    "aiohttp",
+    "asyncio",
+    "datetime",
+    "logging",
+    "os",
+    "socket",
+    "ssl",
+    "subprocess",
+    "threading",
+    "time",
+)
+"""`random` is allowed, because pure modules name the type of the generator that they receive."""
+CONVERSIONS = {
+    "cluster.api.docker_json.formats": "datetime",
+    "cluster.api.swarm.key_pairs": "datetime",
+    "cluster.model.syntax.schedule": "datetime",
+    "dataplane.kernel.rules.vip_messages": "socket",
+}
+"""Modules that use one of these libraries only to convert a given time or address."""
+
+
+@pytest.fixture(scope="module")
+def imports() -> grimp.ImportGraph:
+    graph = grimp.build_graph(*ROOT_PACKAGES, include_external_packages=True, cache_dir=None)
+    for module, library in CONVERSIONS.items():
+        assert graph.direct_import_exists(importer=module, imported=library)
+        graph.remove_import(importer=module, imported=library)
+    return graph
+
+
+def pure_modules(imports: grimp.ImportGraph) -> set[str]:
+    found: set[str] = set()
+    for path in SOURCES:
+        if PURE_MARKER.match((CHECKOUT / path).read_text()):
+            module = ".".join(path.with_suffix("").parts).removesuffix(".__init__")
+            found |= {module, *imports.find_descendants(module)}
+    return found
+
+
+def impure_chains(imports: grimp.ImportGraph, modules: Iterable[str]) -> list[str]:
+    """Return the shortest import chain from each module to each impure library that it reaches."""
+    chains: list[str] = []
+    for module in sorted(modules):
+        for library in sorted(imports.find_upstream_modules(module).intersection(IMPURE_LIBRARIES)):
+            chain = imports.find_shortest_chain(module, library)
+            assert chain
+            chains.append(" -> ".join(chain))
+    return chains
+
+
+def test_pure_modules_import_no_io_or_clock(imports: grimp.ImportGraph) -> None:
+    """If this fails, pass the value as an argument, or move the imported name to a pure module."""
+    chains = impure_chains(imports, pure_modules(imports))
+    assert not chains, "\n".join(chains)
+
+
+def test_marker_covers_a_module_or_a_whole_package(imports: grimp.ImportGraph) -> None:
+    pure = pure_modules(imports)
+    assert {"gossip.core", "cluster.model.version"} <= pure
+    assert "gossip.peer" not in pure
+
+
+def test_indirect_import_is_reported() -> None:
+    graph = grimp.ImportGraph()
+    graph.add_import(importer="planner", imported="files")
+    graph.add_import(importer="files", imported="os")
+    assert impure_chains(graph, ["planner"]) == ["planner -> files -> os"]
+
+
+def test_no_package_has_too_many_modules() -> None:
+    """If this fails, group related modules in a subpackage."""
+    sizes = Counter(path.parent for path in SOURCES)
+    assert not {package: size for package, size in sizes.items() if size > PACKAGE_MODULES_MAX}
