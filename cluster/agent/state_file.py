@@ -76,6 +76,18 @@ class AgentState:
         """Return whether this state is known to be from an earlier boot than the given one."""
         return self.boot_id not in ("", boot_id)
 
+    def tasks(self) -> list[Task]:
+        """Return the assigned tasks, each with its saved status."""
+        tasks = (self.assignment or Assignment()).tasks.values()
+        return [replace(it, status=self.statuses.get(it.id, it.status)) for it in tasks]
+
+    def has_task(self, task: TaskId, run: int) -> bool:
+        """Return whether a task is assigned and, unless `run` is 0, has a status of that run."""
+        if self.assignment is None or task not in self.assignment.tasks:
+            return False
+        status = self.statuses.get(task)
+        return not run or (status is not None and status.run == run)
+
 
 _encode = msgspec.msgpack.Encoder().encode
 _T = TypeVar("_T")

@@ -1,6 +1,14 @@
 """Runs the tasks that the managers assign to this node.
 
-Each task has its own `TaskRunner`. Networking and gossip are shared, and handled by `plan_loop`.
+An assignment takes this path:
+
+1. `set_assignment` receives it from the manager session, and `_reconcile` starts a `TaskRunner` for
+   each new task.
+2. The runner takes its task through `tasks.state_machine`, and calls `changed` after each step.
+3. `changed` reports the new status to the managers. It also schedules `_update_network`, which
+   tells the `PlanLoop` which tasks need a network namespace, and which accept traffic.
+4. When the plan is applied or the state file is written, `_wake_runners` lets the waiting tasks
+   continue.
 
 Invariants: tasks keep running without managers, including across a daemon restart. If the agent
 finds a running task that it has no record of, it stops that task only after a manager has sent the
@@ -11,38 +19,37 @@ therefore wait until a manager resends them.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
-from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Annotated
 
 from cluster.agent.endpoints.host_probe import HostProbe
 from cluster.agent.endpoints.publisher import Gossip
-from cluster.agent.plan.access_plan import all_policies, network_checks, with_retained_policies
+from cluster.agent.plan.access_plan import all_policies, with_retained_policies
 from cluster.agent.plan.https_routes import HttpsRoutes
 from cluster.agent.plan.plan_loop import ApplyNames, BeforeApply, LocalState, PlanLoop, PlanStats
 from cluster.agent.plan.port_conflicts import ProxySocket
-from cluster.agent.state_file import AgentState, StateFile, record_uptime, was_down_briefly
+from cluster.agent.state_file import AgentState
+from cluster.agent.state_saver import StateSaver
 from cluster.agent.tasks import local_restart
 from cluster.agent.tasks.container_runner import ContainerRunner, LocalContainers
 from cluster.agent.tasks.files import Contents
 from cluster.agent.tasks.guest_runner import GuestRunner
-from cluster.agent.tasks.health_monitor import HealthChecks
+from cluster.agent.tasks.inherited import InheritedTasks
 from cluster.agent.tasks.listener_watch import ListenerWatch
 from cluster.agent.tasks.local_task import LocalTask, Port
-from cluster.agent.tasks.run_spec import NodeFacts
+from cluster.agent.tasks.own_node import OwnNode
+from cluster.agent.tasks.pacing import Pacing
 from cluster.agent.tasks.runner import TaskRunner
 from cluster.agent.tasks.table import TaskTable, may_overlap
 from cluster.aio.task_group import TaskGroup
-from cluster.aio.waiting import wait_for_event
 from cluster.allocation.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
-from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId, TaskId
+from cluster.model.ids import FileId, NodeId, ServiceId, TaskId
 from cluster.model.standalone import RESTARTING, ProcessHistory
 from cluster.model.task import (
     NODE_RESTARTED,
@@ -56,34 +63,15 @@ from cluster.model.task import (
 )
 from cluster.model.templates import with_hostname
 from cluster.runtime.base import Exec, ExecSpec, Runtime, TaskRuntimeError
-from dataplane.addressing import gateway_address, gateway_subnet
-from dataplane.dns.resolv_conf import ResolvConf
 from dataplane.driver import Driver
 from dataplane.plan import NodePlan
 
 logger = logging.getLogger(__name__)
 
-STARTS_MAX = 8
-"""Maximum number of tasks that start concurrently."""
-STEPS_PER_TURN_MAX = 8
-"""Maximum number of task runners that begin a step in one turn of the event loop.
-
-A step takes a few milliseconds at most, so a burst of tasks does not delay probes and heartbeats.
-"""
-CHECKS_MAX = 4
-"""Maximum number of health checks that start concurrently, to limit load on a node with many tasks.
-"""
-SAVE_AFTER_S = 1.0
-"""Minimum interval between writes of the state file, unless a task is waiting for one."""
-SAVE_REMOTE_AFTER_S = 5.0
-"""Delay before saving changes that concern only other nodes' tasks (see `_essentials`).
-
-Every node sees each such change, in several steps. A daemon that stops in order saves them at once.
-"""
-UNKNOWN_GRACE_S = 10.0
+UNASSIGNED_GRACE_S = 10.0
 """Time between the stop signal and SIGKILL for a running task that is not assigned to this node."""
-UNKNOWN_RETRY_S = 5.0
-UNKNOWN_ATTEMPTS_MAX = 5
+UNASSIGNED_RETRY_S = 5.0
+UNASSIGNED_ATTEMPTS_MAX = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +110,7 @@ class TaskManager:
     It is the `TaskContext` of its task runners, which documents the attributes that they use.
     """
 
-    def __init__(  # noqa: PLR0915  (one statement per attribute)
+    def __init__(
         self,
         *,
         node_id: NodeId,
@@ -141,9 +129,7 @@ class TaskManager:
         proxy_ports: AbstractSet[ProxySocket] = frozenset(),
         on_yield: Callable[[], None] = lambda: None,
         before_apply: BeforeApply | None = None,
-        on_event: Callable[[Task, str, Mapping[str, str]], None] = lambda _task, _action, _more: (
-            None
-        ),
+        on_event: Callable[[Task, str, Mapping[str, str]], None],
     ) -> None:
         """Create the task manager and load its saved state. It starts nothing before `run`.
 
@@ -166,72 +152,47 @@ class TaskManager:
             before_apply: See `BeforeApply`.
             on_event: Called with a task, one of Docker's container events, and its attributes.
         """
-        self._node_id = node_id
-        self._architecture = architecture
-        self._resolv_conf = ResolvConf()
         self.runtime = runtime
         self._report = report
         self.wait_until_committed = wait_until_committed
         self.emit = on_event
         self.now = now
-        self.starts = asyncio.Semaphore(STARTS_MAX)
-        self._turns = asyncio.Semaphore(STEPS_PER_TURN_MAX)
-        self._next_update: asyncio.Handle | None = None
-        self._local: LocalState | None = None
-        """The state that the plan loop has."""
-        self.health_checks = HealthChecks(asyncio.Semaphore(CHECKS_MAX), now)
-        self._directory = state_directory
-        self._file = StateFile(state_directory)
-        self.saved = self._file.load()
-        """The contents of the state file."""
-        self._boot_id = boot_id
-        self.has_rebooted = self.saved.predates(boot_id)
-        """Whether the host has rebooted since the state file was written."""
-        self.was_down_briefly = was_down_briefly(state_directory, now())
-        self.is_shutting_down = False
-        self._tasks = TaskTable()
-        self._info = self.saved.info
+
+        self.saver = StateSaver(state_directory, boot_id, now())
+        saved = self.saver.saved
+        self.node = OwnNode(node_id, architecture, saved.info)
         self._received: Assignment | None = None
         """The last assignment from a manager, without secrets and configs."""
         self.contents: Contents = {}
         """The secrets and configs of that assignment."""
-        self._unknown = set[str]()
-        """Tasks that exist in the runtime but have not appeared in an assignment."""
-        self._stopping_unknown = set[str]()
-        """Unknown tasks that are being stopped and may still be running."""
-        self._has_begun = False
-        """Whether the runtime's existing tasks have been listed."""
-        self._is_leaving = False
+
+        self._tasks = TaskTable()
+        self._inherited = InheritedTasks()
+        self.pacing = Pacing(now)
+        self._listeners = ListenerWatch(self._tasks, driver, self.changed)
         self._group: TaskGroup | None = None
-        self._unsaved = asyncio.Event()
-        self._awaited = asyncio.Event()
-        """Set when a task is waiting for the state file to be written."""
-        self.save_error = ""
-        self._emptied = asyncio.Event()
-        self._adopted = 0
+        self.is_shutting_down = False
+        self._is_leaving = False
+        self._has_left = asyncio.Event()
+
+        self._next_update: asyncio.Handle | None = None
+        self._local: LocalState | None = None
+        """The state that the plan loop has."""
         self.network = PlanLoop(
             node_id,
             driver=driver,
             gossip=gossip,
             apply_names=apply_names,
-            apply_routes=lambda edges: apply_routes(edges, self.contents),
-            on_change=self._wake,
-            remembered=self.saved.gossip_view,
+            apply_routes=lambda routes: apply_routes(routes, self.contents),
+            on_change=self._wake_runners,
+            remembered=saved.gossip_view,
             probe_host=probe_host,
-            has_predecessor=self.saved.assignment is not None,
+            has_predecessor=saved.assignment is not None,
             proxy_ports=proxy_ports,
             on_yield=on_yield,
             before_apply=before_apply,
         )
         """Maintains the tasks' data plane and endpoints. Other classes only read its state."""
-        self._listeners = ListenerWatch(self._tasks, driver, self.changed)
-        self.drains = self.network.drains
-        self.containers = LocalContainers(self._tasks, self)
-
-    def saved_tasks(self) -> list[Task]:
-        """Return the tasks in the state file, each with its saved status."""
-        tasks = (self.saved.assignment or Assignment()).tasks.values()
-        return [replace(it, status=self.saved.statuses.get(it.id, it.status)) for it in tasks]
 
     async def run(self) -> None:
         """Run the tasks until canceled. Call it only once.
@@ -241,23 +202,19 @@ class TaskManager:
         try:
             async with TaskGroup() as group:
                 self._group = group
-                self._unknown.update(await self.runtime.adopt())
-                self._has_begun = True
-                if self.saved.assignment is not None:
-                    self._take(self.saved.assignment)
+                self._inherited.set_listed(await self.runtime.adopt())
+                if self.saver.saved.assignment is not None:
+                    self._reconcile(self.saver.saved.assignment)
                 if self._received is not None:
-                    self._take(self._received)
+                    self._reconcile(self._received)
                 group.create_task(self.network.run())
                 group.create_task(self._listeners.run())
                 group.create_task(self._save_changes())
-                group.create_task(record_uptime(self._directory, self.now))
+                group.create_task(self.saver.record_uptime(self.now))
         finally:
             self._group = None
-            if (state := self._unsaved_state()) is not None:
-                try:
-                    self._file.save(state)
-                except OSError as error:
-                    logger.warning("failed to save worker state: error=%s", error)
+            if self._inherited.is_listed:
+                self.saver.save_at_exit(self._state_to_save())
 
     def set_assignment(self, assignment: Assignment) -> None:
         """Apply a complete assignment from a manager. May be called before `run`.
@@ -267,16 +224,16 @@ class TaskManager:
         if self._is_leaving:
             return
         self.contents = assignment.files
-        assignment = with_retained_policies(assignment, self._received or self.saved.assignment)
-        self._received = assignment = replace(assignment, files={})
-        if self._group is not None and self._has_begun:
-            self._take(assignment)
+        previous = self._received or self.saver.saved.assignment
+        self._received = replace(with_retained_policies(assignment, previous), files={})
+        if self._group is not None and self._inherited.is_listed:
+            self._reconcile(self._received)
 
     def set_cluster_info(self, info: ClusterInfo) -> None:
         """Apply the cluster's node list, keys and settings. May be called before `run`."""
-        self._info = info
-        self._update()
-        self._wake()
+        self.node.info = info
+        self._update_network()
+        self._wake_runners()
 
     async def leave(self) -> None:
         """Stop and remove all tasks, tear down the data plane, and wait until that is done.
@@ -285,30 +242,233 @@ class TaskManager:
         """
         self.set_assignment(Assignment())
         self._is_leaving = True
-        self._update()
-        await self._emptied.wait()
+        self._update_network()
+        await self._has_left.wait()
 
     def shut_down(self) -> None:
         """Begin to drain and stop all tasks, and start no more. This needs no manager."""
         self.is_shutting_down = True
-        for runner in self._tasks.runners.values():
-            runner.local.interruption = runner.local.interruption or NODE_SHUT_DOWN
-        self._awaited.set()
-        self._wake()
+        for local in self._tasks.local_tasks():
+            local.interruption = local.interruption or NODE_SHUT_DOWN
+        self.saver.hurry()
+        self._wake_runners()
 
     def cancel_shutdown(self) -> None:
         """Allow tasks to start again after `shut_down`. Tasks already stopping still stop."""
         self.is_shutting_down = False
-        for local in (runner.local for runner in self._tasks.runners.values()):
+        for local in self._tasks.local_tasks():
             if not local.is_started and not local.is_adopting:
                 local.interruption = ""
-        self._wake()
+        self._wake_runners()
+
+    # From an assignment to runners, the network and the state file.
+
+    def _reconcile(self, assignment: Assignment) -> None:
+        """Start runners for the new tasks of `assignment`, and update the other runners."""
+        for task in self._tasks.take(assignment):
+            self._start_runner(task)
+        if any(not self.is_saved(task) for task in assignment.tasks):
+            self.saver.hurry()  # a task starts only once it is saved
+        if all_policies(assignment) != all_policies(self.saver.saved.assignment):
+            self.saver.hurry()  # a daemon that restarts without a manager applies the saved ones
+        for task_id, status in self._tasks.ahead_of(assignment).items():
+            self._report(task_id, status)
+        if self._received is not None:  # a saved assignment may be incomplete
+            for unassigned in self._inherited.abandon_unclaimed():
+                self.spawn(self._remove_unassigned(unassigned))
+        self._wake_runners()
+        self._update_network()
+
+    def _start_runner(self, task: Task) -> None:
+        local = self._restore(task)
+        runner: TaskRunner | GuestRunner
+        if task.guest is not None:
+            runner = GuestRunner(self, local)
+        elif is_standalone(task):
+            runner = ContainerRunner(self, local)
+        else:
+            runner = TaskRunner(self, local)
+        self._tasks.runners[task.id] = runner
+        self.spawn(self._run_task(runner))
+
+    def _restore(self, task: Task) -> LocalTask:
+        """Return a task's initial local state, which continues that of a previous daemon."""
+        saved = self.saver.saved
+        status = saved.statuses.get(task.id, task.status)
+        if status.run == task.status.run:  # otherwise, the runner begins the new run
+            status = max(status, task.status, key=lambda it: (it.state, it.restarts))
+        local = LocalTask(task, status, history=saved.histories.get(task.id, ProcessHistory()))
+        local.is_adopting = self._inherited.claim(task.id) or status.state is TaskState.RUNNING
+        local.interruption = self._interruption(local)
+        return local
+
+    def _interruption(self, local: LocalTask) -> str:
+        """Return how a reboot or shutdown of the host has ended a task, or an empty string."""
+        if local.is_adopting:
+            if saved := self.saver.saved.interruptions.get(local.task.id):
+                return saved
+            if self.saver.has_rebooted and not self.runtime.pid(local.task.id):
+                return NODE_RESTARTED
+        return NODE_SHUT_DOWN if self.is_shutting_down else ""
+
+    async def _run_task(self, runner: TaskRunner | GuestRunner) -> None:
+        """Run a task until it is removed from this node."""
+        local = runner.local
+        if local.is_adopting:
+            await self.pacing.take_turn()
+            await runner.adopt()
+            self._inherited.adopted += local.has_process
+            self._update_network_soon()
+        await runner.run()
+        self._tasks.forget(local.task.id)
+        self._update_network_soon()
+
+    async def _remove_unassigned(self, task_id: str) -> None:
+        logger.warning("removing task that is not assigned to this node: task=%s", task_id)
+        for _ in range(UNASSIGNED_ATTEMPTS_MAX):
+            try:
+                await self.runtime.stop(task_id, signal="SIGTERM", grace_s=UNASSIGNED_GRACE_S)
+                self._inherited.mark_stopped(task_id)
+                self._wake_runners()
+                await self.runtime.remove(task_id)
+            except Exception:
+                logger.exception("failed to remove unassigned task, retrying: task=%s", task_id)
+                await asyncio.sleep(UNASSIGNED_RETRY_S)
+            else:
+                return
+
+    def _update_network_soon(self) -> None:
+        """Schedule one `_update_network` for all changes in this turn of the event loop."""
+        if self._next_update is None:
+            self._next_update = asyncio.get_running_loop().call_soon(self._update_network)
+
+    def _update_network(self) -> None:
+        """Pass the local state to the plan loop if it has changed, once all tasks are adopted."""
+        self._next_update = None
+        self.saver.mark_changed()
+        self._check_has_left()
+        assignment = self._tasks.assignment
+        if assignment is None or self.node.info is None or self._tasks.is_adopting:
+            return
+        local = LocalState(
+            assignment=assignment,
+            info=self.node.info,
+            sandboxes=self._tasks.sandboxes(),
+            phases=self._tasks.phases(),
+            files=frozenset(self.contents),
+            is_leaving=self._is_leaving,
+            checked_hosts=self._tasks.checked_hosts(),
+        )
+        if local != self._local:
+            self.network.update(local)
+            self._local = local
+
+    def _wake_runners(self) -> None:
+        """Make the runners of all tasks that are not settled reevaluate their next step."""
+        self.saver.mark_changed()
+        self._check_has_left()
+        for runner in self._tasks.runners.values():
+            if not runner.local.is_settled:
+                runner.wake()
+
+    def _check_has_left(self) -> None:
+        has_plan = self.node.info is not None and self.network.plan != NodePlan()
+        if self._is_leaving and not self._tasks.runners and not has_plan:
+            self._has_left.set()
+
+    async def _save_changes(self) -> None:
+        while True:
+            await self.saver.wait_for_change()
+            if await self.saver.save_if_due(self._state_to_save()):
+                self._wake_runners()
+            await self.saver.pause()
+
+    def _state_to_save(self) -> AgentState:
+        return AgentState(
+            assignment=self._received or self.saver.saved.assignment,
+            info=self.node.info,
+            statuses=self._tasks.statuses(),
+            gossip_view=self.network.gossip_view,
+            boot_id=self.saver.boot_id,
+            interruptions=self._tasks.interruptions(),
+            histories=self._tasks.histories(),
+        )
+
+    # The methods of `TaskContext`.
+
+    @property
+    def save_error(self) -> str:
+        """See `TaskContext`."""
+        return self.saver.error
+
+    @property
+    def was_down_briefly(self) -> bool:
+        """See `TaskContext`."""
+        return self.saver.was_down_briefly
+
+    def declared_ports(self, task: TaskId) -> AbstractSet[Port]:
+        """See `TaskContext`."""
+        return self._tasks.declared_ports(task)
+
+    def stop_delay_s(self, service: ServiceId) -> float:
+        """See `TaskContext`."""
+        return self._tasks.stop_delay_s(service)
+
+    def is_saved(self, task: TaskId, run: int = 0) -> bool:
+        """See `TaskContext`."""
+        return self.saver.saved.has_task(task, run)
+
+    def may_restart(self, task: Task) -> bool:
+        """See `TaskContext`."""
+        return local_restart.is_allowed(task, self._tasks.service_of(task))
+
+    def is_superseded(self, task: Task) -> bool:
+        """See `TaskContext`."""
+        return local_restart.is_superseded(task, self.network.reading.endpoints)
+
+    def may_overlap(self, task: Task) -> bool:
+        """See `TaskContext`."""
+        others = self._tasks.local_tasks()
+        is_uncertain = self._received is None or self._inherited.is_any_stopping
+        return may_overlap(task, others, is_uncertain=is_uncertain)
+
+    def is_shutdown_near(self) -> bool:
+        """See `TaskContext`."""
+        return self.node.has_announced_shutdown or self.is_shutting_down
+
+    def changed(self, task_id: TaskId) -> None:
+        """See `TaskContext`."""
+        if task_id not in self._tasks.runners:
+            return  # removed while a background coroutine was still watching it
+        self._update_network_soon()  # first, so that gossip has the change before the managers
+        status = self._tasks.to_report(task_id)
+        if status is not None:
+            self._report(task_id, status)
+            if status.run and not self.is_saved(task_id, status.run):
+                self.saver.hurry()
+        if self._tasks.runners[task_id].local.exit is not None:
+            for runner in self._tasks.runners.values():  # see `may_overlap`
+                if runner.local.status.state is TaskState.STARTING and not runner.local.is_started:
+                    runner.wake()
+
+    def spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        """See `TaskContext`."""
+        if self._group is None:
+            raise RuntimeError("the task manager is not running")
+        return self._group.create_task(coroutine)
+
+    # Requests from the rest of the daemon.
+
+    @property
+    def containers(self) -> LocalContainers:
+        """The API's means to stop and restart this node's containers."""
+        return LocalContainers(self._tasks, self)
 
     @property
     def has_processes(self) -> bool:
         """Whether any task may still be running, or is being started."""
-        tasks = (runner.local for runner in self._tasks.runners.values())
-        return not self._has_begun or any(it.may_have_process for it in tasks)
+        tasks = self._tasks.local_tasks()
+        return not self._inherited.is_listed or any(it.may_have_process for it in tasks)
 
     @property
     def has_last_replica(self) -> bool:
@@ -347,274 +507,24 @@ class TaskManager:
 
         With `only`, all other tasks are omitted.
         """
-        node, runners = self.node_facts(), self._tasks.runners
-        found = (runners[it].local for it in sorted(only or runners) if it in runners)
-        tasks = {
-            it.task.id: replace(
-                with_hostname(it.task, node.hostname, node.architecture), status=it.status
-            )
-            for it in found
-        }
+        node = self.node.facts()
+        tasks: dict[TaskId, Task] = {}
+        for task_id in sorted(only or self._tasks.runners):
+            if runner := self._tasks.runners.get(task_id):
+                task = with_hostname(runner.local.task, node.hostname, node.architecture)
+                tasks[task_id] = replace(task, status=runner.local.status)
         return replace(self._tasks.assignment or Assignment(), tasks=tasks)
-
-    @property
-    def subnet(self) -> IPv4Network | None:
-        """The subnet in which this node's tasks get addresses for egress and published ports.
-
-        None if no manager has sent it yet.
-        """
-        nodes = () if self._info is None else self._info.nodes
-        own = next((node for node in nodes if node.id == self._node_id), None)
-        if self._info is None or own is None:
-            return None
-        return gateway_subnet(own.index, IPv4Network(self._info.gateway_pool))
 
     def stats(self) -> TaskManagerStats:
         """Return the task counts by state, and the drain and data plane counters."""
-        guests = (it.local for it in self._tasks.runners.values() if it.local.task.guest)
+        statuses = self.statuses().values()
+        guests = (local for local in self._tasks.local_tasks() if local.task.guest)
         return TaskManagerStats(
-            tasks=Counter(status.state for status in self._tasks.statuses().values()),
-            adopted=self._adopted,
-            drains=self.drains.finished,
-            drains_timed_out=self.drains.timed_out,
+            tasks=Counter(status.state for status in statuses),
+            adopted=self._inherited.adopted,
+            drains=self.network.drains.finished,
+            drains_timed_out=self.network.drains.timed_out,
             plan=self.network.stats(),
             guests=Counter(guest_state(replace(it.task, status=it.status)) for it in guests),
-            restarting=sum(it.message == RESTARTING for it in self._tasks.statuses().values()),
+            restarting=sum(it.message == RESTARTING for it in statuses),
         )
-
-    # The methods of `TaskContext`.
-
-    def declared_ports(self, task: TaskId) -> AbstractSet[Port]:
-        """See `TaskContext`."""
-        return self._tasks.declared_ports(task)
-
-    def stop_delay_s(self, service: ServiceId) -> float:
-        """See `TaskContext`."""
-        return self._tasks.stop_delay_s(service)
-
-    def is_saved(self, task: TaskId, run: int = 0) -> bool:
-        """See `TaskContext`."""
-        assignment, status = self.saved.assignment, self.saved.statuses.get(task)
-        has_run = not run or (status is not None and status.run == run)
-        return assignment is not None and task in assignment.tasks and has_run
-
-    def may_restart(self, task: Task) -> bool:
-        """See `TaskContext`."""
-        return local_restart.is_allowed(task, self._tasks.service_of(task))
-
-    def is_superseded(self, task: Task) -> bool:
-        """See `TaskContext`."""
-        return local_restart.is_superseded(task, self.network.reading.endpoints)
-
-    def node_facts(self) -> NodeFacts:
-        """See `TaskContext`."""
-        info = self._info or ClusterInfo(ClusterId(""))
-        own = next((node for node in info.nodes if node.id == self._node_id), None)
-        if own is None:
-            return NodeFacts()
-        return NodeFacts(
-            hostname=own.hostname,
-            architecture=self._architecture,
-            gateway=str(gateway_address(own.index, IPv4Network(info.gateway_pool))),
-            resolvers=tuple(address for address, _ in self._resolv_conf.read()),
-            search=self._resolv_conf.read_search(),
-        )
-
-    def may_overlap(self, task: Task) -> bool:
-        """See `TaskContext`."""
-        others = (runner.local for runner in self._tasks.runners.values())
-        is_uncertain = self._received is None or bool(self._stopping_unknown)
-        return may_overlap(task, others, is_uncertain=is_uncertain)
-
-    def is_shutdown_near(self) -> bool:
-        """See `TaskContext`."""
-        nodes = () if self._info is None else self._info.nodes
-        is_announced = any(it.id == self._node_id and it.is_shutting_down for it in nodes)
-        return is_announced or self.is_shutting_down
-
-    def changed(self, task_id: TaskId) -> None:
-        """See `TaskContext`."""
-        if task_id not in self._tasks.runners:
-            return  # removed while a background coroutine was still watching it
-        self._update_soon()  # first, so that the records are published before the report is sent
-        status = self._tasks.to_report(task_id)
-        if status is not None:
-            self._report(task_id, status)
-            if status.run and not self.is_saved(task_id, status.run):
-                self._awaited.set()
-        if self._tasks.runners[task_id].local.exit is not None:
-            for runner in self._tasks.runners.values():  # see `may_overlap`
-                if runner.local.status.state is TaskState.STARTING and not runner.local.is_started:
-                    runner.wake()
-
-    async def take_turn(self) -> None:
-        """See `TaskContext`."""
-        async with self._turns:
-            await asyncio.sleep(0)  # callbacks run in order, so a scheduled update comes first
-
-    def spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        """See `TaskContext`."""
-        if self._group is None:
-            raise RuntimeError("the task manager is not running")
-        return self._group.create_task(coroutine)
-
-    def _take(self, assignment: Assignment) -> None:
-        """Reconcile the local tasks with `assignment`."""
-        for task in self._tasks.take(assignment):
-            self._begin(task)
-        if any(not self.is_saved(task) for task in assignment.tasks):
-            self._awaited.set()
-        if all_policies(assignment) != all_policies(self.saved.assignment):
-            self._awaited.set()  # a daemon that restarts without a manager applies the saved ones
-        for task_id, status in self._tasks.ahead_of(assignment).items():
-            self._report(task_id, status)
-        if self._received is not None:
-            for unknown in sorted(self._unknown):
-                self.spawn(self._remove_unknown(unknown))
-            self._stopping_unknown |= self._unknown
-            self._unknown.clear()
-        self._wake()
-        self._update()
-
-    def _begin(self, task: Task) -> None:
-        saved = self.saved.statuses.get(task.id, task.status)
-        status = max(saved, task.status, key=lambda s: (s.state, s.restarts))
-        if saved.run != task.status.run:
-            status = saved  # the runner begins the new run
-        local = LocalTask(task, status, history=self.saved.histories.get(task.id, ProcessHistory()))
-        local.is_adopting = task.id in self._unknown or status.state is TaskState.RUNNING
-        local.interruption = self._interruption(local)
-        self._unknown.discard(task.id)
-        kind = ContainerRunner if is_standalone(task) else TaskRunner
-        runner = (kind if task.guest is None else GuestRunner)(self, local)
-        self._tasks.runners[task.id] = runner
-        self.spawn(self._run(runner))
-
-    def _interruption(self, local: LocalTask) -> str:
-        if local.is_adopting:
-            if saved := self.saved.interruptions.get(local.task.id):
-                return saved
-            if self.has_rebooted and not self.runtime.pid(local.task.id):
-                return NODE_RESTARTED
-        return NODE_SHUT_DOWN if self.is_shutting_down else ""
-
-    async def _run(self, runner: TaskRunner | GuestRunner) -> None:
-        local = runner.local
-        if local.is_adopting:
-            await self.take_turn()
-            await runner.adopt()
-            self._adopted += local.has_process
-            self._update_soon()
-        await runner.run()
-        self._tasks.forget(local.task.id)
-        self._update_soon()
-
-    async def _remove_unknown(self, task_id: str) -> None:
-        logger.warning("removing task that is not assigned to this node: task=%s", task_id)
-        for _ in range(UNKNOWN_ATTEMPTS_MAX):
-            try:
-                await self.runtime.stop(task_id, signal="SIGTERM", grace_s=UNKNOWN_GRACE_S)
-                self._stopping_unknown.discard(task_id)
-                self._wake()
-                await self.runtime.remove(task_id)
-            except Exception:
-                logger.exception("failed to remove unassigned task, retrying: task=%s", task_id)
-                await asyncio.sleep(UNKNOWN_RETRY_S)
-            else:
-                return
-
-    def _update_soon(self) -> None:
-        """Schedule one `_update` for all changes in this turn of the event loop."""
-        self._next_update = self._next_update or asyncio.get_running_loop().call_soon(self._update)
-
-    def _update(self) -> None:
-        """Pass the local state to the plan loop if it has changed, once all tasks are adopted."""
-        self._next_update = None
-        self._unsaved.set()
-        self._check_emptied()
-        assignment = self._tasks.assignment
-        if assignment is None or self._info is None or self._tasks.is_adopting:
-            return
-        local = LocalState(
-            assignment,
-            self._info,
-            self._tasks.sandboxes(),
-            self._tasks.phases(),
-            frozenset(self.contents),
-            self._is_leaving,
-            self._tasks.checked_hosts(),
-        )
-        if local != self._local:
-            self.network.update(local)
-            self._local = local
-
-    def _wake(self) -> None:
-        """Make the runners of all tasks that are not settled reevaluate their next step."""
-        self._unsaved.set()
-        self._check_emptied()
-        for runner in self._tasks.runners.values():
-            if not runner.local.is_settled:
-                runner.wake()
-
-    def _check_emptied(self) -> None:
-        has_plan = self._info is not None and self.network.plan != NodePlan()
-        if self._is_leaving and not self._tasks.runners and not has_plan:
-            self._emptied.set()
-
-    async def _save_changes(self) -> None:
-        clock = asyncio.get_running_loop().time
-        due_at: float | None = None
-        while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(due_at):
-                    await self._unsaved.wait()
-            self._unsaved.clear()
-            self._awaited.clear()
-            state = self._unsaved_state()
-            due_at = None if state is None else due_at or clock() + SAVE_REMOTE_AFTER_S
-            is_due = due_at is not None and clock() >= due_at
-            if state is not None and (is_due or _essentials(state) != _essentials(self.saved)):
-                await self._save(state)
-                due_at = due_at if self.save_error else None
-            await wait_for_event(self._awaited, SAVE_AFTER_S)
-
-    async def _save(self, state: AgentState) -> None:
-        try:
-            await asyncio.to_thread(self._file.save, state)
-        except OSError as error:
-            if str(error) != self.save_error:  # a full disk repeats the error every second
-                logger.warning("failed to save worker state, retrying: error=%s", error)
-            self.save_error = str(error)
-        else:
-            self.saved, self.save_error = state, ""
-        self._wake()
-
-    def _unsaved_state(self) -> AgentState | None:
-        """Return the state to save, or None if the file is up to date."""
-        if not self._has_begun:
-            return None
-        state = AgentState(
-            self._received or self.saved.assignment,
-            self._info,
-            self._tasks.statuses(),
-            self.network.gossip_view,
-            boot_id=self._boot_id,
-            interruptions=self._tasks.interruptions(),
-            histories=self._tasks.histories(),
-        )
-        return None if state == self.saved else state
-
-
-def _essentials(state: AgentState) -> object:
-    """Return the parts of the state whose changes must be saved promptly, for comparison.
-
-    The other nodes' records and the directory are omitted: a restarted daemon relies on them only
-    while their sources are unreachable. It must know whose records to wait for, though, and which
-    networks require source checks.
-    """
-    assignment, view = state.assignment, state.gossip_view
-    return (
-        replace(state, assignment=None, gossip_view=replace(view, records={})),
-        assignment and (replace(assignment, directory={}), network_checks(assignment)),
-        {scope: {it.owner for it in records} for scope, records in view.records.items()},
-    )

@@ -53,7 +53,7 @@ class GuestRunner:
         """Keep the guest's status up to date, and return once it is deleted."""
         local = self.local
         while True:
-            await self._context.take_turn()
+            await self._context.pacing.take_turn()
             self._wake.clear()
             guest = await self._context.network.guest_status(local.task)
             if (report := next_report(self._view(guest))) is not None:

@@ -11,8 +11,8 @@ from typing import Protocol
 
 from cluster.agent.endpoints.drain import DrainTracker
 from cluster.agent.tasks.files import Contents
-from cluster.agent.tasks.health_monitor import HealthChecks
-from cluster.agent.tasks.run_spec import NodeFacts
+from cluster.agent.tasks.own_node import OwnNode
+from cluster.agent.tasks.pacing import Pacing
 from cluster.allocation.records import Phase
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import ServiceId, TaskId
@@ -158,6 +158,8 @@ def _progress(status: TaskStatus) -> tuple[TaskState, int, bool]:
 class TaskNetwork(Protocol):
     """The interface through which a task runner reads the state of its task's networking."""
 
+    drains: DrainTracker
+
     def sandbox(self, task: TaskId) -> Path | None:
         """Return the path of a task's network namespace, or None if it is not ready."""
         ...
@@ -196,18 +198,9 @@ class TaskContext(Protocol):
     runtime: Runtime
     contents: Contents
     """The secrets and configs that managers have sent since the daemon started."""
-    save_error: str
-    """The error from the last attempt to write the state file, or an empty string."""
     is_shutting_down: bool
-    was_down_briefly: bool
-    """Whether the agent was down for at most `DOWNTIME_S_MAX` before it started.
-
-    Only then may it restart, without a manager, the tasks that exited while it was down.
-    """
-    starts: asyncio.Semaphore
-    """Limits the number of tasks that start concurrently."""
-    health_checks: HealthChecks
-    drains: DrainTracker
+    node: OwnNode
+    pacing: Pacing
     now: Callable[[], float]
     """Returns the Unix time in seconds."""
     wait_until_committed: Callable[[TaskId], Awaitable[None]]
@@ -220,8 +213,17 @@ class TaskContext(Protocol):
         """The state of the tasks' networking."""
         ...
 
-    def node_facts(self) -> NodeFacts:
-        """Return the node's hostname, architecture and addresses."""
+    @property
+    def save_error(self) -> str:
+        """The error from the last attempt to write the state file, or an empty string."""
+        ...
+
+    @property
+    def was_down_briefly(self) -> bool:
+        """Whether the agent was down for at most `DOWNTIME_S_MAX` before it started.
+
+        Only then may it restart, without a manager, the tasks that exited while it was down.
+        """
         ...
 
     def declared_ports(self, task: TaskId) -> AbstractSet[Port]:
@@ -262,13 +264,6 @@ class TaskContext(Protocol):
         """Report that a task's local state changed. Does not block.
 
         The plan's inputs and the gossip records follow in the next turn of the event loop.
-        """
-        ...
-
-    async def take_turn(self) -> None:
-        """Wait until earlier calls of `changed` have taken effect, and it is the caller's turn.
-
-        Callers continue in the order of their arrival, and only a few in each event loop turn.
         """
         ...
 

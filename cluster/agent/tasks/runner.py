@@ -148,7 +148,7 @@ class TaskRunner:
     async def run(self) -> None:
         """Perform the task's lifecycle steps, and return once the task is removed."""
         while True:
-            await self._context.take_turn()
+            await self._context.pacing.take_turn()
             self._wake.clear()
             step = self._next_step()
             try:
@@ -380,13 +380,13 @@ class TaskRunner:
 
     async def _start(self) -> None:
         local = self.local
-        async with self._context.starts:
+        async with self._context.pacing.starts:
             sandbox = self._context.network.sandbox(local.task.id)
             if self._context.is_shutting_down or (sandbox is None and not local.is_on_host):
                 return
             local.is_launching = True
             try:
-                files = task_files(local.task, self._context.node_facts(), self._context.contents)
+                files = task_files(local.task, self._context.node.facts(), self._context.contents)
                 pid = await self._context.runtime.start(
                     replace(self._run_spec(), files=files), sandbox
                 )
@@ -509,7 +509,7 @@ class TaskRunner:
         return await self._context.runtime.execute(self._run_spec(), spec)
 
     def _run_spec(self) -> RunSpec:
-        return build_run_spec(self.local.task, self._context.node_facts())
+        return build_run_spec(self.local.task, self._context.node.facts())
 
     def _begin_checks(self, probe: Probe | None) -> None:
         if probe is not None:
@@ -518,7 +518,7 @@ class TaskRunner:
     async def _check(self, probe: Probe) -> None:
         """Run health checks until the task is unhealthy or its process exits."""
         local, is_endless = self.local, self._outlives_failed_checks
-        monitor = self._context.health_checks.monitor
+        monitor = self._context.pacing.health_checks.monitor
         while is_endless or local.health.health is not Health.UNHEALTHY:
             try:
                 execute = partial(self._context.runtime.execute, self._run_spec())
@@ -579,10 +579,10 @@ class TaskRunner:
         local.is_draining = True  # also keeps a task that is not listening yet from serving
         self._context.changed(local.task.id)
         if was_serving:
-            await self._context.take_turn()
+            await self._context.pacing.take_turn()
             in_time = await self._wait_until_acknowledged()
             if local.has_process:
-                self._context.drains.count(is_in_time=in_time)
+                self._context.network.drains.count(is_in_time=in_time)
                 await asyncio.sleep(DRAIN_GRACE_S)
                 await self._delay_stop()
         local.is_drained = True
@@ -602,7 +602,7 @@ class TaskRunner:
             self._wake.clear()
 
     async def _wait_until_acknowledged(self) -> bool:
-        local, drains = self.local, self._context.drains
+        local, drains = self.local, self._context.network.drains
         clock = asyncio.get_running_loop().time
         begun = clock()
         pending: frozenset[ScopeMember] = frozenset()
@@ -618,7 +618,7 @@ class TaskRunner:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(begun + limit_s):
                     await self._wake.wait()
-            await self._context.take_turn()
+            await self._context.pacing.take_turn()
             self._wake.clear()
         return True
 

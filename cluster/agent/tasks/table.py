@@ -6,7 +6,7 @@ are retained until then.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from cluster.agent.tasks.guest_runner import GuestRunner
@@ -93,6 +93,10 @@ class TaskTable:
         self._reported.pop(task, None)
         self._kept = replace(self._kept, tasks=subset(self._kept.tasks, self.runners))
 
+    def local_tasks(self) -> Iterator[LocalTask]:
+        """Return the local state of every task."""
+        return (runner.local for runner in self.runners.values())
+
     def statuses(self) -> dict[TaskId, TaskStatus]:
         """Return the status of every task."""
         return {task: runner.local.status for task, runner in sorted(self.runners.items())}
@@ -103,8 +107,7 @@ class TaskTable:
 
     def interruptions(self) -> dict[TaskId, str]:
         """Return the cause for each task that is stopped by a host reboot or shutdown."""
-        tasks = (runner.local for runner in self.runners.values())
-        started = (it for it in tasks if it.is_started or it.is_adopting)
+        started = (it for it in self.local_tasks() if it.is_started or it.is_adopting)
         return {it.task.id: it.interruption for it in started if it.interruption}
 
     def movable_services(self) -> set[ServiceId]:

@@ -215,7 +215,7 @@ class Agent:
             before_apply=self._data_plane.flows.prepare,
             on_event=self._emit,
         )
-        saved = self.tasks.saved
+        saved = self.tasks.saver.saved
         self.info = saved.info or ClusterInfo(record.cluster)
         """The latest cluster information received from a manager."""
         self._informed = asyncio.Event()
@@ -251,12 +251,12 @@ class Agent:
     async def run(self) -> None:
         """Run the agent until canceled. Cancellation leaves the tasks running."""
         if 0 < self.info.level < RETAINED_VOLUMES.level:
-            await self._volumes.retain(self.tasks.saved_tasks())
+            await self._volumes.retain(self.tasks.saver.saved.tasks())
         async with TaskGroup() as group:
             self._session = group.create_task(self.client.run())
             group.create_task(self.monitor.run(self._report_health))
             await self._informed.wait()
-            is_restart = self.tasks.saved.assignment is not None
+            is_restart = self.tasks.saver.saved.assignment is not None
             self._apply_cluster_info(self.info)
             group.create_task(self.floating.run())
             group.create_task(self._data_plane.dns.run())
@@ -264,7 +264,7 @@ class Agent:
             group.create_task(self._proxy.run(self.board, self._clock))
             group.create_task(self.tasks.run())
             group.create_task(
-                start_stopped(self.tasks.saved_tasks(), self.managers.change_container)
+                start_stopped(self.tasks.saver.saved.tasks(), self.managers.change_container)
             )
             group.create_task(self._copies.run())
             group.create_task(self.runtime.watch_disk())
@@ -441,7 +441,7 @@ class Agent:
             tasks.health,
             tasks.execute,
             tasks.containers,
-            tasks.subnet,
+            tasks.node.subnet,
             LocalGuests(
                 guests,
                 self.driver,

@@ -53,7 +53,7 @@ class ShutdownCoordinator:
         self._node = node
         self._agent = agent
         self._manager = manager
-        self._has_just_rebooted = agent.tasks.has_rebooted
+        self._has_just_rebooted = agent.tasks.saver.has_rebooted
 
     def annotate(self, description: NodeDescription) -> NodeDescription:
         """Return the node description with the shutdown and reboot flags set."""

@@ -10,9 +10,9 @@ from typing import cast
 
 import pytest
 
-from cluster.agent.task_manager import CHECKS_MAX
 from cluster.agent.tasks.health import Probe
 from cluster.agent.tasks.health_monitor import OUTPUT_BYTES_MAX, HealthChecks
+from cluster.agent.tasks.pacing import CHECKS_MAX
 from cluster.aio.task_group import TaskGroup
 from cluster.allocation.records import Phase, decode_untrusted
 from cluster.model.container import HealthCheck
