@@ -25,7 +25,8 @@ from cluster.allocation.issue import Issuer
 from cluster.allocation.records import INGRESS_SCOPE, Phase
 from cluster.api.http.filters import Filters
 from cluster.api.swarm.tasks import list_tasks
-from cluster.dispatch.assignments import assignment_of, view_of
+from cluster.dispatch.assignments import assignment_of
+from cluster.dispatch.snapshot_view import view_of
 from cluster.node.process.memory_tuning import after_start
 from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot

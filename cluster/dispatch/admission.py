@@ -19,9 +19,9 @@ from cluster.aio.waiting import wait_until
 from cluster.ca.authority import CertificateAuthority, authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import PeerIdentity
 from cluster.control.floating import check_not_floating
-from cluster.dispatch.assignments import cluster_info, managers_in
 from cluster.dispatch.messages import Registration
 from cluster.dispatch.requests import JoinRequest, JoinResponse
+from cluster.dispatch.snapshot_view import cluster_info, managers_in
 from cluster.model.cluster import Cluster
 from cluster.model.errors import (
     ConflictError,

@@ -25,7 +25,6 @@ from typing import Annotated, Protocol
 from cluster.aio.overload import OverloadMeter
 from cluster.aio.task_group import TaskGroup
 from cluster.aio.waiting import wait_for_event
-from cluster.dispatch.assignments import managers_in
 from cluster.dispatch.channel import Channel, CloseCode
 from cluster.dispatch.client_session import (
     ClientSession,
@@ -37,6 +36,7 @@ from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
 from cluster.dispatch.inbox import AssignmentInbox
 from cluster.dispatch.messages import NODE_ALLOWANCE_S_MAX, DialBack, ManagerAddress, Registration
 from cluster.dispatch.outbox import StatusOutbox
+from cluster.dispatch.snapshot_view import managers_in
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import ClusterError
 from cluster.model.faults import Fault

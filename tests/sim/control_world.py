@@ -19,7 +19,8 @@ from cluster.allocation.issue import Issuer
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import LivenessInputs, LivenessMonitor, LivenessSample
 from cluster.control.volumes.moves import MoveLeases
-from cluster.dispatch.assignments import Sources, assignment_of, is_same, sources_of, view_of
+from cluster.dispatch.assignments import assignment_of, sources_of
+from cluster.dispatch.snapshot_view import Sources, is_same, view_of
 from cluster.model.assignment import Assignment
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.ids import ClusterId, Meta, NodeId, TaskId

@@ -12,9 +12,9 @@ from dataclasses import replace
 
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.allocation.issue import Issuer
-from cluster.dispatch import assignments, cluster_info, directory
-from cluster.dispatch.assignments import SnapshotView, Sources
+from cluster.dispatch import assignment_diff, assignments, cluster_info, directory, snapshot_view
 from cluster.dispatch.messages import AssignmentDiff, ClusterInfoDiff, FullAssignment
+from cluster.dispatch.snapshot_view import SnapshotView, Sources
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import NodeId
 from cluster.store.replica import Replica
@@ -28,7 +28,7 @@ class SharedView:
 
     def __init__(self, replica: Replica, on_change: Callable[[NodeId], None]) -> None:
         """Create the view. `refresh` calls `on_change` for each node that a change may affect."""
-        self.view = assignments.view_of(replica.snapshot())
+        self.view = snapshot_view.view_of(replica.snapshot())
         self._replica = replica
         self._on_change = on_change
         self._issuer = Issuer()
@@ -39,7 +39,7 @@ class SharedView:
         """Recompute the cached data from this manager's latest cluster state, and return it."""
         snapshot = self._replica.snapshot()
         if snapshot is not self.view.snapshot:
-            before, self.view = self.view, assignments.view_of(snapshot, self.view)
+            before, self.view = self.view, snapshot_view.view_of(snapshot, self.view)
             urgent = affected = set(assignments.affected_nodes(self.view, before))
             old, new = before.directory, self.view.directory
             if old is not new and directory.awaits_allocation(old, new):
@@ -93,18 +93,18 @@ class NodeFeed:
     ) -> Iterable[FullAssignment | AssignmentDiff] | None:
         """Return the pages that update the node's assignment, or None if it is current."""
         sources = assignments.sources_of(view, self._node)
-        if assignments.is_same(sources, self._sources):
+        if snapshot_view.is_same(sources, self._sources):
             return None
         assignment = self._shared.assignment(view, self._node)
         sequence = view.snapshot.index
         self._sources = sources
         pages: Iterable[FullAssignment | AssignmentDiff]
         if self._assignment is None:
-            pages = assignments.full_pages(sequence, assignment)
+            pages = assignment_diff.full_pages(sequence, assignment)
         else:
-            changes = assignments.difference(self._assignment, assignment)
+            changes = assignment_diff.difference(self._assignment, assignment)
             if changes is None:
                 return None
-            pages = assignments.diff_pages(self._sequence, sequence, changes)
+            pages = assignment_diff.diff_pages(self._sequence, sequence, changes)
         self._assignment, self._sequence = assignment, sequence
         return pages

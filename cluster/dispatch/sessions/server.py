@@ -23,9 +23,6 @@ from cluster.aio.overload import OverloadMeter
 from cluster.aio.task_group import TaskGroup
 from cluster.ca.certificates import PeerIdentity
 from cluster.control.liveness import LivenessSample
-from cluster.dispatch.assignments import (
-    HEARTBEATS_MISSED_MAX,
-)
 from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
 from cluster.dispatch.messages import (
     Challenge,
@@ -65,6 +62,8 @@ from gossip.timers import TokenBuckets
 
 logger = logging.getLogger(__name__)
 
+HEARTBEATS_MISSED_MAX = 3
+"""Heartbeat periods without a message after which a session is closed, as in SwarmKit."""
 HELLO_S = 5.0
 """Timeout for a node's `Hello` message."""
 CATCH_UP_S = 2.0

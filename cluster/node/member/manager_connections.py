@@ -19,11 +19,11 @@ from random import Random
 
 from cluster.control.standalone.guests import StandaloneRequest
 from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval
-from cluster.dispatch.assignments import managers_in
 from cluster.dispatch.channel import Channel
 from cluster.dispatch.http_client import StreamedResponse
 from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress
+from cluster.dispatch.snapshot_view import managers_in
 from cluster.model.assignment import ClusterInfo
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId

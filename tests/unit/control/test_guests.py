@@ -16,7 +16,7 @@ from cluster.control.admission import check_ports
 from cluster.control.ipam.allocator import DYNAMIC_PORTS
 from cluster.control.standalone.containers import ConnectContainer, RemoveContainer, StartContainer
 from cluster.control.standalone.guests import AttachGuest, decide
-from cluster.dispatch.assignments import cluster_info
+from cluster.dispatch.snapshot_view import cluster_info
 from cluster.model.errors import ClusterError, ForbiddenError
 from cluster.model.https.settings import Https
 from cluster.model.ids import NetworkId, NodeId, TaskId

@@ -12,21 +12,8 @@ from hypothesis import strategies as st
 
 from cluster.allocation.issue import Issuer
 from cluster.allocation.tokens import Verifier, new_key
-from cluster.dispatch.assignments import (
-    PAGE_OBJECTS,
-    SnapshotView,
-    affected_nodes,
-    assignment_of,
-    cluster_info,
-    diff_pages,
-    difference,
-    full_pages,
-    is_same,
-    managers_in,
-    patch,
-    sources_of,
-    view_of,
-)
+from cluster.dispatch.assignment_diff import PAGE_OBJECTS, diff_pages, difference, full_pages, patch
+from cluster.dispatch.assignments import affected_nodes, assignment_of, sources_of
 from cluster.dispatch.inbox import AssignmentInbox, SequenceError
 from cluster.dispatch.messages import (
     AssignmentDiff,
@@ -35,6 +22,7 @@ from cluster.dispatch.messages import (
     Removed,
     encode,
 )
+from cluster.dispatch.snapshot_view import SnapshotView, cluster_info, is_same, managers_in, view_of
 from cluster.model.assignment import (
     Allocation,
     Assignment,

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.allocation.issue import Issuer
-from cluster.dispatch import assignments
+from cluster.dispatch import assignment_diff, assignments, snapshot_view
 from cluster.dispatch.inbox import AssignmentInbox
 from cluster.dispatch.messages import AssignmentDiff, decode_from_manager_untrusted, encode
 from cluster.dispatch.sessions.feed import SharedView
@@ -30,7 +30,7 @@ from tests.unit.dispatch.test_assignments import N1, N2, snapshot_of, task
 from tests.unit.virtual_time import virtual
 
 W1, W2 = NetworkId("w1"), NetworkId("w2")
-EMPTY = assignments.view_of(snapshot_of([task(1), task(2, N2)]))
+EMPTY = snapshot_view.view_of(snapshot_of([task(1), task(2, N2)]))
 """N1 has a task on W1, and N2 one on W2."""
 
 
@@ -44,13 +44,15 @@ def service(name: str, network: NetworkId = W1, hostname: str = "", replicas: in
     )
 
 
-def with_services(before: assignments.SnapshotView, *services: Service) -> assignments.SnapshotView:
-    return assignments.view_of(
+def with_services(
+    before: snapshot_view.SnapshotView, *services: Service
+) -> snapshot_view.SnapshotView:
+    return snapshot_view.view_of(
         replace(before.snapshot, services={it.id: it for it in services}), before
     )
 
 
-def assigned(view: assignments.SnapshotView) -> Assignment:
+def assigned(view: snapshot_view.SnapshotView) -> Assignment:
     return assignments.assignment_of(view, N1, Issuer())
 
 
@@ -64,10 +66,10 @@ def test_new_service_sends_one_entry_to_the_nodes_of_its_network() -> None:
     before = with_services(EMPTY, service("db"))
     view = with_services(before, service("db"), service("cache"))
     assert list(assignments.affected_nodes(view, before)) == [N1]
-    assert not assignments.is_same(
+    assert not snapshot_view.is_same(
         assignments.sources_of(view, N1), assignments.sources_of(before, N1)
     )
-    change = assignments.difference(assigned(before), assigned(view))
+    change = assignment_diff.difference(assigned(before), assigned(view))
     assert change
     assert list(change.changed.directory[W1]) == ["cache"]
 
@@ -98,8 +100,8 @@ def test_large_directory_is_sent_in_pages() -> None:
     whole = assigned(with_services(EMPTY, *(service(f"db{n}") for n in range(250))))
     inbox = AssignmentInbox()
     inbox.begin_session()
-    for message in assignments.full_pages(1, whole):
-        assert len(message.page.directory[W1]) <= assignments.PAGE_OBJECTS
+    for message in assignment_diff.full_pages(1, whole):
+        assert len(message.page.directory[W1]) <= assignment_diff.PAGE_OBJECTS
         inbox.receive(message)
     assert inbox.assignment == whole
 
@@ -116,14 +118,14 @@ def test_differences_lead_to_the_same_directory_as_a_new_session(
     view, received = EMPTY, assigned(EMPTY)
     for services in history:
         before, view = view, with_services(view, *services)
-        change = assignments.difference(assigned(before), assigned(view))
-        for page in assignments.diff_pages(1, 2, change) if change else ():
+        change = assignment_diff.difference(assigned(before), assigned(view))
+        for page in assignment_diff.diff_pages(1, 2, change) if change else ():
             message = decode_from_manager_untrusted(encode(page))
             assert isinstance(message, AssignmentDiff)
-            received = assignments.patch(
-                received, assignments.AssignmentChanges(message.changed, message.removed)
+            received = assignment_diff.patch(
+                received, assignment_diff.AssignmentChanges(message.changed, message.removed)
             )
-        assert received == assigned(assignments.view_of(view.snapshot))
+        assert received == assigned(snapshot_view.view_of(view.snapshot))
 
 
 @pytest.mark.parametrize(

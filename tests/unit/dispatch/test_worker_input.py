@@ -56,8 +56,10 @@ from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval, decide
 from cluster.dispatch import messages as m
 from cluster.dispatch import requests as r
 from cluster.dispatch.admission import check_networks, describe_change, new_node
-from cluster.dispatch.assignments import assignment_of, full_pages, view_of
+from cluster.dispatch.assignment_diff import full_pages
+from cluster.dispatch.assignments import assignment_of
 from cluster.dispatch.handlers import Handlers
+from cluster.dispatch.snapshot_view import view_of
 from cluster.model.assignment import Assignment
 from cluster.model.container import FileReference
 from cluster.model.errors import ClusterError, InvalidArgumentError

@@ -9,8 +9,8 @@ import pytest
 
 from cluster.agent.plan.node_ports import cluster_ports
 from cluster.dispatch.admission import storable_description
-from cluster.dispatch.assignments import cluster_info
 from cluster.dispatch.messages import Registration
+from cluster.dispatch.snapshot_view import cluster_info
 from cluster.model.cluster import FloatingAddress, FloatingInfo
 from cluster.model.node import Node, NodeDescription
 from dataplane.driver import Listener

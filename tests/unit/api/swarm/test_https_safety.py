@@ -15,7 +15,7 @@ from cluster.api.swarm.tls_keys import admission_warnings
 from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.client.json_object import JsonObject
 from cluster.control.orchestrator import decide
-from cluster.dispatch.assignments import cluster_info
+from cluster.dispatch.snapshot_view import cluster_info
 from cluster.model.https.settings import Https
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Role

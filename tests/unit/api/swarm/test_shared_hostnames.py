@@ -10,7 +10,7 @@ import pytest
 from cluster.agent.plan.https_routes import Replicas, plan_sites
 from cluster.control.certificates.acme_certificates import due
 from cluster.control.problems import Observations, find_problems
-from cluster.dispatch.assignments import cluster_info
+from cluster.dispatch.snapshot_view import cluster_info
 from cluster.model.assignment import HttpsInfo
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.https.acme_certificate import AcmeCertificate

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 from cluster.allocation.issue import Issuer
 from cluster.control.certificates import guest_key
-from cluster.dispatch.assignments import assignment_of, view_of
+from cluster.dispatch.assignments import assignment_of
+from cluster.dispatch.snapshot_view import view_of
 from cluster.model.ids import FileId, Meta, NodeId, ServiceId, TaskId
 from cluster.model.service import TaskSpec
 from cluster.model.standalone import GuestKind, GuestSpec
