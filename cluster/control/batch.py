@@ -1,5 +1,7 @@
 """Runs all task control loops in sequence and combines their changes in one transaction (pure).
 
+The leader calls `decide_all`, through `incremental`, whenever the state changes or a timer expires.
+
 The loops run in the order of a task's lifecycle, and each sees the changes of the previous ones. A
 single commit can therefore create, allocate and assign many replicas. The transaction is kept well
 below Raft's size limit, and changes that do not fit wait for the next pass. Truncating is safe,
@@ -43,11 +45,7 @@ def decide_all(
     *,
     barrier: Barrier = no_barrier,
 ) -> list[Change]:
-    """Run the four task control loops in order, and return their changes as one transaction.
-
-    The loops create tasks (orchestrator), give them IP addresses (allocator), choose their nodes
-    (scheduler) and delete old tasks (reaper). Before that, the tasks of removed or long-dead nodes
-    are marked ORPHANED, so that the loops can reuse their slots and addresses.
+    """Run the task control loops in order, and return their changes as one transaction.
 
     Args:
         snapshot: The cluster state.
@@ -59,15 +57,18 @@ def decide_all(
             are processed even if their service is not in `services`.
     """
     loops: tuple[Callable[[Snapshot], list[Change]], ...] = (
+        # Settle the existing tasks first, so that their slots and addresses can be reused.
         lambda view: reaper.orphan_tasks(view, now),
         lambda view: reaper.end_unassigned_tasks(view, now),
         lambda view: standalone.enforce_constraints(view, now),
         lambda view: stateful.adopt(view, services),
         lambda view: volume_moves.stop_users(view, now, rng),
         lambda view: moves.keep_placed(view, services),
+        # Create the missing tasks, give them addresses, and choose their nodes.
         lambda view: orchestrator.decide(view, now, rng, services),
         lambda view: allocator.decide(view, now, services, index, barrier),
         lambda view: assign.decide(view, now, barrier),
+        # Trim the history of tasks that have ended.
         lambda view: reaper.delete_tasks(view, services),
     )
     decided: list[Change] = []

@@ -1,4 +1,9 @@
-"""Submits transactions to the consensus layer and returns their results."""
+"""Submits transactions to the consensus layer and returns their results.
+
+A transaction is a list of changes (`cluster.state.changes`). Raft (`cluster.consensus`) replicates
+it as opaque bytes, and every manager applies it to its own copy of the state
+(`cluster.state.apply`). If one change is rejected, none takes effect.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""Builds this node's endpoint records from the managers' allocations and task phases (pure)."""
+"""Builds this node's endpoint records from the managers' allocations and task phases (pure).
+
+An endpoint record tells other nodes, through gossip, how to reach one task. It has two authors:
+
+- The managers sign the *allocation*: the task's addresses, names and ports. A node therefore cannot
+  attract the traffic of a task that it was not assigned.
+- The node adds the *phase*: whether the task is starting, serving or draining. Traffic therefore
+  follows a task's health without a manager.
+
+Source: `docs/design/gossip.md`.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +36,8 @@ _NO_PORTS: PortsByTask = MappingProxyType({})
 
 
 class _Offer(NamedTuple):
+    """One record, both encoded for gossip and decoded for this node's own plan."""
+
     key: RecordKey
     value: bytes
     record: EndpointRecord

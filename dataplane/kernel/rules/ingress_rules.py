@@ -1,7 +1,15 @@
 """Renders the node's nftables tables, which implement the ingress routing mesh (pure).
 
 A connection to a published port is translated (DNAT) to a backend's gateway address, either locally
-or across the ingress VXLAN, and keeps the client's source address.
+or across the ingress VXLAN, and keeps the client's source address. Its first packet passes these
+rules:
+
+1. The chain `prerouting_nat` (`_hooks`) looks up the protocol and port in the map `ports`.
+2. The port's own chain (`_target`) selects the next backend, and rewrites the destination.
+3. The kernel routes the packet to the backend's node, where `_MARKING` records the entry node.
+
+`render` prepares the tables' contents. `build` then creates the tables, `full` replaces them, and
+`delta` updates them. Each returns commands for nft(8).
 
 Replies must return through the entry node. The backend's node identifies that node by the frame's
 source MAC address, and stores it in the connection mark. A routing rule sends marked packets to a
@@ -176,6 +184,7 @@ def _render(memo: Memo, rules: IngressRules, kernel: KernelFeatures) -> Rendered
 
 
 def _frame(rules: IngressRules, kernel: KernelFeatures) -> str:
+    """Return a digest of everything in the tables except the published ports."""
     some_peer = frozenset({Peer(NODE_INDEX_MAX, rules.base.address)})
     examples = dict.fromkeys(node_families(rules.base), (nft.EXAMPLE,))
     example = _tables(replace(rules, peers=some_peer), kernel, examples, (), 0)
@@ -183,6 +192,7 @@ def _frame(rules: IngressRules, kernel: KernelFeatures) -> str:
 
 
 def _target(port: PublishedPort, kernel: KernelFeatures, family: Family) -> nft.Target | None:
+    """Return the load balancer of one published port, or None if it needs no rule in `family`."""
     if family.is_ipv6 and not port.is_dual_stack:
         return None
     # Refusing would affect all addresses, also those at which the host's programs listen.
@@ -231,9 +241,8 @@ def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]
         rotation: Offset of the backend at which each round robin starts.
         is_new: Whether the node has never load-balanced traffic, so it has no UDP flows to flush.
     """
-    if sum(map(len, rendered.targets.values())) <= nft.batch_size(
-        chain(*rendered.targets.values())
-    ):
+    targets = list(chain(*rendered.targets.values()))
+    if len(targets) <= nft.batch_size(targets):
         return (full(rendered, rotation, is_new=is_new),)
     empty = replace(rendered, targets=dict.fromkeys(rendered.targets, ()), digest=nft.UNFINISHED)
     return (full(empty, rotation, is_new=is_new), *delta(empty, rendered, rotation))
@@ -298,6 +307,7 @@ def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
 
 
 def _frame_changes(old: IngressRules, new: IngressRules, family: Family) -> Iterator[str]:
+    """Yield the commands that update everything except the published ports."""
     for name, rules_of in (("prerouting_raw", _raw), ("transit", filter_rules.transit)):
         if (wanted := rules_of(new, family)) != rules_of(old, family):
             yield from nft.replace_rules(family.table, name, wanted)
@@ -314,6 +324,7 @@ def remove() -> str:
 
 
 def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[str]:
+    """Return the base chains, through which the kernel passes packets to all other rules."""
     # The HTTPS proxy and the VXLAN devices use only IPv4.
     from_proxy = () if family.is_ipv6 else _from_proxy(rules.base, kernel)
     to_proxy = () if family.is_ipv6 else (_TO_PROXY,)
@@ -371,6 +382,7 @@ def _balance(family: Family) -> list[str]:
 
 
 def _from_proxy(base: Base, kernel: KernelFeatures) -> list[str]:
+    """Return the rules that mark the proxies' connections to replicas."""
     as_client = f"{TO_INSIDE} ct state new fib saddr type != local"
     # This also matches from the node's own address, and if the route to the task is missing.
     opens = f"ip daddr {base.pool} tcp flags & (syn | ack) == syn"
@@ -397,6 +409,7 @@ _COUNTING = [
 
 
 def _egress(families: Iterable[Family]) -> list[str]:
+    """Return the rules that forward a marked reply to its entry node."""
     return [
         # Use `meta oif`. A device name would be stored as an index, which is stale once the device
         # is re-created (Linux 6.16). `fwd` skips packets of the other family.
@@ -412,6 +425,7 @@ def _egress(families: Iterable[Family]) -> list[str]:
 
 
 def _sources(base: Base, family: Family) -> list[str]:
+    """Return the source NAT rules."""
     subnet = filter_rules.own_subnet(base, family)
     hairpin = f"ct status & dnat != 0 {FROM_SANDBOX} {TO_SANDBOX} goto as_node"
     egress = f"ct status & dnat == 0 {family.ip} saddr {subnet} {TO_OUTSIDE}"
@@ -426,7 +440,9 @@ def _sources(base: Base, family: Family) -> list[str]:
 
 
 def _raw(rules: IngressRules, family: Family) -> list[str]:
-    port, vnis = rules.base.port, ", ".join(map(str, sorted({INGRESS_VNI, *rules.vnis})))
+    """Return the rules that run before conntrack: they drop forged packets, and set the zone."""
+    port = rules.base.port
+    vnis = ", ".join(map(str, sorted({INGRESS_VNI, *rules.vnis})))
     vxlan = [
         # Match only hivewire's VNIs, because Docker or Calico may use the same UDP port.
         f"{FROM_OUTSIDE} udp dport {port} {_VNI} {{ {vnis} }} ip saddr != @senders drop",
@@ -478,7 +494,8 @@ def _elements(rules: IngressRules, family: Family) -> _Elements:
 
 def _peer_elements(rules: IngressRules, family: Family) -> _Elements:
     """Return the elements of the sets that describe other nodes."""
-    pool, peers = rules.base.pool, rules.peers
+    pool = rules.base.pool
+    peers = rules.peers
     if family.is_ipv6:
         entries = (
             f"{MARK + p.index:#x} : {family.pooled(ingress_address(p.index, pool))}" for p in peers
