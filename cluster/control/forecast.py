@@ -15,7 +15,7 @@ from cluster.control.slots import is_live
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import NodeState
 from cluster.model.service import Service
-from cluster.model.task import Task, TaskState, TaskStatus
+from cluster.model.task import Reason, Task, TaskState, TaskStatus
 from cluster.state.apply import apply
 from cluster.state.changes import Change, PutService, ReportStatus, SetNodeState
 from cluster.state.snapshot import Snapshot
@@ -76,14 +76,16 @@ class Forecast:
         nodes = {it.node for it in self._tasks(service) if it.spec_version == version}
         return {it for it in nodes if it is not None and it in self.snapshot.nodes}
 
-    def placement_error(self, service: Service) -> str:
-        """Return why one of a service's tasks cannot be scheduled, or an empty string."""
+    def placement_error(self, service: Service) -> tuple[str, Reason]:
+        """Return the error of a task that cannot be scheduled and its code. Both may be empty."""
         spec = service.spec
         if spec.mode.is_global and not self.nodes(service.id):
-            return "no suitable node (no active node satisfies the scheduling constraints)"
+            error = "no suitable node (no active node satisfies the scheduling constraints)"
+            return error, Reason.CONSTRAINTS
         latest = self.snapshot.index - (0 if self._is_settled else STUCK_TRANSACTIONS)
         waiting = (it for it in self._tasks(service.id) if is_live(it) and not may_be_running(it))
-        return next((it.status.error for it in waiting if it.meta.version <= latest), "")
+        status = next((it.status for it in waiting if it.meta.version <= latest), TaskStatus())
+        return status.error, status.reason
 
     def _tasks(self, service: ServiceId) -> Collection[Task]:
         return self.snapshot.tasks.by_service.get(service, NO_TASKS).values()

@@ -55,7 +55,9 @@ class Restriction:
 
     nodes: frozenset[NodeId]
     """The allowed nodes. Empty if the task must wait."""
-    reason: str
+    explanation: str
+    is_binding: bool = False
+    """Whether the task is limited because its volume is on one of these nodes."""
 
 
 def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
@@ -245,7 +247,9 @@ class StatefulPlacement:
             name = node_id if node is None else node_name(node)
             reasons.append(f"waiting for node {name} to confirm that task {other.id} has stopped")
             nodes = frozenset[NodeId]()
-        return Restriction(nodes, "; ".join(reasons)) if reasons and nodes is not None else None
+        if nodes is None or not reasons:
+            return None
+        return Restriction(nodes, "; ".join(reasons), is_binding=bool(locations))
 
     def preference(self, task: Task, restriction: Restriction | None) -> Restriction | None:
         """Return the nodes to try first for a task with volumes, or None without a preference.

@@ -1,6 +1,7 @@
 """The kinds of problems, each with its severity, cause and remedy (pure).
 
-`KINDS` is the only place that words a problem. Everything that reports health shows these texts.
+`KINDS` and `REMEDIES` are the only places that word a problem. Everything that reports health shows
+these texts, including the client while it waits for a service.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from dataclasses import dataclass
 from cluster.model.faults import FaultKind
 from cluster.model.node import Severity
 from cluster.model.syntax.text import printable
+from cluster.model.task import Reason
 
 WARNING, ERROR = Severity.WARNING, Severity.ERROR
 _LOGS = "Read `hivewire service logs {service}` and `hivewire service ps --no-trunc {service}`"
@@ -20,6 +22,43 @@ _ACME = (
     "DNS validation, read the hook's output in the leader's log. `hivewire service update "
     "{service}` retries at once"
 )
+
+REMEDIES: Mapping[str, str] = {
+    Reason.IMAGE: (
+        "Check the image's name and registry. For a private image, deploy with --with-registry-auth"
+    ),
+    Reason.BIND_SOURCE: (
+        "Add a constraint for the node that has the data, and the service label "
+        "hivewire.node-bound=true. Do not create the path on other nodes, where the service would "
+        "start without its data. For new data, use a named volume"
+    ),
+    Reason.TIME_ZONE_FILE: "Remove this mount, and set TZ instead",
+    Reason.PORT: "Stop the program that `ss -lntup` shows on that node, or publish another port",
+    Reason.NO_COMMAND: "Correct the command or entrypoint, or add the program to the image",
+    Reason.NOT_EXECUTABLE: "Correct the command or entrypoint, or make the program executable",
+    Reason.UNHEALTHY: (
+        "If it only needs more time to start, raise healthcheck.start_period. Otherwise, check "
+        "healthcheck.test and `hivewire service logs {service}`"
+    ),
+    Reason.OUT_OF_MEMORY: (
+        "Raise deploy.resources.limits.memory, or run `hivewire service update --limit-memory SIZE "
+        "{service}`"
+    ),
+    Reason.CONSTRAINTS: (
+        "Activate a node that meets the constraints, label one with `hivewire node update "
+        "--label-add KEY=VALUE NODE`, or change the constraints (deploy.placement)"
+    ),
+    Reason.RESOURCES: "Lower the reservations (deploy.resources.reservations), or add a node",
+    Reason.VOLUME: (
+        "Bring back or activate the volume's node. If it is lost, remove it with "
+        "`hivewire node rm --force`. Then run `hivewire volume restore` with an export, or "
+        "`hivewire volume release` to start with an empty volume"
+    ),
+    Reason.NO_NODE: (
+        "Add or activate a suitable node, or relax the service's constraints and reservations"
+    ),
+}
+"""The remedy for each `Reason` that has its own. It replaces the remedy of the problem's kind."""
 
 KINDS: Mapping[str, tuple[Severity, str, str]] = {
     # The data plane and its sidecars.
@@ -327,24 +366,13 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     "image-unavailable": (
         ERROR,
         "cannot get the image for {replica}: {error}",
-        (
-            "Check the image's name and registry. For a private image, deploy with "
-            "--with-registry-auth"
-        ),
+        REMEDIES[Reason.IMAGE],
     ),
-    "unschedulable": (
-        ERROR,
-        "cannot schedule {replica}: {error}",
-        "Add or activate a suitable node, or relax the service's constraints and reservations",
-    ),
+    "unschedulable": (ERROR, "cannot schedule {replica}: {error}", REMEDIES[Reason.NO_NODE]),
     "volume-unavailable": (
         ERROR,
         "cannot schedule {replica} with its volume: {error}",
-        (
-            "Bring back or activate the volume's node. If it is lost, remove it with "
-            "`hivewire node rm --force`. Then run `hivewire volume restore` with an export, or "
-            "`hivewire volume release` to start with an empty volume"
-        ),
+        REMEDIES[Reason.VOLUME],
     ),
     "replicas-missing": (
         WARNING,
@@ -433,6 +461,8 @@ class Problem:
     """The ID of the node that is the subject, if any."""
     services: tuple[str, ...] = ()
     """The IDs of the services that are affected."""
+    reason: Reason = Reason.NONE
+    """The code of the task's error that `cause` quotes, if any."""
 
     @property
     def text(self) -> str:
@@ -447,6 +477,19 @@ def problem(
     severity, cause, remedy = KINDS[kind]
     cause, remedy = printable(cause.format_map(values)), remedy.format_map(values)
     return Problem(str(kind), severity, about, cause, remedy, node_id, services)
+
+
+def task_remedy(reason: str, service: str, *, is_pending: bool = False) -> str:
+    """Return the remedy for a task's error, without a period.
+
+    Args:
+        reason: The API's `Status.Reason`. An older or newer daemon may send none, or an unknown
+            one, which gets a generic remedy.
+        service: The name of the task's service.
+        is_pending: Whether the task waits for a node.
+    """
+    generic = REMEDIES[Reason.NO_NODE] if is_pending else _LOGS
+    return REMEDIES.get(reason, generic).format(service=service)
 
 
 def by_object(problems: Iterable[Problem]) -> dict[str, list[Problem]]:

@@ -5,11 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from enum import IntEnum, StrEnum
 from hashlib import sha256
+from typing import Annotated
 
 from cluster.model.container import NodeNetwork
 from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import ServiceSettings
+from cluster.model.protocol_level import Since
 from cluster.model.service import PortSpec, TaskSpec
 from cluster.model.standalone import ContainerSettings, GuestSpec
 from cluster.model.syntax.text import printable
@@ -27,6 +29,7 @@ NODE_SHUT_DOWN = "node shut down"
 """Status message of a task that its node stopped in preparation for a shutdown."""
 ATTEMPTS_RECORDED_MAX = 100
 """Maximum number of restart times that are stored in a `TaskStatus` or `SlotHistory`."""
+TASK_REASONS = Since(2, "reasons of task failures")
 _INT32_MAX = 2**31 - 1
 
 
@@ -94,6 +97,43 @@ class TaskState(IntEnum):
     ORPHANED = 832
 
 
+class Reason(StrEnum):
+    """Why a task has failed or cannot start. The code that detects the failure sets it.
+
+    An error message can quote the user's paths and output, so only this code may select a problem
+    or a remedy (`cluster.model.problems.REMEDIES`).
+    """
+
+    NONE = ""
+    """No error, an error without a code, or a status that was stored below protocol level 2."""
+    IMAGE = "image"
+    BIND_SOURCE = "bind-source"
+    TIME_ZONE_FILE = "time-zone-file"
+    """A missing bind source that only sets the time zone. Many Compose files have one."""
+    PORT = "port"
+    NO_COMMAND = "no-command"
+    NOT_EXECUTABLE = "not-executable"
+    EXITED = "exited"
+    """The process exited with a code other than 0, and no other reason applies."""
+    UNHEALTHY = "unhealthy"
+    OUT_OF_MEMORY = "out-of-memory"
+    CONSTRAINTS = "constraints"
+    RESOURCES = "resources"
+    VOLUME = "volume"
+    NO_NODE = "no-node"
+    """The scheduler finds no suitable node, and none of the three reasons above applies."""
+
+
+SCHEDULER_REASONS = (Reason.CONSTRAINTS, Reason.RESOURCES, Reason.VOLUME, Reason.NO_NODE)
+"""The reasons of a pending task. A node cannot report them."""
+
+
+def missing_source_reason(source: str) -> Reason:
+    """Return the reason for a bind mount whose source path does not exist."""
+    is_time_zone = source in ("/etc/timezone", "/etc/localtime")
+    return Reason.TIME_ZONE_FILE if is_time_zone else Reason.BIND_SOURCE
+
+
 @dataclass(frozen=True, slots=True)
 class TaskStatus:
     """The most recently observed state of a task."""
@@ -122,6 +162,8 @@ class TaskStatus:
 
     The state never decreases within one run. A report for another run is ignored.
     """
+    reason: Annotated[Reason, TASK_REASONS] = Reason.NONE
+    """The code of `error`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,8 +298,10 @@ def sanitized_status(status: TaskStatus) -> TaskStatus:
     Strings are truncated and made printable, and numbers are clamped to ranges that every client
     can decode.
     """
+    is_forged = status.reason in SCHEDULER_REASONS and status.state is not TaskState.PENDING
     safe = replace(
         status,
+        reason=Reason.NONE if is_forged else status.reason,
         timestamp=min(max(0.0, status.timestamp), TIMESTAMP_S_MAX),
         message=printable(status.message[:STATUS_TEXT_LENGTH_MAX]),
         error=printable(status.error[:STATUS_TEXT_LENGTH_MAX]),

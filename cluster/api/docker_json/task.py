@@ -132,6 +132,8 @@ def _status(task: Task, snapshot: Snapshot) -> Json:
     closed = status.message if is_not_listening(status) else ""
     if error := status.error or closed or _taken_ports(task, snapshot):
         view["Err"] = error
+    if status.reason:
+        view["Reason"] = status.reason.value
     if task.node and status.state >= TaskState.STARTING:
         view["ContainerStatus"] = {
             "ContainerID": container_id(task.id),

@@ -75,7 +75,7 @@ _SERVICE = _object(
 )  # fmt: skip
 _TASK = _object(
     "ServiceID Slot NodeID DesiredState", "Labels JobIteration GenericResources", Spec=_TASK_SPEC,
-    Status=_tree("Timestamp State Message", "ContainerStatus PortStatus", Err=REASON),
+    Status=_tree("Timestamp State Message Reason", "ContainerStatus PortStatus", Err=REASON),
     NetworksAttachments=_tree("Addresses", Network=_object("", "Spec DriverState IPAMOptions")),
 )  # fmt: skip
 _NODE = _object(

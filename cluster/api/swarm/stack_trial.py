@@ -55,7 +55,7 @@ async def run_trial(backend: StoreLocalAndRemote, request: web.Request) -> web.R
     The response has one result per step, up to the first rejected step that is not a service's. It
     has an `Error` if the step would be rejected. For an accepted service, it has the `Warnings`,
     the `Nodes` that its tasks may get, the `BindSources` that they need, and why a task would be
-    `Unplaced`.
+    `Unplaced`, with its `Reason`.
     """
     body = Fields(await read_body_untrusted(request))
     before = await fresh_snapshot(backend)
@@ -150,8 +150,10 @@ def _prediction(forecast: Forecast, service: Service, before: Snapshot) -> Json:
         if not (is_engine_socket(it) or PurePosixPath(it.source).is_relative_to(DOCKER_ROOT))
     ]
     nodes = forecast.nodes(service.id) | _alternative_nodes(service.spec, before)
+    error, reason = forecast.placement_error(service)
     return {
-        "Unplaced": forecast.placement_error(service),
+        "Unplaced": error,
+        "Reason": reason.value,
         "Nodes": {it: node_name(forecast.snapshot.nodes[it]) for it in sorted(nodes)},
         "BindSources": sources,
     }

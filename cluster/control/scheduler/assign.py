@@ -14,7 +14,7 @@ from cluster.control.stateful import Restriction, StatefulPlacement
 from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.service import PortSpec
-from cluster.model.task import Task, TaskState
+from cluster.model.task import TASK_REASONS, Reason, Task, TaskState
 from cluster.state.changes import AssignTask, Change, ReportStatus
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
@@ -54,9 +54,9 @@ def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> lis
             return changes
     for task, profile in unassigned:
         with barrier(task.service), scheduler.candidates.without_predecessor(task):
-            error = scheduler.error_for(task, profile)
-            if task.status.error != error:
-                status = replace(task.status, timestamp=now, error=error)
+            error, reason = scheduler.error_for(task, profile)
+            if (task.status.error, task.status.reason) != (error, reason):
+                status = replace(task.status, timestamp=now, error=error, reason=reason)
                 changes.append(ReportStatus(task.id, task.node, status))
     return changes
 
@@ -89,7 +89,7 @@ class _Scheduler:
         self._ranking = NodeRanking(self.candidates, self._filters)
         self._stateful = StatefulPlacement(snapshot)
         self._heaps: dict[_Key, list[Rank]] = {}
-        self._errors: dict[_Key, str] = {}
+        self._errors: dict[_Key, tuple[str, Reason]] = {}
 
     def assign(self, task: Task, profile: _Profile) -> list[Change]:
         """Return the task's volume bindings and assignment, or an empty list if no node fits."""
@@ -112,12 +112,13 @@ class _Scheduler:
         host = chosen.add(task)
         return [*bindings, AssignTask(task.id, chosen.node.id, host, self._now, ports, units)]
 
-    def error_for(self, task: Task, profile: _Profile) -> str:
-        """Return the "no suitable node" error of a task that could not be assigned."""
+    def error_for(self, task: Task, profile: _Profile) -> tuple[str, Reason]:
+        """Return the "no suitable node" error of an unassigned task, and its code."""
         restriction = self._restriction(task)
         key = (profile, restriction, self._filters.exemptions(task))
         if key not in self._errors:
-            self._errors[key] = self._no_suitable_node(task, restriction)
+            error = self._no_suitable_node(task, restriction)
+            self._errors[key] = error, self._reason(task, restriction)
         return self._errors[key]
 
     def _restriction(self, task: Task) -> Restriction | None:
@@ -136,6 +137,16 @@ class _Scheduler:
             self._heaps[key] = self._ranking.new_heap(task, restriction)
         return self._ranking.best_node(task, self._heaps[key])
 
+    def _reason(self, task: Task, restriction: Restriction | None) -> Reason:
+        if self._snapshot.level < TASK_REASONS.level:
+            return Reason.NONE
+        nodes = eligible_nodes(task, self.candidates, restriction)
+        reason = self._filters.reason(task, map(self.candidates.of, nodes))
+        # A volume's node that only lacks memory must not get the advice to release the volume.
+        if restriction is not None and restriction.is_binding and reason is not Reason.RESOURCES:
+            return Reason.VOLUME
+        return reason
+
     def _no_suitable_node(self, task: Task, restriction: Restriction | None) -> str:
         nodes = sorted(eligible_nodes(task, self.candidates, restriction))
         rejections = Counter(self._filters.rejection(task, self.candidates.of(it)) for it in nodes)
@@ -145,5 +156,5 @@ class _Scheduler:
             if text
         ]
         if restriction is not None:
-            reasons.insert(0, restriction.reason)
+            reasons.insert(0, restriction.explanation)
         return f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from functools import cached_property, partial
@@ -17,7 +17,7 @@ from cluster.control.stateful import is_bound_to, takes_bound_tasks, volume_node
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Condition, Feature, can_start_tasks, go_architecture
 from cluster.model.service import PortSpec, publishes_sctp
-from cluster.model.task import Task, can_use_ipv6
+from cluster.model.task import Reason, Task, can_use_ipv6
 from cluster.state.ports import TASK_PORTS, used_ports
 from cluster.state.snapshot import Snapshot
 
@@ -113,6 +113,17 @@ class Filters:
         The message may contain the placeholder `{nodes}`, which the caller fills in.
         """
         return next((text for passes, text in self._all if not passes(task, candidate)), None)
+
+    def reason(self, task: Task, candidates: Iterable[Candidate]) -> Reason:
+        """Return why a task fits on none of the nodes, judging by the nodes that come closest."""
+        available = [it for it in candidates if _is_available(self._snapshot, task, it)]
+        if not available:
+            return Reason.NO_NODE
+        matching = [it for it in available if _meets_constraints(task, it)]
+        if not matching:
+            return Reason.CONSTRAINTS
+        has_room = any(_has_resources(task, it) for it in matching)
+        return Reason.NO_NODE if has_room else Reason.RESOURCES
 
     def exemptions(self, task: Task) -> frozenset[NodeId]:
         """Return the nodes that are low on disk space but may still receive this task.
