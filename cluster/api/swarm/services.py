@@ -65,6 +65,7 @@ from cluster.control.constraints import parse_constraints
 from cluster.control.problems import find_problems
 from cluster.images.reference import is_same_registry
 from cluster.images.store import ImageStore
+from cluster.model.access import loosened
 from cluster.model.errors import (
     ConflictError,
     FailedPreconditionError,
@@ -84,6 +85,7 @@ from cluster.model.service import (
     with_order_of,
 )
 from cluster.model.stack.release import PEERS_HEADER
+from cluster.model.volume import exclusive_sources
 from cluster.state.changes import ABSENT, DeleteService, PutService
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
@@ -137,7 +139,7 @@ async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     warnings = spec_warnings(change.service.spec, snapshot, backend.engine_info(), _peers(request))
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if is_dry_run:
-        return _dry_run_response(change.service.spec, warnings)
+        return _dry_run_response(change.service.spec, snapshot, warnings)
     warnings += await _commit(backend, snapshot, change)
     return json_response({"ID": change.service.id, "Warnings": warnings or None}, 201)
 
@@ -177,7 +179,7 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
         warnings += running_task_warnings(service.spec, spec, tasks)
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if is_dry_run:
-        return _dry_run_response(spec, warnings)
+        return _dry_run_response(spec, snapshot, warnings)
     warnings += await _commit(backend, snapshot, change)
     return json_response({"Warnings": warnings or None})
 
@@ -275,9 +277,22 @@ async def _commit(
     return warnings
 
 
-def _dry_run_response(spec: ServiceSpec, warnings: list[str]) -> web.Response:
-    """Return a response with the spec that would be stored, and its warnings."""
-    return json_response({"Spec": spec_view(spec), "Warnings": warnings or None})
+def _dry_run_response(spec: ServiceSpec, snapshot: Snapshot, warnings: list[str]) -> web.Response:
+    """Return a response with the spec that would be stored, its warnings and its risks."""
+    view = {"Spec": spec_view(spec), "Warnings": warnings or None}
+    return json_response({**view, **consent_fields(spec, snapshot)})
+
+
+def consent_fields(spec: ServiceSpec, snapshot: Snapshot) -> Json:
+    """Return the effects of storing a spec for which a client needs the user's consent.
+
+    Both fields are always present, because a client takes a missing one for an unknown risk.
+    """
+    current = _current_spec(spec, snapshot)
+    return {
+        "StopsParent": bool(spec.settings.job_of and exclusive_sources(spec.task, spec.settings)),
+        "LoosensAccess": [] if current is None else loosened(current, spec),
+    }
 
 
 def _peers(request: web.Request) -> list[str]:

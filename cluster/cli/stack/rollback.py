@@ -65,10 +65,16 @@ def plan_reverts(history: History, old: Specs, *, has_login: bool) -> list[Rever
             raise CliError(
                 f"failed to roll back {name}: missing {missing}. Nothing was rolled back."
             )
-        warnings = revert.send(daemon, {"dryRun": "true"}).texts("Warnings")
-        reasons = [*risks(live, spec), *(it for it in warnings if it.endswith(LOOSENED_WARNING))]
+        dry_run = revert.send(daemon, {"dryRun": "true"})
+        reasons = [*risks(live, spec), *_access_risks(dry_run)]
         reverts.append(replace(revert, risk="; ".join(reasons)))
     return reverts
+
+
+def _access_risks(dry_run: JsonObject) -> list[str]:
+    if dry_run.get("LoosensAccess") is None:
+        return ["the manager is too old to report whether this allows more connections"]
+    return [f"{subject} {LOOSENED_WARNING}" for subject in dry_run.texts("LoosensAccess")]
 
 
 def _missing(daemon: Client, revert: Revert, live: JsonObject) -> Iterator[str]:
