@@ -14,7 +14,6 @@ Source: `docs/decisions/0058-one-account-of-health.md`.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
@@ -44,12 +43,14 @@ from cluster.model.node import (
     describe_conditions,
     node_name,
 )
-from cluster.model.problems import KINDS, Problem, problem
+from cluster.model.problems import KINDS, REMEDIES, Problem, problem, task_remedy
 from cluster.model.service import RestartCondition, Service, ServiceMode, ServiceSpec, UpdateState
 from cluster.model.stack.compose_defaults import default_start_period_s
 from cluster.model.task import (
+    Reason,
     Task,
     TaskState,
+    TaskStatus,
     guest_state,
     has_failed,
     is_ended,
@@ -72,10 +73,7 @@ RECENT_S = 45.0
 _STOPPING_DAMAGE = (FaultKind.IDENTITY_DAMAGED, FaultKind.RAFT_DAMAGED)
 _OF_SERVICES = (FaultKind.SERVER_ERRORS, FaultKind.NO_RESPONSES, FaultKind.TLS_SECRET_EXPIRED)
 _NO_DATA_PLANE = Fault(FaultKind.DATA_PLANE_FAILED)
-_IMAGE_ERROR = re.compile(r"No such image|manifest|\bpull\b|registry")
 _Slots = list[tuple[Task, Task | None]]
-_Diagnosis = tuple[str, Task, str]
-"""The kind of a replica's problem, the task that shows it, and its error message."""
 _UPDATES = {
     UpdateState.PAUSED: "update-paused",
     UpdateState.ROLLBACK_PAUSED: "update-paused",
@@ -108,6 +106,16 @@ class Observations:
     reachable_managers: frozenset[str] = frozenset()
 
 
+@dataclass(frozen=True, slots=True)
+class _Diagnosis:
+    """The kind of a replica's problem, the task that shows it, and the error with its code."""
+
+    kind: str
+    task: Task
+    error: str
+    reason: Reason = Reason.NONE
+
+
 def find_problems(
     snapshot: Snapshot, seen: Observations, *, of_services: bool = True
 ) -> list[Problem]:
@@ -116,11 +124,11 @@ def find_problems(
     found = list(_local_problems(snapshot, seen, lost))
     for node in snapshot.nodes.values():
         found += _node_problems(node, snapshot, seen, lost)
-    for service in snapshot.services.values() if of_services else ():
-        found += _service_problems(service, snapshot, seen, lost)
-    for site in sites(snapshot) if of_services and not seen.is_partial else ():
-        barred = (it for it in site.members if it.problem)
-        found += (_of_service("hostname-not-served", it.service, error=it.problem) for it in barred)
+    if of_services:
+        for service in snapshot.services.values():
+            found += _service_problems(service, snapshot, seen, lost)
+        if not seen.is_partial:
+            found += _hostname_problems(snapshot)
     for key in snapshot.tasks.by_service.keys() - snapshot.services.keys():
         task = snapshot.tasks.get(TaskId(key))
         if task and task.guest and should_run(task):
@@ -282,10 +290,13 @@ def _ingress_problems(
         yield from (_of_node(kind, n.id, n.hostname, services) for n in nodes if not n.has_haproxy)
 
 
-def _of_service(kind: str, service: Service, /, **values: object) -> Problem:
+def _of_service(
+    kind: str, service: Service, reason: Reason = Reason.NONE, /, **values: object
+) -> Problem:
     name = service.spec.name
     found = problem(kind, f"service {name}", "", (service.id,), service=name, **values)
-    return replace(found, cause=found.cause.removesuffix(": "))
+    remedy = task_remedy(reason, name) if reason in REMEDIES else found.remedy
+    return replace(found, cause=found.cause.removesuffix(": "), remedy=remedy, reason=reason)
 
 
 def _service_problems(
@@ -298,12 +309,15 @@ def _service_problems(
     slots = snapshot.tasks.by_service.get(service.id, NO_TASKS).derive(_slots)
     by_kind: dict[str, list[_Diagnosis]] = {}
     for found in _replica_problems(service, slots, snapshot, seen, lost):
-        by_kind.setdefault(found[0], []).append(found)
-    for (kind, task, error), *others in by_kind.values():
+        by_kind.setdefault(found.kind, []).append(found)
+    for first, *others in by_kind.values():
+        task = first.task
         node = snapshot.nodes.get(task.node) if task.node else None
         replica = replica_name(task) + (f" on {safe_identifier(node_name(node))}" if node else "")
         more = f" and {len(others)} more" if others else ""
-        yield _of_service(kind, service, replica=replica + more, error=error)
+        yield _of_service(
+            first.kind, service, first.reason, replica=replica + more, error=first.error
+        )
     if seen.is_partial:
         return
     yield from _setting_problems(service, snapshot, seen.now)
@@ -313,6 +327,13 @@ def _service_problems(
     missing = spec.replicas - _filled(spec, slots)
     if spec.mode is ServiceMode.REPLICATED and missing > 0 and is_settled:
         yield _of_service("replicas-missing", service, count=missing)
+
+
+def _hostname_problems(snapshot: Snapshot) -> Iterator[Problem]:
+    for site in sites(snapshot):
+        for member in site.members:
+            if member.problem:
+                yield _of_service("hostname-not-served", member.service, error=member.problem)
 
 
 def _run_problems(
@@ -329,7 +350,7 @@ def _run_problems(
     if task.node in lost:
         yield _of_service("job-stuck", job, error="its node is not responding")
     elif is_waiting and now > creation_time(task) + timeout_s:
-        yield _of_service("job-stuck", job, error=task.status.error)
+        yield _of_service("job-stuck", job, task.status.reason, error=task.status.error)
     elif runs.has_overrun:
         yield _of_service("job-overdue", job)
 
@@ -371,7 +392,7 @@ def _replica_problems(
     filled = _filled(spec, slots)
     for task, previous in slots:
         if is_live(task) and task.node in lost:
-            yield "replica-lost", task, "its node is not responding"
+            yield _Diagnosis("replica-lost", task, "its node is not responding")
         elif seen.is_partial and (task.node != seen.node or not is_live(task)):
             continue  # a worker knows neither its status nor whether it was replaced elsewhere
         elif is_live(task):
@@ -409,9 +430,15 @@ def _serves(task: Task) -> bool:
 
 
 def _failure(task: Task) -> _Diagnosis:
-    error = task.status.error or "it has exited"
-    is_image = task.status.state is TaskState.REJECTED and _IMAGE_ERROR.search(error)
-    return "image-unavailable" if is_image else "replica-failed", task, error
+    status = task.status
+    kind = "image-unavailable" if status.reason is Reason.IMAGE else "replica-failed"
+    return _Diagnosis(kind, task, status.error or "it has exited", status.reason)
+
+
+def _waiting_kind(status: TaskStatus) -> str:
+    if status.state is not TaskState.PENDING:
+        return "replica-stuck"
+    return "volume-unavailable" if status.reason is Reason.VOLUME else "unschedulable"
 
 
 def _crash(spec: ServiceSpec, task: Task, previous: Task | None) -> _Diagnosis | None:
@@ -426,19 +453,23 @@ def _diagnose(
     spec: ServiceSpec, task: Task, previous: Task | None, now: float, *, is_served: bool
 ) -> _Diagnosis | None:
     """Return the problem of a live task, given the previous one in its slot."""
-    status, age_s, crash = task.status, now - creation_time(task), _crash(spec, task, previous)
+    status = task.status
+    age_s = now - creation_time(task)
+    crash = _crash(spec, task, previous)
     if status.state is TaskState.RUNNING and status.error:
-        return "replica-unhealthy", task, status.error
+        return _Diagnosis("replica-unhealthy", task, status.error, status.reason)
     if _serves(task):
-        return ("replica-restarted", task, crash[2]) if crash and age_s < RECENT_S else None
+        if crash and age_s < RECENT_S:
+            return replace(crash, kind="replica-restarted", task=task)
+        return None
     if previous is not None and not is_ended(previous.status.state) and not should_run(previous):
         age_s -= previous.spec.stop_grace_s  # it may hold a volume or a port until it stops
     period_s = task.spec.health.start_period_s or default_start_period_s(task.service_labels)
     is_in_start_period = status.pid > 0 and age_s < period_s
     if status.error and (crash or (age_s > CHANGE_TIMEOUT_S and not is_in_start_period)):
-        is_bound = status.error.startswith("no suitable node (volume ")
-        pending = "volume-unavailable" if is_bound else "unschedulable"
-        return pending if status.state is TaskState.PENDING else "replica-stuck", task, status.error
+        return _Diagnosis(_waiting_kind(status), task, status.error, status.reason)
     is_waiting = task.desired_state is TaskState.READY and status.state is TaskState.READY
     is_slow = not is_waiting and age_s > (SLOW_START_S if is_served else CHANGE_TIMEOUT_S)
-    return crash or (("replica-slow", task, status.error) if is_slow else None)
+    if is_slow and not crash:
+        return _Diagnosis("replica-slow", task, status.error, status.reason)
+    return crash

@@ -34,6 +34,14 @@ class NotFoundError(ClusterError):
     """The requested object does not exist."""
 
 
+class MissingSourceError(NotFoundError):
+    """The `source` path of a bind mount does not exist."""
+
+    def __init__(self, message: str, source: str) -> None:
+        super().__init__(message)
+        self.source = source
+
+
 class ConflictError(ClusterError):
     """The requested name, port, address or volume is already in use."""
 

@@ -27,6 +27,8 @@ NODE_RESTARTED = "node restarted"
 """Status message of a task whose process was gone after a reboot."""
 NODE_SHUT_DOWN = "node shut down"
 """Status message of a task that its node stopped in preparation for a shutdown."""
+OUT_OF_MEMORY = "out of memory: the task exceeded its memory limit"
+"""The end of the error of a task that the kernel's OOM killer has ended."""
 ATTEMPTS_RECORDED_MAX = 100
 """Maximum number of restart times that are stored in a `TaskStatus` or `SlotHistory`."""
 TASK_REASONS = Since(2, "reasons of task failures")
@@ -324,6 +326,13 @@ def is_not_listening(status: TaskStatus) -> bool:
 def is_interruption(status: TaskStatus) -> bool:
     """Return whether the status reports that a shutdown or power cut ended the task."""
     return status.state is TaskState.SHUTDOWN and status.message in (NODE_RESTARTED, NODE_SHUT_DOWN)
+
+
+def is_out_of_memory(status: TaskStatus) -> bool:
+    """Return whether the OOM killer ended the task. Level 1 stores that as one exact error."""
+    if status.reason:
+        return status.reason is Reason.OUT_OF_MEMORY
+    return status.error == f"task: non-zero exit ({status.exit_code}): {OUT_OF_MEMORY}"
 
 
 def is_standalone(task: Task) -> bool:

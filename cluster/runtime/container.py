@@ -27,6 +27,7 @@ from cluster.linux.atomic_file import write_private
 from cluster.linux.damage import read_derived
 from cluster.linux.state_version import encode_json
 from cluster.model.local_image import unconfirmed_message
+from cluster.model.task import Reason
 from cluster.runtime import oci, prepare
 from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError, ignore
 from cluster.runtime.id_map import unmapped_user_error
@@ -114,7 +115,7 @@ class ContainerDriver:
                 is invalid.
         """
         if self._images is None:
-            raise TaskRuntimeError(f"No such image: {run_spec.image}")
+            raise TaskRuntimeError(f"No such image: {run_spec.image}", Reason.IMAGE)
         _runtime()
         try:
             image = await self._images.ensure(
@@ -125,14 +126,15 @@ class ContainerDriver:
                 is_local=run_spec.is_image_local,
             )
             if image.is_unconfirmed and not (run_spec.is_standalone or is_image_id(run_spec.image)):
-                raise TaskRuntimeError(unconfirmed_message(run_spec.image, "the task's node"))
+                message = unconfirmed_message(run_spec.image, "the task's node")
+                raise TaskRuntimeError(message, Reason.IMAGE)
             if not oci.arguments(run_spec, image.config):
-                raise TaskRuntimeError("No command specified")
+                raise TaskRuntimeError("No command specified", Reason.NO_COMMAND)
             prepare.check_groups(image.layers, run_spec.options.groups)
             await asyncio.to_thread(write_private, directory / IMAGE, encode_json(image))
             await self._images.hold(run_spec.task_id, image, directory / IMAGE)
         except ImageError as error:
-            raise TaskRuntimeError(str(error)) from error
+            raise TaskRuntimeError(str(error), Reason.IMAGE) from error
 
     async def hold_again(self, run_spec: RunSpec, directory: Path) -> None:
         """Protect a task's image from removal again, after a restart of the task or the daemon.
@@ -152,7 +154,7 @@ class ContainerDriver:
         try:
             await self._images.hold(run_spec.task_id, image, directory / IMAGE)
         except ImageError as error:
-            raise TaskRuntimeError(str(error)) from error
+            raise TaskRuntimeError(str(error), Reason.IMAGE) from error
 
     def files(self, run_spec: RunSpec, directory: Path) -> ImageFiles:  # noqa: ARG002
         """Return the layers and the declared volumes of the task's image."""

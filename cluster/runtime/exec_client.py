@@ -17,8 +17,9 @@ import socket
 from collections.abc import AsyncGenerator, Callable
 
 from cluster.model.task import LogStream
-from cluster.runtime.base import TaskRuntimeError
+from cluster.runtime.base import TaskRuntimeError, error_reason
 from cluster.runtime.shim import terminal
+from cluster.runtime.shim.rootfs import StartError
 
 START_TIMEOUT_S = 30.0
 """Time allowed for a `docker exec` command to start, which normally takes milliseconds."""
@@ -129,8 +130,9 @@ class ExecProcess:
                     await self._loop.sock_sendall(self._control, request)
                 answer = await self._answers.readline()
         if not answer.strip().isdigit():
-            text = answer.decode(errors="replace").strip()
-            raise TaskRuntimeError(text or "failed to start the exec process: no response")
+            failure = answer.strip() or b"failed to start the exec process: no response"
+            error = StartError.decode(failure)
+            raise TaskRuntimeError(str(error), error_reason(error))
         self.pid = int(answer)
         await self._open()
 

@@ -20,11 +20,12 @@ from functools import partial
 from pathlib import Path
 
 from cluster.linux import syscalls
-from cluster.runtime.base import TaskRuntimeError
+from cluster.runtime.base import TaskRuntimeError, error_reason
 from cluster.runtime.exec_client import ExecProcess, ExecStreams
 from cluster.runtime.shim import exec_process, terminal
 from cluster.runtime.shim.config import ShimConfig, encode, encode_exec
 from cluster.runtime.shim.main import STARTED, is_disconnected
+from cluster.runtime.shim.rootfs import StartError
 
 LAUNCHES_MAX = 8
 """Maximum number of concurrent starts. More would only compete for the CPU."""
@@ -71,9 +72,8 @@ class Launcher:
                 self._reap_zygote(zygote)
                 answer = await _request_start(self._running_zygote(), request)
         if answer != STARTED:
-            raise TaskRuntimeError(
-                answer.decode(errors="replace") or "the task's shim died during the start"
-            )
+            error = StartError.decode(answer or b"the task's shim died during the start")
+            raise TaskRuntimeError(str(error), error_reason(error))
 
     async def enter(self, launch: ShimConfig, shim: int, *, has_input: bool) -> ExecProcess:
         """Start an exec process in a running task.

@@ -24,8 +24,8 @@ from cluster.model.syntax.log_forwarding import (
     syslog_facility,
     syslog_receiver,
 )
-from cluster.model.task import container_id
-from cluster.runtime.base import RunSpec, TaskRuntimeError
+from cluster.model.task import Reason, container_id
+from cluster.runtime.base import RunSpec, TaskRuntimeError, error_reason
 from cluster.runtime.id_map import has_group, has_user, is_host_root
 from cluster.runtime.shim import rootfs, terminal
 from cluster.runtime.shim.config import LogForwarding, Mounts, TaskFiles
@@ -74,7 +74,7 @@ def check(run_spec: RunSpec, hidden: Sequence[str]) -> None:
     if root:
         _check_no_overlap(Path(root), hidden)
     if not run_spec.arguments:
-        raise TaskRuntimeError("No command specified")
+        raise TaskRuntimeError("No command specified", Reason.NO_COMMAND)
     check_groups([root or "/"], run_spec.options.groups)
     directory = run_spec.working_directory or "/"
     search_path = dict(run_spec.environment).get("PATH", rootfs.DEFAULT_PATH)
@@ -85,7 +85,7 @@ def check(run_spec: RunSpec, hidden: Sequence[str]) -> None:
             root, run_spec.arguments[0], search_path=search_path, working_directory=directory
         )
     except rootfs.StartError as error:
-        raise TaskRuntimeError(str(error)) from error
+        raise TaskRuntimeError(str(error), error_reason(error)) from error
 
 
 def image_root(image: str) -> str:
@@ -101,7 +101,7 @@ def image_root(image: str) -> str:
         return ""
     path = Path(image)
     if not path.is_absolute() or not path.is_dir():
-        raise TaskRuntimeError(f"No such image: {image}")
+        raise TaskRuntimeError(f"No such image: {image}", Reason.IMAGE)
     return str(path.resolve())
 
 

@@ -48,9 +48,9 @@ from cluster.linux.damage import open_files, read_derived
 from cluster.linux.file_tree import remove_tree
 from cluster.model.container import Mount, MountKind, is_container_image, is_engine_socket
 from cluster.model.errors import ClusterError
+from cluster.model.task import OUT_OF_MEMORY
 from cluster.runtime import eviction, prepare, restart
 from cluster.runtime.base import (
-    OUT_OF_MEMORY,
     Exec,
     ExecSpec,
     Exit,
@@ -59,6 +59,7 @@ from cluster.runtime.base import (
     Streams,
     TaskRuntimeError,
     TaskUsage,
+    error_reason,
     ignore,
 )
 from cluster.runtime.capabilities import granted_capabilities, needs_user_namespace
@@ -250,7 +251,7 @@ class SupervisedRuntime:
             if isinstance(error, TaskRuntimeError):
                 raise
             if isinstance(error, ClusterError):
-                raise TaskRuntimeError(str(error)) from error
+                raise TaskRuntimeError(str(error), error_reason(error)) from error
             raise TaskRuntimeError(f"failed to prepare the task: {error}") from error
 
     async def start(self, run_spec: RunSpec, sandbox: Path | None) -> int:
@@ -270,7 +271,8 @@ class SupervisedRuntime:
                 await self._prepare_mounts(replace(run_spec, is_standby=False), directory)
             except (ClusterError, OSError) as error:
                 raise TaskRuntimeError(
-                    f"failed to prepare the mounts of task {run_spec.task_id}: {error}"
+                    f"failed to prepare the mounts of task {run_spec.task_id}: {error}",
+                    error_reason(error),
                 ) from error
         if not (directory / shim.ALIVE).exists():
             self._launching.add(run_spec.task_id)
@@ -431,7 +433,7 @@ class SupervisedRuntime:
             await self._prepare_mounts(run_spec, directory)
         except (ClusterError, OSError) as error:
             raise TaskRuntimeError(
-                f"failed to prepare task {task_id} for a restart: {error}"
+                f"failed to prepare task {task_id} for a restart: {error}", error_reason(error)
             ) from error
 
     async def retire(self, task_id: str) -> None:
@@ -599,7 +601,7 @@ class SupervisedRuntime:
         if code is None:
             return Exit(128 + signal.SIGKILL, "the task was killed together with its shim")
         if self._cgroups.is_out_of_memory(task_id):
-            return Exit(code, OUT_OF_MEMORY)
+            return Exit(code, OUT_OF_MEMORY, is_out_of_memory=True)
         last_signal = self._task_directory(task_id) / shim.LAST_SIGNAL
         return Exit(code, signal=None if code else read_derived(last_signal, int))
 

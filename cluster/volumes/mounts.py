@@ -28,7 +28,7 @@ from cluster.model.container import (
     is_engine_socket,
     numeric_owner,
 )
-from cluster.model.errors import ForbiddenError, NotFoundError
+from cluster.model.errors import ForbiddenError, MissingSourceError
 from cluster.model.stack.image_volumes import enclosing_volume
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.path_aliases import aliases_of, is_in
@@ -139,7 +139,7 @@ class TaskMounts:
         """Return the host path of a bind mount's source, with symlinks resolved.
 
         Raises:
-            NotFoundError: If the source does not exist.
+            MissingSourceError: If the source does not exist.
             ForbiddenError: If it is one of the node's private paths.
         """
         if is_engine_socket(mount):
@@ -159,9 +159,10 @@ class TaskMounts:
             )
         if not source.exists():
             if not mount.creates_source:
-                raise NotFoundError(
+                raise MissingSourceError(
                     f'invalid mount config for type "{mount.kind}": bind source path does not '
-                    f"exist: {mount.source}"
+                    f"exist: {mount.source}",
+                    mount.source,
                 )
             source.mkdir(parents=True)
         return str(source)

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 
 from cluster.model.node import Severity
-from cluster.model.problems import KINDS
+from cluster.model.problems import KINDS, REMEDIES
 from docs.generate.markdown import escape, table
 
 _INTRODUCTION = """
@@ -29,6 +29,14 @@ Docker's client has no column for problems. `docker node inspect` shows them in 
 Each cause follows the name of a node, service, floating address or guest. Words in capitals stand
 for values that vary.
 """
+_REASONS = """
+## Reasons
+
+The API shows a code for a task's error in `Status.Reason`, next to `Status.Err`. Scripts should use
+the code, because the error can quote paths and output. The reasons below have their own remedy,
+which replaces that of the problem. Any other non-zero exit has the reason `exited`. Managers store
+no reasons while a node runs release 0.4.0.
+"""
 
 
 def _text(template: str) -> str:
@@ -48,3 +56,6 @@ def blocks() -> Iterator[str]:
                 if severity is selected
             ),
         )
+    yield _REASONS
+    rows = ((f"`{reason}`", _text(remedy)) for reason, remedy in sorted(REMEDIES.items()))
+    yield table(("Reason", "Remedy"), rows)

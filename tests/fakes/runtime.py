@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster.images.image import Image
-from cluster.model.task import LogStream
+from cluster.model.task import OUT_OF_MEMORY, LogStream, Reason
 from cluster.runtime.base import (
     Exec,
     ExecSpec,
@@ -88,11 +88,13 @@ class MemoryRuntime:
     ) -> None:
         """See `Runtime.prepare`."""
         if self._images is not None and run_spec.image not in self._images:
-            raise TaskRuntimeError(f"No such image: {run_spec.image}")
+            raise TaskRuntimeError(f"No such image: {run_spec.image}", Reason.IMAGE)
         arguments = run_spec.arguments
         if arguments and arguments[0] not in _PROGRAMS:
             name = arguments[0]
-            raise TaskRuntimeError(f'exec: "{name}": executable file not found in $PATH')
+            raise TaskRuntimeError(
+                f'exec: "{name}": executable file not found in $PATH', Reason.NO_COMMAND
+            )
         signal_number(run_spec.stop_signal)
         self._tasks.setdefault(run_spec.task_id, _Task(arguments, self._clock_ns))
 
@@ -236,7 +238,9 @@ class MemoryRuntime:
 
     def finish(self, task_id: str, code: int, message: str = "", signal: int | None = None) -> None:
         """Simulate that a running task exits on its own with `code`."""
-        self._tasks[task_id].end(Exit(code, message, signal))
+        self._tasks[task_id].end(
+            Exit(code, message, signal, is_out_of_memory=message == OUT_OF_MEMORY)
+        )
 
 
 class _Task:

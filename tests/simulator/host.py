@@ -32,12 +32,13 @@ from cluster.model.assignment import ClusterInfo, HttpsInfo
 from cluster.model.errors import ClusterError
 from cluster.model.node import Finding, ListeningPort, NodeDescription, ResourceSample
 from cluster.model.protocol_level import LEVEL
+from cluster.model.task import Reason
 from cluster.model.version import VERSION
 from cluster.node.member.addresses import Interfaces
 from cluster.node.member.host_system import DataPlane
 from cluster.node.member.https_proxy import HttpsProxy
 from cluster.node.storage.state_file import Host, MembershipRecord
-from cluster.runtime.base import RunSpec, Runtime, TaskRuntimeError, ignore
+from cluster.runtime.base import RunSpec, Runtime, TaskRuntimeError, error_reason, ignore
 from cluster.runtime.eviction import sample_disk
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 from dataplane.dns.sidecar.controller import DnsController
@@ -119,7 +120,7 @@ class SimulatedRuntime(MemoryRuntime):
 
     async def prepare(self, run_spec: RunSpec, on_progress: Callable[[str], None] = ignore) -> None:
         if run_spec.image.startswith(MISSING_IMAGES):
-            raise TaskRuntimeError(f"No such image: {run_spec.image}")
+            raise TaskRuntimeError(f"No such image: {run_spec.image}", Reason.IMAGE)
         await super().prepare(run_spec, on_progress)
         await asyncio.sleep(self._machine.rng.uniform(*PREPARE_S))
         if not run_spec.is_standby:
@@ -163,7 +164,9 @@ class SimulatedRuntime(MemoryRuntime):
             self._machine.disk.allocate()
             await self.mounts.prepare(run_spec.task_id, run_spec.mounts, files, run_spec.slot)
         except (ClusterError, OSError) as error:
-            raise TaskRuntimeError(f"failed to prepare the task: {error}") from error
+            raise TaskRuntimeError(
+                f"failed to prepare the task: {error}", error_reason(error)
+            ) from error
 
 
 class SimulatedHost:

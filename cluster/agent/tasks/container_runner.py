@@ -22,6 +22,7 @@ from cluster.agent.tasks import state_machine as machine
 from cluster.agent.tasks.local_restart import backoff_s
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.runner import TaskRunner
+from cluster.agent.tasks.state_machine import Failure
 from cluster.agent.tasks.table import TaskTable
 from cluster.control.standalone.containers import RunContainer
 from cluster.model.errors import ClusterError, UnavailableError
@@ -116,24 +117,26 @@ class ContainerRunner(TaskRunner):
         status = local.task.status
         if not is_ended(status.state):
             status = replace(status, state=TaskState.READY)
-            if failure := context.network.port_conflict(local.task) or await self._reset():
+            if failure := self._port_conflict() or await self._reset():
                 status = replace(
                     status,
                     state=TaskState.FAILED,
                     message="starting",
-                    error=failure,
+                    error=failure.error,
+                    reason=failure.reason,
                     exit_code=START_FAILED,
                 )
         self._cancel_wait()
         self._is_exit_final = self._is_restart_requested = False
-        local.status, local.exit, local.failure = status, None, ""
+        local.status = status
+        local.exit = local.failure = None
         local.is_prepared = True
         local.is_started = local.is_draining = local.is_drained = False
         local.interruption = NODE_SHUT_DOWN if context.is_shutting_down else ""
         local.history = structs.replace(local.history, retries=0, backoff_s=0.0)
         context.changed(local.task.id)
 
-    async def _reset(self, *, is_requested: bool = True) -> str:
+    async def _reset(self, *, is_requested: bool = True) -> Failure | None:
         """Prepare the container for another start, and return the error if that fails."""
         runtime = self._context.runtime
         try:
@@ -141,8 +144,8 @@ class ContainerRunner(TaskRunner):
                 await runtime.reopen(self.local.task.id)
             await runtime.reset(self._run_spec())
         except TaskRuntimeError as error:
-            return str(error)
-        return ""
+            return Failure(str(error), error.reason)
+        return None
 
     def _restart_delay_s(self) -> float | None:
         local = self.local

@@ -22,7 +22,7 @@ from cluster.agent.endpoints.gossip_view import Endpoint
 from cluster.model.assignment import ServiceInfo
 from cluster.model.service import RestartCondition
 from cluster.model.standalone import ContainerRestart, ProcessHistory, RestartMode
-from cluster.model.task import ATTEMPTS_RECORDED_MAX, Task, TaskStatus, slot_name
+from cluster.model.task import ATTEMPTS_RECORDED_MAX, Reason, Task, TaskStatus, slot_name
 from cluster.model.volume import is_at_most_one
 
 MANAGER_TIMEOUT_S = 5.0
@@ -117,6 +117,7 @@ def restarted(task: Task, status: TaskStatus, cause: ExitCause, now: float) -> T
         timestamp=now,
         message="restarted",
         error="",
+        reason=Reason.NONE,
         restarts=status.restarts + 1,
         attempts=attempts,
     )

@@ -13,6 +13,7 @@ from cluster.agent.endpoints.drain import DrainTracker
 from cluster.agent.tasks.files import Contents
 from cluster.agent.tasks.own_node import OwnNode
 from cluster.agent.tasks.pacing import Pacing
+from cluster.agent.tasks.state_machine import Failure
 from cluster.allocation.records import Phase
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import ServiceId, TaskId
@@ -56,7 +57,7 @@ class LocalTask:
     checked_hosts: frozenset[str] | None = None
     """The hostnames that the health check may use, or None if no check is known."""
     exit: Exit | None = None
-    failure: str = ""
+    failure: Failure | None = None
     interruption: str = ""
     """The reason if a host reboot or shutdown stops the task (see `TaskView`); otherwise empty."""
     history: ProcessHistory = ProcessHistory()

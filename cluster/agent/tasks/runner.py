@@ -28,6 +28,7 @@ from cluster.agent.tasks.health import Probe, failure_message, hosts_of, probe_o
 from cluster.agent.tasks.local_restart import ExitCause, restart_delay_s, restarted
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.run_spec import build_run_spec
+from cluster.agent.tasks.state_machine import Failure
 from cluster.aio.waiting import wait_for_event
 from cluster.model.container import HealthCheck
 from cluster.model.errors import ClusterError, InvalidArgumentError
@@ -37,12 +38,20 @@ from cluster.model.task import (
     NODE_SHUT_DOWN,
     Health,
     HealthReport,
+    Reason,
     Task,
     TaskState,
     TaskStatus,
     is_ended,
 )
-from cluster.runtime.base import OUT_OF_MEMORY, Exec, ExecSpec, Exit, RunSpec, TaskRuntimeError
+from cluster.runtime.base import (
+    Exec,
+    ExecSpec,
+    Exit,
+    RunSpec,
+    TaskRuntimeError,
+    error_reason,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -196,7 +205,7 @@ class TaskRunner:
         if is_ended(local.status.state) or history.finished_at > history.started_at:
             return  # a previous daemon has seen it
         local.history = structs.replace(history, finished_at=now, exit_code=end.code)
-        if end.message == OUT_OF_MEMORY:
+        if end.is_out_of_memory:
             self._context.emit(local.task, "oom", {})
         duration_s = int(now - (history.started_at or now))
         self._exit_event = {"exitCode": str(end.code), "execDuration": str(duration_s)}
@@ -300,8 +309,9 @@ class TaskRunner:
 
     async def _await_sandbox(self) -> None:
         local, network = self.local, self._context.network
-        local.failure = network.fatal_error(local.task.id)
-        if not local.failure:
+        if error := network.fatal_error(local.task.id):
+            local.failure = Failure(error)
+        else:
             self._set_error(network.last_error(local.task.id))
             await self._wake.wait()
 
@@ -315,6 +325,7 @@ class TaskRunner:
             timestamp=self._context.now(),
             message=step.message,
             error=step.error,
+            reason=step.reason,
             exit_code=step.exit_code,
             pid=local.status.pid if is_running else 0,
             is_opening=is_running and self._may_listen(),
@@ -343,25 +354,31 @@ class TaskRunner:
         task = self.local.task
         return bool(task.attachments or self._context.declared_ports(task.id))
 
-    def _set_error(self, error: str) -> None:
+    def _set_error(self, error: str, reason: Reason = Reason.NONE) -> None:
         """Report an error in the task's status, without changing its state."""
         local = self.local
         if local.status.error != error and not is_ended(local.status.state):
-            local.status = replace(local.status, error=error, timestamp=self._context.now())
+            local.status = replace(
+                local.status, error=error, reason=reason, timestamp=self._context.now()
+            )
             self._context.changed(local.task.id)
 
     async def _prepare(self) -> None:
         local = self.local
-        local.failure = self._context.network.port_conflict(local.task)
+        local.failure = self._port_conflict()
         if local.failure:
             return
         try:
             await self._context.runtime.prepare(self._run_spec(), self._report_progress)
         except (TaskRuntimeError, ClusterError) as error:
-            local.failure = str(error)
+            local.failure = Failure(str(error), error_reason(error))
         else:
             local.is_prepared = True
             self._find_checked_hosts()
+
+    def _port_conflict(self) -> Failure | None:
+        error = self._context.network.port_conflict(self.local.task)
+        return Failure(error, Reason.PORT) if error else None
 
     def _report_progress(self, message: str) -> None:
         """Report image pull progress. This is rate limited, because each report is a Raft write."""
@@ -391,7 +408,7 @@ class TaskRunner:
                     replace(self._run_spec(), files=files), sandbox
                 )
             except (TaskRuntimeError, InvalidArgumentError) as error:
-                local.failure = str(error)
+                local.failure = Failure(str(error), error_reason(error))
                 return
             finally:
                 local.is_launching = False
@@ -474,7 +491,8 @@ class TaskRunner:
             self._is_exit_final = True
             return
         logger.info("task restarted without a manager: task=%s cause=%s", local.task.id, cause.name)
-        local.failure, local.is_draining, local.is_drained = "", False, False
+        local.failure = None
+        local.is_draining = local.is_drained = False
         if not context.is_shutting_down:
             local.interruption = ""
         local.status = restarted(local.task, local.status, cause, context.now())
@@ -539,9 +557,10 @@ class TaskRunner:
         self._set_health(report)
         if is_ended(local.task.desired_state):
             return  # failed checks are expected while the task stops
+        error = failure_message(report)
         if report.health is Health.UNHEALTHY:
-            local.failure = failure_message(report)
-        self._set_error(failure_message(report))
+            local.failure = Failure(error, Reason.UNHEALTHY)
+        self._set_error(error, Reason.UNHEALTHY if error else Reason.NONE)
         self._wake.set()
 
     async def _await_open_ports(self) -> None:
@@ -637,7 +656,7 @@ class TaskRunner:
             self._wake.clear()
 
 
-def _signal_failure(task: Task, end: Exit) -> str:
+def _signal_failure(task: Task, end: Exit) -> Failure | None:
     """Return an error for a Compose service that exited with 0 only because it was told to stop.
 
     It would otherwise stay down after a shutdown in which the init system signals it first.
@@ -645,5 +664,5 @@ def _signal_failure(task: Task, end: Exit) -> str:
     restarts_on_failure = task.spec.restart.condition is RestartCondition.ON_FAILURE
     is_stopped = end.signal in (SIGTERM, SIGINT, SIGQUIT)
     if is_stopped and restarts_on_failure and has_compose_defaults(task.service_labels):
-        return f"stopped by signal {end.signal}"
-    return ""
+        return Failure(f"stopped by signal {end.signal}")
+    return None

@@ -15,8 +15,20 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cluster.model.task import Health, TaskState, is_ended
+from cluster.model.task import Health, Reason, TaskState, is_ended
 from cluster.runtime.base import Exit
+from cluster.state.containers import START_FAILED
+
+_START_EXIT_CODES = {Reason.NOT_EXECUTABLE: 126, Reason.NO_COMMAND: 127}
+"""Docker's exit codes for a command that could not be started."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """An error that ends a task, with its code."""
+
+    error: str
+    reason: Reason = Reason.NONE
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +47,7 @@ class TaskView:
     has_completed: bool = False
     """Whether the process finished its work, which a later reboot or stop request must not hide."""
     health: Health = Health.NONE
-    failure: str = ""
+    failure: Failure | None = None
     """The error if preparation, sandbox setup, startup or the health check has failed."""
     has_sandbox: bool = False
     """Whether the task's network namespace has been created."""
@@ -75,6 +87,7 @@ class Report:
     message: str
     error: str = ""
     exit_code: int = 0
+    reason: Reason = Reason.NONE
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,15 +231,18 @@ def _supervise(view: TaskView) -> Step:
 
 def _prepare(view: TaskView) -> Step:
     if view.failure:
-        return Report(TaskState.REJECTED, "preparing", view.failure)
+        return Report(
+            TaskState.REJECTED, "preparing", view.failure.error, reason=view.failure.reason
+        )
     if not view.is_prepared:
         return Prepare() if view.has_login else AwaitFiles()
     return Report(TaskState.READY, "prepared") if view.has_sandbox else AwaitSandbox()
 
 
 def _start(view: TaskView) -> Step:
-    if view.failure:
-        return Report(TaskState.FAILED, "starting", view.failure, _code_of(view.failure))
+    if failure := view.failure:
+        code = _START_EXIT_CODES.get(failure.reason, START_FAILED)
+        return Report(TaskState.FAILED, "starting", failure.error, code, failure.reason)
     if not view.has_sandbox or not view.has_names:
         return AwaitSandbox()
     if not view.is_prepared:
@@ -238,22 +254,18 @@ def _start(view: TaskView) -> Step:
     return Start() if view.is_remembered else AwaitRecord()
 
 
-def _code_of(failure: str) -> int:
-    """Return Docker's exit code for a command that could not be started."""
-    if "executable file not found" in failure or "no such file or directory" in failure:
-        return 127
-    return 126 if "permission denied" in failure else 128
-
-
-def _report_exit(end: Exit, failure: str) -> Step:
+def _report_exit(end: Exit, failure: Failure | None) -> Step:
     if end.code == 0:
         # Swarm reports an unhealthy task as complete if it exits with code 0 on the stop signal.
         # The on-failure restart policy would then not replace it.
         return (
-            Report(TaskState.FAILED, "started", f"task: {failure}")
+            Report(TaskState.FAILED, "started", f"task: {failure.error}", reason=failure.reason)
             if failure
             else Report(TaskState.COMPLETE, "finished")
         )
-    reason = failure or end.message
-    error = f"task: non-zero exit ({end.code}){reason and f': {reason}'}"
-    return Report(TaskState.FAILED, "started", error, end.code)
+    if failure is None:
+        reason = Reason.OUT_OF_MEMORY if end.is_out_of_memory else Reason.EXITED
+        failure = Failure(end.message, reason)
+    detail = f": {failure.error}" if failure.error else ""
+    error = f"task: non-zero exit ({end.code}){detail}"
+    return Report(TaskState.FAILED, "started", error, end.code, failure.reason)

@@ -32,6 +32,7 @@ from cluster.model.task import (
     container_id,
     hostname,
     is_ended,
+    is_out_of_memory,
     is_standalone,
     task_name,
 )
@@ -204,7 +205,7 @@ def _state(container: Container, pid: int) -> Json:
         "Running": is_active(container.task),
         "Paused": False,
         "Restarting": state is ContainerState.RESTARTING,
-        "OOMKilled": "out of memory" in status.error,
+        "OOMKilled": is_out_of_memory(status),
         "Dead": False,
         "Pid": pid,
         "ExitCode": status.exit_code,

@@ -36,7 +36,7 @@ from cluster.model.errors import (
     NotFoundError,
     UnavailableError,
 )
-from cluster.model.task import Task, container_id
+from cluster.model.task import Reason, Task, container_id
 from cluster.runtime.base import Exec, TaskRuntimeError
 
 EXECS_MAX = 256
@@ -105,7 +105,7 @@ async def start(backend: LocalNode, request: web.Request) -> web.StreamResponse:
     try:
         program = await instance.local.execute(instance.task.id, options.spec)
     except TaskRuntimeError as error:
-        instance.code = _NOT_FOUND if "not found" in str(error) else _CANNOT_RUN
+        instance.code = _NOT_FOUND if error.reason is Reason.NO_COMMAND else _CANNOT_RUN
         _emit_exit(backend, instance)
         message = f"OCI runtime exec failed: {error}"
         if is_detached:

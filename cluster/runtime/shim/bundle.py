@@ -31,7 +31,13 @@ from cluster.runtime.shim.environment import (
     stage_cgroups,
 )
 from cluster.runtime.shim.layers import RESTRICTED_FLAGS, mount_image
-from cluster.runtime.shim.rootfs import KERNEL_DIRECTORIES, StartError, resolve_mount_target
+from cluster.runtime.shim.rootfs import (
+    KERNEL_DIRECTORIES,
+    NOT_EXECUTABLE,
+    NOT_FOUND,
+    StartError,
+    resolve_mount_target,
+)
 
 BUNDLE = "bundle"
 """Subdirectory of the task's directory that holds the OCI bundle and crun's state."""
@@ -190,29 +196,25 @@ def _reason(log: str) -> bytes:
             lines = file.read(_REASON_BYTES_MAX).strip().splitlines()
     except OSError:
         lines = []
-    return (
-        to_runc_message(lines[-1])
-        if lines
-        else b"failed to start the container: crun logged no error"
-    )
+    if not lines:
+        return b"failed to start the container: crun logged no error"
+    return _translated(lines[-1].decode(errors="replace")).encode()
 
 
-def to_runc_message(reason: bytes) -> bytes:
-    """Translate crun's error for a command that cannot be executed into runc's wording.
+def _translated(logged: str) -> StartError:
+    """Translate crun's error for a command that cannot be executed into a code and runc's wording.
 
     Docker clients match on that wording: they exit with 127 if the command is missing, and with 126
     if it is not executable.
     """
-    _, _, rest = reason.partition(b"executable file `")
-    name, is_missing, _ = rest.partition(b"` not found")
+    _, _, rest = logged.partition("executable file `")
+    name, is_missing, _ = rest.partition("` not found")
     if is_missing:
-        why = (
-            b"no such file or directory" if b"/" in name else b"executable file not found in $PATH"
-        )
-        return b'exec: "%b": %b' % (name, why)
-    if reason.startswith(b"open executable: "):  # a directory, or not executable
-        return b"exec: permission denied"
-    return reason
+        why = "no such file or directory" if "/" in name else "executable file not found in $PATH"
+        return StartError(f'exec: "{name}": {why}', NOT_FOUND)
+    if logged.startswith("open executable: "):  # a directory, or not executable
+        return StartError("exec: permission denied", NOT_EXECUTABLE)
+    return StartError(logged)
 
 
 def _mount(config: ShimConfig, bundle: str) -> None:

@@ -80,7 +80,7 @@ def serve(channel: socket.socket, zygote: int) -> None:
             try:
                 command = _start(channel, daemon, shim, streams)
             except StartError as error:
-                daemon.sendall(str(error).replace("\n", " ").encode() + b"\n")
+                daemon.sendall(error.encode().replace(b"\n", b" ") + b"\n")
                 return
             try:
                 _return_to(zygote)
@@ -118,7 +118,7 @@ def _start(channel: socket.socket, daemon: socket.socket, shim: int, streams: Se
     os.close(failure)
     if reason:
         os.waitpid(command, 0)
-        raise StartError(reason.decode(errors="replace"))
+        raise StartError.decode(reason)
     return command
 
 

@@ -31,7 +31,7 @@ from cluster.linux.syscalls import (
 )
 from cluster.runtime.shim import mounts, terminal
 from cluster.runtime.shim.config import HOST_ROOT, ShimConfig
-from cluster.runtime.shim.rootfs import StartError, find_command
+from cluster.runtime.shim.rootfs import NOT_EXECUTABLE, NOT_FOUND, StartError, find_command
 from cluster.runtime.shim.users import User, find_user
 
 _CAPABILITY_NUMBERS_MAX = 64
@@ -63,6 +63,7 @@ def enter(config: ShimConfig, failure: int, prepare: Callable[[ShimConfig], None
         prepare: Completes the move of this process into the task's namespaces and cgroups.
     """
     text = ""
+    code = 0
     try:
         os.setsid()
         prepare(config)
@@ -70,12 +71,12 @@ def enter(config: ShimConfig, failure: int, prepare: Callable[[ShimConfig], None
             terminal.take(0)
         _exec(config)
     except StartError as error:
-        text = str(error)
+        text, code = str(error), error.code
     except OSError as error:
         text = f"{error.filename or config.arguments[0]}: {(error.strerror or '').lower()}"
     except BaseException as error:  # noqa: BLE001 - this forked child must report every error
         text = f"{type(error).__name__}: {error}"
-    os.write(failure, text.encode(errors="replace"))
+    os.write(failure, StartError(text, code).encode())
     os._exit(127)
 
 
@@ -148,7 +149,11 @@ def _exec(config: ShimConfig) -> None:
     apply_limits_and_user_namespace(config)
     _reduce_privileges(config, user)
     program = _find_program(config, environment["PATH"])
-    os.execve(program, config.arguments, environment)  # noqa: S606
+    try:
+        os.execve(program, config.arguments, environment)  # noqa: S606
+    except OSError as error:  # such as a script whose interpreter is missing
+        code = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
+        raise StartError(f"{error.filename}: {(error.strerror or '').lower()}", code) from error
 
 
 def _set_sysctls(config: ShimConfig) -> None:
@@ -180,7 +185,7 @@ def _find_program(config: ShimConfig, search_path: str) -> str:
         is_shown = any(path.startswith(f"{shared_path}/") for shared_path in config.shared)
         is_private = config.root == HOST_ROOT and config.layer
         hint = _HIDDEN_PATH_HINT if is_private and not is_shown else _PERMISSION_HINT
-        raise StartError(f"{error}; {hint}") from error
+        raise StartError(f"{error}; {hint}", error.code) from error
 
 
 def _reduce_privileges(config: ShimConfig, user: User) -> None:

@@ -18,10 +18,35 @@ KERNEL_DIRECTORIES = ("/dev", "/proc", "/sys")
 """Directories that the runtime provides. An image must not control their contents."""
 _LINKS_MAX = 40
 """Symlinks followed per path, as in the kernel (MAXSYMLINKS)."""
+NOT_EXECUTABLE = 126
+NOT_FOUND = 127
+"""The exit codes with which shells and Docker report a command that cannot be executed."""
+_HAS_CODE = b"\0"
+"""The first byte of an error that has a code. No path contains it, so a message cannot forge it."""
 
 
 class StartError(Exception):
-    """The command cannot start, for example because it or its user does not exist in the root."""
+    """The command cannot start, for example because it or its user does not exist in the root.
+
+    Attributes:
+        code: `NOT_FOUND` or `NOT_EXECUTABLE` if the command itself is the cause, and otherwise 0.
+    """
+
+    def __init__(self, message: str, code: int = 0) -> None:
+        super().__init__(message)
+        self.code = code
+
+    def encode(self) -> bytes:
+        """Return the error in the form in which a child process reports it."""
+        prefix = _HAS_CODE + bytes([self.code]) if self.code else b""
+        return prefix + str(self).encode(errors="replace")
+
+    @classmethod
+    def decode(cls, data: bytes) -> StartError:
+        """Return the error that a child process has reported, which may be a plain message."""
+        if data.startswith(_HAS_CODE):
+            return cls(data[2:].decode(errors="replace"), int.from_bytes(data[1:2]))
+        return cls(data.decode(errors="replace"))
 
 
 def is_kernel_path(path: str) -> bool:
@@ -99,7 +124,7 @@ def find_command(root: str, command: str, *, search_path: str, working_directory
         found = resolve(root, candidate)
         if os.path.isfile(found) and os.access(found, os.X_OK):
             return candidate
-    raise StartError(f'exec: "{command}": executable file not found in $PATH')
+    raise StartError(f'exec: "{command}": executable file not found in $PATH', NOT_FOUND)
 
 
 def check_directory(root: str, path: str) -> None:
@@ -117,9 +142,9 @@ def _check_program(root: str, path: str, command: str) -> str:
     if not os.path.exists(found):
         text = f'exec: "{command}": stat {path}: no such file or directory'
         relative = "" if command.startswith("/") else "; set the working directory with `--workdir`"
-        raise StartError(text + relative)
+        raise StartError(text + relative, NOT_FOUND)
     if os.path.isdir(found):
-        raise StartError(f'exec: "{command}": is a directory')
+        raise StartError(f'exec: "{command}": is a directory', NOT_EXECUTABLE)
     if not os.access(found, os.X_OK):
-        raise StartError(f'exec: "{command}": permission denied')
+        raise StartError(f'exec: "{command}": permission denied', NOT_EXECUTABLE)
     return path

@@ -77,7 +77,7 @@ def report(world: World, name: str, *faults: Fault) -> None:
         (WEB + "service web replicas=2\ndecide\n" + LATER, ""),
         (WEB + "service web replicas=2\ndecide\nat 400", "replica-slow"),
         ("node a\nservice web\ndecide\nreport web.1#1 accepted error=x\n" + LATER, "replica-stuck"),
-        ("node a\nservice web\ndecide\nreport web.1#1 rejected error=pull", "image-unavailable"),
+        ("node a\nservice web\ndecide\nreport web.1#1 rejected reason=image", "image-unavailable"),
         (WEB + "report web.1#1 running error=timeout", "replica-unhealthy"),
         ("node a\nservice web delay=3600\nrun\nreport web.1#1 complete\ndecide\n" + LATER, ""),
         (WEB + "report web.1#1 failed\ndecide", "replica-failed"),

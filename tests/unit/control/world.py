@@ -18,7 +18,7 @@ Each line is one command, with options written as `key=value`. Times are seconds
     at T                          set the current time to T
     decide                        run all loops once; a second pass must change nothing
     orchestrate|allocate|schedule|reap      run a single loop in the same way
-    report TASK STATE [at=T] [opening=yes] [error=TEXT]
+    report TASK STATE [at=T] [opening=yes] [error=TEXT] [reason=CODE]
                                   report a status; TASK `web.1#2` is the second task of slot 1
     run                           run the loops and the nodes until nothing changes
     tasks | networks | services | wakeup    print the objects, or the delay until the next wakeup
@@ -72,7 +72,7 @@ from cluster.model.service import (
     UpdateOrder,
     UpdateStatus,
 )
-from cluster.model.task import Task, TaskState, TaskStatus, is_ended
+from cluster.model.task import Reason, Task, TaskState, TaskStatus, is_ended
 from cluster.state import changes as c
 from cluster.state.apply import apply
 from cluster.state.snapshot import Snapshot
@@ -295,6 +295,7 @@ class World:
             TaskState[state.upper()],
             at,
             error=options.get("error", ""),
+            reason=Reason(options.get("reason", "")),
             is_opening="opening" in options,
         )
         self.apply([c.ReportStatus(task.id, task.node, status)])

@@ -21,8 +21,7 @@ from cluster.model.standalone import (
     ProcessHistory,
     RestartMode,
 )
-from cluster.model.task import Health, Task, TaskState, TaskStatus, is_ended
-from cluster.runtime.base import OUT_OF_MEMORY
+from cluster.model.task import OUT_OF_MEMORY, Health, Task, TaskState, TaskStatus, is_ended
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import A, assignment, info, service, task
 from tests.unit.polling import wait_until

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.agent.tasks import state_machine as machine
-from cluster.agent.tasks.state_machine import Report, TaskView, next_step
-from cluster.model.task import Health, TaskState, is_ended
+from cluster.agent.tasks.state_machine import Failure, Report, TaskView, next_step
+from cluster.model.task import Health, Reason, TaskState, is_ended
 from cluster.runtime.base import Exit
 
 S = TaskState
@@ -19,7 +19,7 @@ READY_TO_RUN = TaskView(
 )
 RUNNING = replace(READY_TO_RUN, state=S.RUNNING, is_started=True)
 WARMING_UP = replace(RUNNING, state=S.STARTING, health=Health.STARTING)
-SICK = replace(RUNNING, health=Health.UNHEALTHY, failure="unhealthy container")
+SICK = replace(RUNNING, health=Health.UNHEALTHY, failure=Failure("sick", Reason.UNHEALTHY))
 STEPS_MAX = 20
 
 
@@ -31,8 +31,8 @@ STEPS_MAX = 20
         (TaskView(S.PREPARING, S.RUNNING), machine.Prepare()),
         (TaskView(S.PREPARING, S.RUNNING, is_prepared=True), machine.AwaitSandbox()),
         (
-            TaskView(S.PREPARING, S.RUNNING, failure="no image"),
-            Report(S.REJECTED, "preparing", "no image"),
+            TaskView(S.PREPARING, S.RUNNING, failure=Failure("no image", Reason.IMAGE)),
+            Report(S.REJECTED, "preparing", "no image", reason=Reason.IMAGE),
         ),
         (
             TaskView(S.PREPARING, S.RUNNING, is_prepared=True, has_sandbox=True),
@@ -44,17 +44,25 @@ STEPS_MAX = 20
         (replace(READY_TO_RUN, has_sandbox=False), machine.AwaitSandbox()),
         (replace(READY_TO_RUN, is_prepared=False), machine.Prepare()),
         (replace(READY_TO_RUN, is_remembered=False), machine.AwaitRecord()),
-        (replace(READY_TO_RUN, failure="no"), Report(S.FAILED, "starting", "no", 128)),
+        (replace(READY_TO_RUN, failure=Failure("no")), Report(S.FAILED, "starting", "no", 128)),
         (
-            replace(READY_TO_RUN, failure='exec: "x": executable file not found in $PATH'),
-            Report(S.FAILED, "starting", 'exec: "x": executable file not found in $PATH', 127),
+            replace(READY_TO_RUN, failure=Failure("x", Reason.NO_COMMAND)),
+            Report(S.FAILED, "starting", "x", 127, Reason.NO_COMMAND),
+        ),
+        (
+            replace(READY_TO_RUN, failure=Failure("/permission denied")),
+            Report(S.FAILED, "starting", "/permission denied", 128),
+        ),
+        (
+            replace(RUNNING, exit=Exit(137, "x", is_out_of_memory=True)),
+            Report(S.FAILED, "started", "task: non-zero exit (137): x", 137, Reason.OUT_OF_MEMORY),
         ),
         (replace(READY_TO_RUN, is_started=True), Report(S.RUNNING, "started")),
         (RUNNING, machine.Wait()),
         (replace(RUNNING, exit=Exit(0)), Report(S.COMPLETE, "finished")),
         (
             replace(RUNNING, exit=Exit(1)),
-            Report(S.FAILED, "started", "task: non-zero exit (1)", 1),
+            Report(S.FAILED, "started", "task: non-zero exit (1)", 1, Reason.EXITED),
         ),
         (replace(RUNNING, desired=S.SHUTDOWN), machine.Drain()),
         (replace(RUNNING, desired=S.SHUTDOWN, is_drained=True), machine.Stop()),
@@ -73,15 +81,18 @@ STEPS_MAX = 20
         (replace(WARMING_UP, exit=Exit(0)), Report(S.COMPLETE, "finished")),
         (
             replace(WARMING_UP, exit=Exit(2)),
-            Report(S.FAILED, "started", "task: non-zero exit (2)", 2),
+            Report(S.FAILED, "started", "task: non-zero exit (2)", 2, Reason.EXITED),
         ),
         (SICK, machine.Drain()),
         (replace(SICK, is_drained=True), machine.Stop()),
         (
             replace(SICK, exit=Exit(143)),
-            Report(S.FAILED, "started", "task: non-zero exit (143): unhealthy container", 143),
+            Report(S.FAILED, "started", "task: non-zero exit (143): sick", 143, Reason.UNHEALTHY),
         ),
-        (replace(SICK, exit=Exit(0)), Report(S.FAILED, "started", "task: unhealthy container")),
+        (
+            replace(SICK, exit=Exit(0)),
+            Report(S.FAILED, "started", "task: sick", reason=Reason.UNHEALTHY),
+        ),
     ],
 )
 def test_next_step_matches_the_table(view: TaskView, step: machine.Step) -> None:
@@ -96,7 +107,7 @@ views = st.builds(
     is_prepared=st.booleans(),
     is_started=st.booleans(),
     exit=st.none() | st.builds(Exit, st.integers(0, 255)),
-    failure=st.sampled_from(["", "failed"]),
+    failure=st.sampled_from([None, Failure("failed")]),
     has_sandbox=st.booleans(),
     is_remembered=st.booleans(),
     is_drained=st.booleans(),
