@@ -132,7 +132,7 @@ def failure_message(report: HealthReport) -> str:
         return ""
     reason = _summary(last.output) or f"exit code {last.exit_code}"
     is_over = report.health is Health.UNHEALTHY
-    return f"{'unhealthy container' if is_over else 'health check failed'}: {reason}"
+    return f"{'dockerexec: unhealthy container' if is_over else 'health check failed'}: {reason}"
 
 
 def _summary(output: str) -> str:

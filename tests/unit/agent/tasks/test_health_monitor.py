@@ -101,7 +101,7 @@ async def test_unhealthy_task_gets_no_traffic_and_fails(tmp_path: Path) -> None:
         assert await wait_until(lambda: bench.phase() is Phase.DRAINING) < 0.005
         await wait_until(lambda: S.FAILED in bench.states(bench.task.id))
     error = bench.status(bench.task.id).error
-    assert error == "task: non-zero exit (143): unhealthy container: no database"
+    assert error == "task: non-zero exit (143): dockerexec: unhealthy container: no database"
 
 
 @virtual
