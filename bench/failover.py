@@ -2,7 +2,7 @@
 
 Every node runs a replica. Each path to the service gets 20 new connections per second. A connection
 fails if any step takes longer than `_TIMEOUT_S`, even if a retry would succeed. A busy host causes
-false failures. Requires root and the prerequisites of `make applications`.
+false failures. Requires root and the prerequisites of `make test-applications`.
 """
 
 from __future__ import annotations

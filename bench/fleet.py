@@ -2,7 +2,7 @@
 
 All nodes share this host's cores. Costs are the CPU time of a worker that does not run the changed
 task, with its sidecars and shims, minus its idle usage. Wall times include the wait for a core, and
-so are upper bounds. Requires root and the prerequisites of `make applications`.
+so are upper bounds. Requires root and the prerequisites of `make test-applications`.
 
 One part can run alone, at any sizes: `python -m bench.fleet services 10 1000`.
 """

@@ -2,7 +2,7 @@
 
 Both run on the same three nodes with their default timers, and the holder is cut off the LAN.
 To its neighbors, that is the same as a power cut. Requires root and the
-prerequisites of `make applications`.
+prerequisites of `make test-applications`.
 """
 
 from __future__ import annotations

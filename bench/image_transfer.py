@@ -2,7 +2,7 @@
 
 Each figure is the compressed size divided by the time from the creation of a service until its task
 runs, so it includes verifying and unpacking. Requires root and the prerequisites of
-`make applications`.
+`make test-applications`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Runs every test suite, and records the results: `make release-check [STAGES='fuzz guests']`.
 
-A stage is a make target. It fails if it skips a test or exceeds `STAGE_LIMIT_S`. Each result
-replaces the stage's row in `RECORD` at once, so stages can run on different days or hosts.
+A stage is a suite of `tests.suites`, or a make target. It fails if it skips a test or exceeds
+`STAGE_LIMIT_S`. Each result replaces the stage's row in `RECORD` at once, so stages can run on
+different days or hosts.
 """
 
 from __future__ import annotations
@@ -17,43 +18,12 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
+from tests.suites import SUITES, release_stages
+
 CHECKOUT = Path(__file__).parents[1]
 RECORD = Path("docs/development/release-check.md")
 """Relative to the checkout."""
-STAGES = (
-    "mutations",
-    "fuzz",
-    "coverage",
-    "browser",
-    "release-files",
-    "tutorial",
-    "examples",
-    "compose-comparison",
-    "guests",
-    "streams",
-    "applications",
-    "real-scenarios",
-    "machines-all",
-    "life-cycle",
-    "fresh",
-    "pythons",
-    "rootless",
-    "vm-clusters",
-    "vm-package",
-    "vm-reboot",
-    "vm-rules.1",
-    "vm-rules.2",
-    "vm-rules.3",
-    "chaos-seeds.1",
-    "chaos-seeds.2",
-    "chaos-seeds.3",
-    "chaos-examples.1",
-    "chaos-examples.2",
-    "chaos-examples.3",
-    "chaos-daemons",
-    "chaos-status",
-    "injected-faults",
-)
+STAGES = ("mutations", "fuzz", *release_stages())
 STAGE_LIMIT_S = 45 * 60
 PASSED = "passed"
 _MAKE_VARIABLES = ("HIVEWIRE_NO_SKIPS=1", "HIVEWIRE_REAL_DEMO=1", "SECONDS=30")
@@ -71,11 +41,16 @@ def run_stage(checkout: Path, stage: str, limit_s: float = STAGE_LIMIT_S) -> str
         sys.exit(f"failed to run {stage}: commit or remove these changes first:\n{changes}")
     commit = _git(checkout, "rev-parse", "--short=8", "HEAD")
     started = time.monotonic()
-    result = _make(checkout, stage, limit_s)
+    result = _make(checkout, make_target(stage), limit_s)
     minutes, seconds = divmod(round(time.monotonic() - started), 60)
     today = datetime.now(UTC).date().isoformat()
     _write_row(checkout / RECORD, stage, (f"`{commit}`", today, result, f"{minutes}:{seconds:02}"))
     return result
+
+
+def make_target(stage: str) -> str:
+    """Return the make target that runs a stage."""
+    return f"test-{stage}" if stage in SUITES else stage
 
 
 def _make(checkout: Path, target: str, limit_s: float) -> str:

@@ -1,1 +1,1 @@
-"""Real applications on clusters with default timers; run by `make applications`."""
+"""Real applications on clusters with default timers; run by `make test-applications`."""

@@ -1,4 +1,4 @@
-"""The scenarios on real clusters, except those that CI runs: `make real-scenarios`."""
+"""The scenarios on real clusters, except those that CI runs: `make test-real-scenarios`."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Follows the READMEs in deploy/examples with real programs; run by `make examples`."""
+"""Follows the READMEs in deploy/examples with real programs; run by `make test-examples`."""

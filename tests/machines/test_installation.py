@@ -1,6 +1,6 @@
 """Ansible creates a cluster; `hivewire machine` and cloud-init add hosts to it.
 
-Tests marked `thorough` run only in `make machines-all`, because each installs the package again.
+Tests marked `thorough` run only in `make test-machines-all`, because each reinstalls the package.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Tests on each supported version of Python: `make pythons`."""
+"""Tests on each supported version of Python: `make test-pythons`."""

@@ -1,1 +1,1 @@
-"""Tests of `make release` and `make audit`. Run them with `make release-files`."""
+"""Tests of `make release` and `make audit`. Run them with `make test-release-files`."""

@@ -40,7 +40,10 @@ def eventful(seed: int) -> str:
 
 @pytest.mark.parametrize("hash_seed", SEEDS[:2])
 def test_same_seed_gives_the_same_trace_in_another_process(hash_seed: int) -> None:
-    """The trace must not depend on set iteration order. `make chaos` tries many hash seeds."""
+    """The trace must not depend on set iteration order.
+
+    `make test-chaos-seeds` tries many hash seeds.
+    """
     code = "from tests.sim.test_gossip_simulator import eventful\nprint(eventful(0))"
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
     command = [sys.executable, "-c", code]

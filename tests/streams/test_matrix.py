@@ -1,4 +1,4 @@
-"""A command that hands over data either delivers all of it, or fails: `make streams`.
+"""A command that hands over data either delivers all of it, or fails: `make test-streams`.
 
 Each test runs all commands at the same time under one fault, against a manager and a worker.
 `HIVEWIRE_MEGABYTES` sets the size of the data.

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.release_check import CHECKOUT, RECORD, STAGES, run_stage
+from tests.release_check import CHECKOUT, RECORD, STAGES, make_target, run_stage
+from tests.suites import SUITES
 from tests.support.prerequisites import program, requires
 
 pytestmark = requires(program("make"), program("git"))
@@ -33,14 +34,35 @@ def checkout(tmp_path: Path) -> Path:
 
 
 def test_every_suite_is_in_a_stage() -> None:
-    dry_run = ["make", "--dry-run", "test", *STAGES]  # the stage `fresh` runs `make test`
+    # The stage `fresh` runs `make test`.
+    dry_run = ["make", "--dry-run", "test", *map(make_target, STAGES)]
     commands = subprocess.check_output(dry_run, cwd=CHECKOUT, text=True)
     suites = {path.parent.name for path in CHECKOUT.glob("tests/*/test_*.py")}
     assert suites <= set(re.findall(r"tests/(\w+)(?:\s|$)", commands))
 
 
+def test_suite_runs_after_its_setup() -> None:
+    commands = subprocess.check_output(["make", "--dry-run", "test-smoke"], cwd=CHECKOUT, text=True)
+    assert re.search(r"(?s)deploy/setup applications.*deploy/setup guests.* -m smoke", commands)
+
+
+def test_unknown_suite_fails() -> None:
+    command = ["make", "test-missing"]
+    done = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, check=False)
+    assert done.returncode != 0
+    assert "invalid suite 'missing'" in done.stderr
+
+
+def test_targets_in_the_manual_and_in_ci_exist() -> None:
+    declared = re.findall(r"(?m)^\.PHONY: (.*)", (CHECKOUT / "Makefile").read_text())
+    targets = {*" ".join(declared).split(), *map(make_target, SUITES), "test-NAME"}
+    for path in (CHECKOUT / ".ci/run", CHECKOUT / "README.md", *CHECKOUT.glob("docs/**/*.md")):
+        cited = re.findall(r"(?:`|step |as_user )make (?!setup-)([a-z][\w.-]*)", path.read_text())
+        assert set(cited) <= targets, path
+
+
 def test_shards_run_each_test_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    stages = [stage for stage in STAGES if stage.startswith("vm-rules")]
+    stages = [make_target(stage) for stage in STAGES if stage.startswith("vm-rules")]
     commands = subprocess.check_output(["make", "--dry-run", *stages], cwd=CHECKOUT, text=True)
 
     def collect(shard: str) -> list[str]:

@@ -1,4 +1,4 @@
-// Tests the dashboard in Chromium against a local cluster (`make browser`). Each test depends on
+// Tests the dashboard in Chromium on a local cluster (`make test-browser`). Each test depends on
 // the state that the previous ones leave behind.
 // SCREENSHOTS=DIR saves a screenshot of each view in both themes and on a phone.
 import assert from "node:assert/strict";

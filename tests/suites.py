@@ -1,0 +1,240 @@
+"""The table of test suites: `make test-NAME` runs one, and `make suites` lists them.
+
+The Makefile asks this module for a suite's prerequisites and command, and runs them itself. It does
+so before the virtual environment exists, so only the standard library is available here.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from dataclasses import dataclass, replace
+
+_PYTEST = ".venv/bin/python -m pytest"
+_COVERAGE = ".venv/bin/coverage"
+_PAGE = "cluster/api/dashboard/page"
+_SHOW_LOGS = "--log-cli-level INFO"
+_MINUTES = "HIVEWIRE_MINUTES=${MINUTES:-30}"
+
+
+@dataclass(frozen=True)
+class Suite:
+    """Tests that one command runs.
+
+    Attributes:
+        summary: Description for `make suites`, with the suite's requirements and variables.
+        setup: Make targets that install the prerequisites, separated by spaces.
+        command: One line for the shell. Variables on make's command line are in its environment.
+        shards: Number of stages in the release check, each of which must fit its time limit.
+    """
+
+    summary: str
+    setup: str
+    command: str
+    shards: int = 1
+
+
+RELEASE_SUITES = {
+    # The end-to-end tests are not measured: their daemons are killed, and their helpers confined.
+    "coverage": Suite(
+        "Coverage of the unit, simulation and network tests, in htmlcov/",
+        "setup-test",
+        f"{_COVERAGE} erase && "
+        f"{_COVERAGE} run -m pytest tests/netns tests/sim tests/unit "
+        "-n 4 --dist worksteal --timeout 900 && "
+        f"{_COVERAGE} combine --quiet && {_COVERAGE} html --quiet && {_COVERAGE} report",
+    ),
+    "browser": Suite(
+        "The dashboard in Chromium",
+        f"setup-browser {_PAGE}/node_modules",
+        f"cd {_PAGE} && npm test --silent",
+    ),
+    "release-files": Suite(
+        "Two builds of the last commit, compared, verified and installed (root)",
+        "setup-release-files .venv/audit/installed",
+        f"{_PYTEST} tests/release --timeout 900",
+    ),
+    "tutorial": Suite(
+        "A deployment from source, with sshd, buildah and Chromium (root)",
+        "setup-tutorial",
+        f"{_PYTEST} tests/tutorial -n 3 --dist loadfile",
+    ),
+    # Debian has no Traefik package, so it comes from conda-forge.
+    "examples": Suite(
+        "The stacks in deploy/examples (root, micromamba)",
+        "setup-examples",
+        f"{_PYTEST} tests/examples -n 2 --dist loadfile --timeout 900",
+    ),
+    "compose-comparison": Suite(
+        "The Compose parser against docker-compose, on random inputs (micromamba)",
+        "setup",
+        f"{_PYTEST} tests/compose_comparison -n 2 -rP --timeout 1800",
+    ),
+    # The netavark plugin needs a newer podman than Debian 12's.
+    "guests": Suite(
+        "podman, a VM and a WireGuard client on a network (root, micromamba)",
+        "setup-guests",
+        f"{_PYTEST} tests/guests",
+    ),
+    "streams": Suite(
+        "100 MB through each command, with stalls and cut connections (root)",
+        "setup-test",
+        f"{_PYTEST} tests/streams {_SHOW_LOGS}",
+    ),
+    "applications": Suite(
+        "PostgreSQL, nginx and HAProxy under faults (root)",
+        "setup-applications",
+        f"{_PYTEST} tests/applications -n 3 --dist loadfile --timeout 900",
+    ),
+    "real-scenarios": Suite(
+        "The simulator's scenarios on real clusters (root)",
+        "setup-applications",
+        f"{_PYTEST} tests/clusters -n 3 --dist worksteal",
+    ),
+    "machines-all": Suite(
+        "Installation with SSH and Ansible, and an upgrade under load (root)",
+        "setup-test",
+        f"{_PYTEST} tests/machines {_SHOW_LOGS} --ignore tests/machines/test_life_cycle.py",
+    ),
+    "life-cycle": Suite(
+        "The Django tutorial, from fresh servers to a restored database (root)",
+        "setup-tutorial setup-fresh",
+        f"{_PYTEST} tests/machines/test_life_cycle.py --capture no",
+    ),
+    "fresh": Suite(
+        "The last commit on a minimal Debian 13 (root; MODE=root|user|container)",
+        "setup-fresh",
+        "exec tests/fresh ${MODE:-root} demo test MARKERS=",
+    ),
+    "pythons": Suite(
+        "The last commit on each supported Python (micromamba)",
+        "setup-test",
+        f"{_PYTEST} tests/pythons --timeout 900",
+    ),
+    "rootless": Suite(
+        "The last commit as CI's unprivileged user, with the slow tests (root)",
+        "setup-test",
+        ".ci/run rootless",
+    ),
+    "vm-clusters": Suite(
+        "Clusters of virtual machines with Debian's kernels (root)",
+        "setup-vm",
+        f"HIVEWIRE_KERNELS=all {_PYTEST} tests/vm {_SHOW_LOGS} --ignore tests/vm/test_package.py "
+        "--ignore tests/vm/test_reboot.py --ignore tests/vm/test_kernel_rules.py",
+    ),
+    "vm-package": Suite(
+        "The deb on virtual machines (root)",
+        "setup-vm",
+        f"HIVEWIRE_KERNELS=all {_PYTEST} tests/vm/test_package.py {_SHOW_LOGS}",
+    ),
+    "vm-reboot": Suite(
+        "Reboots of virtual machines (root)",
+        "setup-vm",
+        f"HIVEWIRE_KERNELS=all {_PYTEST} tests/vm/test_reboot.py {_SHOW_LOGS}",
+    ),
+    "vm-rules": Suite(
+        "The network tests on Debian's oldest kernel (root)",
+        "setup-vm",
+        f"{_PYTEST} tests/vm/test_kernel_rules.py -n 2 --dist worksteal --verbose",
+        shards=3,
+    ),
+    "chaos-seeds": Suite(
+        "The simulations, with many seeds (SEEDS=300)",
+        "setup-test",
+        f"HIVEWIRE_SEEDS=${{SEEDS-300}} {_PYTEST} tests/sim -n auto --timeout 3600",
+        shards=3,
+    ),
+    "chaos-examples": Suite(
+        "The property tests, with new examples",
+        "setup-test",
+        "HIVEWIRE_EXPLORE=1 HIVEWIRE_EXAMPLES=2000 "
+        f"{_PYTEST} tests/unit -m hypothesis -n auto --timeout 3600",
+        shards=3,
+    ),
+    "chaos-daemons": Suite(
+        "Real daemons under random faults (MINUTES=30)",
+        "setup-test",
+        f"{_MINUTES} {_PYTEST} tests/chaos {_SHOW_LOGS}",
+    ),
+    "chaos-status": Suite(
+        "The output of doctor during random faults (root; MINUTES=30)",
+        "setup-applications",
+        f"{_MINUTES} {_PYTEST} tests/status -k test_random_faults {_SHOW_LOGS}",
+    ),
+    "injected-faults": Suite(
+        "The output of doctor for each of a list of faults (root)",
+        "setup-applications",
+        f"{_PYTEST} tests/status -k test_table {_SHOW_LOGS}",
+    ),
+}
+"""The suites of `make release-check`, in its order."""
+
+SHORT_SUITES = {
+    "unit": Suite("Single modules, and property tests", "setup-test", f"{_PYTEST} tests/unit"),
+    "sim": Suite(
+        "Protocols and whole clusters in virtual time",
+        "setup",
+        f"{_PYTEST} tests/scenarios tests/sim -n auto --dist worksteal",
+    ),
+    "e2e": Suite("Real daemons and clients", "setup-test", f"{_PYTEST} tests/e2e"),
+    "smoke": Suite(
+        "The application and guest tests that CI runs (root)",
+        "setup-applications setup-guests",
+        f"{_PYTEST} tests/applications tests/guests -m smoke -n 3 --dist loadfile --timeout 900",
+    ),
+    "postgres": Suite(
+        "PostgreSQL under faults (root; HIVEWIRE_MINUTES=30 adds random ones)",
+        "setup-applications",
+        f"{_PYTEST} tests/applications/test_postgres.py {_SHOW_LOGS}",
+    ),
+    "machines": Suite(
+        "The installation and upgrade tests that CI runs (root)",
+        "setup-test",
+        f"{_PYTEST} tests/machines -m 'not thorough'",
+    ),
+    "vm-quick": Suite(
+        "One cluster of virtual machines, with the oldest kernel (root)",
+        "setup-vm",
+        f"{_PYTEST} tests/vm/test_cluster.py",
+    ),
+}
+"""Subsets for CI and for daily work. The release check covers their tests in other suites."""
+
+
+def release_stages() -> dict[str, Suite]:
+    """Return the release suites by name, with the long ones split into shards like `vm-rules.1`."""
+    stages: dict[str, Suite] = {}
+    for name, suite in RELEASE_SUITES.items():
+        if suite.shards == 1:
+            stages[name] = suite
+            continue
+        for shard in range(1, suite.shards + 1):
+            command = f"HIVEWIRE_SHARD={shard}/{suite.shards} {suite.command}"
+            stages[f"{name}.{shard}"] = replace(suite, command=command, shards=1)
+    return stages
+
+
+SUITES = {**SHORT_SUITES, **RELEASE_SUITES, **release_stages()}
+
+
+def _print_list(title: str, suites: dict[str, Suite]) -> None:
+    sys.stdout.write(f"{title}\n")
+    for name, suite in suites.items():
+        sys.stdout.write(f"  test-{name:<19} {suite.summary}\n")
+
+
+def main() -> None:
+    """List the suites, or print one field of a suite. An unknown suite prints nothing."""
+    parser = argparse.ArgumentParser(prog="tests.suites", description=__doc__)
+    parser.add_argument("query", choices=("list", "setup", "command"))
+    parser.add_argument("name", nargs="?")
+    arguments = parser.parse_args()
+    if arguments.query == "list":
+        _print_list("Short suites", SHORT_SUITES)
+        _print_list("\nSuites of the release check", RELEASE_SUITES)
+    elif suite := SUITES.get(arguments.name):
+        sys.stdout.write(suite.setup if arguments.query == "setup" else suite.command)
+
+
+if __name__ == "__main__":
+    main()
