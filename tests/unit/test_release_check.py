@@ -15,6 +15,7 @@ from tests.suites import SUITES
 from tests.support.prerequisites import program, requires
 
 pytestmark = requires(program("make"), program("git"))
+EARLIER_ROW = "| `fuzz` | `abcdef12` | 2030-01-01 | passed | 24:15 |\n"
 MAKEFILE = """
 good: ; test $$HIVEWIRE_NO_SKIPS = 1
 bad: ; false
@@ -26,7 +27,7 @@ slow: ; sleep 600
 def checkout(tmp_path: Path) -> Path:
     (tmp_path / "Makefile").write_text(MAKEFILE)
     (tmp_path / RECORD).parent.mkdir(parents=True)
-    (tmp_path / RECORD).write_text("Text\n| `good` | |\n| `bad` | |\n| `slow` | |\n")
+    (tmp_path / RECORD).write_text(EARLIER_ROW + "| `good` | |\n| `bad` | |\n| `slow` | |\n")
     git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com"]
     for arguments in ("init", "add .", "commit --no-gpg-sign --message start"):
         subprocess.run([*git, *arguments.split()], cwd=tmp_path, check=True, capture_output=True)
@@ -75,20 +76,28 @@ def test_shards_run_each_test_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert sorted(chain(*shards)) == sorted(collect("1/1"))
 
 
-def test_record_has_a_row_for_every_stage() -> None:
-    rows = re.findall(r"^\| `([\w.-]+)` \|", (CHECKOUT / RECORD).read_text(), re.MULTILINE)
-    assert rows == list(STAGES)
+def read_record(checkout: Path) -> dict[str, list[str]]:
+    """Return the commit, date, result and duration of each stage."""
+    rows = re.findall(r"^\| `([\w.-]+)` \|(.*)\|$", (checkout / RECORD).read_text(), re.MULTILINE)
+    return {stage: [cell.strip() for cell in cells.split("|")] for stage, cells in rows}
+
+
+def test_record_of_a_new_version_has_a_row_for_every_stage(checkout: Path) -> None:
+    (checkout / RECORD).unlink()
+    run_stage(checkout, "good")
+    results = {stage: cells[2] for stage, cells in read_record(checkout).items()}
+    assert results == dict.fromkeys(STAGES, "not run") | {"good": "passed"}
 
 
 def test_each_stage_replaces_only_its_own_row(checkout: Path) -> None:
     assert run_stage(checkout, "bad") == "failed"
     assert run_stage(checkout, "good") == "passed"
     assert run_stage(checkout, "slow", limit_s=0.1) == "timed out"
-    text, *rows = (checkout / RECORD).read_text().splitlines()
+    rows = [read_record(checkout)[stage] for stage in ("good", "bad", "slow")]
     head = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=checkout, text=True)
-    assert text == "Text"
-    assert [row.split(" | ")[3] for row in rows] == ["passed", "failed", "timed out"]
-    assert {row.split(" | ")[1] for row in rows} == {f"`{head[:8]}`"}
+    assert EARLIER_ROW in (checkout / RECORD).read_text()
+    assert [row[2] for row in rows] == ["passed", "failed", "timed out"]
+    assert {row[0] for row in rows} == {f"`{head[:8]}`"}
 
 
 def test_stage_is_refused_with_uncommitted_changes(checkout: Path) -> None:
