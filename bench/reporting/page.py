@@ -75,10 +75,8 @@ def table(results: Sequence[MetricResult]) -> str:
 
 
 def _scale_table(results: Sequence[MetricResult]) -> str:
-    lines = ["| Metric | Before | Now |", "|---|--:|--:|"]
-    for it in results:
-        before = it.reference if it.before is None else _quantity(it.before, it.unit)
-        lines.append(f"| {it.title} | {before} | {_value_cell(it)} |")
+    lines = ["| Metric | Result |", "|---|--:|"]
+    lines += [f"| {result.title} | {_value_cell(result)} |" for result in results]
     return "\n".join(lines) + "\n"
 
 
@@ -146,8 +144,6 @@ def _scale_chart(results: Sequence[MetricResult]) -> str:
     """Return an SVG chart of cost against size, with one panel for each series."""
     title = "A worker's CPU time for one change, in milliseconds"
     parts = _header(title, _PANEL_TOP + _PANEL_HEIGHT + _BOTTOM)
-    parts.append(_text(_WIDTH // 2 - 8, 50, "before", "end", color=_SLOWER))
-    parts.append(_text(_WIDTH // 2 + 8, 50, "now", "start", color=_FASTER))
     for number, series in enumerate(dict.fromkeys(it.series for it in results if it.series)):
         points = [it for it in results if it.series == series]
         parts += _panel(series, points, _PANEL_LEFT + _PANEL_STEP * number)
@@ -156,25 +152,22 @@ def _scale_chart(results: Sequence[MetricResult]) -> str:
 
 def _panel(title: str, points: Sequence[MetricResult], left: int) -> list[str]:
     bottom = _PANEL_TOP + _PANEL_HEIGHT
-    highest = max(max(it.before or 1, it.value or 1) for it in points)
+    highest = max(it.value or 1 for it in points)
     xs = [left + _PANEL_WIDTH * it.size // points[-1].size for it in points]
     parts = [
         f'<path d="M{left} {_PANEL_TOP}V{bottom}h{_PANEL_WIDTH}" stroke="{_GRAY}" fill="none"/>',
         _text(left - 6, bottom + 4, "0", "end", color=_GRAY),
         _text(left + _PANEL_WIDTH // 2, bottom + 40, title, "middle"),
     ]
+    corners: list[str] = []
     for x, point in zip(xs, points, strict=True):
         parts.append(_text(x, bottom + 18, str(point.size), "middle", color=_GRAY))
-    before, now = [it.before for it in points], [it.value for it in points]
-    for color, label_offset, costs in ((_SLOWER, -8, before), (_FASTER, 15, now)):
-        corners: list[str] = []
-        for x, cost in zip(xs, costs, strict=True):
-            if cost is not None:
-                y = round(bottom - _PANEL_HEIGHT * cost / highest)
-                corners.append(f"{x},{y}")
-                parts.append(f'<circle cx="{x}" cy="{y}" r="3" fill="{color}"/>')
-                parts.append(_text(x, y + label_offset, f"{cost:.0f}", "start", color=color))
-        parts.append(f'<polyline points="{" ".join(corners)}" stroke="{color}" fill="none"/>')
+        if point.value is not None:
+            y = round(bottom - _PANEL_HEIGHT * point.value / highest)
+            corners.append(f"{x},{y}")
+            parts.append(f'<circle cx="{x}" cy="{y}" r="3" fill="{_FASTER}"/>')
+            parts.append(_text(x, y + 18, f"{point.value:.0f}", "start", color=_FASTER))
+    parts.append(f'<polyline points="{" ".join(corners)}" stroke="{_FASTER}" fill="none"/>')
     return parts
 
 

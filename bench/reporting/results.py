@@ -47,8 +47,6 @@ class MetricResult(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     """Program or setup that is measured in the same run."""
     reference: str = ""
     """Comparable figure from a separate measurement, for which no ratio is computed."""
-    before: float | None = None
-    """The value at an earlier commit, which the page on scale names."""
     series: str = ""
     """Title of the panel that shows this value in the chart of cost against size."""
     size: int = 0
