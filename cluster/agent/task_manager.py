@@ -231,6 +231,8 @@ class TaskManager:
 
     def set_cluster_info(self, info: ClusterInfo) -> None:
         """Apply the cluster's node list, keys and settings. May be called before `run`."""
+        if _contacts(info) != _contacts(self.node.info):
+            self.saver.hurry()  # after a crash, the managers may be found only through these nodes
         self.node.info = info
         self._update_network()
         self._wake_runners()
@@ -528,3 +530,10 @@ class TaskManager:
             guests=Counter(guest_state(replace(it.task, status=it.status)) for it in guests),
             restarting=sum(it.message == RESTARTING for it in statuses),
         )
+
+
+def _contacts(info: ClusterInfo | None) -> set[tuple[NodeId, str, int, bytes]]:
+    """Return the addresses and keys with which gossip reaches and authenticates each node."""
+    if info is None:
+        return set()
+    return {(it.id, it.address, it.gossip_port, it.gossip_key) for it in info.nodes}

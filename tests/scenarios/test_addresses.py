@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import time
 from collections.abc import Sequence
 from functools import partial
 from ipaddress import IPv4Address
@@ -16,8 +17,11 @@ from tests.clusters.scenario import (
     AnyLabNode,
     lab_scenario,
 )
+from tests.clusters.simulated import SimulatedCluster, SimulatedNode
 from tests.e2e.lab import managers, wait_until
 from tests.scenarios.test_liveness import is_serving, promote_workers
+from tests.simulator.launcher import simulated
+from tests.simulator.world import World
 from tests.support.recovery import assert_recovered
 
 
@@ -137,9 +141,8 @@ def test_node_keeps_its_identity_and_tasks_under_a_new_hostname(lab: AnyLab) -> 
 @lab_scenario(managers=3, workers=1)
 def test_cluster_recovers_when_all_managers_change_address(lab: AnyLab) -> None:
     m1, *_, w1 = lab.nodes
-    with lab.scheduling_only_on("m1", "m2", "m3"):  # each stores w1's address with its task
-        m1.docker("service create -d --name web --replicas 3 -p 8080:80 nginx")
-        m1.wait_running("web", 3)
+    m1.docker("service create -d --name web --replicas 3 -p 8080:80 nginx")
+    m1.wait_running("web", 3)
     moving = lab.nodes[:3]
     for node in moving:
         node.stop_daemon(signal.SIGKILL)
@@ -149,4 +152,33 @@ def test_cluster_recovers_when_all_managers_change_address(lab: AnyLab) -> None:
     wait_until("all managers are back", lambda: managers(m1.api) == {"m1", "m2", "m3"})
     wait_for_addresses(lab)
     wait_until("all replicas answer", lambda: is_serving(lab, w1))
+    assert_recovered(lab)
+
+
+@simulated
+def test_managers_that_move_right_after_a_join_meet_through_the_new_node(world: World) -> None:
+    moving = world.form_cluster(managers=3, workers=0)
+    worker = world.add_machine("w1")
+    world.join(worker, moving[0], "Worker")
+    time.sleep(0.025)  # virtual time for a disk write that has already begun
+    lab = SimulatedCluster([SimulatedNode(it) for it in (*moving, worker)], world)
+    boot_elsewhere(lab.nodes[:3])
+    wait_until("all managers are back", lambda: managers(lab["m1"].api) == {"m1", "m2", "m3"})
+    wait_for_addresses(lab)
+    assert_recovered(lab)
+
+
+@pytest.mark.slow
+@simulated
+def test_join_reconnects_a_moved_manager_that_has_missed_the_only_worker(world: World) -> None:
+    moving = world.form_cluster(managers=3, workers=0)
+    moving[2].kill_daemon()
+    worker = world.add_machine("w1")
+    world.join(worker, moving[0], "Worker")
+    lab = SimulatedCluster([SimulatedNode(it) for it in (*moving, worker)], world)
+    boot_elsewhere(lab.nodes[:3])
+    wait_until("the quorum is back", lambda: lab["m1"].api.call("GET", "/nodes"))
+    lab["m3"].wait_for_finding("swarm join")
+    lab["m3"].api.call("POST", "/swarm/join", {"RemoteAddrs": [lab["m1"].address]})
+    wait_for_addresses(lab)
     assert_recovered(lab)

@@ -33,6 +33,7 @@ from cluster.dispatch.channel import Channel
 from cluster.dispatch.client import ClientStats, SessionClient
 from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress, Registration
+from cluster.dispatch.snapshot_view import managers_in
 from cluster.images.peers.fetch import PeerFetcher
 from cluster.images.peers.keeper import CopyKeeper
 from cluster.images.peers.provider import ClusterImages
@@ -89,6 +90,9 @@ Once gossip starts, other nodes drop everything that this node advertised before
 Starting too early would briefly remove its tasks from DNS and load balancing.
 """
 FIRST_RECORDS_POLL_S = 0.01
+MEET_MANAGERS_S = 1.0
+"""Maximum time that a join waits for the managers' gossip, because some of them may be down."""
+MEET_MANAGERS_POLL_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,6 +285,17 @@ class Agent:
                 )
             )
             self._running.set()
+
+    async def meet_managers(self) -> None:
+        """Wait, with a timeout, until every manager has answered this node's gossip.
+
+        A manager that answers has this node in its member list, which it saves at once. If all
+        managers then change their addresses, they find each other through this node.
+        """
+        others = {it.node for it in managers_in(self.info)} - {self._record.node}
+        await poll_until(
+            lambda: others <= self._alive_nodes(), MEET_MANAGERS_S, MEET_MANAGERS_POLL_S
+        )
 
     async def set_address_error(self, reason: str) -> None:
         """Record why other nodes cannot reach this node, or clear the error with "".

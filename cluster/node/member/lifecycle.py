@@ -211,6 +211,8 @@ class MembershipLifecycle:
         await self._wait_until_ready(JOIN_TIMEOUT_S)
         if (current := self.membership()).state is LocalState.HELD:
             raise FailedPreconditionError(current.error)
+        if self.member is not None and self.member.agent is not None:
+            await self.member.agent.meet_managers()
 
     async def restore(self, request: RestoreRequest) -> NodeId:
         """Restore a manager from a backup, wait until it is ready, and return its node ID.

@@ -1294,3 +1294,18 @@ async def test_task_starts_only_after_its_check_resolves_to_itself(
         assert bench.status(checked.id).state is TaskState.RUNNING
     assert any(it.own_names for plan in bench.named for it in plan.sandboxes)
     assert not bench.named[-1].sandboxes[0].own_names
+
+
+@virtual
+async def test_changed_member_list_is_saved_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # No amount of waiting ends the pause between two writes.
+    monkeypatch.setattr("cluster.agent.state_saver.SAVE_AFTER_S", 1e9)
+    own, other = info(A, B).nodes
+    moved = replace(other, address="192.0.2.99")
+    rekeyed = replace(moved, gossip_key=b"new")
+    async with Bench(tmp_path).task_manager() as task_manager:
+        for nodes in ((own,), (own, other), (own, moved), (own, rekeyed), (own,)):
+            task_manager.set_cluster_info(replace(info(), nodes=nodes))
+            await wait_until(lambda: task_manager.saver.saved.info == task_manager.node.info)

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -44,7 +45,9 @@ class FakeMember:
 
     record: MembershipRecord
     restart: Callable[[], None]
-    agent: SimpleNamespace | None = field(default_factory=lambda: SimpleNamespace(gateway_pool=""))
+    agent: SimpleNamespace | None = field(
+        default_factory=lambda: SimpleNamespace(gateway_pool="", meet_managers=AsyncMock())
+    )
     manager: object = None
     is_manager: bool = False
     is_ready: bool = True
