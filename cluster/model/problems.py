@@ -59,6 +59,11 @@ REMEDIES: Mapping[str, str] = {
     ),
 }
 """The remedy for each `Reason` that has its own. It replaces the remedy of the problem's kind."""
+NEW_SOURCE_REMEDY = (
+    "Use a named volume, or create it on one node and add `deploy: {placement: {constraints: "
+    "[node.hostname==NODE]}, labels: [hivewire.node-bound=true]}`"
+)
+"""The remedy for a bind source that is known to be on no node, so creating it hides no data."""
 
 KINDS: Mapping[str, tuple[Severity, str, str]] = {
     # The data plane and its sidecars.

@@ -23,6 +23,7 @@ from cluster.api.http.request import (
     REQUEST_LINE_BYTES_MAX,
 )
 from cluster.api.server import ROUTE_MODULES
+from cluster.api.swarm.stack_trial import TRIAL_BYTES_MAX
 from cluster.dispatch.requests import TARGET_BYTES_MAX
 from docs.generate.markdown import escape, paragraph, table
 
@@ -58,7 +59,7 @@ settings have no effect either, and `docker info` warns about them.
 |---|---|
 | Path and query | {REQUEST_LINE_BYTES_MAX // 1024} KiB; {TARGET_BYTES_MAX // 1024} KiB if a worker forwards it to a manager |
 | One header | {HEADER_BYTES_MAX // 1024} KiB |
-| JSON body | {BODY_BYTES_MAX // 1024} KiB |
+| JSON body | {BODY_BYTES_MAX // 1024} KiB; {TRIAL_BYTES_MAX // 2**20} MiB for a stack's trial |
 | Values of one filter | {VALUES_MAX} |
 """  # noqa: E501  (the line is shorter after substitution)
 _EXTENSIONS = """

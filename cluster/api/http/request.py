@@ -62,15 +62,16 @@ async def read_body_untrusted(request: web.Request) -> Json:
     """Read the request body and decode it as a JSON object.
 
     Raises:
-        BodyTooLargeError: If the body exceeds `BODY_BYTES_MAX`.
+        BodyTooLargeError: If the body exceeds the request's limit, by default `BODY_BYTES_MAX`.
         InvalidArgumentError: If the body is not a JSON object, or has another content type.
     """
-    if (request.content_length or 0) > BODY_BYTES_MAX:
-        raise BodyTooLargeError(_TOO_LARGE)
+    too_large = f"the request body is larger than {request.client_max_size} bytes"
+    if (request.content_length or 0) > request.client_max_size:
+        raise BodyTooLargeError(too_large)
     try:
         body = await request.read()
     except web.HTTPRequestEntityTooLarge:
-        raise BodyTooLargeError(_TOO_LARGE) from None
+        raise BodyTooLargeError(too_large) from None
     except (web.RequestPayloadError, http_exceptions.BadHttpMessage) as error:
         raise InvalidArgumentError(f"failed to read the request body: {error}") from None
     if body and request.content_type != "application/json":
@@ -78,9 +79,6 @@ async def read_body_untrusted(request: web.Request) -> Json:
             f"unsupported Content-Type header ({request.content_type}): must be 'application/json'"
         )
     return decode_object_untrusted(body)
-
-
-_TOO_LARGE = f"the request body is larger than {BODY_BYTES_MAX} bytes"
 
 
 def version_numbers(version: str) -> tuple[int, ...]:

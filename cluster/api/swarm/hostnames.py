@@ -33,7 +33,7 @@ def check_hostnames(
         service_id: The service's ID, so that it does not conflict with its own current spec.
         snapshot: The cluster state.
         now: Current Unix time in seconds, for certificate expiry.
-        is_dry_run: Tolerate missing secrets, which a stack deployment may create later.
+        is_dry_run: Tolerate missing secrets, which `stack deploy` of release 0.4 creates later.
 
     Raises:
         InvalidArgumentError: If a TLS secret is missing or unusable.

@@ -209,7 +209,7 @@ def create_change(
     spec = _resolve(read_service_spec(body), snapshot)
     spec = with_local_image(spec, snapshot, backend.images)
     spec = _with_auth(spec, auth or _parent_auth(spec, snapshot))
-    _check(spec, service_id, snapshot, backend.now(), is_dry_run=is_dry_run)
+    check_spec(spec, service_id, snapshot, backend.now(), is_dry_run=is_dry_run)
     now = backend.now()
     service = Service(id=service_id, spec=spec, meta=Meta(created_at=now, updated_at=now))
     return PutService(service, expect=ABSENT)
@@ -248,7 +248,7 @@ def update_change(
         spec = replace(spec, task=with_order_of(service.spec.task, spec.task))
         spec = _with_auth(spec, auth or _kept_auth(service, auth_from, spec.task.image))
     _check_unchangeable(service.spec, spec)
-    _check(spec, service.id, snapshot, now, is_dry_run=is_dry_run)
+    check_spec(spec, service.id, snapshot, now, is_dry_run=is_dry_run)
     if body is not None:  # a rollback to a stricter spec must remain possible
         tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS)
         check_running_tasks(service.spec, spec, tasks.values())
@@ -383,12 +383,17 @@ def _resolve(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec:
     return with_network_ids(spec, {name: network.id for name, network in networks.items()})
 
 
-def _check(
-    spec: ServiceSpec, service_id: ServiceId, snapshot: Snapshot, now: float, *, is_dry_run: bool
+def check_spec(
+    spec: ServiceSpec,
+    service_id: ServiceId,
+    snapshot: Snapshot,
+    now: float,
+    *,
+    is_dry_run: bool = False,
 ) -> None:
     """Raise an error if a spec conflicts with the cluster state."""
     parse_constraints(spec.task.placement.constraints)
-    # The dry run of `stack deploy` omits the networks that it has not created yet.
+    # In its dry runs, `stack deploy` of release 0.4 omits the networks that it has yet to create.
     has_overlay = bool(spec.task.networks) or (is_dry_run and spec.task.options.network is None)
     check_label_requirements(spec, has_overlay=has_overlay)
     check_egress(spec)

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import suppress
+from dataclasses import replace
 from itertools import filterfalse
 from pathlib import PurePosixPath
 
@@ -18,29 +20,46 @@ from aiohttp import web
 
 from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
 from cluster.api.docker_json.fields import Fields, Json
-from cluster.api.docker_json.secret_config import read_file_spec
+from cluster.api.docker_json.secret_config import check_file_name, read_file_spec
+from cluster.api.docker_json.service_defaults import replace_network_targets
+from cluster.api.docker_json.service_view import spec_view
 from cluster.api.http.lookup import find_file, find_service
-from cluster.api.http.request import fresh_snapshot, json_response, read_body_untrusted
+from cluster.api.http.request import (
+    BODY_BYTES_MAX,
+    fresh_snapshot,
+    json_response,
+    read_body_untrusted,
+)
 from cluster.api.http.routes import RouteTable
 from cluster.api.swarm import rotation
 from cluster.api.swarm.existing_volumes import find_existing_volumes
 from cluster.api.swarm.hostnames import check_new_secret
 from cluster.api.swarm.networks import new_network
 from cluster.api.swarm.secrets_configs import new_file
-from cluster.api.swarm.services import create_change, spec_warnings, update_change
+from cluster.api.swarm.services import (
+    check_spec,
+    consent_fields,
+    create_change,
+    spec_warnings,
+    update_change,
+)
 from cluster.control.constraints import meets
 from cluster.control.forecast import ROUNDS_MAX, Forecast
 from cluster.model.container import MountKind, is_engine_socket
 from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import Availability, can_start_tasks, node_name
-from cluster.model.secret_config import FileKind
+from cluster.model.secret_config import FILES_BYTES_MAX, FileKind
 from cluster.model.service import Service, ServiceSpec
+from cluster.model.stack.trial import placeholder
 from cluster.model.templates import is_template
 from cluster.state.changes import DeleteService, PutFile, PutNetwork
 from cluster.state.snapshot import Snapshot
 from cluster.state.volumes import bindings_of
 from cluster.volumes.mounts import DOCKER_ROOT
+
+TRIAL_BYTES_MAX = BODY_BYTES_MAX + FILES_BYTES_MAX * 4 // 3
+"""The size limit of a trial. It fits all the secrets and configs of a cluster, in base64."""
 
 routes = RouteTable()
 
@@ -52,30 +71,32 @@ async def run_trial(backend: StoreLocalAndRemote, request: web.Request) -> web.R
     The body has the name of the `Stack`, and its `Steps` in order. Each has an `Action` (`create`,
     `update`, `remove` or `unchanged`), a `Kind`, a `Name`, and the body of its request as `Spec`.
 
-    The response has one result per step, up to the first rejected step that is not a service's. It
-    has an `Error` if the step would be rejected. For an accepted service, it has the `Warnings`,
-    the `Nodes` that its tasks may get, the `BindSources` that they need, and why a task would be
-    `Unplaced`, with its `Reason`.
+    The response has one result per step, with an `Error` if the step would be rejected. For an
+    accepted service, it has the fields of a dry run: the `Spec` that would be stored, `Warnings`,
+    `StopsParent` and `LoosensAccess`. It also has the `Nodes` that its tasks may get, the
+    `BindSources` that they need, and why a task would be `Unplaced`, with its `Reason`.
     """
-    body = Fields(await read_body_untrusted(request))
+    body = Fields(await read_body_untrusted(request.clone(client_max_size=TRIAL_BYTES_MAX)))
     before = await fresh_snapshot(backend)
     forecast = Forecast(before, backend.now(), backend.rng)
     results: list[Json] = []
     services: dict[ServiceId, Json] = {}
     peers = [it.text("Name") for it in body.items("Steps") if it.text("Kind") == "service"]
     for step in body.items("Steps"):
-        results.append({})
+        result: Json = {}
         try:
             if step.text("Kind") == "service":
-                service_id, warnings = await _try_service(backend, forecast, step, peers)
-                results[-1]["Warnings"] = warnings
-                services[service_id] = results[-1]
+                service_id, result = await _try_service(backend, forecast, step, before, peers)
+                services[service_id] = result
             else:
                 _try_object(backend, forecast, step, body.text("Stack"))
         except ClusterError as error:
-            results[-1]["Error"] = str(error)
-            if step.text("Kind") != "service":  # its services would only repeat the error
-                return json_response(results)
+            result = {"Error": str(error)}
+            if step.text("Kind") != "service" and step.text("Action") == "create":
+                substitute = Fields({**step.raw(), "Spec": placeholder(step.text("Name"))})
+                with suppress(ClusterError):  # the name itself may be invalid
+                    _try_object(backend, forecast, substitute, body.text("Stack"))
+        results.append(result)
         forecast.advance(services)
         await asyncio.sleep(0)  # a pass blocks the event loop
     for _ in range(ROUNDS_MAX):
@@ -98,7 +119,9 @@ async def list_missing_paths(_backend: StoreAndLocal, request: web.Request) -> w
 
 def _try_object(backend: StoreAndLocal, forecast: Forecast, step: Fields, stack: str) -> None:
     """Create a network, secret or config, or replace the content of a secret or config."""
-    snapshot, body, now = forecast.snapshot, step.fields("Spec").raw(), backend.now()
+    snapshot = forecast.snapshot
+    body = step.fields("Spec").raw()
+    now = backend.now()
     if step.text("Kind") == "network":
         forecast.commit([PutNetwork(new_network(backend, body, snapshot))])
         return
@@ -110,6 +133,7 @@ def _try_object(backend: StoreAndLocal, forecast: Forecast, step: Fields, stack:
     new = new_file(backend, kind, read_file_spec(kind, body), snapshot)
     check_new_secret(new, snapshot, now)
     if step.text("Action") == "create":
+        check_file_name(new.name)
         forecast.commit([PutFile(new)])
     else:
         old = find_file(snapshot, kind, new.name)
@@ -117,28 +141,54 @@ def _try_object(backend: StoreAndLocal, forecast: Forecast, step: Fields, stack:
 
 
 async def _try_service(
-    backend: StoreLocalAndRemote, forecast: Forecast, step: Fields, peers: list[str]
-) -> tuple[ServiceId, list[str]]:
-    """Create, update or remove a service, and return its ID and the warnings."""
-    snapshot, body, action = forecast.snapshot, step.fields("Spec"), step.text("Action")
+    backend: StoreLocalAndRemote,
+    forecast: Forecast,
+    step: Fields,
+    before: Snapshot,
+    peers: list[str],
+) -> tuple[ServiceId, Json]:
+    """Create, update or remove a service, and return its ID and its result."""
+    snapshot = forecast.snapshot
+    body = step.fields("Spec")
+    action = step.text("Action")
     container = body.fields("TaskTemplate").fields("ContainerSpec")
     for kind in FileKind:  # the client cannot know the IDs of new versions
         for reference in container.items(f"{kind.title()}s"):
             name = reference.text(f"{kind.title()}Name")
             reference.raw()[f"{kind.title()}ID"] = find_file(snapshot, kind, name).id
-    if action == "create":
+    service = None if action == "create" else find_service(snapshot, step.text("Name"))
+    if service is None:
         change = create_change(backend, body.raw(), snapshot)
-    else:
-        service = find_service(snapshot, step.text("Name"))
-        if action != "update":
-            forecast.commit([DeleteService(service.id)] if action == "remove" else [])
-            return service.id, []
+    elif action == "update":
         change = update_change(service, body.raw(), snapshot, backend.now(), images=backend.images)
+    else:
+        forecast.commit([DeleteService(service.id)] if action == "remove" else [])
+        return service.id, {}
     spec = change.service.spec
+    view = spec_view(spec)
+    result: Json = {"Spec": view, **consent_fields(spec, snapshot)}
+    if service is not None and view == spec_view(service.spec):
+        return service.id, result  # the client will send no update
+    check_spec(spec, change.service.id, _without_updates(snapshot, before), backend.now())
     bindings, warnings = await find_existing_volumes(backend, spec, snapshot)
     forecast.commit(bindings)
     forecast.put_service(change)
-    return change.service.id, spec_warnings(spec, snapshot, backend.engine_info(), peers) + warnings
+    result["Warnings"] = spec_warnings(spec, snapshot, backend.engine_info(), peers) + warnings
+    # The ID of a network that exists only in the trial would mean nothing to the user.
+    new_networks = snapshot.networks.keys() - before.networks.keys()
+    names = {str(it): snapshot.networks[it].spec.name for it in new_networks}
+    replace_network_targets(view, lambda target: names.get(target, target))
+    return change.service.id, result
+
+
+def _without_updates(snapshot: Snapshot, before: Snapshot) -> Snapshot:
+    """Return the trial's state, but with its remaining services as they were `before`.
+
+    Stages can reorder updates, so a service cannot count on a port or hostname that another frees.
+    """
+    remaining = {it.spec.name for it in snapshot.services.values()}
+    services = {it.id: it for it in before.services.values() if it.spec.name in remaining}
+    return replace(snapshot, services=services)
 
 
 def _prediction(forecast: Forecast, service: Service, before: Snapshot) -> Json:

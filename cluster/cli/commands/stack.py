@@ -174,7 +174,7 @@ def deploy(
     deployment = plan()
     if dry_run:
         echo("\n".join([*(builds.lines() if builds else ()), *deployment.lines()]))
-        deployment.print_warnings(is_dry_run=True)
+        deployment.report.print_warnings(is_dry_run=True)
         return
     if builds:  # plan again, with the new digests and the cluster's current state
         images.built = builds.run(quiet=quiet)
@@ -281,7 +281,7 @@ def _load(
 
 
 def _warn(warnings: Iterable[Problem]) -> None:
-    from cluster.cli.stack.deploy import relative_location  # noqa: PLC0415
+    from cluster.cli.stack.report import relative_location  # noqa: PLC0415
 
     for warning in dict.fromkeys(warnings):
         echo(f"warning: {relative_location(warning)}", err=True)
@@ -303,7 +303,7 @@ def _planner(
     quiet: bool,
 ) -> Callable[[], Deployment]:
     """Return a function that plans with the current images, and prints each message only once."""
-    from cluster.cli.stack.deploy import Deployment  # noqa: PLC0415
+    from cluster.cli.stack.deploy import plan_deployment  # noqa: PLC0415
     from cluster.cli.stack.local_sources import with_storage  # noqa: PLC0415
     from cluster.cli.stack.service_writes import completed_services  # noqa: PLC0415
     from cluster.compose.service import is_written_for_compose  # noqa: PLC0415
@@ -328,16 +328,22 @@ def _planner(
             if line not in shown:
                 shown.add(line)
                 echo(line, err=True)
-        return Deployment(
-            daemon, stored, images, is_pruned=prune, is_detached=detach, completed=completed
-        ).plan(existing)
+        return plan_deployment(
+            daemon,
+            stored,
+            images,
+            existing,
+            completed=completed,
+            is_pruned=prune,
+            is_detached=detach,
+        )
 
     return plan
 
 
 def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:
     """Call a function of `cluster.compose`, and convert its errors to a `CliError`."""
-    from cluster.cli.stack.deploy import relative_location  # noqa: PLC0415
+    from cluster.cli.stack.report import relative_location  # noqa: PLC0415
     from cluster.compose.tree import ComposeError  # noqa: PLC0415
 
     try:

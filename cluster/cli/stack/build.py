@@ -12,9 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from cluster.cli.stack.builders import find_builder
-from cluster.cli.stack.deploy import relative_location
 from cluster.cli.stack.images import NODE_TIMEOUT_S, ImageUse, image_uses, stable_digest
 from cluster.cli.stack.project_files import build_link_problems
+from cluster.cli.stack.report import relative_location
 from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.progress import POLL_PERIOD_S
 from cluster.cli.upload import Uploaded, upload_images

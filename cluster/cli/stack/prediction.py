@@ -2,79 +2,82 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from enum import Enum, auto
 from http import HTTPStatus
 
 from cluster.cli.stack.images import NODE_TIMEOUT_S, ImageResolver
-from cluster.cli.stack.progress import remedy_for
+from cluster.cli.stack.old_managers import missing_fields, without_config_data
+from cluster.cli.stack.stages import Step
 from cluster.cli.terminal.output import echo
 from cluster.client.api import Client, segment
-from cluster.client.errors import ApiError, CliError, without_grpc_status
+from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
-from cluster.compose.plan import StackAction, StackChange
+from cluster.compose.plan import StackAction
+from cluster.model.problems import NEW_SOURCE_REMEDY, REMEDIES, task_remedy
 from cluster.model.syntax.text import printable
+from cluster.model.task import Reason, missing_source_reason
 
 
-class Outcome(Enum):
-    """The effect of a finding on the deployment."""
+def run_trial(
+    daemon: Client, stack: str, steps: Sequence[Step], existing: Mapping[str, JsonObject]
+) -> list[JsonObject]:
+    """Return the result that each step would have. This changes nothing.
 
-    REJECTED = auto()
-    """The manager would reject the request."""
-    BLOCKED = auto()
-    """A changed service could not start until the nodes or the registry change."""
-    WARNING = auto()
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """A predicted error or warning for one step of a deployment."""
-
-    change: StackChange
-    outcome: Outcome
-    text: str
-
-
-def predict(
-    daemon: Client, stack: str, steps: Sequence[tuple[StackChange, Json]], images: ImageResolver
-) -> Iterator[Finding]:
-    """Yield the errors and warnings that a deployment would have. This changes nothing.
+    `cluster.api.swarm.stack_trial` describes a result. It is empty for a step without a request.
 
     Args:
         daemon: Client for a manager.
         stack: Stack name.
-        steps: The changes in order, each with the body of its request.
-        images: The resolver that has pinned the services' images.
+        steps: The steps in order.
+        existing: The stack's deployed services, by name.
     """
-    sent = [
-        {"Action": it.action, "Kind": it.kind, "Name": it.name, "Spec": body} for it, body in steps
-    ]
     try:
-        results = daemon.post("/hivewire/stacks/trial", body={"Stack": stack, "Steps": sent})
+        results = _post_trial(daemon, stack, steps)
     except ApiError as error:
         if error.status != HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
             raise
-        echo(f"warning: failed to predict the result: {error.reason}", err=True)
-        return
-    for (change, body), result in zip(steps, results.items(), strict=False):
-        if reason := result.text("Error"):
-            yield Finding(change, Outcome.REJECTED, without_grpc_status(reason))
-        yield from (Finding(change, Outcome.WARNING, it) for it in result.texts("Warnings"))
-        is_changed = change.action is not StackAction.UNCHANGED
-        obstacles = [_explained(result.text("Unplaced"), change.name)]
-        if is_changed:
-            obstacles += _missing_sources(daemon, result)
-            refusal = images.refusal(body, is_new=change.action is StackAction.CREATE)
-            obstacles.append(_explained(refusal, change.name))
-        for text in filter(None, obstacles):
-            yield Finding(change, Outcome.BLOCKED if is_changed else Outcome.WARNING, text)
+        results = _post_trial(daemon, stack, [without_config_data(step) for step in steps])
+        if any("Spec" in result for result in results):
+            raise  # a current manager accepts as much as the cluster can store
+    if not any("Spec" in result or "Error" in result for result in results):  # release 0.4
+        for step, result in zip(steps, results, strict=True):
+            result.update(missing_fields(daemon, step, existing))
+    return [JsonObject(result) for result in results]
 
 
-def _explained(error: str, service: str = "", *, is_on_no_node: bool = False) -> str:
-    return "\n  ".join([error, *remedy_for(error, service, is_on_no_node=is_on_no_node)])
+def _post_trial(daemon: Client, stack: str, steps: Sequence[Step]) -> list[Json]:
+    requests = [(index, it) for index, step in enumerate(steps) for it in _requests(step)]
+    body = {"Stack": stack, "Steps": [request for _, request in requests]}
+    answers = daemon.post("/hivewire/stacks/trial", body=body).items()
+    results: list[Json] = [{} for _ in steps]
+    for (index, _), answer in zip(requests, answers, strict=False):  # 0.4 stops at some errors
+        results[index].update(answer.fields())
+    return results
+
+
+def _requests(step: Step) -> Iterator[Json]:
+    subject = {"Kind": step.change.kind, "Name": step.change.name}
+    if step.removed or step.is_recreated:
+        yield {**subject, "Action": StackAction.REMOVE}
+    if step.body:
+        action = StackAction.CREATE if step.is_recreated else step.change.action
+        yield {**subject, "Action": action, "Spec": step.body}
+
+
+def obstacles(
+    daemon: Client, step: Step, result: JsonObject, images: ImageResolver
+) -> Iterator[str]:
+    """Yield the reasons why a service that has passed the trial could not start, with remedies."""
+    change = step.change
+    if error := result.text("Unplaced"):
+        yield f"{error}\n  {task_remedy(result.text('Reason'), change.name, is_pending=True)}"
+    if change.action is not StackAction.UNCHANGED:
+        yield from _missing_sources(daemon, result)
+        is_new = change.action is StackAction.CREATE or step.is_recreated
+        if error := images.refusal(step.body, is_new=is_new):
+            yield f"{error}\n  {REMEDIES[Reason.IMAGE]}"
 
 
 def volume_exists(daemon: Client, name: str) -> bool:
@@ -94,7 +97,8 @@ def volume_exists(daemon: Client, name: str) -> bool:
 
 def _missing_sources(daemon: Client, result: JsonObject) -> Iterator[str]:
     """Yield an error for each bind source that is missing on a node that would need it."""
-    needed, bounded = result.texts("BindSources"), daemon.with_timeout(NODE_TIMEOUT_S)
+    needed = result.texts("BindSources")
+    bounded = daemon.with_timeout(NODE_TIMEOUT_S)
     nodes = result.fields("Nodes") if needed else {}
     lacking: dict[str, list[str]] = {}
     for node, name in nodes.items():
@@ -112,4 +116,6 @@ def missing_source_error(source: str, lacking: Sequence[str], eligible_count: in
     is_on_no_node = len(lacking) == eligible_count
     scope = "on any eligible node" if is_on_no_node else "on some nodes"
     error = f"bind source path does not exist {scope} ({', '.join(sorted(lacking))}): {source}"
-    return _explained(error, is_on_no_node=is_on_no_node)
+    reason = missing_source_reason(source)
+    may_create = is_on_no_node and reason is Reason.BIND_SOURCE
+    return f"{error}\n  {NEW_SOURCE_REMEDY if may_create else REMEDIES[reason]}"

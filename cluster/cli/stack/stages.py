@@ -36,8 +36,12 @@ class Step:
     """The planned change of one object."""
 
     change: StackChange
-    perform: Callable[[], object]
+    perform: Callable[[], object] = lambda: None
     """Sends the requests. It is called again after it raises `NotYetError`."""
+    body: Json = field(default_factory=Json)
+    """The request that the trial validates, if any."""
+    is_recreated: bool = False
+    """Whether the step removes a service and creates it again."""
     removed: Json = field(default_factory=Json)
     """The spec of the service that the step removes, if any."""
 

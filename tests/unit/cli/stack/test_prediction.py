@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import create_autospec
 
 import pytest
 
@@ -90,6 +91,59 @@ async def test_conflict_between_new_objects_is_rejected_even_if_detached(
     write(*services, rest=rest)
     assert reason in await rejection(shell)
     assert reason in await shell.run("stack", "deploy", "--detach", code=1)
+
+
+async def test_errors_of_a_service_and_of_its_objects_are_reported_together(
+    shell: Shell, tmp_path: Path
+) -> None:
+    (tmp_path / "empty").touch()
+    uses = "networks: [bad, absent], secrets: [bad, absent], ports: ['80:80']"
+    rest = """
+networks: {bad: {driver_opts: {encrypted: maybe}}, absent: {external: true}}
+secrets: {bad: {file: empty}, absent: {external: true}}
+configs: {c: {name: no/slash, content: c}}
+"""
+    write(uses, uses, rest=rest)
+    lines = (await rejection(shell)).splitlines()[:-1]
+    assert [line.split(": ")[1] for line in lines] == [
+        "external network absent does not exist",
+        "external secret absent does not exist",
+        "network x_bad",
+        "secret x_bad",
+        "config no/slash",
+        "service x_s1",
+    ]
+    assert "port '80' is already in use" in lines[-1]
+
+
+def large_configs() -> str:
+    """Return a section with configs that together exceed the usual limit of a request."""
+    Path("large").write_text("x" * 900_000)
+    return "configs: {a: &c {file: large}, b: *c, c: *c, d: *c}"
+
+
+async def test_stack_with_large_configs_is_predicted(shell: Shell) -> None:
+    write(SSD, rest=large_configs())
+    assert "no suitable node" in await shell.run("stack", "deploy", "--dry-run", code=1)
+
+
+async def test_port_that_only_a_later_stage_frees_is_rejected(shell: Shell) -> None:
+    write("", "ports: ['80:80']", "")
+    await shell.run("stack", "deploy", "--detach")
+    write("", "depends_on: {s0: {condition: service_healthy}}", "ports: ['80:80']")
+    assert "x_s2: port '80' is already in use" in await rejection(shell)
+
+
+async def test_stack_is_validated_in_one_request(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write("", "")
+    await shell.run("stack", "deploy", "--detach")
+    write("", "networks: [default, n]", "", rest="networks: {n: }\nconfigs: {c: {content: c}}")
+    post = create_autospec(Client.post, side_effect=Client.post)
+    monkeypatch.setattr(Client, "post", post)
+    assert "Target=x_n" in await shell.run("stack", "deploy", "--dry-run")
+    assert [call.args[1] for call in post.call_args_list] == ["/hivewire/stacks/trial"]
 
 
 async def test_update_is_rejected_if_its_tasks_do_not_fit_beside_the_old_ones(shell: Shell) -> None:

@@ -1,0 +1,166 @@
+"""Drafts the steps of a deployment for a stack's networks, secrets and configs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from copy import deepcopy
+from functools import partial
+from typing import cast
+
+from cluster.cli.stack.prediction import volume_exists
+from cluster.cli.stack.report import Report, relative_location
+from cluster.cli.stack.stages import Step
+from cluster.client.api import Client, segment
+from cluster.client.errors import ApiError
+from cluster.client.json_object import JsonObject
+from cluster.compose.fields import Json
+from cluster.compose.plan import StackAction, StackChange, differences
+from cluster.compose.service import NODE_NETWORKS
+from cluster.compose.stack import ExternalObject, Stack
+from cluster.model.label_names import STACK_LABEL
+from cluster.model.labels import ATTACH_CONSTRAINT_LABEL
+from cluster.model.stack.trial import placeholder
+
+_FILE_KINDS = ("secret", "config")
+_VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
+"""Network option that the cluster sets itself, and that comparisons therefore ignore."""
+_ENCRYPTED_OPTION = "encrypted"
+"""Network option that the cluster sets itself if it encrypts all networks."""
+
+
+class ObjectPlanner:
+    """Compares the objects that services use with the cluster's, and keeps track of their IDs."""
+
+    def __init__(self, daemon: Client, stack: Stack, report: Report) -> None:
+        self._daemon = daemon
+        self._stack = stack
+        self._report = report
+        self._ids: dict[tuple[str, str], str] = {}
+        """IDs of the secrets and configs that exist by now, keyed by (kind, name)."""
+        self._replaced: set[tuple[str, str]] = set()
+        """Those that get new content."""
+
+    def draft(self) -> Iterator[Step]:
+        """Yield the steps, and report the errors that the trial cannot find."""
+        for external in self._stack.externals:
+            yield from self._check_external(external)
+        yield from map(self._draft_network, self._stack.networks)
+        for kind, requests in (("secret", self._stack.secrets), ("config", self._stack.configs)):
+            for request in requests:
+                try:
+                    yield self._draft_file(kind, request)
+                except ApiError as error:
+                    self._report.reject(kind, str(request["Name"]), error.reason)
+
+    def with_ids(self, spec: Json) -> Json:
+        """Return a service spec with the IDs of those of its secrets and configs that exist."""
+        spec = deepcopy(spec)
+        for kind, name, reference in _references(spec):
+            if (kind, name) in self._ids:
+                reference[f"{kind.title()}ID"] = self._ids[kind, name]
+        return spec
+
+    def new_contents(self, spec: Json) -> list[str]:
+        """Return a line for each secret and config of a service that gets new content."""
+        return [
+            f"{kind} {name}: new content"
+            for kind, name, _ in _references(spec)
+            if (kind, name) in self._replaced
+        ]
+
+    def _check_external(self, external: ExternalObject) -> Iterator[Step]:
+        """Report a missing object, and yield a placeholder with which its services are tried."""
+        kind, name = external.kind, external.name
+        if kind == "network" and name in NODE_NETWORKS:
+            return
+        if kind == "volume" and volume_exists(self._daemon, name):
+            return
+        if self._find(kind, name) is None:
+            example = f"hivewire {kind} create {name}" + (" FILE" if kind in _FILE_KINDS else "")
+            self._report.errors.append(
+                f"{relative_location(external.reference.location)}: external {kind} {name} "
+                f"does not exist: create it first (`{example}`), or remove `external`"
+            )
+            if kind != "volume":
+                yield Step(StackChange(StackAction.CREATE, kind, name), body=placeholder(name))
+
+    def _draft_network(self, request: Json) -> Step:
+        name = str(request["Name"])
+        found = self._find("network", name)
+        if found is None:
+            create = partial(self._daemon.post, "/networks/create", body=request)
+            return Step(StackChange(StackAction.CREATE, "network", name), create, request)
+        if found.fields("Labels").get(STACK_LABEL) != self._stack.name:
+            self._report.reject("network", name, "exists outside this stack: add `external: true`")
+        elif changed := self._network_differences(found, JsonObject(request)):
+            reason = f"a network cannot be changed ({'; '.join(changed)}): use another name"
+            self._report.reject("network", name, reason)
+        return Step(StackChange(StackAction.UNCHANGED, "network", name))
+
+    def _network_differences(self, found: JsonObject, request: JsonObject) -> tuple[str, ...]:
+        options = found.fields("Options")
+        options.pop(_VNI_OPTION, None)
+        is_requested = _ENCRYPTED_OPTION in request.fields("Options")
+        if not is_requested and self._daemon.get("/swarm").flag("EncryptNetworks"):
+            options.pop(_ENCRYPTED_OPTION, None)
+        return differences({**_settings(found), "Options": options}, _settings(request))
+
+    def _draft_file(self, kind: str, request: Json) -> Step:
+        """Return the step of a secret or config.
+
+        New content updates no service of the stack: each gets the new version in its own step,
+        which may have to wait for a migration.
+        """
+        name = str(request["Name"])
+
+        def store(path: str, query: dict[str, str]) -> None:
+            self._ids[kind, name] = self._daemon.post(path, query, request).text("ID")
+
+        found = self._find(kind, name)
+        if found is None:
+            create = partial(store, f"/{kind}s/create", {})
+            return Step(StackChange(StackAction.CREATE, kind, name), create, request)
+        # Only a manager can compare the content, because it never reveals a secret.
+        path = f"/hivewire/{kind}s/{segment(found.text('ID'))}/replace"
+        query = {"stack": self._stack.name}
+        compared = self._daemon.post(path, {**query, "dryRun": "true"}, request)
+        if not compared.flag("Changed"):
+            return self._draft_labels(kind, found, request)
+        if found.fields("Spec.Labels").get(STACK_LABEL) != self._stack.name:
+            reason = "exists outside this stack with other content: add `external: true`"
+            self._report.reject(kind, name, reason)
+        self._replaced.add((kind, name))
+        others = tuple(f"also updates service {it}" for it in compared.texts("Names"))
+        change = StackChange(StackAction.UPDATE, kind, name, others)
+        return Step(change, partial(store, path, query), request)
+
+    def _draft_labels(self, kind: str, found: JsonObject, request: Json) -> Step:
+        name = str(request["Name"])
+        changed = differences({"Labels": found.get("Spec.Labels")}, {"Labels": request["Labels"]})
+        if not changed:
+            return Step(StackChange(StackAction.UNCHANGED, kind, name))
+        path = f"/{kind}s/{segment(found.text('ID'))}/update"
+        query = {"version": str(found.number("Version.Index"))}
+        update = partial(self._daemon.post, path, query, request)
+        return Step(StackChange(StackAction.UPDATE, kind, name, changed), update)
+
+    def _find(self, kind: str, name: str) -> JsonObject | None:
+        """Fetch an object, and remember the ID of a secret or config."""
+        found = self._daemon.find(f"/{kind}s/{segment(name)}")
+        if found is not None and kind in _FILE_KINDS:
+            self._ids[kind, name] = found.text("ID")
+        return found
+
+
+def _settings(network: JsonObject) -> Json:
+    """Return the settings in which an existing network must match the Compose file."""
+    settings = {key: network.get(key) for key in ("Driver", "Internal", "Attachable", "Options")}
+    settings[ATTACH_CONSTRAINT_LABEL] = network.fields("Labels").get(ATTACH_CONSTRAINT_LABEL)
+    return settings
+
+
+def _references(spec: Json) -> Iterator[tuple[str, str, Json]]:
+    """Yield the kind, the name and the entry of each secret and config in a service spec."""
+    for kind in _FILE_KINDS:
+        for reference in JsonObject(spec).items(f"TaskTemplate.ContainerSpec.{kind.title()}s"):
+            yield kind, reference.text(f"{kind.title()}Name"), cast("Json", reference.raw())

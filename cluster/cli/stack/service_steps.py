@@ -1,0 +1,175 @@
+"""Drafts the steps of a deployment for a stack's services, and completes them after the trial.
+
+A manager adds defaults to a spec, and resolves its names. Every existing service is therefore
+drafted as an update, and only the spec from the trial shows whether anything changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from functools import partial
+
+from cluster.cli.stack.derived_jobs import parent_of, stops_parent
+from cluster.cli.stack.images import ImageResolver
+from cluster.cli.stack.object_steps import ObjectPlanner
+from cluster.cli.stack.report import Report
+from cluster.cli.stack.service_writes import (
+    has_active_task,
+    has_failed,
+    must_recreate,
+    with_run_count,
+    would_loop,
+    write_service,
+)
+from cluster.cli.stack.shared_volumes import contested_volumes
+from cluster.cli.stack.stages import Step
+from cluster.cli.terminal.progress import is_job
+from cluster.client.api import Client, segment
+from cluster.client.json_object import JsonObject
+from cluster.compose.dependencies import awaited_jobs
+from cluster.compose.fields import IMAGE_LABEL, Json
+from cluster.compose.plan import StackAction, StackChange, differences
+from cluster.compose.stack import Stack
+from cluster.model.stack.release import PEERS_HEADER
+
+_REPLICAS = "Mode.Replicated.Replicas"
+_RECREATED = "Mode: changes to or from a job, so the service is removed and created again"
+_REPEATED = "runs again, because its last run failed"
+_HELD_BACK = (
+    "it has completed, and does not run again although {tag} has changed. To run it, use "
+    "`hivewire service update --image {tag} {service}`. A migration runs for each new image if "
+    "another service depends on it with service_completed_successfully"
+)
+_WOULD_LOOP = (
+    "it has completed, but with a `deploy` section it would run again and again. Add "
+    "`restart: on-failure`, or that condition to its restart_policy. For a server, add "
+    "`restart: always`"
+)
+_RENAMED = (
+    "service {} is no longer in the file, but still writes to the volume {}, and two servers "
+    "corrupt a database. If it was renamed, use --prune. If they can share the volume, set the "
+    "service label hivewire.shared-volumes=true"
+)
+_NOT_INTERRUPTIBLE = (
+    "pre_start must stop the service to write to its volume, which requires one replica that "
+    "restarts. If tasks can share the volume, set the service label hivewire.shared-volumes=true"
+)
+
+
+class ServicePlanner:
+    """Compares a stack's services with the deployed ones, which `existing` has by name."""
+
+    def __init__(
+        self,
+        daemon: Client,
+        stack: Stack,
+        report: Report,
+        objects: ObjectPlanner,
+        existing: Mapping[str, JsonObject],
+    ) -> None:
+        self._daemon = daemon
+        self._report = report
+        self._objects = objects
+        self._existing = existing
+        self._specs = {str(spec["Name"]): JsonObject(spec) for spec in stack.services}
+        self._awaited = awaited_jobs(stack.dependencies)
+        self.restarted: set[str] = set()
+        """The existing services for which `review` has found that they get new tasks."""
+
+    def draft_removals(self, *, is_pruned: bool) -> list[Step]:
+        """Return the steps that prune services, or else check that those services can stay."""
+        steps: list[Step] = []
+        for name in sorted(self._existing.keys() - self._specs.keys()):
+            service = self._existing[name]
+            if not is_pruned:
+                self._check_renamed(service.at("Spec"))
+            # A derived job may finish, such as that of a `service run`.
+            elif not (parent_of(service.at("Spec")) and has_active_task(self._daemon, service)):
+                change = StackChange(StackAction.REMOVE, "service", name)
+                remove = partial(self._daemon.delete, f"/services/{segment(service.text('ID'))}")
+                steps.append(Step(change, remove, removed=service.fields("Spec")))
+        return steps
+
+    def draft(self, images: ImageResolver) -> list[Step]:
+        """Return a step that creates or updates each service."""
+        return [self._draft(name, images) for name in self._specs]
+
+    def review(self, draft: Step, result: JsonObject, completed: Collection[str]) -> Step:
+        """Return a step with its differences from the deployed service, given its trial's result.
+
+        `completed` has the names of the services that would run again if they got new tasks.
+        """
+        name = draft.change.name
+        if stops_parent(result):
+            self._check_interruptible(name)
+        if name not in self._existing:
+            return draft
+        lines: list[str] = []
+        if draft.is_recreated:
+            self.restarted.add(name)
+        else:
+            stored = self._existing[name].fields("Spec")
+            # In the trial, a secret with new content has an ID that it will never have again.
+            desired = self._objects.with_ids(result.fields("Spec"))
+            contents = self._objects.new_contents(desired)
+            lines = [*differences(stored, desired), *contents]
+            if contents or differences(stored, {**stored, "TaskTemplate": desired["TaskTemplate"]}):
+                self.restarted.add(name)
+        lines += draft.change.differences
+        if name in self.restarted and name in completed:
+            lines.append("runs again, although it has completed")
+        if not lines:
+            return Step(StackChange(StackAction.UNCHANGED, "service", name))
+        return replace(draft, change=replace(draft.change, differences=tuple(lines)))
+
+    def _draft(self, name: str, images: ImageResolver) -> Step:
+        spec, headers = images.pinned(self._specs[name].fields(), self._image_source(name))
+        if name in images.frozen and (tag := images.held_back.get(name)):
+            self._report.warnings.append((name, _HELD_BACK.format(tag=tag, service=name)))
+        existing = self._existing.get(name)
+        is_recreated = existing is not None and must_recreate(existing, spec)
+        if existing is None:
+            change = StackChange(StackAction.CREATE, "service", name)
+        elif is_recreated:
+            change = StackChange(StackAction.UPDATE, "service", name, (_RECREATED,))
+        else:
+            if would_loop(self._daemon, existing, spec):
+                self._report.reject("service", name, _WOULD_LOOP)
+            is_awaited_job = name in self._awaited and is_job(existing)
+            is_repeated = is_awaited_job and has_failed(self._daemon, existing)
+            spec = with_run_count(spec, existing.at("Spec"), is_repeated=is_repeated)
+            lines = (_REPEATED,) if is_repeated else ()
+            change = StackChange(StackAction.UPDATE, "service", name, lines)
+        write = partial(self._write, name, spec, {**headers, PEERS_HEADER: " ".join(self._specs)})
+        return Step(change, write, self._objects.with_ids(spec), is_recreated=is_recreated)
+
+    def _write(self, name: str, spec: Json, headers: Mapping[str, str]) -> None:
+        spec = self._objects.with_ids(spec)  # its secrets and configs exist by now
+        existing = self._existing.get(name)
+        is_awaited = name in self._awaited
+        for text in write_service(self._daemon, spec, headers, existing, is_awaited=is_awaited):
+            self._report.print_warning(name, text)
+
+    def _image_source(self, name: str) -> JsonObject | None:
+        """Return the deployed spec whose digest a service may keep. A job follows its parent."""
+        spec = self._specs[name]
+        image = spec.fields("Labels").get(IMAGE_LABEL)
+        source = self._existing.get(parent_of(spec))
+        if source is None or source.fields("Spec.Labels").get(IMAGE_LABEL) != image:
+            source = self._existing.get(name)
+        return source.at("Spec") if source else None
+
+    def _check_renamed(self, old: JsonObject) -> None:
+        """Reject a new service that would write to a volume while its former self still does."""
+        for name in sorted(self._specs.keys() - self._existing.keys()):
+            if volumes := contested_volumes(self._specs[name], old):
+                reason = _RENAMED.format(old.text("Name"), min(volumes))
+                self._report.reject("service", name, reason)
+
+    def _check_interruptible(self, job: str) -> None:
+        """Reject a job that needs its parent's volume, unless the parent can pause for it."""
+        parent = self._specs.get(parent_of(self._specs[job]), JsonObject(None))
+        is_single = "Replicated" in parent.fields("Mode") and parent.number(_REPLICAS) <= 1
+        if not is_single or parent.text("TaskTemplate.RestartPolicy.Condition") == "none":
+            self._report.reject("service", job, _NOT_INTERRUPTIBLE)
