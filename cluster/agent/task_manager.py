@@ -30,9 +30,12 @@ from typing import Annotated
 from cluster.agent.endpoints.host_probe import HostProbe
 from cluster.agent.endpoints.publisher import Gossip
 from cluster.agent.plan.access_plan import all_policies, with_retained_policies
+from cluster.agent.plan.applier import ApplyNames, BeforeApply
 from cluster.agent.plan.https_routes import HttpsRoutes
-from cluster.agent.plan.plan_loop import ApplyNames, BeforeApply, LocalState, PlanLoop, PlanStats
+from cluster.agent.plan.local_state import LocalState
+from cluster.agent.plan.plan_loop import PlanLoop
 from cluster.agent.plan.port_conflicts import ProxySocket
+from cluster.agent.plan.stats import PlanStats
 from cluster.agent.state_file import AgentState
 from cluster.agent.state_saver import StateSaver
 from cluster.agent.tasks import local_restart

@@ -28,16 +28,23 @@ class HostPortMonitor:
     """Polls the ports on which other programs on this host listen."""
 
     def __init__(
-        self, list_ports: Callable[[], AbstractSet[Listener]], on_change: Callable[[], None]
+        self,
+        list_ports: Callable[[], AbstractSet[Listener]],
+        on_change: Callable[[], None],
+        on_yield: Callable[[], None],
     ) -> None:
         """Create the monitor.
 
         Args:
             list_ports: Returns the host's listening ports without blocking. May raise OSError.
             on_change: Called when `ports` changes.
+            on_yield: Called when `yielded` changes.
         """
         self._list_ports = list_ports
         self._on_change = on_change
+        self._on_yield = on_yield
+        self.yielded: frozenset[Port] = frozenset()
+        """The published ports that the plan leaves to those programs."""
         self._seen_at: dict[Listener, float] = {}
         self._error = ""
 
@@ -45,6 +52,17 @@ class HostPortMonitor:
     def ports(self) -> AbstractSet[Listener]:
         """The ports that are in use, or were within the last `FREE_AFTER_S`."""
         return self._seen_at.keys()
+
+    def set_yielded(self, yielded: frozenset[Port]) -> None:
+        """Update `yielded`, and report a change."""
+        if yielded != self.yielded:
+            self.yielded = yielded
+            ports = [f"{number}/{protocol}" for protocol, number in sorted(yielded)]
+            logger.warning(
+                "published ports not served because host programs use them: ports=%s",
+                ports or "none",
+            )
+            self._on_yield()
 
     def poll(self) -> None:
         """Read the host's listening ports once, and update `ports`."""

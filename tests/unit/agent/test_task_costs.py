@@ -12,7 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.agent.plan.plan_loop import LocalState, PlanLoop
+from cluster.agent.plan.local_state import LocalState
+from cluster.agent.plan.plan_loop import PlanLoop
 from cluster.agent.state_file import AgentState, StateFile
 from cluster.agent.tasks import state_machine
 from cluster.agent.tasks.local_task import LocalTask

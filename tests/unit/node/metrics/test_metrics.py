@@ -11,7 +11,7 @@ from typing import Any, get_type_hints
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
-from cluster.agent.plan.plan_loop import PlanStats
+from cluster.agent.plan.stats import PlanStats
 from cluster.agent.task_manager import TaskManagerStats
 from cluster.aio.timed_loop import LoopStats
 from cluster.api.admin.metrics import API
