@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cluster.api.docker_json.request_keys import ANY_KEYS, KeyTree, MapOf
-from cluster.api.http.allowlist import HEADLINE, HIDDEN, REASON, REASONS, VISIBLE
+from cluster.api.http.allowlist import ERROR, HEADLINE, HIDDEN, SUMMARIES, VISIBLE
 from docs.generate.markdown import code_list, paragraph, table
 
 _INTRODUCTION = f"""
@@ -25,14 +25,15 @@ data, and the options of volumes and log drivers are hidden.
 - A field marked (error) can quote hidden fields, so its details are replaced with
   `{HIDDEN}`.
 
-Of an error, only a beginning that matches one of these patterns is visible:
+The scheduler's errors are visible in full. Another error of a task is summarized according to its
+[reason](problems.md#reasons):
 """
 
 
 def blocks() -> Iterator[str]:
     """Yield the Markdown blocks of the page."""
     yield _INTRODUCTION
-    yield "\n".join(("```text", *REASONS, "```"))
+    yield table(("Reason", "Summary"), ((f"`{it}`", text) for it, text in SUMMARIES.items()))
     for tree in dict.fromkeys(VISIBLE.values()):
         paths = [path.replace(":.+", "") for path, it in VISIBLE.items() if it is tree]
         yield "## Other routes" if tree is ANY_KEYS else f"## `{paths[0]}`"
@@ -58,4 +59,4 @@ def _rows(tree: KeyTree, path: str) -> Iterator[tuple[str, str]]:
 def _field(key: str, tree: KeyTree) -> str:
     if tree is ANY_KEYS:
         return f"`{key}.*`"
-    return f"`{key}` (error)" if tree in (REASON, HEADLINE) else f"`{key}`"
+    return f"`{key}` (error)" if tree in (ERROR, HEADLINE) else f"`{key}`"

@@ -52,7 +52,9 @@ async def run_diagnostics(backend: StoreAndLocal, request: web.Request) -> web.R
     view, hostname = ClusterView(backend), backend.engine_info().hostname
     problems = view.problems()
     if is_read_only(request):
-        problems = [replace(it, cause=str(visible(it.cause, HEADLINE))) for it in problems]
+        problems = [
+            replace(it, cause=str(visible(it.cause, HEADLINE, it.reason))) for it in problems
+        ]
     names = {str(key): node.description.hostname for key, node in view.snapshot.nodes.items()}
     found = with_problems(found, problems, hostname, names)
     if backend.membership().node and not view.snapshot.index:

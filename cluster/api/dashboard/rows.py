@@ -92,6 +92,8 @@ class TaskRow(Struct, frozen=True):
     """The task's host-mode ports, or all published ports of a guest."""
     restarts: int | None = None
     """See `restart_count`. It is None on a worker, for the tasks of other nodes."""
+    reason: str = ""
+    """The code of `problem`, if that is the task's own error."""
 
 
 class Update(Struct, frozen=True):

@@ -159,6 +159,7 @@ def task_rows(
             addresses6=_addresses6(addresses, networks) if has_ipv6 else {},
             ports=tuple(map(_describe_port, ports)),
             restarts=restart_count(task) if task.spec.image else None,
+            reason=task.status.reason,
         )
     return rows
 

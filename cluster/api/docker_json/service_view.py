@@ -62,6 +62,7 @@ def problems_view(problems: Sequence[Problem]) -> Json:
             "Subject": p.subject,
             "Cause": p.cause,
             "Remedy": p.remedy,
+            "Reason": p.reason,
         }
         for p in problems
     ]

@@ -4,30 +4,34 @@ Invariant: a route or field that is not listed here is hidden. The manual's page
 `reference/read-only.md` is generated from these declarations.
 
 List a field only if operators have no reason to put a credential in it. An error message can quote
-any field, such as the options of a failed mount, so list it as `REASON` or `HEADLINE`.
+any field, such as the options of a failed mount, so list it as `ERROR` or `HEADLINE`.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 
 from cluster.api.docker_json.fields import as_list, as_object
 from cluster.api.docker_json.request_keys import ANY_KEYS, KeyTree, MapOf
+from cluster.model.task import SCHEDULER_REASONS, Reason
 
 HIDDEN = "(details require the admin role)"
-REASON = KeyTree()
-"""Marks an error message, of which only a beginning that matches `REASONS` is visible."""
+ERROR = KeyTree()
+"""Marks an error message, which is replaced according to the field `Reason` next to it."""
 HEADLINE = KeyTree()
-"""Marks a message of the form `TEXT` or `TEXT: REASON`, whose `TEXT` quotes only listed fields."""
-REASONS = (
-    r"non-zero exit \(\d+\)(: out of memory|: unhealthy container)?", "unhealthy container",
-    "health check failed", "no suitable node.*", "port already in use", "failed to [a-z]+",
-    "No such image", "its node is not responding", "the node was removed", "the node is drained",
-    "the node does not (respond|meet the constraints)",
-)  # fmt: skip
-"""Regular expressions for the beginnings of error messages that quote no hidden field."""
-_REASON = re.compile(f"(restarted after )?(task: )?({'|'.join(REASONS)})")
+"""Marks a message of the form `TEXT` or `TEXT: ERROR`, whose `TEXT` quotes only listed fields."""
+SUMMARIES: Mapping[str, str] = {
+    Reason.IMAGE: "image not available",
+    Reason.BIND_SOURCE: "bind source path does not exist",
+    Reason.TIME_ZONE_FILE: "bind source path does not exist",
+    Reason.PORT: "port already in use",
+    Reason.NO_COMMAND: "command not found",
+    Reason.NOT_EXECUTABLE: "command not executable",
+    Reason.EXITED: "non-zero exit",
+    Reason.UNHEALTHY: "health check failed",
+    Reason.OUT_OF_MEMORY: "out of memory",
+}
+"""The text that replaces an error. The scheduler's errors quote no hidden field, and are kept."""
 
 
 def _tree(leaves: str = "", whole: str = "", /, **branches: KeyTree) -> KeyTree:
@@ -65,17 +69,17 @@ _SERVICE_SPEC = _tree(
     Networks=_ATTACHMENT, EndpointSpec=_ENDPOINT_SPEC,
 )  # fmt: skip
 _CERTIFICATE = "Hostname State ExpiresAt RetryAt"
-_PROBLEM = _tree("Kind Severity Subject Remedy", Cause=HEADLINE)
+_PROBLEM = _tree("Kind Severity Subject Remedy Reason", Cause=HEADLINE)
 _SERVICE = _object(
     "HttpsError", "AccessPolicy ImageCopies JobStatus ServiceStatus", Problems=_PROBLEM,
     Spec=_SERVICE_SPEC, PreviousSpec=_SERVICE_SPEC,
     Endpoint=_tree(Spec=_ENDPOINT_SPEC, Ports=_PORT, VirtualIPs=_tree("NetworkID Addr")),
-    Certificate=_tree(_CERTIFICATE, Error=REASON, Hostnames=_tree(_CERTIFICATE, Error=REASON)),
+    Certificate=_tree(_CERTIFICATE, Error=ERROR, Hostnames=_tree(_CERTIFICATE, Error=ERROR)),
     UpdateStatus=_tree("State StartedAt CompletedAt", Message=HEADLINE),
 )  # fmt: skip
 _TASK = _object(
     "ServiceID Slot NodeID DesiredState", "Labels JobIteration GenericResources", Spec=_TASK_SPEC,
-    Status=_tree("Timestamp State Message Reason", "ContainerStatus PortStatus", Err=REASON),
+    Status=_tree("Timestamp State Message Reason", "ContainerStatus PortStatus", Err=ERROR),
     NetworksAttachments=_tree("Addresses", Network=_object("", "Spec DriverState IPAMOptions")),
 )  # fmt: skip
 _NODE = _object(
@@ -96,7 +100,7 @@ _CONTAINER = _tree(
     "Id Name Names Created Image ImageID Status RestartCount Driver Platform", "Labels Ports",
     State=_tree(
         "Status Running Paused Restarting OOMKilled Dead Pid ExitCode StartedAt FinishedAt",
-        Error=REASON, Health=_tree("Status FailingStreak", Log=_tree("Start End ExitCode")),
+        Error=ERROR, Health=_tree("Status FailingStreak", Log=_tree("Start End ExitCode")),
     ),
     Config=_tree("Image Hostname Tty OpenStdin", "Labels ExposedPorts", Healthcheck=_CHECK),
     HostConfig=_tree(
@@ -117,7 +121,7 @@ _VOLUME = _tree("Name Driver Scope CreatedAt Mountpoint", "Labels UsageData")
 _GUEST = _tree(
     "ID Name Kind Network NetworkID Node NodeID State Address Gateway Subnets MacAddress Path "
     "Interface DefaultRoute PublicKey Aliases AutoRemove", "Labels Tunnel",
-    Ports=_PORT, Error=REASON,
+    Ports=_PORT, Error=ERROR,
 )  # fmt: skip
 _INFO = _tree(
     "ID Name Labels ServerVersion OperatingSystem OSType Architecture KernelVersion NCPU MemTotal "
@@ -140,7 +144,7 @@ _INFO = _tree(
 )  # fmt: skip
 _ADDRESS = _tree(
     "Address Constraints Interface Hook Holders",
-    Nodes=_tree("ID Name State Interface", Detail=REASON),
+    Nodes=_tree("ID Name State Interface", Detail=ERROR),
 )
 _GOSSIP = _tree(
     "ID Name Self State Since From FromName SuspicionEnds Address DataAddress Incarnation "
@@ -155,11 +159,11 @@ DASHBOARD = _tree(
         problem=HEADLINE, update=_tree("state started_at done", message=HEADLINE),
     )),
     tasks=MapOf(_tree(
-        "name service node state level since is_serving guest ports restarts",
+        "name service node state level since is_serving guest ports restarts reason",
         "addresses addresses6",
-        problem=REASON,
+        problem=ERROR,
     )),
-    problems=MapOf(_tree("kind severity subject remedy node services", cause=HEADLINE)),
+    problems=MapOf(_tree("kind severity subject remedy node services reason", cause=HEADLINE)),
     volumes=MapOf(_tree("name node service state")),
     events=MapOf(_tree("at lane subject", text=HEADLINE)),
     replicas=MapOf(_tree("health last_line", "usage")),
@@ -170,7 +174,7 @@ EVENT_ATTRIBUTES = _tree(
     "execDuration signal height width reclaimed certificate state.old state.new role.old role.new "
     "availability.old availability.new conditions.old conditions.new image.old image.new "
     "replicas.old replicas.new updatestate.old updatestate.new certificate.hostname",
-    **{"certificate.error": REASON},
+    **{"certificate.error": ERROR},
 )  # fmt: skip
 """The attributes of an event, besides its object's labels."""
 
@@ -191,7 +195,7 @@ _ROUTES = {
     "/hivewire/ui/live /hivewire/ui/live/{id}": DASHBOARD,
     "/hivewire/attachments /hivewire/attachments/{id}": _GUEST,
     "/hivewire/addresses /hivewire/addresses/{address}": _ADDRESS,
-    "/hivewire/address-states": MapOf(_tree("state interface", detail=REASON)),
+    "/hivewire/address-states": MapOf(_tree("state interface", detail=ERROR)),
     "/hivewire/volume-bindings /hivewire/stale-volumes":
         _tree("Name Owner Slot NodeID Node NodeState Moving"),
     "/hivewire/gossip/members /hivewire/gossip/tables /hivewire/gossip/tables/{scope}": _GOSSIP,
@@ -211,24 +215,28 @@ VISIBLE: Mapping[str, KeyTree] = {
 """The visible fields of each GET route. The handler of a stream must apply them itself."""
 
 
-def visible(value: object, tree: KeyTree) -> object:
-    """Return the part of a JSON value that a tree lists. A list's tree applies to each item."""
+def visible(value: object, tree: KeyTree, reason: str = "") -> object:
+    """Return the part of a JSON value that a tree lists. A list's tree applies to each item.
+
+    `reason` is the code of the value, if that is an error message.
+    """
     if tree is ANY_KEYS:
         return value
     if (items := as_list(value)) is not None:
         return [visible(item, tree) for item in items]
     if (fields := as_object(value)) is not None:
+        code = str(fields.get("Reason") or fields.get("reason") or "")
         listed = ((key, tree.child(key)) for key in fields)
-        return {key: visible(fields[key], child[1]) for key, child in listed if child}
-    if tree is REASON:
-        return _reason(str(value))
+        return {key: visible(fields[key], child[1], code) for key, child in listed if child}
+    if tree is ERROR:
+        return _redacted(str(value), reason)
     if tree is HEADLINE:
-        text, separator, reason = str(value).partition(": ")
-        return text + separator + _reason(reason)
+        text, separator, error = str(value).partition(": ")
+        return text + separator + _redacted(error, reason)
     return value
 
 
-def _reason(message: str) -> str:
-    match = _REASON.match(message)
-    known = match[0] if match else ""
-    return message if known == message else f"{known} {HIDDEN}".lstrip()
+def _redacted(error: str, reason: str) -> str:
+    if not error or reason in SCHEDULER_REASONS:
+        return error
+    return f"{SUMMARIES[reason]} {HIDDEN}" if reason in SUMMARIES else HIDDEN

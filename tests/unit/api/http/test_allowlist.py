@@ -29,7 +29,7 @@ from cluster.api.docker_json.request_keys import (
 from cluster.api.engine import guests, stats, system
 from cluster.api.engine.events import EventHistory
 from cluster.api.http.access import NODE_PATH, READ_ONLY, ROLE_HEADER
-from cluster.api.http.allowlist import HEADLINE, HIDDEN, REASON, VISIBLE, visible
+from cluster.api.http.allowlist import ERROR, HEADLINE, HIDDEN, SUMMARIES, VISIBLE, visible
 from cluster.api.server import make_worker_app, serve
 from cluster.images.image import ImageConfig
 from cluster.images.inventory import StoredImage
@@ -37,12 +37,15 @@ from cluster.images.manifest import HistoryEntry, ImageDescription
 from cluster.model.container import Mount, MountKind
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
+from cluster.model.problems import KINDS
 from cluster.model.service import UpdateState, UpdateStatus
 from cluster.model.standalone import ContainerSettings, GuestKind, GuestSpec
 from cluster.model.task import (
+    SCHEDULER_REASONS,
     CheckResult,
     Health,
     HealthReport,
+    Reason,
     TaskState,
     TaskStatus,
     container_id,
@@ -274,25 +277,29 @@ async def test_event_filters_confirm_no_hidden_value(
 
 
 @pytest.mark.parametrize(
-    ("tree", "message", "shown"),
+    ("error", "reason", "expected"),
     [
-        (REASON, "", ""),
-        (REASON, "task: non-zero exit (3)", "task: non-zero exit (3)"),
-        (REASON, "no suitable node (disk pressure)", "no suitable node (disk pressure)"),
-        (REASON, "health check failed: no suitable node", f"health check failed {HIDDEN}"),
-        (REASON, "crun: /bin/secret not found", HIDDEN),
-        (HEADLINE, "update completed", "update completed"),
-        (
-            HEADLINE,
-            "db.1 has failed: failed to mount x",
-            f"db.1 has failed: failed to mount {HIDDEN}",
-        ),
+        ("", "", ""),
+        ("task: non-zero exit (3): secret", "exited", f"non-zero exit {HIDDEN}"),
+        ("no suitable node (disk pressure)", "no-node", "no suitable node (disk pressure)"),
+        ("no suitable node secret: exec format error", "", HIDDEN),
+        ("secret", "of-a-later-release", HIDDEN),
     ],
 )
-def test_only_the_known_beginning_of_an_error_is_visible(
-    tree: KeyTree, message: str, shown: str
-) -> None:
-    assert visible(message, tree) == shown
+def test_error_is_redacted_according_to_its_reason(error: str, reason: str, expected: str) -> None:
+    tree = KeyTree(Err=ERROR, Cause=HEADLINE)
+    shown = visible({"Err": error, "Cause": f"failed: {error}", "Reason": reason}, tree)
+    assert shown == {"Err": expected, "Cause": f"failed: {expected}"}
+
+
+def test_every_reason_is_summarized_or_shown_in_full() -> None:
+    assert {Reason.NONE, *SUMMARIES, *SCHEDULER_REASONS} == set(Reason)
+
+
+def test_no_headline_of_a_problem_quotes_its_error() -> None:
+    assert visible("update completed", HEADLINE) == "update completed"
+    for _, cause, _ in KINDS.values():
+        assert "CANARY" not in str(visible(cause.replace("{error}", "CANARY"), HEADLINE))
 
 
 @given(st.sampled_from(sorted(VISIBLE)), st.text(min_size=1))
