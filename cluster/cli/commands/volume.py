@@ -39,7 +39,6 @@ _CLUSTER_HEADERS = {**_HEADERS, "Node": "NODE", "Owner": "OWNER", "Status": "STA
 BINDINGS_PATH = "/hivewire/volume-bindings"
 _STALE_PATH = "/hivewire/stale-volumes"
 _RESTORES_PATH = "/hivewire/volume-restores"
-_STALE = "stale copy"
 _MOVE_WAS_CUT = (
     "lost the connection to the manager during the volume move: run `hivewire volume ls` to "
     "see which node has the volume"
@@ -88,19 +87,22 @@ def list_volumes(
 def _cluster_rows(
     daemon: Client, own_id: str, own_volumes: list[JsonObject], filters: tuple[str, ...]
 ) -> list[dict[str, str]]:
-    """Join the volumes that the nodes report with the managers' bindings."""
+    """Join the volumes that the nodes report with the managers' bindings.
+
+    A row's `Status` is for display, and its `Binding` is the code for decisions.
+    """
     rows: dict[tuple[str, str], dict[str, str]] = {}
     for node in daemon.get("/nodes").items():
         node_id = node.text("ID")
         name = node.text("Spec.Name") or node.text("Description.Hostname")
         for item in own_volumes if node_id == own_id else _remote_volumes(daemon, node, filters):
-            details = {"Node": name, "Owner": "", "Status": "not bound"}
+            details = {"Node": name, "Owner": "", "Status": "not bound", "Binding": "none"}
             rows[item.text("Name"), node_id] = _row(item) | details
     for copy in daemon.get(_STALE_PATH).items():
         key = (copy.text("Name"), copy.text("NodeID"))
         if key in rows or not filters:
             details = {"Driver": "local", "Node": copy.text("Node"), "Owner": ""}
-            rows.setdefault(key, _row(copy) | details)["Status"] = _STALE
+            rows.setdefault(key, _row(copy) | details).update(Status="stale copy", Binding="stale")
     for binding in daemon.get(BINDINGS_PATH).items():
         key, state = (binding.text("Name"), binding.text("NodeID")), binding.text("NodeState")
         if filters and key not in rows:  # only a volume's node can evaluate filters
@@ -109,6 +111,7 @@ def _cluster_rows(
         row = rows.setdefault(key, _row(binding) | details)
         row["Owner"] = ",".join(filter(None, (row["Owner"], binding.text("Owner"))))
         row["Status"] = "bound" if state == "ready" else f"bound, node {state}"
+        row["Binding"] = "lost" if state == "removed" else "bound"
         if binding.flag("Moving"):
             row["Status"] += ", moving"
     for (_, node_id), row in rows.items():
@@ -164,13 +167,13 @@ def all_copies(daemon: Client) -> list[dict[str, str]]:
 def _only_holder(daemon: Client, name: str) -> str:
     """Return the ID of the node that has the volume, ignoring stale copies."""
     rows = all_copies(daemon)
-    holders = [row for row in rows if row["Name"] == name and row["Status"] != _STALE]
+    holders = [row for row in rows if row["Name"] == name and row["Binding"] != "stale"]
     if not holders:
         raise CliError(f"no such volume: {name}. See `hivewire volume ls`")
     if len(holders) > 1:
         choices = ", ".join(f"{row['Node']} ({row['Owner'] or row['Status']})" for row in holders)
         raise CliError(f"several nodes have a volume {name}: {choices}. Choose one with --from")
-    if holders[0]["Status"] == "bound, node removed":
+    if holders[0]["Binding"] == "lost":
         raise CliError(
             f"volume {name} is on node {holders[0]['Node']}, which was removed. If "
             "`hivewire volume ls` lists a stale copy, you can export that with --from"

@@ -147,7 +147,7 @@ def _check_links(daemon: Client, remote: RemoteShell) -> list[JsonObject]:
 
 def has_path_mtu(findings: Sequence[JsonObject]) -> bool:
     """Return whether the findings of `hivewire doctor` include a path MTU measurement."""
-    return any("bytes pass" in finding.text("Text") for finding in findings)
+    return any(finding.text("Check") == "path" for finding in findings)
 
 
 def _has_failed_check(findings: Sequence[JsonObject]) -> bool:
@@ -216,11 +216,12 @@ def update(daemon: Client, node: str, **changes: object) -> None:
     """Replace top-level fields of a node's spec."""
     for attempts_left in reversed(range(UPDATES_MAX)):
         item = inspect(daemon, node)
-        query = {"version": str(item.number("Version.Index"))}
+        version = item.number("Version.Index")
+        query = {"version": str(version)}
         try:
             daemon.post(f"/nodes/{segment(node)}/update", query, item.fields("Spec") | changes)
-        except ApiError as error:
-            if not attempts_left or "out of sequence" not in error.reason:
+        except ApiError:  # a version conflict has no HTTP status of its own
+            if not attempts_left or inspect(daemon, node).number("Version.Index") == version:
                 raise
         else:
             return

@@ -86,12 +86,15 @@ async def check_cluster(member: ClusterMember, system: HostSystem) -> list[Findi
 def summarize(hostname: str, results: Iterable[CheckResult]) -> list[Finding]:
     """Convert a node's check results into lines (findings) of the `hivewire doctor` report.
 
-    All passed checks are combined into one finding. Each warning or failure gets its own.
+    All passed checks are combined into one finding. Each warning or failure gets its own. The
+    combined finding is named `path` if it includes the path MTU, and `link` until then.
     """
     results = list(results)
     found = [Finding(hostname, *each) for each in results if each[1] is not Severity.OK]
     passed = "; ".join(text for _, severity, text in results if severity is Severity.OK)
-    return [Finding(hostname, "link", Severity.OK, passed), *found] if passed else found
+    has_path = any(check == "data" and severity is Severity.OK for check, severity, _ in results)
+    name = "path" if has_path else "link"
+    return [Finding(hostname, name, Severity.OK, passed), *found] if passed else found
 
 
 def diagnose_session(session: ClientStats) -> CheckResult:
@@ -165,7 +168,7 @@ def diagnose_path(
         return []
     longest = paths.measured[node.index]
     if longest >= paths.required:
-        # `hivewire machine add` waits for the words "bytes pass".
+        # `hivewire machine add` of release 0.4.0 waits for the words "bytes pass".
         return [("data", Severity.OK, f"packets of {longest} bytes pass")]
     if longest:
         remedy = f"ip link set {device or 'DEVICE'} mtu {longest}"

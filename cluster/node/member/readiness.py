@@ -54,6 +54,16 @@ class Readiness:
 
     def fitness(self) -> tuple[Fitness, str]:
         """Return the node's ability to hold a floating address, and the reason if it is limited."""
+        fitness, reason = self._availability()
+        serving = self._serving()
+        if fitness is not Fitness.FIT or serving is None:
+            return fitness, reason
+        if not (serving.is_current and serving.has_all_ports):
+            return Fitness.DEGRADED, _PORT_TAKEN if serving.is_current else _OUTDATED
+        return Fitness.FIT, ""
+
+    def _availability(self) -> tuple[Fitness, str]:
+        """Like `fitness`, but ignore the faults that leave most ports working."""
         serving = self._serving()
         if self._stopping_since is not None:
             return Fitness.STOPPING, "the node is stopping"
@@ -63,8 +73,6 @@ class Readiness:
             return Fitness.UNREADY, "the node is waiting for TLS keys from a manager"
         if is_isolated(self._info(), self._alive()):
             return Fitness.DEGRADED, "the node reaches fewer than half of the nodes"
-        if not (serving.is_current and serving.has_all_ports):
-            return Fitness.DEGRADED, _PORT_TAKEN if serving.is_current else _OUTDATED
         return Fitness.FIT, ""
 
     def problem(self, service: str, is_local: bool) -> str:
@@ -76,9 +84,8 @@ class Readiness:
         """
         if any(it.id == self._node and it.is_drained for it in self._info().nodes):
             return "the node is drained"
-        _, reason = self.fitness()
-        # These faults leave most ports working, and can affect all nodes at once.
-        if reason not in ("", _PORT_TAKEN, _OUTDATED):
+        fitness, reason = self._availability()  # the other faults can affect all nodes at once
+        if fitness is not Fitness.FIT:
             return reason
         serving = self._serving()
         if service and serving is not None:

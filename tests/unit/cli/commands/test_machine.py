@@ -22,9 +22,9 @@ from cluster.cli.provision.ssh import connect as connect_ssh
 from cluster.client import contexts
 from cluster.client.json_object import JsonObject
 from cluster.model.ids import NodeId
-from cluster.model.node import Role
+from cluster.model.node import Role, Severity
 from cluster.model.volume import VolumeBinding
-from cluster.node.doctor.connectivity_checks import diagnose_path
+from cluster.node.doctor.connectivity_checks import diagnose_path, summarize
 from cluster.state.changes import PutNode, PutVolumeBinding
 from cluster.state.volumes import all_bindings
 from dataplane.driver import PathMtus
@@ -49,7 +49,7 @@ async def claims(
             state = "active" if node else "inactive"
             output = json.dumps({"Swarm": {"NodeID": node, "LocalNodeState": state}})
         elif script.startswith("hivewire doctor"):
-            output = json.dumps({"Severity": "ok", "Text": "1500 bytes pass"})
+            output = json.dumps({"Severity": "ok", "Check": "path", "Text": "1500 bytes pass"})
         elif script.startswith("hivewire machine"):
             arguments = ["-H", f"unix://{tmp_path / OWN[0]}", *script.split()[1:]]
             output = CliRunner().invoke(main, arguments).output
@@ -163,10 +163,13 @@ async def test_machine_rm_keeps_a_last_node_that_has_services(
     assert "no longer exists" in await shell.run("machine", "rm", "--force", "host")
 
 
-def test_path_mtu_is_recognized_in_the_doctors_wording() -> None:
-    ((_, _, text),) = diagnose_path(NODE, PathMtus(1500, {NODE.index: 1500}), 4789, "eth0")
-    assert has_path_mtu([JsonObject({"Text": text})])
-    assert not has_path_mtu([JsonObject({"Text": "reachable"})])
+def test_path_mtu_is_recognized_by_the_name_of_its_check() -> None:
+    passed = diagnose_path(NODE, PathMtus(1500, {NODE.index: 1500}), 4789, "eth0")
+    (measured,) = summarize("web2", passed)
+    (unmeasured,) = summarize("web2", [("gossip", Severity.OK, "bytes pass")])
+    assert "bytes pass" in measured.text  # a client of 0.4.0 waits for these words
+    assert has_path_mtu([JsonObject({"Check": measured.check})])
+    assert not has_path_mtu([JsonObject({"Check": unmeasured.check, "Text": unmeasured.text})])
 
 
 def test_host_gets_nothing_that_the_ssh_configuration_forwards(

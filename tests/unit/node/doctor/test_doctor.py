@@ -108,6 +108,6 @@ def test_passed_checks_are_combined_into_one_finding() -> None:
     passed = [("gossip", Severity.OK, "alive"), ("data", Severity.OK, "1500 bytes pass")]
     found = summarize("web2", [*passed, ("clock", Severity.WARNING, "wrong")])
     assert [(f.check, f.text) for f in found] == [
-        ("link", "alive; 1500 bytes pass"),
+        ("path", "alive; 1500 bytes pass"),
         ("clock", "wrong"),
     ]
