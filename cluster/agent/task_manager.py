@@ -53,7 +53,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.allocation.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import FileId, NodeId, ServiceId, TaskId
-from cluster.model.standalone import RESTARTING, ProcessHistory
+from cluster.model.standalone import ProcessHistory
 from cluster.model.task import (
     NODE_RESTARTED,
     NODE_SHUT_DOWN,
@@ -62,6 +62,7 @@ from cluster.model.task import (
     TaskState,
     TaskStatus,
     guest_state,
+    is_restarting,
     is_standalone,
 )
 from cluster.model.templates import with_hostname
@@ -531,7 +532,7 @@ class TaskManager:
             drains_timed_out=self.network.drains.timed_out,
             plan=self.network.stats(),
             guests=Counter(guest_state(replace(it.task, status=it.status)) for it in guests),
-            restarting=sum(it.message == RESTARTING for it in statuses),
+            restarting=sum(is_restarting(it) for it in statuses),
         )
 
 

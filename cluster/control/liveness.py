@@ -58,7 +58,10 @@ nodes time to return.
 HELD = f"{HEARTBEAT_FAILURE}; task replacement is on hold after a cluster-wide outage"
 RESTARTING = "the daemon is restarting"
 NO_SESSION = "no session with a manager"
-"""Status message of a node that is READY only because of the allowance, or in a recovered state."""
+"""Status message of a node that is READY only because of the allowance, or in a recovered state.
+
+It is stored and compared: do not reword.
+"""
 OUTAGE_WINDOW_S = 20.0
 """Time window, in seconds, in which several node failures are treated as a single outage.
 

@@ -20,8 +20,6 @@ from cluster.model.service import PortSpec
 from cluster.model.syntax.host_port import PORT_MAX
 from dataplane.guests import WIREGUARD_PORT
 
-RESTARTING = "restarting"
-"""Status message of a container whose process has exited and is about to be started again."""
 CONTAINER_PORTS_MAX = 500
 """Maximum number of ports that one container publishes. Many more would not fit in a request."""
 GUEST_PORTS_MAX = 48

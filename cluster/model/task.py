@@ -21,6 +21,13 @@ STATUS_TEXT_LENGTH_MAX = 1024
 """Maximum length, in characters, of the message and of the error in a task status."""
 TIMESTAMP_S_MAX = 2**63 / 1e9
 """The latest valid timestamp (year 2262), because Linux stores time as 64-bit nanoseconds."""
+
+# These status messages are codes: nodes and managers of all releases store and compare them, so
+# they are part of the format and must not be reworded (decision 0058).
+STARTING = "starting"
+"""Status message of a task whose process has not started yet, or could not be started."""
+RESTARTING = "restarting"
+"""Status message of a container whose process has exited and is about to be started again."""
 NOT_LISTENING = "not listening on "
 """The start of the status message of a running replica that refuses connections."""
 NODE_RESTARTED = "node restarted"
@@ -29,6 +36,7 @@ NODE_SHUT_DOWN = "node shut down"
 """Status message of a task that its node stopped in preparation for a shutdown."""
 OUT_OF_MEMORY = "out of memory: the task exceeded its memory limit"
 """The end of the error of a task that the kernel's OOM killer has ended."""
+
 ATTEMPTS_RECORDED_MAX = 100
 """Maximum number of restart times that are stored in a `TaskStatus` or `SlotHistory`."""
 TASK_REASONS = Since(2, "reasons of task failures")
@@ -326,6 +334,16 @@ def is_not_listening(status: TaskStatus) -> bool:
 def is_interruption(status: TaskStatus) -> bool:
     """Return whether the status reports that a shutdown or power cut ended the task."""
     return status.state is TaskState.SHUTDOWN and status.message in (NODE_RESTARTED, NODE_SHUT_DOWN)
+
+
+def is_restarting(status: TaskStatus) -> bool:
+    """Return whether the status reports a standalone container that waits for its restart."""
+    return status.state is TaskState.RUNNING and status.message == RESTARTING
+
+
+def is_failed_start(status: TaskStatus) -> bool:
+    """Return whether the status reports a task whose process could not be started."""
+    return status.state is TaskState.FAILED and status.message == STARTING
 
 
 def is_out_of_memory(status: TaskStatus) -> bool:

@@ -17,7 +17,7 @@ from msgspec import structs
 
 from cluster.model.container import NodeNetwork
 from cluster.model.standalone import ContainerSettings
-from cluster.model.task import Task, TaskState, TaskStatus, is_ended, is_standalone
+from cluster.model.task import STARTING, Task, TaskState, TaskStatus, is_ended, is_standalone
 from cluster.model.volume import mounted_volumes
 from cluster.state.changes import BeginRun, ChangeContainer, RequestRun
 from cluster.state.snapshot import Snapshot
@@ -78,7 +78,7 @@ def with_container_change(
 def _begun(snapshot: Snapshot, task: Task, change: BeginRun) -> Task:
     run, now = change.after + 1, change.timestamp
     if change.error:
-        failed = TaskStatus(TaskState.FAILED, now, "starting", change.error, START_FAILED, run=run)
+        failed = TaskStatus(TaskState.FAILED, now, STARTING, change.error, START_FAILED, run=run)
         return replace(task, status=failed, is_run_requested=False)
     networks = [attachment.network for attachment in change.attachments]
     is_outdated = (

@@ -27,8 +27,17 @@ from cluster.agent.tasks.table import TaskTable
 from cluster.control.standalone.containers import RunContainer
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import TaskId
-from cluster.model.standalone import RESTARTING, ContainerSettings, ProcessHistory, RestartMode
-from cluster.model.task import NODE_SHUT_DOWN, Health, HealthReport, Task, TaskState, is_ended
+from cluster.model.standalone import ContainerSettings, ProcessHistory, RestartMode
+from cluster.model.task import (
+    NODE_SHUT_DOWN,
+    RESTARTING,
+    STARTING,
+    Health,
+    HealthReport,
+    Task,
+    TaskState,
+    is_ended,
+)
 from cluster.runtime.base import TaskRuntimeError
 from cluster.state.containers import START_FAILED
 
@@ -121,7 +130,7 @@ class ContainerRunner(TaskRunner):
                 status = replace(
                     status,
                     state=TaskState.FAILED,
-                    message="starting",
+                    message=STARTING,
                     error=failure.error,
                     reason=failure.reason,
                     exit_code=START_FAILED,

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cluster.model.task import Health, Reason, TaskState, is_ended
+from cluster.model.task import STARTING, Health, Reason, TaskState, is_ended
 from cluster.runtime.base import Exit
 from cluster.state.containers import START_FAILED
 
@@ -207,7 +207,7 @@ def _towards_running(view: TaskView) -> Step:  # noqa: PLR0911  (one return per 
         case TaskState.READY:
             if view.desired <= TaskState.READY:
                 return Wait()
-            return Report(TaskState.STARTING, "starting")
+            return Report(TaskState.STARTING, STARTING)
         case TaskState.STARTING:
             return _start(view)
         case TaskState.RUNNING:
@@ -221,7 +221,7 @@ def _supervise(view: TaskView) -> Step:
     if view.state < TaskState.RUNNING and view.health in (Health.NONE, Health.HEALTHY):
         return Report(TaskState.RUNNING, "started")
     if view.state < TaskState.STARTING:
-        return Report(TaskState.STARTING, "starting")
+        return Report(TaskState.STARTING, STARTING)
     if view.exit is not None:
         return _report_exit(view.exit, view.failure)
     if view.health is Health.UNHEALTHY:
@@ -242,7 +242,7 @@ def _prepare(view: TaskView) -> Step:
 def _start(view: TaskView) -> Step:
     if failure := view.failure:
         code = _START_EXIT_CODES.get(failure.reason, START_FAILED)
-        return Report(TaskState.FAILED, "starting", failure.error, code, failure.reason)
+        return Report(TaskState.FAILED, STARTING, failure.error, code, failure.reason)
     if not view.has_sandbox or not view.has_names:
         return AwaitSandbox()
     if not view.is_prepared:

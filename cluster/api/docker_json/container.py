@@ -21,7 +21,7 @@ from cluster.model.assignment import Assignment
 from cluster.model.container import NodeNetwork, command_line, is_container_image
 from cluster.model.network import Network, SubnetSpec
 from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode
-from cluster.model.standalone import RESTARTING, ProcessHistory
+from cluster.model.standalone import ProcessHistory
 from cluster.model.syntax.units import human_duration
 from cluster.model.task import (
     Health,
@@ -33,6 +33,7 @@ from cluster.model.task import (
     hostname,
     is_ended,
     is_out_of_memory,
+    is_restarting,
     is_standalone,
     task_name,
 )
@@ -108,7 +109,7 @@ def container_of(local: LocalTasks, task: Task) -> Container:
 def container_state(task: Task) -> ContainerState | None:
     """Return the state of a task's container, or None if no container has been created for it."""
     state = task.status.state
-    if state is TaskState.RUNNING and task.status.message == RESTARTING:
+    if is_restarting(task.status):
         return ContainerState.RESTARTING
     if state is TaskState.RUNNING or (state is TaskState.STARTING and task.status.pid):
         return ContainerState.RUNNING

@@ -11,8 +11,7 @@ from cluster.agent.plan.https_routes import HttpsRoutes
 from cluster.agent.task_manager import TaskManager
 from cluster.agent.tasks.files import Contents
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.standalone import RESTARTING
-from cluster.model.task import Task, TaskState, TaskStatus, is_ended, is_standalone
+from cluster.model.task import RESTARTING, Task, TaskState, TaskStatus, is_ended, is_standalone
 from dataplane.driver import ApplyResult, Driver, DriverError
 from dataplane.plan import NodePlan
 from tests.fakes.dataplane import MemoryDriver

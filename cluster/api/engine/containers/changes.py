@@ -29,7 +29,7 @@ from cluster.api.http.routes import RouteTable
 from cluster.control.standalone.containers import RunContainer, StartContainer, UpdateContainer
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnavailableError
 from cluster.model.standalone import ContainerSettings
-from cluster.model.task import Task, TaskState, is_standalone, task_name
+from cluster.model.task import Task, TaskState, is_failed_start, is_standalone, task_name
 from cluster.state.containers import claims_at_start, is_idle
 
 START_TIMEOUT_S = 60.0
@@ -138,7 +138,7 @@ async def _start(backend: LocalNode, task: Task) -> None:
             while (latest := local_task(backend, task.id)) is not None:  # see `--rm`
                 status = latest.status
                 if status.run >= run and container_state(latest) is not ContainerState.CREATED:
-                    if status.state is TaskState.FAILED and status.message == "starting":
+                    if is_failed_start(status):
                         raise InvalidArgumentError(status.error)
                     return
                 await asyncio.sleep(POLL_S)

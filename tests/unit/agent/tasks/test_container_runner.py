@@ -15,13 +15,20 @@ from cluster.model.container import HealthCheck
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import ServiceId
 from cluster.model.standalone import (
-    RESTARTING,
     ContainerRestart,
     ContainerSettings,
     ProcessHistory,
     RestartMode,
 )
-from cluster.model.task import OUT_OF_MEMORY, Health, Task, TaskState, TaskStatus, is_ended
+from cluster.model.task import (
+    OUT_OF_MEMORY,
+    RESTARTING,
+    Health,
+    Task,
+    TaskState,
+    TaskStatus,
+    is_ended,
+)
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import A, assignment, info, service, task
 from tests.unit.polling import wait_until
