@@ -573,6 +573,7 @@ async def test_oom_kill_is_reported(runtime: SupervisedRuntime) -> None:
     task = replace(script(text), memory_bytes_max=30_000_000, nano_cpus_max=1_000_000_000)
     ended, _ = await run(runtime, task)
     assert ended.message.partition(":")[0] == "out of memory"
+    assert ended.is_out_of_memory
     assert ended.code in {9, 128 + signal.SIGKILL}  # the kernel may kill the shell as well
 
 

@@ -62,6 +62,25 @@ def test_crash_loop_is_named(lab: AnyLab) -> None:
 
 
 @lab_scenario(managers=1, workers=1)
+def test_missing_directory_is_the_same_problem_whatever_its_name(lab: AnyLab) -> None:
+    m1 = lab["m1"]
+    for name in ("data", "registry"):
+        mount = f"type=bind,src=/nonexistent/{name},dst=/x"
+        m1.docker(f"service create -d --name {name} --restart-condition none --mount {mount} nginx")
+
+    def findings() -> list[dict[str, str]]:
+        found = json.loads(m1.api.call("GET", "/hivewire/doctor"))
+        return [it for it in found if "bind source path does not exist" in it["Text"]]
+
+    wait_until("both services have a problem", lambda: len(findings()) == 2)
+    for finding in findings():
+        assert finding["Check"] == "replica-failed"
+        assert "Do not create the path on other nodes" in finding["Text"]
+    m1.docker("service rm data registry")
+    assert_no_problem(lab)
+
+
+@lab_scenario(managers=1, workers=1)
 def test_blocked_control_port_is_named_on_both_sides(lab: AnyLab) -> None:
     deploy(lab["m1"])
     with lab.broken_link("w1", "m1", port=2377):

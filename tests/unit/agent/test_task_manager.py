@@ -27,7 +27,7 @@ from cluster.model.labels import (
     ServiceSettings,
 )
 from cluster.model.service import EndpointMode, PublishMode
-from cluster.model.task import TaskState, TaskStatus
+from cluster.model.task import Reason, TaskState, TaskStatus
 from cluster.runtime.base import RunSpec, ignore
 from dataplane.addressing import Address
 from dataplane.plan import NodePlan, Protocol
@@ -1053,6 +1053,7 @@ async def test_host_port_conflict_rejects_only_the_new_task(tmp_path: Path) -> N
         task_manager.set_assignment(assignment(one, two))
         await wait_until(lambda: bench.states(TWO.id)[-1:] == [S.REJECTED])
         assert bench.status(TWO.id).error == "port 9090/tcp is already in use"
+        assert bench.status(TWO.id).reason is Reason.PORT
         assert bench.states(ONE.id) == LIFE
 
         bench.driver.taken = set()

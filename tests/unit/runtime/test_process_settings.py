@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from cluster.model.container import ContainerOptions, Ulimit
-from cluster.runtime.base import RunSpec
+from cluster.model.task import Reason
+from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.support.images import DirectoryImages
 from tests.support.prerequisites import NAMESPACES, OTHER_USERS, requires
@@ -44,6 +45,27 @@ async def test_all_kinds_of_task_and_exec_have_equal_settings(harness: Harness, 
         assert await harness.run(kind, SHOW_SETTINGS, **fields) == expected, kind
         task = await harness.start(kind, "exec sleep 1000", **fields)
         assert await harness.execute(task, SHOW_SETTINGS) == expected, kind
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_failed_start_has_its_reason_whatever_the_paths_say(
+    harness: Harness, kind: str
+) -> None:
+    (harness.root / "etc/passwd").write_text("root:x:0:0::/root:\n")
+    task = await harness.start(kind)
+    for program, user, reason in (
+        ("/permission denied", "0", Reason.NO_COMMAND),
+        ("registry", "0", Reason.NO_COMMAND),
+        ("/etc/passwd", "0", Reason.NOT_EXECUTABLE),
+        ("sh", "executable file not found", Reason.NONE),
+    ):
+        with pytest.raises(TaskRuntimeError) as started:
+            await harness.start(kind, command=(program,), user=user)
+        with pytest.raises(TaskRuntimeError) as executed:
+            await harness.runtime.execute(task, ExecSpec((program,), user=user))
+        for error in (started.value, executed.value):
+            assert error.reason is reason, error
+            assert str(error).isprintable()
 
 
 async def test_only_explicit_exec_user_is_resolved_in_current_files(harness: Harness) -> None:

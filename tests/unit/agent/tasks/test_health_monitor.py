@@ -17,7 +17,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.allocation.records import Phase, decode_untrusted
 from cluster.model.container import HealthCheck
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
-from cluster.model.task import Health, HealthReport, LogStream, TaskState
+from cluster.model.task import Health, HealthReport, LogStream, Reason, TaskState
 from cluster.runtime.base import Exec, ExecSpec, RunSpec
 from tests.fakes.runtime import MemoryRuntime
 from tests.unit.agent.bench import Bench
@@ -102,6 +102,7 @@ async def test_unhealthy_task_gets_no_traffic_and_fails(tmp_path: Path) -> None:
         await wait_until(lambda: S.FAILED in bench.states(bench.task.id))
     error = bench.status(bench.task.id).error
     assert error == "task: non-zero exit (143): dockerexec: unhealthy container: no database"
+    assert bench.status(bench.task.id).reason is Reason.UNHEALTHY
 
 
 @virtual

@@ -20,6 +20,7 @@ from cluster.cli.provision.members import has_path_mtu
 from cluster.cli.provision.ssh import CommandResult, RemoteShell
 from cluster.cli.provision.ssh import connect as connect_ssh
 from cluster.client import contexts
+from cluster.client.errors import ApiError
 from cluster.client.json_object import JsonObject
 from cluster.model.ids import NodeId
 from cluster.model.node import Role, Severity
@@ -161,6 +162,14 @@ async def test_machine_rm_keeps_a_last_node_that_has_services(
     await shell.run("service", "create", "-d", "host", "true")
     assert "this is the last node" in await shell.run("machine", "rm", "host", code=1)
     assert "no longer exists" in await shell.run("machine", "rm", "--force", "host")
+
+
+def test_node_update_is_repeated_only_if_the_node_has_changed() -> None:
+    daemon = Mock()
+    daemon.get.side_effect = [JsonObject({"Version": {"Index": it}}) for it in (1, 2, 2, 2)]
+    daemon.post.side_effect = [ApiError(500, "conflict"), ApiError(400, "label out of sequence")]
+    with pytest.raises(ApiError, match="label"):
+        members.update(daemon, OWN, Availability="active")
 
 
 def test_path_mtu_is_recognized_by_the_name_of_its_check() -> None:

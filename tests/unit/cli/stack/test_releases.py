@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -255,6 +256,18 @@ async def test_rollback_admits_more_clients_only_with_consent(
     assert reason in await shop.deploy("", 1, web=app("broken"), db=app(2, **new))
     assert reason in await shop.run("stack rollback shop", 1)
     assert shop.versions("db") == "2"
+
+
+async def test_rollback_needs_consent_if_the_manager_reports_no_risks(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop.deploy(db=app(1))
+    await shop.deploy(db=app(2))
+    monkeypatch.setattr("cluster.api.swarm.services.consent_fields", Mock(return_value={}))
+    assert "pass --yes" in await shop.run("stack rollback shop", 1)
+    assert shop.versions("db") == "2"
+    await shop.run("stack rollback --yes shop")
+    assert shop.versions("db") == "1"
 
 
 async def test_rollback_keeps_mounts_secrets_placement_and_replicas(shop: Shop) -> None:

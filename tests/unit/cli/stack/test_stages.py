@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -177,7 +178,14 @@ async def test_pre_start_is_rejected_if_replicas_have_exclusive_volumes(shell: S
     assert not specs(shell)
 
 
-async def test_run_refuses_to_be_a_second_writer(shell: Shell) -> None:
+@pytest.mark.parametrize("is_reported", [True, False])
+async def test_run_refuses_to_be_a_second_writer(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, *, is_reported: bool
+) -> None:
+    monkeypatch.setattr("cluster.api.swarm.volume_bindings.STOPS_PARENT", "has other words")
+    monkeypatch.setattr("cluster.cli.commands.service_run._follow", Mock(return_value=0))
+    if not is_reported:
+        monkeypatch.setattr("cluster.api.swarm.services.consent_fields", Mock(return_value={}))
     await shell.run("service", "create", "-d", "--name=db", "--mount=src=data,dst=/d", "host", "db")
     assert "--volumes read-only" in await shell.run("service", "run", "db", "--", "ls", code=1)
     assert set(specs(shell)) == {"db"}

@@ -1,0 +1,89 @@
+"""A task's reason alone selects its problem and remedy. The words of its error never do."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from cluster.control.scheduler import assign
+from cluster.model.problems import REMEDIES, task_remedy
+from cluster.model.protocol_level import check_features
+from cluster.model.task import (
+    OUT_OF_MEMORY,
+    SCHEDULER_REASONS,
+    Reason,
+    TaskState,
+    TaskStatus,
+    is_out_of_memory,
+    sanitized_status,
+)
+from cluster.state.changes import ReportStatus
+from tests.unit.control.test_problems import LATER, problems, world_of
+
+WORDS = (
+    "no suitable node (volume ", "/srv/registry", "manifest unknown", "pull", "No such image",
+    "violates unique constraint", "insufficient resources", "bind source path", "/etc/timezone",
+    "unhealthy container", "port already in use", "executable file not found", "permission denied",
+    "non-zero exit (1)", "{service}", OUT_OF_MEMORY, *filter(None, Reason),
+)  # fmt: skip
+
+
+def diagnosis(status: TaskStatus) -> tuple[str, str]:
+    """Return the kind and the remedy of the problem of a service whose only task has `status`."""
+    world = world_of(f"node a\nservice web cpus=9\ndecide\n{LATER}")
+    (task,) = world.snapshot.tasks.values()
+    world.apply([ReportStatus(task.id, task.node, status)])
+    (found,) = problems(world)
+    return found.kind, found.remedy
+
+
+@pytest.mark.parametrize("reason", Reason)
+@given(words=st.lists(st.sampled_from(WORDS) | st.text(min_size=1), min_size=1, max_size=4))
+@example(words=list(WORDS))
+def test_words_of_other_reasons_change_neither_problem_nor_remedy(
+    reason: Reason, words: list[str]
+) -> None:
+    on_node = (TaskState.STARTING, TaskState.RUNNING, TaskState.FAILED, TaskState.REJECTED)
+    for state in (TaskState.PENDING,) if reason in SCHEDULER_REASONS else on_node:
+        plain = TaskStatus(state, error="x", reason=reason)
+        misleading = replace(plain, error=" ".join(words))
+        kind, remedy = diagnosis(plain)
+        assert diagnosis(misleading) == (kind, remedy)
+        assert is_out_of_memory(misleading) == (reason is Reason.OUT_OF_MEMORY)
+        if reason in REMEDIES:
+            assert remedy == task_remedy(reason, "web")  # the client's
+
+
+@pytest.mark.parametrize(
+    ("script", "reason"),
+    [
+        ("service web cpus=9", Reason.RESOURCES),
+        ("service web constraints=node.hostname==resources", Reason.CONSTRAINTS),
+        ("service web cpus=9 constraints=node.hostname==b", Reason.CONSTRAINTS),
+        ("node b\nnode c\nservice web cpus=9 constraints=node.hostname==a", Reason.RESOURCES),
+        ("node a availability=drain\nservice web", Reason.NO_NODE),
+        ("service db volumes=constraint\nrun\nnode b\nremove a\nrun\nat 60", Reason.VOLUME),
+        ("service db volumes=d\nrun\nservice db volumes=d cpus=9", Reason.RESOURCES),
+    ],
+)
+def test_scheduler_names_the_obstacle_on_the_best_node(script: str, reason: Reason) -> None:
+    tasks = world_of(f"node a\n{script}\nrun").snapshot.tasks.values()
+    assert [it.status.reason for it in tasks if it.status.state is TaskState.PENDING] == [reason]
+
+
+def test_scheduler_stores_no_reason_until_the_upgrade_is_complete() -> None:
+    world = world_of("node a\nservice web cpus=9\norchestrate\nallocate")
+    (change,) = assign.decide(replace(world.snapshot, level=1), world.now)
+    check_features(change, 1)
+    world.apply([change])
+    assert not assign.decide(replace(world.snapshot, level=1), world.now)
+    world.handle(f"schedule\n{LATER}")
+    assert [it.reason for it in problems(world)] == [Reason.RESOURCES]
+
+
+@pytest.mark.parametrize("reason", SCHEDULER_REASONS)
+def test_node_cannot_claim_a_reason_of_the_scheduler(reason: Reason) -> None:
+    assert sanitized_status(TaskStatus(TaskState.FAILED, reason=reason)).reason is Reason.NONE
