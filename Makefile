@@ -112,6 +112,7 @@ lint: setup
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check --no-cache .
 	$(BIN)/lint-imports
+	$(BIN)/python -m pytest -q tests/unit/test_structure.py
 
 types: setup-nodejs
 	$(BIN)/mypy
