@@ -17,9 +17,10 @@ import socket
 from collections.abc import AsyncGenerator, Callable
 
 from cluster.model.task import LogStream
-from cluster.runtime.base import TaskRuntimeError, error_reason
+from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.shim import terminal
 from cluster.runtime.shim.rootfs import StartError
+from cluster.runtime.start_errors import error_reason
 
 START_TIMEOUT_S = 30.0
 """Time allowed for a `docker exec` command to start, which normally takes milliseconds."""

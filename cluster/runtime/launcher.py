@@ -20,12 +20,13 @@ from functools import partial
 from pathlib import Path
 
 from cluster.linux import syscalls
-from cluster.runtime.base import TaskRuntimeError, error_reason
+from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.exec_client import ExecProcess, ExecStreams
 from cluster.runtime.shim import exec_process, terminal
 from cluster.runtime.shim.config import ShimConfig, encode, encode_exec
 from cluster.runtime.shim.main import STARTED, is_disconnected
 from cluster.runtime.shim.rootfs import StartError
+from cluster.runtime.start_errors import error_reason
 
 LAUNCHES_MAX = 8
 """Maximum number of concurrent starts. More would only compete for the CPU."""

@@ -25,12 +25,13 @@ from cluster.model.syntax.log_forwarding import (
     syslog_receiver,
 )
 from cluster.model.task import Reason, container_id
-from cluster.runtime.base import RunSpec, TaskRuntimeError, error_reason
+from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.id_map import has_group, has_user, is_host_root
 from cluster.runtime.shim import rootfs, terminal
 from cluster.runtime.shim.config import LogForwarding, Mounts, TaskFiles
 from cluster.runtime.shim.log_forwarder import JOURNAL, journal_field
 from cluster.runtime.shim.users import User, find_user
+from cluster.runtime.start_errors import error_reason
 from cluster.volumes.plan import MountPoint
 
 LAYER = "layer"

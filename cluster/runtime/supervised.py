@@ -59,7 +59,6 @@ from cluster.runtime.base import (
     Streams,
     TaskRuntimeError,
     TaskUsage,
-    error_reason,
     ignore,
 )
 from cluster.runtime.capabilities import granted_capabilities, needs_user_namespace
@@ -75,6 +74,7 @@ from cluster.runtime.shim import main as shim
 from cluster.runtime.shim.binds import TUN
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.layers import is_in_user_namespace
+from cluster.runtime.start_errors import error_reason
 from cluster.runtime.stats import UsageReader, command_pid, processes_of, repair_command_pid
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 

@@ -38,8 +38,9 @@ from cluster.node.member.addresses import Interfaces
 from cluster.node.member.host_system import DataPlane
 from cluster.node.member.https_proxy import HttpsProxy
 from cluster.node.storage.state_file import Host, MembershipRecord
-from cluster.runtime.base import RunSpec, Runtime, TaskRuntimeError, error_reason, ignore
+from cluster.runtime.base import RunSpec, Runtime, TaskRuntimeError, ignore
 from cluster.runtime.eviction import sample_disk
+from cluster.runtime.start_errors import error_reason
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 from dataplane.dns.sidecar.controller import DnsController
 from dataplane.driver import ApplyResult, Counters, FilteredPackets

@@ -50,8 +50,8 @@ from cluster.runtime.base import (
     Exit,
     RunSpec,
     TaskRuntimeError,
-    error_reason,
 )
+from cluster.runtime.start_errors import error_reason
 
 logger = logging.getLogger(__name__)
 
