@@ -70,16 +70,21 @@ class LeaderHealthCheck:
     async def lead(self) -> None:
         """Run the check until canceled. Call this only while this manager is the leader."""
         clock = asyncio.get_running_loop().time
-        begun = clock()
+        watched_since = dict.fromkeys(self._others(), clock())
         await asyncio.sleep(self._timeout_s)
         misses = 0
         while True:
+            now = clock()
             others = {*self._others()}
+            watched_since = {voter: watched_since.get(voter, now) for voter in others}
             allowed_s = self._timeout_s + ROUND_TRIPS_PER_REPORT * self._slack_s()
             silent = others - {*self._reporting(allowed_s)}
+            # A voter has the full time for its first report, even if it was added in this term.
+            overdue = {voter for voter in silent if now >= watched_since[voter] + allowed_s}
             if is_majority_reporting(len(others), len(silent)):
-                misses, self._timeout_s = 0, REPORT_TIMEOUT_S
-            elif clock() >= begun + allowed_s:
+                misses = 0
+                self._timeout_s = REPORT_TIMEOUT_S
+            elif not is_majority_reporting(len(others), len(overdue)):
                 misses += 1
             if misses >= MISSES_MAX:
                 misses = 0
@@ -89,7 +94,7 @@ class LeaderHealthCheck:
                         "too few managers are reporting node heartbeats to this leader, "
                         "transferring leadership: silent=%s"
                     ),
-                    ",".join(sorted(silent)),
+                    ",".join(sorted(overdue)),
                 )
                 try:
                     await self._hand_over()

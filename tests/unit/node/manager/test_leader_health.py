@@ -44,10 +44,11 @@ class Manager:
         """Store the loop time at which each of the other managers stops reporting."""
         self.silent_since = silent_since
         self.handed_over: list[float] = []
+        self.voters = {"m2", "m3"}
         self.refusals = 0
         self.slack_s = 0.0
         self._leader_health = LeaderHealthCheck(
-            lambda: {"m2", "m3"}, self._reporting, self._hand_over, lambda: self.slack_s
+            lambda: self.voters, self._reporting, self._hand_over, lambda: self.slack_s
         )
 
     async def lead(self, seconds: float) -> None:
@@ -134,3 +135,12 @@ async def test_failed_transfer_is_retried(caplog: pytest.LogCaptureFixture) -> N
     await manager.lead(20.0)
     assert len(manager.handed_over) >= 2
     assert "no follower is up to date" in caplog.text
+
+
+@virtual
+async def test_new_voter_has_the_full_timeout_for_its_first_report() -> None:
+    manager = Manager({"m2": 0.0})
+    manager.voters.clear()
+    asyncio.get_running_loop().call_at(20.5, manager.voters.add, "m2")
+    await manager.lead(30.0)
+    assert manager.handed_over[0] > 20.5 + REPORT_TIMEOUT_S
