@@ -313,9 +313,11 @@ class Manager:
         """Join Raft as a voter and catch up, then commit a new cluster's first objects."""
         if not await self._has_vote():
             async with TaskGroup() as group:
-                attempts = [group.create_task(self._join_raft())]
-                if self.raft.is_member:  # a majority can return while a dead manager is asked
-                    attempts.append(group.create_task(self._wait_for_vote()))
+                # A majority can return, and confirm an earlier vote, while a dead manager is asked.
+                attempts = [
+                    group.create_task(self._join_raft()),
+                    group.create_task(self._wait_for_vote()),
+                ]
                 await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
                 for attempt in attempts:
                     attempt.cancel()
@@ -363,8 +365,6 @@ class Manager:
             except ClusterError as error:
                 logger.info("failed to join Raft as a voter, retrying: error=%s", error)
                 await asyncio.sleep(RAFT_JOIN_RETRY_S)
-            if await self._has_vote():
-                break
 
     async def _request_raft_join(self) -> None:
         own = host_port(self._record.address, self._record.control_port)
