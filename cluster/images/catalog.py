@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from cluster.images.reference import Reference, parse_reference
-from cluster.linux.atomic_file import write_private
+from cluster.linux.atomic_file import sync_directory, write_private
 from cluster.linux.damage import read_derived
 from cluster.linux.state_version import encode_json
 from cluster.model.errors import InvalidArgumentError
@@ -80,7 +80,9 @@ class Catalog:
 
     def remove(self, reference: Reference) -> None:
         """Delete the entry for a reference, if it exists."""
-        self._path(reference).unlink(missing_ok=True)
+        with contextlib.suppress(FileNotFoundError):
+            self._path(reference).unlink()
+            sync_directory(self._directory)  # or a power loss could restore it without its layers
 
     def _path(self, reference: Reference) -> Path:
         key = hashlib.sha256(str(reference.pinned).encode()).hexdigest()[:32]

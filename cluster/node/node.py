@@ -241,7 +241,10 @@ class Node:
         Raises:
             ConflictError: If this host is not waiting for that, or another host runs the node.
         """
+        member = self._member
         await self._guard.accept()
+        if member is not None:
+            await member.save_admission()
 
     async def metrics(self) -> list[MetricFamily]:
         """Return the current metrics of all running components."""
@@ -274,6 +277,10 @@ class Node:
     async def swarm_unlock(self, key: str) -> None:
         """Unlock a locked manager with the cluster's unlock key (`SWMKEY-1-...`)."""
         await self._lifecycle.unlock(key)
+
+    def apply_autolock(self) -> None:
+        """Make this manager's keys on disk match the committed autolock setting."""
+        self._require_manager().apply_autolock()
 
     def backup_key(self) -> str:
         """Return the key that encrypts the cluster's backups, formatted as `HWKEY-1-...`.

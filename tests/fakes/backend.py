@@ -433,6 +433,9 @@ class MemoryBackend:
             raise InvalidArgumentError("swarm could not be unlocked: invalid key provided")
         self._membership = replace(self._membership, state=LocalState.ACTIVE)
 
+    def apply_autolock(self) -> None:
+        return
+
     def new_join_token(self, cluster: Cluster) -> str:
         assert cluster.ca_certificate
         return f"SWMTKN-1-{new_id(self._rng)}"

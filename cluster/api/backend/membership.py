@@ -112,6 +112,15 @@ class MembershipControl(NodeContext, Protocol):
         """
         ...
 
+    def apply_autolock(self) -> None:
+        """Make this manager's keys on disk match the committed autolock setting and unlock key.
+
+        Raises:
+            OSError: If they cannot be written. The manager keeps trying.
+            UnavailableError: If the manager has stopped.
+        """
+        ...
+
     def new_join_token(self, cluster: Cluster) -> str:
         """Return a new random join token for the cluster.
 

@@ -40,7 +40,7 @@ from cluster.api.swarm.tls_keys import admission_warnings, check_tls_node_remain
 from cluster.ca.rotation import next_root
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.cluster import JoinTokens
-from cluster.model.errors import ConflictError, FailedPreconditionError
+from cluster.model.errors import ConflictError, FailedPreconditionError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import Role, node_name
 from cluster.model.syntax.text import printable
@@ -114,6 +114,19 @@ async def _enable_autolock(backend: StoreAndMembership) -> None:
             meta=replace(cluster.meta, updated_at=backend.now()),
         )
         await backend.propose([PutCluster(locked, expect=cluster.meta.version)])
+        _store_autolock(backend)
+
+
+def _store_autolock(backend: StoreAndMembership) -> None:
+    """Apply a change of autolock now, because the host may lose power after the response."""
+    try:
+        backend.apply_autolock()
+    except (OSError, UnavailableError) as error:
+        raise UnavailableError(
+            f"autolock was changed, but this manager failed to rewrite its keys, and will retry: "
+            f"{error}. Keep any previous unlock key, and run `hivewire swarm unlock-key` for the "
+            "current one"
+        ) from error
 
 
 @routes.post("/swarm/join")
@@ -196,6 +209,8 @@ async def update(backend: StoreAndMembership, request: web.Request) -> web.Respo
         meta=replace(cluster.meta, updated_at=backend.now()),
     )
     await backend.propose([PutCluster(changed, expect=version)])
+    if changed.unlock_key != cluster.unlock_key:
+        _store_autolock(backend)
     found = ignored_cluster_warnings(spec)
     if spec.tls_constraints != cluster.spec.tls_constraints:
         after = backend.snapshot()

@@ -61,8 +61,7 @@ from cluster.store.replica import Replica
 logger = logging.getLogger(__name__)
 
 RAFT_JOIN_RETRY_S = 0.5
-LOCK_CHECK_S = 1.0
-"""Minimum interval between checks for a change of the cluster's autolock setting or unlock key."""
+AUTOLOCK_RETRY_S = 1.0
 QUORUM_LOSS_S = 10.0
 """Time without a Raft leader after which a manager assumes that the cluster has lost quorum.
 
@@ -246,7 +245,7 @@ class Manager:
                 await self._become_member()
                 self.ready.set()
                 group.create_task(keep_tags_current(self._backend))
-                await self._apply_autolock()
+                await self._follow_autolock()
         finally:
             await self._port.close()
 
@@ -287,6 +286,15 @@ class Manager:
             return False
         return True
 
+    def apply_autolock(self) -> None:
+        """Make this node's keys on disk match the cluster's autolock setting and unlock key.
+
+        Raises:
+            OSError: If they cannot be written. `run` keeps trying.
+        """
+        if (cluster := self.replica.snapshot().cluster) is not None:
+            self._keystore.lock_with(cluster.unlock_key)
+
     def _other_managers(self) -> list[ManagerAddress]:
         return [
             ManagerAddress(NodeId(node), host_port(*address))
@@ -326,20 +334,20 @@ class Manager:
                 await self.proposer.propose(load_bootstrap(self._data_root))
             delete_bootstrap(self._data_root)
 
-    async def _apply_autolock(self) -> None:
+    async def _follow_autolock(self) -> None:
         """Keep this node's secrets encrypted or unencrypted according to the autolock setting."""
         with self.replica.watch() as changed:
             while True:
                 changed.clear()
-                cluster = self.replica.snapshot().cluster
                 try:
-                    self._keystore.lock_with(cluster.unlock_key if cluster else b"")
+                    self.apply_autolock()
                 except OSError as error:
                     logger.warning(
                         "failed to apply the autolock setting, retrying: error=%s", error
                     )
-                await asyncio.sleep(LOCK_CHECK_S)
-                await changed.wait()
+                    await asyncio.sleep(AUTOLOCK_RETRY_S)
+                else:
+                    await changed.wait()
 
     async def _has_vote(self) -> bool:
         """Return whether a majority confirms this manager as a voter; its log may be stale."""

@@ -11,6 +11,7 @@ from functools import partial
 
 from cluster.aio.local_events import LocalEvents
 from cluster.aio.task_group import TaskGroup
+from cluster.aio.waiting import poll_until
 from cluster.api.backend.interfaces import Backend
 from cluster.api.http.errors import NO_LEADER
 from cluster.ca.certificates import PeerIdentity
@@ -55,6 +56,9 @@ RELAY_RESTART_S = 0.3
 """Time that a stopping manager waits so that its connected nodes learn that it is restarting."""
 SAVE_RETRY_S = 5.0
 """Delay before a failed write of the membership file is retried."""
+ADMISSION_TIMEOUT_S = 20.0
+"""Maximum wait for an accepted host to start, which first completes its current challenge."""
+ADMISSION_POLL_S = 0.05
 HELD = "this host may be a clone of its node, and starts nothing: run `hivewire doctor`"
 
 
@@ -254,6 +258,18 @@ class ClusterMember:
     def save_record(self) -> None:
         """Write `record` to disk in the background."""
         self._unsaved.set()
+
+    async def save_admission(self) -> None:
+        """Wait until a host that the operator has accepted starts, and write that to disk.
+
+        Raises:
+            UnavailableError: If the member restarts or leaves meanwhile.
+            OSError: If the membership file cannot be written.
+        """
+        await poll_until(lambda: self.agent is not None, ADMISSION_TIMEOUT_S, ADMISSION_POLL_S)
+        if self.agent is None or self._is_leaving:
+            raise UnavailableError("this host has not started its node: see `hivewire doctor`")
+        state_file.save(self._config.data_root, self.record)
 
     async def backup(self) -> bytes:
         """Return an encrypted backup of this manager that includes all committed changes.

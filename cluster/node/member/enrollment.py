@@ -16,6 +16,7 @@ from cluster.ca.files import Credentials
 from cluster.consensus.errors import StorageError
 from cluster.dispatch.join import find_manager, join, with_port
 from cluster.dispatch.messages import Registration
+from cluster.linux.atomic_file import sync_directory
 from cluster.linux.damage import DamagedFileError
 from cluster.model.errors import (
     FailedPreconditionError,
@@ -295,6 +296,7 @@ class Enrollment:
         self._certificates.remove()
         shutil.rmtree(self._config.data_root / "worker", ignore_errors=True)
         bootstrap.delete_manager_state(self._config.data_root)
+        sync_directory(self._config.data_root)
 
     def _describe(self, address: str) -> NodeDescription:
         is_behind_nat = bool(address) and addresses.is_behind_nat(address, self._system.addresses())

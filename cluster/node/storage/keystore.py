@@ -47,7 +47,8 @@ class KeyStore:
         """Key that encrypts the secrets. Empty if they are unencrypted or the store is still
         locked.
         """
-        self._unlock_key = b""
+        self._unlock_key: bytes | None = b""
+        """The unlock key that all files match, or None after a change that failed halfway."""
 
     @property
     def is_locked(self) -> bool:
@@ -105,6 +106,7 @@ class KeyStore:
         """
         if unlock_key == self._unlock_key:
             return
+        self._unlock_key = None
         lock = self.root / LOCK_FILE
         if unlock_key:
             key = self._key or secrets.token_bytes(KEY_BYTES)
@@ -171,12 +173,17 @@ class KeyStore:
         credentials = None
         if self.certificates.exists():
             credentials, _ = self.certificates.load_at_any_time()
+        previous = self._key
         self._take_key(key)
-        for name, secret in held.items():
-            if secret:
-                self.write(name, secret)
-        if credentials is not None:
-            self.certificates.save(credentials)
+        try:
+            for name, secret in held.items():
+                if secret:
+                    self.write(name, secret)
+            if credentials is not None:
+                self.certificates.save(credentials)
+        except OSError:
+            self._take_key(key or previous)  # some secrets may still be encrypted
+            raise
 
 
 def _decrypt(encrypted: bytes, key: bytes) -> bytes:

@@ -85,6 +85,10 @@ class Disk:
         counts = (BLOCKS, free, free)
         return os.statvfs_result((BLOCK_BYTES, BLOCK_BYTES, *counts, *counts, 0, 255))
 
+    def synchronized_names(self) -> set[str]:
+        """Return the paths that exist after a power loss that loses as much as possible."""
+        return set(self._stored_names)
+
     def capture(self) -> Image:
         """Return one of the states in which a power loss could now leave the disk."""
         rng = Random(self._rng.random())  # the files' sizes must not affect later decisions

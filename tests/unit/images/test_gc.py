@@ -15,10 +15,11 @@ from cluster.images.image import Image, ImageError
 from cluster.images.inventory import KEEP_S
 from cluster.images.locks import locked
 from cluster.images.store import LOCK, ImageStore
-from cluster.linux.atomic_file import write_private
+from cluster.linux.atomic_file import sync_directory, write_private
 from cluster.model.errors import ConflictError
 from tests.support.prerequisites import IMAGES, requires
 from tests.unit.polling import wait_until
+from tests.unit.power_loss import SyncedFiles
 from tests.unit.trees import nest
 
 pytestmark = requires(IMAGES)
@@ -57,6 +58,18 @@ async def test_removal_deletes_all_files_except_shared_layers(image_store: Image
     assert removed.freed_bytes > 0
     assert files(image_store) == before
     assert image_store.find("redis:7") == other
+
+
+async def test_removed_name_stays_removed_after_power_loss(
+    image_store: ImageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await image_store.ensure("nginx:1.27")
+    synced = SyncedFiles(monkeypatch)
+    sync_directory(image_store.directory / "names")
+    names = list((image_store.directory / "names").iterdir())
+    assert any(map(synced.exists, names))
+    GarbageCollector(image_store).remove("nginx:1.27", is_forced=False)
+    assert not any(map(synced.exists, names))
 
 
 async def test_image_is_kept_while_task_of_another_daemon_uses_it(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -75,3 +76,20 @@ def test_interrupted_key_change_loses_no_secret(
         keystore.lock_with(after)
     monkeypatch.undo()
     check(keystore.root, before or after, after or before)
+
+
+@pytest.mark.parametrize("final", [b"", FIRST], ids=["off", "on"])
+@pytest.mark.parametrize("change", [(b"", FIRST), (FIRST, SECOND), (FIRST, b"")])
+def test_failed_key_change_can_be_repeated_or_reverted(
+    keystore: KeyStore, change: tuple[bytes, bytes], final: bytes
+) -> None:
+    before, after = change
+    keystore.lock_with(before)
+    with (
+        patch.object(keystore.certificates, "save", side_effect=OSError("disk full")),
+        pytest.raises(OSError, match="disk full"),
+    ):
+        keystore.lock_with(after)
+    keystore.lock_with(final)
+    assert KeyStore(keystore.root).is_locked is bool(final)
+    check(keystore.root, final)
