@@ -220,6 +220,11 @@ class TaskManager:
             if self._inherited.is_listed:
                 self.saver.save_at_exit(self._state_to_save())
 
+    @property
+    def is_adopting(self) -> bool:
+        """Whether there are saved tasks that `assignment` does not list yet."""
+        return self.saver.saved.assignment is not None and not self._inherited.is_listed
+
     def set_assignment(self, assignment: Assignment) -> None:
         """Apply a complete assignment from a manager. May be called before `run`.
 

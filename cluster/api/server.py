@@ -67,7 +67,7 @@ from cluster.api.engine.containers import routes as containers
 from cluster.api.engine.events import EventHistory
 from cluster.api.engine.system import OS_TYPE
 from cluster.api.flows import routes as flows
-from cluster.api.http.access import USER_HEADER, admitted, authorized, is_read_only
+from cluster.api.http.access import USER_HEADER, admitted, authorized, delayed, is_read_only
 from cluster.api.http.errors import PAGE_NOT_FOUND, message_of, status_of
 from cluster.api.http.fencing import fenced
 from cluster.api.http.forwarding import Forwarder, worker_readable_routes
@@ -158,7 +158,7 @@ def make_app(backend: Backend, history: EventHistory, requests: RequestStats) ->
     forwarder, proxy = Forwarder(backend), NodeProxy(backend)
     routes = [fenced(backend, it) for module in ROUTE_MODULES for it in module.routes.bind(backend)]
     routed = (proxy.routed(forwarder.forwarded(admitted(backend, it))) for it in routes)
-    _add_routes(app, (authorized(proxy.limited(it)) for it in routed))
+    _add_routes(app, (authorized(proxy.limited(delayed(backend, it))) for it in routed))
     return app
 
 

@@ -113,6 +113,8 @@ async def serve_node(config: NodeConfig, node: Node, stop: asyncio.Event) -> Non
         if config.node_namespace is not None:
             running += [pasta.keep(config.node_namespace), rootless.keep(config.run_root)]
         tasks = [group.create_task(it) for it in running]
+        # Requests wait for the member, but systemd must not: only after this notification does it
+        # start the unit that stops the tasks at a shutdown of the host.
         systemd.notify_ready()
         await stop.wait()
         await node.announce_restart()

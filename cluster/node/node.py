@@ -69,6 +69,7 @@ class Node:
         """
         self._config = config
         self._system = system
+        self._started_at = system.now()
         self.board = FaultBoard()
         self._files_max = files_max
         self.local_events = LocalEvents()
@@ -363,6 +364,7 @@ class Node:
             backend=self,
             guard=self._guard,
             restart_member=restart_member,
+            daemon_started_at=self._started_at,
         )
 
 

@@ -27,6 +27,11 @@ A **promotion** or **demotion** takes effect when the node has its new certifica
 **starts without a quorum** stays `pending`. A node with an **expired certificate** renews it. It is
 `disconnected` until then, and stays so if the renewal grace period has ended.
 
+While a member **starts or restarts**, requests wait until it has loaded its tasks and the cluster
+state, so clients see `pending` only if that takes more than 20 seconds. `/_ping`, `/version`,
+`/metrics`, `/events`, `swarm init`, `swarm join` and `node accept-host` do not wait. A manager
+closes the connections to its TCP API port meanwhile, and reports no cluster events for that time.
+
 Only one `swarm init`, `join`, `leave` or `restore` changes a node at a time. The others are refused
 meanwhile.
 

@@ -23,7 +23,7 @@ from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.task_group import TaskGroup
 from cluster.aio.waiting import wait_for_event
 from cluster.api.backend.interfaces import StoreLocalAndRemote
-from cluster.api.backend.node_context import NodeContext
+from cluster.api.backend.node_context import LocalState, NodeContext
 from cluster.api.docker_json.formats import read_time_ns_untrusted
 from cluster.api.engine.event_diff import (
     FILTERS,
@@ -102,7 +102,9 @@ class EventHistory:
         while True:
             with self._backend.watch() as changed:
                 latest = self._backend.snapshot()
-                if seen.index and latest.index:  # joining or leaving generates no events
+                # Joining, leaving and replaying the Raft log generate no events.
+                is_replaying = self._backend.membership().state is LocalState.PENDING
+                if seen.index and latest.index and not is_replaying:
                     with self._barrier("snapshot"):
                         self._add(events_between(seen, latest, self._backend.now()))
                 seen = latest

@@ -20,7 +20,12 @@ from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.local_node import LocalGuests
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.guest import guest_view, read_guest, tunnel_view
-from cluster.api.engine.containers.routes import POLL_S, REMOVAL_TIMEOUT_S, remove_container
+from cluster.api.engine.containers.routes import (
+    POLL_S,
+    REMOVAL_TIMEOUT_S,
+    next_poll,
+    remove_container,
+)
 from cluster.api.http.request import fresh_snapshot, json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.control.slots import stop
@@ -163,7 +168,7 @@ async def _wait_until_usable(backend: StoreAndLocal, wanted: AttachGuest, old: T
                     last = task
                     if await _is_usable(backend, task):
                         return task
-                await asyncio.sleep(POLL_S)
+                await next_poll(backend)
     except TimeoutError:
         last = last or backend.snapshot().tasks.get(wanted.id)
         reason = "" if last is None else last.status.error or last.status.message

@@ -67,8 +67,12 @@ async def ping(backend: StoreAndLocal, request: web.Request) -> web.Response:
 def _swarm_header(backend: StoreAndLocal) -> str:
     membership = backend.membership()
     if membership.state is LocalState.ACTIVE:
-        return f"active/{'manager' if membership.is_manager else 'worker'}"
-    return membership.state.docker_name
+        is_manager = membership.is_manager
+    elif membership.is_starting:  # the Docker CLI does not wait long for a ping
+        is_manager = any(peer.node == membership.node for peer in membership.managers)
+    else:
+        return membership.state.docker_name
+    return "active/manager" if is_manager else "active/worker"
 
 
 @routes.get("/version")
@@ -108,11 +112,14 @@ async def get_info(backend: StoreAndLocal, _request: web.Request) -> web.Respons
     """Respond with the node's details for `docker info`, without waiting for a quorum."""
     facts = backend.engine_info()
     labels = [f"{name}={value}" for name, value in facts.labels.items()]
-    warnings = list(await backend.warnings())
+    # The node's state is read before the first `await`, during which the member may restart.
     swarm = _swarm(backend)
+    containers = _containers(backend)
+    cluster = backend.snapshot().cluster
+    warnings = list(await backend.warnings())
     if swarm.get("Managers") == 2:  # noqa: PLR2004
         warnings.append(TWO_MANAGERS)
-    if (cluster := backend.snapshot().cluster) is not None:
+    if cluster is not None:
         warnings += ignored_cluster_warnings(cluster.spec)
     has_limits = Feature.LIMITS in facts.features
     has_root = Feature.CLEAR_NETWORKS in facts.features
@@ -121,7 +128,7 @@ async def get_info(backend: StoreAndLocal, _request: web.Request) -> web.Respons
     return json_response(
         {
             **_constant_info(),
-            **_containers(backend),
+            **containers,
             "Images": len(images),
             "Runtimes": {runtime: {"path": runtime}},
             "DefaultRuntime": runtime,

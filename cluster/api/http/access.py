@@ -20,6 +20,7 @@ import msgspec
 from aiohttp import web
 
 from cluster.api.backend.cluster_store import ClusterStore
+from cluster.api.backend.node_context import wait_while_starting
 from cluster.api.http.allowlist import VISIBLE, visible
 from cluster.api.http.forwarding import with_visible_fields
 from cluster.api.http.node_states import ALWAYS, require, rule_of
@@ -38,6 +39,11 @@ READ_ONLY = frozenset({*VISIBLE, NODE_PATH})
 """Paths that a read-only user may GET. For `NODE_PATH`, the other node applies the allowlist."""
 _CHECKED_BY_HANDLER = ("/swarm/init", "/swarm/join", "/networks/create")
 """The routes whose rule or refusal depends on the request's body."""
+_NEVER_DELAYED = (
+    "/_ping", "/version", "/metrics", "/events", "/swarm/init", "/swarm/join",
+    "/hivewire/accept-host",
+)  # fmt: skip
+"""The routes that monitor a starting node, or that it may need in order to start."""
 
 
 def is_read_only(request: web.Request) -> bool:
@@ -107,6 +113,18 @@ def admitted(backend: ClusterStore, route: Route) -> Route:
     async def handler(request: web.Request) -> web.StreamResponse:
         is_overridden = bool(rule.override) and query_flag(request, rule.override)
         await require(rule, backend, is_overridden=is_overridden)
+        return await route.handler(request)
+
+    return replace(route, handler=handler)
+
+
+def delayed(backend: ClusterStore, route: Route) -> Route:
+    """Wrap a route so that it does not respond from the incomplete state of a starting node."""
+    if route.path in _NEVER_DELAYED:
+        return route
+
+    async def handler(request: web.Request) -> web.StreamResponse:
+        await wait_while_starting(backend)
         return await route.handler(request)
 
     return replace(route, handler=handler)

@@ -27,6 +27,7 @@ from cluster.aio.request_shares import CLIENT
 from cluster.aio.task_group import TaskGroup
 from cluster.aio.waiting import wait_for_event
 from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.backend.node_context import wait_while_starting
 from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.swarm.node_logs import (
     LogEvent,
@@ -438,6 +439,7 @@ class LogFollower:
         options = self._options
         async with self._collector.collecting():
             while True:
+                await wait_while_starting(self._backend)
                 with self._backend.watch() as changed:
                     snapshot = self._backend.snapshot()
                     if not (services := self._select(snapshot)):

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -65,6 +66,8 @@ class ManagerSupervisor:
         """Set after the first attempt to create a manager, successful or not."""
         self.ready = asyncio.Event()
         """Set once a manager has become a voter. Never cleared."""
+        self.reset_at = -math.inf
+        """Monotonic time at which the manager last restarted with an empty state."""
 
     async def run(self) -> None:
         """Run the manager, restarting it when necessary, until canceled."""
@@ -87,6 +90,7 @@ class ManagerSupervisor:
                     causes(removal)[0],
                 )
                 delete_manager_state(self._data_root)
+                self.reset_at = asyncio.get_running_loop().time()
                 can_begin = True
             except* (StorageError, OSError) as failures:
                 first = causes(failures)[0]

@@ -135,6 +135,7 @@ class Agent:
         contexts: TlsContexts,
         peers: ManagerClient,
         on_cluster_info: Callable[[ClusterInfo], None],
+        daemon_started_at: float,
     ) -> None:
         """Create the components and load the saved state, without starting anything.
 
@@ -151,7 +152,9 @@ class Agent:
             contexts: This node's TLS contexts.
             peers: Client for the managers.
             on_cluster_info: Called with each update of the cluster information.
+            daemon_started_at: Unix time at which this process started.
         """
+        self._daemon_started_at = daemon_started_at
         self._config = config
         self._volumes, self._events, self._barrier = volumes, events, FaultBarrier("events")
         self._record = record
@@ -268,7 +271,7 @@ class Agent:
             group.create_task(self._proxy.run(self.board, self._clock))
             group.create_task(self.tasks.run())
             group.create_task(
-                start_stopped(self.tasks.saver.saved.tasks(), self.managers.change_container)
+                start_stopped(self._tasks_of_last_daemon(), self.managers.change_container)
             )
             group.create_task(self._copies.run())
             group.create_task(self.runtime.watch_disk())
@@ -350,6 +353,12 @@ class Agent:
         """Return the nodes that gossip has declared dead."""
         gone = (MemberState.DEAD, MemberState.LEFT)
         return frozenset(NodeId(m.node_id) for m in self.peer.members() if m.state in gone)
+
+    def _tasks_of_last_daemon(self) -> list[Task]:
+        """Return the saved tasks, except those that an earlier agent of this daemon has changed."""
+        saved = self.tasks.saver.saved.tasks()
+        now = self._clock()
+        return [it for it in saved if not self._daemon_started_at < it.status.timestamp <= now]
 
     def _report_health(self, conditions: frozenset[Condition]) -> None:
         faults = [*self.tasks.network.faults(), *self._proxy.faults(), *self.floating.faults()]

@@ -13,6 +13,7 @@ from cluster.aio.local_events import LocalEvents
 from cluster.aio.task_group import TaskGroup
 from cluster.aio.waiting import poll_until
 from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.node_context import START_WAIT_S
 from cluster.api.http.errors import NO_LEADER
 from cluster.ca.certificates import PeerIdentity
 from cluster.ca.tls import TlsContexts, tls_contexts
@@ -56,6 +57,8 @@ RELAY_RESTART_S = 0.3
 """Time that a stopping manager waits so that its connected nodes learn that it is restarting."""
 SAVE_RETRY_S = 5.0
 """Delay before a failed write of the membership file is retried."""
+FIRST_SESSION_S = 3.0
+"""Time after which a worker without a session counts as disconnected rather than as starting."""
 ADMISSION_TIMEOUT_S = 20.0
 """Maximum wait for an accepted host to start, which first completes its current challenge."""
 ADMISSION_POLL_S = 0.05
@@ -80,6 +83,7 @@ class ClusterMember:
         backend: Backend,
         guard: CloneGuard,
         restart_member: Callable[[], None],
+        daemon_started_at: float,
     ) -> None:
         """Store the dependencies without starting anything.
 
@@ -97,6 +101,7 @@ class ClusterMember:
             guard: Decides whether this host may run the node.
             restart_member: Called when this instance must be replaced, because the node's role has
                 changed or a root CA is no longer trusted.
+            daemon_started_at: Unix time at which this process started.
         """
         self.record = record
         self.agent: Agent | None = None
@@ -129,6 +134,9 @@ class ClusterMember:
         self._saving: asyncio.Task[None] | None = None
         self._is_leaving = False
         self._boot = boot_id(config.run_root)
+        self._daemon_started_at = daemon_started_at
+        self._monotonic = asyncio.get_running_loop().time
+        self._created_at = self._monotonic()
 
     async def run(self) -> None:
         """Run the member's components until canceled.
@@ -170,6 +178,7 @@ class ClusterMember:
                 contexts=contexts,
                 peers=peers,
                 on_cluster_info=partial(self._update_cluster_info, trust, host),
+                daemon_started_at=self._daemon_started_at,
             )
             if self._keystore.has(GOSSIP_SECRET) and not self._keystore.read(GOSSIP_SECRET):
                 self.board.set(GOSSIP_SECRET, [Fault(FaultKind.GOSSIP_KEY_DAMAGED, GOSSIP_SECRET)])
@@ -234,6 +243,20 @@ class ClusterMember:
         if self._supervisor is None or self.manager_error:
             return True
         return self.manager is not None and self.manager.ready.is_set()
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the components are still loading their state, and are likely to finish soon."""
+        began_at = self._created_at
+        if self._supervisor is not None:
+            began_at = max(began_at, self._supervisor.reset_at)
+        age_s = self._monotonic() - began_at
+        if self.error or age_s >= START_WAIT_S:
+            return False
+        if self.agent is None or not self.is_ready or self.agent.tasks.is_adopting:
+            return True
+        expects_session = self.manager is not None or age_s < FIRST_SESSION_S
+        return expects_session and not self.agent.has_session.is_set()
 
     async def wait_until_ready(self) -> None:
         """Wait until this node has received its first task list from a manager.

@@ -127,7 +127,8 @@ class MembershipLifecycle:
                 if record is not None:
                     logger.warning("this manager is locked: run `docker swarm unlock`")
                     self._board.set("lock", [Fault(FaultKind.MANAGER_LOCKED)])
-                self._locked, self._restarting = record, None
+                self._locked = record
+                self._restarting = None
                 self._absent.set()
                 await self._changed.wait()
                 self._board.set("lock", [])
@@ -139,7 +140,9 @@ class MembershipLifecycle:
         """Return this node's swarm state, as shown by `docker info`."""
         current = self._membership()
         if self._is_leaving:
-            return replace(current, state=LocalState.LEAVING, is_manager=False, error="")
+            return replace(
+                current, state=LocalState.LEAVING, is_manager=False, error="", is_starting=False
+            )
         return current
 
     def _membership(self) -> Membership:
@@ -149,8 +152,10 @@ class MembershipLifecycle:
         if self._locked is not None:
             return Membership(LocalState.LOCKED, self._locked.node, address=self._locked.address)
         if member is None and state_file.is_member(self._config.data_root):
-            following = self._restarting
-            return Membership(LocalState.PENDING, following.node if following else None)
+            starting = Membership(LocalState.PENDING, is_starting=True)
+            if (last := self._restarting) is None:
+                return starting
+            return replace(starting, node=last.node, managers=_manager_peers(last))
         if member is None:
             return Membership(LocalState.JOINING) if self._changing.locked() else Membership()
         record = member.record
@@ -162,10 +167,11 @@ class MembershipLifecycle:
             node=record.node,
             is_manager=member.manager is not None,
             address=record.address,
-            managers=tuple(ManagerPeer(node, address) for node, address in record.managers),
+            managers=_manager_peers(record),
             error=member.error or member.manager_error or member.address_error,
             connection_error=member.connection_error if member.is_ready else "",
             is_manager_stopped=member.is_manager and member.manager is None,
+            is_starting=member.is_starting,
         )
 
     async def wait_for_restart(self) -> None:
@@ -285,7 +291,9 @@ class MembershipLifecycle:
         """Report a damaged identity, and wait until it is worth checking again."""
         if not self._damage:
             logger.error("failed to load the node's identity, tasks keep running: error=%s", error)
-        self._damage, self._locked, self._restarting = _describe_damage(error), None, None
+        self._damage = _describe_damage(error)
+        self._locked = None
+        self._restarting = None
         name = str(error.path.relative_to(self._config.data_root))
         self._board.set("identity files", [Fault(FaultKind.IDENTITY_DAMAGED, name)])
         await wait_for_event(self._changed, RECHECK_S)
@@ -308,7 +316,8 @@ class MembershipLifecycle:
         member = self._new_member(record, self._keystore, self._restart_member)
         if record != stored:
             member.save_record()
-        self.member, self._restarting = member, None
+        self.member = member
+        self._restarting = None
         self._absent.clear()
         self.present.set()
         try:
@@ -316,13 +325,15 @@ class MembershipLifecycle:
                 running = group.create_task(member.run())
                 following = group.create_task(self._follow_addresses(member))
                 await self._changed.wait()
-                self._restarting, self.member = member.record, None
+                self._restarting = member.record
+                self.member = None
                 self.present.clear()
                 running.cancel()
                 following.cancel()
         except* CertificateError as errors:  # the files were damaged while the member ran
             logger.error("failed to load the node's certificate: error=%s", causes(errors)[0])  # noqa: TRY400
-            self._restarting, self.member = member.record, None
+            self._restarting = member.record
+            self.member = None
             self.present.clear()
             await asyncio.sleep(RECHECK_S)
         finally:
@@ -413,6 +424,10 @@ class MembershipLifecycle:
                 'continue in the background. Use the "docker info" command to see the current '
                 "swarm status of your node."
             ) from None
+
+
+def _manager_peers(record: MembershipRecord) -> tuple[ManagerPeer, ...]:
+    return tuple(ManagerPeer(node, address) for node, address in record.managers)
 
 
 def _describe_damage(error: DamagedFileError) -> str:

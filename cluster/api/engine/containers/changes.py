@@ -17,9 +17,9 @@ from cluster.api.docker_json.formats import check_dns_name
 from cluster.api.docker_json.run.spec import read_update
 from cluster.api.engine.containers.events import emit
 from cluster.api.engine.containers.routes import (
-    POLL_S,
     find_container,
     local_task,
+    next_poll,
     read_stop_options,
     stop_container,
     stop_signal,
@@ -119,7 +119,7 @@ async def _change(backend: LocalNode, task: Task, update: UpdateContainer) -> Ta
                 has_name = update.name in ("", latest.service_name)
                 if has_name and update.restart in (None, restart):
                     return latest
-                await asyncio.sleep(POLL_S)
+                await next_poll(backend)
     return task
 
 
@@ -141,7 +141,7 @@ async def _start(backend: LocalNode, task: Task) -> None:
                     if is_failed_start(status):
                         raise InvalidArgumentError(status.error)
                     return
-                await asyncio.sleep(POLL_S)
+                await next_poll(backend)
     except TimeoutError:
         status = (latest or task).status
         raise UnavailableError(

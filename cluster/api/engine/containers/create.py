@@ -20,8 +20,8 @@ from cluster.api.docker_json.request_keys import CONTAINER_CREATE, canonical
 from cluster.api.docker_json.run.settings import read_settings
 from cluster.api.docker_json.run.spec import read_run, run_warnings
 from cluster.api.engine.containers.routes import (
-    POLL_S,
     local_task,
+    next_poll,
     remove_container,
     wait_until_removed,
 )
@@ -135,7 +135,7 @@ async def _wait_until_ready(backend: LocalNode, task_id: TaskId) -> Task:
                     raise InvalidArgumentError(task.status.error)
                 if task is not None and task.status.state >= TaskState.READY:
                     return task
-                await asyncio.sleep(POLL_S)
+                await next_poll(backend)
     except TimeoutError:
         reason = "it was not assigned to this node. Check whether the node is drained"
         if last is not None:

@@ -145,7 +145,7 @@ def _is_applied(
     agent = backend.agent()
     local = None if agent is None else agent.local_tasks()
     if local is None or (task := local.assignment.tasks.get(task_id)) is None:
-        return True  # it was removed in the meantime
+        return not backend.membership().is_starting  # it was removed in the meantime
     # These networks get their address when the container starts.
     deferred = [it.target for it in task.spec.networks if it.address and is_idle(task)]
     ids = [*deferred, *(it.network for it in task.attachments)]

@@ -15,6 +15,7 @@ from aiohttp import web
 
 from cluster.aio.waiting import poll_until
 from cluster.api.backend.local_node import LocalNode, LocalTasks, assigned_tasks
+from cluster.api.backend.node_context import wait_while_starting
 from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.docker_json.container import (
     ContainerState,
@@ -172,7 +173,7 @@ async def _wait_until_recorded(
                 is_same = local.containers.history(task_id).started_at == started_at
                 if not is_same or container_state(task) is not ContainerState.RUNNING:
                     return
-                await asyncio.sleep(POLL_S)
+                await next_poll(backend)
 
 
 @routes.post("/containers/{id}/stop")
@@ -315,7 +316,7 @@ async def wait_for_start(backend: LocalNode, task: Task, *, awaits_next: bool = 
     while (latest := local_task(backend, task.id)) is not None:
         if latest.status.run >= run and container_state(latest) is not ContainerState.CREATED:
             return
-        await asyncio.sleep(POLL_S)
+        await next_poll(backend)
 
 
 async def remove_container(
@@ -335,7 +336,17 @@ async def remove_container(
 
 async def wait_until_removed(backend: LocalNode, task_id: TaskId) -> None:
     """Wait up to `REMOVAL_TIMEOUT_S` for a task to disappear from this node's list of tasks."""
-    await poll_until(lambda: local_task(backend, task_id) is None, REMOVAL_TIMEOUT_S, POLL_S)
+
+    def is_removed() -> bool:
+        return local_task(backend, task_id) is None and not backend.membership().is_starting
+
+    await poll_until(is_removed, REMOVAL_TIMEOUT_S, POLL_S)
+
+
+async def next_poll(backend: LocalNode) -> None:
+    """Pause between two checks of a task. While the agent restarts, it would seem to be removed."""
+    await asyncio.sleep(POLL_S)
+    await wait_while_starting(backend)
 
 
 def local_task(backend: LocalNode, task_id: TaskId) -> Task | None:

@@ -51,6 +51,7 @@ class FakeMember:
     manager: object = None
     is_manager: bool = False
     is_ready: bool = True
+    is_starting: bool = False
     error: str = ""
     manager_error: str = ""
     address_error: str = ""
