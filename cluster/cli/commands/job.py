@@ -9,7 +9,8 @@ import click
 from cluster.cli.terminal.logs import LogStyle, print_logs
 from cluster.cli.terminal.options import client, list_options
 from cluster.cli.terminal.output import Table, echo, short, show, time_fields, with_problems
-from cluster.cli.terminal.progress import JOB_ENDED, POLL_PERIOD_S
+from cluster.cli.terminal.progress import POLL_PERIOD_S
+from cluster.cli.terminal.service_status import JOB_ENDED
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_ERROR, EXIT_INTERRUPTED, CliError

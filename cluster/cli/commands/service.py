@@ -32,7 +32,8 @@ from cluster.cli.terminal.output import (
     show_objects,
     with_problems,
 )
-from cluster.cli.terminal.progress import POLL_PERIOD_S, is_scheduled, wait_until_converged
+from cluster.cli.terminal.progress import POLL_PERIOD_S, wait_until_converged
+from cluster.cli.terminal.service_status import is_scheduled
 from cluster.cli.terminal.target import find_task
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment

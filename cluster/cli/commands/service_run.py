@@ -19,7 +19,8 @@ from cluster.cli.commands.tasks.execute import (
 )
 from cluster.cli.terminal.options import client
 from cluster.cli.terminal.output import echo
-from cluster.cli.terminal.progress import DEPENDENCY_WAIT_S, JOB_ENDED, POLL_PERIOD_S
+from cluster.cli.terminal.progress import DEPENDENCY_WAIT_S, POLL_PERIOD_S
+from cluster.cli.terminal.service_status import JOB_ENDED
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject

@@ -26,7 +26,7 @@ from cluster.cli.stack.releases import (
     expired,
     image_of,
 )
-from cluster.cli.terminal.progress import is_completion_expected, is_job, is_published
+from cluster.cli.terminal.service_status import is_completion_expected, is_job, is_published
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode

@@ -11,16 +11,18 @@ from cluster.cli.stack.derived_jobs import parent_of
 from cluster.cli.terminal.output import DrawBars, echo, progress_display
 from cluster.cli.terminal.progress import (
     DEPENDENCY_WAIT_S,
-    FAILED,
     FAILURES_MAX,
     MONITOR_S,
     POLL_PERIOD_S,
+    outdated_tasks,
+)
+from cluster.cli.terminal.service_status import (
+    FAILED,
     ServiceProgress,
     has_crashed,
     is_completion_expected,
     is_published,
     is_scheduled,
-    outdated_tasks,
     status_of,
 )
 from cluster.cli.terminal.task_failure import failure_lines

@@ -24,7 +24,7 @@ from cluster.cli.stack.service_writes import (
 )
 from cluster.cli.stack.shared_volumes import contested_volumes
 from cluster.cli.stack.stages import Step
-from cluster.cli.terminal.progress import is_job
+from cluster.cli.terminal.service_status import is_job
 from cluster.client.api import Client, segment
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import awaited_jobs

@@ -8,7 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from cluster.cli.terminal.progress import is_completion_expected, is_job, is_published, status_of
+from cluster.cli.terminal.service_status import (
+    is_completion_expected,
+    is_job,
+    is_published,
+    status_of,
+)
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject

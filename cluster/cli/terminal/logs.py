@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import click
 
 from cluster.cli.terminal.options import time_option
-from cluster.cli.terminal.target import slot_of
+from cluster.cli.terminal.service_status import slot_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 

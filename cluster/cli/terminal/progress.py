@@ -5,17 +5,21 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 
-from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display
-from cluster.cli.terminal.target import slot_of
+from cluster.cli.terminal.service_status import (
+    BEFORE_RUNNING,
+    FAILED,
+    ServiceProgress,
+    failure_limit,
+    has_crashed,
+    slot_of,
+    status_of,
+)
 from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
-from cluster.model.label_names import SCHEDULE_LABEL
-from cluster.model.syntax.text import printable
 
 POLL_PERIOD_S = 0.2
 """Interval between status requests, the same as in the Docker CLI."""
@@ -35,155 +39,10 @@ DEPENDENCY_WAIT_S = 60.0
 Many programs exit until their database accepts connections, and rely on being restarted.
 """
 
-PERIOD_S_MIN = 60.0
-"""Shortest restart delay at which a service is assumed to be a periodic, cron-like job.
-
-When the CLI waits for such a service, a task that exits with code 0 counts as a success.
-"""
-
-FAILED = ("failed", "rejected")
-JOB_FAILED = (*FAILED, "shutdown", "orphaned")
-"""The final states of a job's task other than `complete`."""
-JOB_ENDED = ("complete", *JOB_FAILED)
 _PAUSED = ("paused", "rollback_paused")
 _ROLLED_BACK = ("rollback_started", "rollback_completed")
-_PENDING = ("new", "allocated", "pending", "assigned", "accepted", "preparing", "ready", "starting")
-_STEPS = (*_PENDING, "running", "complete")
+_STEPS = (*BEFORE_RUNNING, "running", "complete")
 """Task states in order. A slot's progress bar shows its position in this sequence."""
-
-
-@dataclass(frozen=True, slots=True)
-class ServiceProgress:
-    """Snapshot of a service's progress toward its desired state."""
-
-    running: int
-    """Number of tasks that count toward the desired number.
-
-    Running tasks count, except in a job. Completed tasks count if the service is meant to exit (see
-    `is_completion_expected`).
-    """
-    desired: int
-    slots: Mapping[str, str]
-    """State or error message of the newest task of each replica.
-
-    The key is the replica number, or the node ID for a global service.
-    """
-
-    is_job: bool = False
-    """Whether the service is a job, for which `running` counts only completed tasks."""
-    failure: str = ""
-    """Error of a failed task that will not be restarted, or an empty string.
-
-    For a job, this includes a task that was stopped or whose node is lost.
-    """
-
-    @property
-    def is_converged(self) -> bool:
-        """Whether the desired number of tasks is running or has completed."""
-        return self.running >= self.desired
-
-
-def status_of(
-    service: JsonObject,
-    tasks: list[JsonObject],
-    nodes: Mapping[str, str],
-    outdated: Iterable[JsonObject] = (),
-) -> ServiceProgress:
-    """Compute a service's progress from Engine API objects (pure).
-
-    Args:
-        tasks: Its tasks that have the current spec.
-        nodes: State of each node, keyed by ID. Tasks on nodes that are down are not counted.
-        outdated: Its tasks with an earlier spec. A global service has not converged while any of
-            them is active.
-    """
-    if is_scheduled(service):
-        return ServiceProgress(0, 0, {}, is_job=True)  # its runs are not part of an update
-    newest: dict[str, JsonObject] = {}
-    failures: Counter[str] = Counter()
-    for task in sorted(tasks, key=lambda t: t.text("CreatedAt")):
-        state = task.text("Status.State")
-        is_desired = task.text("DesiredState") in ("running", "ready", "accepted", "complete")
-        if is_desired or state in ("complete", *FAILED):
-            newest[slot_of(service, task)] = task
-            failures[slot_of(service, task)] += state in FAILED
-    is_done_once_complete = is_completion_expected(service)
-    failures_max = _failures_max(service)
-    slots: dict[str, str] = {}
-    running, failure = 0, ""
-    for key, task in newest.items():
-        state, error = task.text("Status.State"), printable(task.text("Status.Err"))
-        is_up = state == "running" and nodes.get(task.text("NodeID"), "") != "down"
-        running += is_done_once_complete if state == "complete" else is_up and not is_job(service)
-        if state in FAILED and 0 < failures_max <= failures[key]:
-            failure = error or task.text("Status.Message") or state
-        slots[key] = state if state in ("running", *_PENDING) else error or state
-    for task in tasks:
-        if task.text("ID") and task.text("ID") == service.text("JobStatus.FailedTask"):
-            is_stopped = task.text("Status.State") in JOB_FAILED
-            cause = "it was stopped" if is_stopped else "its node is down"
-            failure = printable(task.text("Status.Err")) or cause
-    left = {
-        slot_of(service, task)
-        for task in outdated
-        if task.text("Status.State") in ("running", *_PENDING)
-        and nodes.get(task.text("NodeID"), "") != "down"
-    }
-    desired = _desired_count(service, {*newest, *left})
-    return ServiceProgress(running, desired, slots, is_job(service), failure)
-
-
-def has_crashed(task: JsonObject) -> bool:
-    """Return whether a task failed after its node accepted it, so that a retry may succeed."""
-    return task.text("Status.State") == "failed"
-
-
-def is_job(service: JsonObject) -> bool:
-    """Return whether a service is a replicated or global job."""
-    return bool({"ReplicatedJob", "GlobalJob"} & service.fields("Spec.Mode").keys())
-
-
-def is_scheduled(service: JsonObject) -> bool:
-    """Return whether a service is a job that runs only when it is due, or on request."""
-    return SCHEDULE_LABEL in service.fields("Spec.Labels")
-
-
-def is_published(service: JsonObject) -> bool:
-    """Return whether a service has a port or a hostname, so that clients expect it to run."""
-    return bool(service.items("Spec.EndpointSpec.Ports") or format_hostnames(service, full=True))
-
-
-def is_completion_expected(service: JsonObject) -> bool:
-    """Return whether a service's tasks are meant to exit, so that exit code 0 counts as a success.
-
-    That is true of:
-
-    - jobs;
-    - services whose restart condition is `none` or `on-failure`;
-    - cron-like services, whose restart delay is at least `PERIOD_S_MIN`.
-    """
-    policy = service.at("Spec.TaskTemplate.RestartPolicy")
-    is_last = policy.text("Condition") in ("none", "on-failure")
-    return is_job(service) or is_last or policy.number("Delay") >= PERIOD_S_MIN * 1e9
-
-
-def _failures_max(service: JsonObject) -> int:
-    """Return the number of failures after which a slot is not restarted, or 0 if unlimited."""
-    policy = service.at("Spec.TaskTemplate.RestartPolicy")
-    if policy.text("Condition") == "none":
-        return 1
-    attempts = policy.number("MaxAttempts")
-    return attempts + 1 if attempts and not policy.number("Window") else 0
-
-
-def _desired_count(service: JsonObject, used: set[str]) -> int:
-    """Return the desired number of tasks. A global service needs one for each `used` slot."""
-    mode = service.at("Spec.Mode")
-    if {"Global", "GlobalJob"} & mode.fields().keys():
-        return len(used) or 1  # before scheduling, the count is unknown but is not zero
-    return mode.number(
-        "ReplicatedJob.TotalCompletions" if is_job(service) else "Replicated.Replicas"
-    )
 
 
 def outdated_tasks(
@@ -305,7 +164,7 @@ def _failure(
         return f"a task failed and will not be restarted: {status.failure}"
     is_looping = max(Counter(failures.values()).values(), default=0) >= FAILURES_MAX
     # A limit that the user has set is waited for, because the task may still succeed.
-    if is_looping and not (status.is_converged or _failures_max(service)):
+    if is_looping and not (status.is_converged or failure_limit(service)):
         limit = " up to the job's limit" if status.is_job else ""
         return f"a task fails repeatedly; the cluster keeps restarting it{limit}"
     return ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from http import HTTPStatus
 
+from cluster.cli.terminal.service_status import slot_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
@@ -56,13 +57,6 @@ def find_task(daemon: Client, name: str) -> JsonObject | None:
     if not tasks:
         raise CliError(f"no task found for {name}: see `hivewire service ps {service}`")
     return max(tasks, key=_rank)
-
-
-def slot_of(service: JsonObject, task: JsonObject) -> str:
-    """Return a task's replica number, from 1, or its node's ID if the service is global."""
-    if "ReplicatedJob" in service.fields("Spec.Mode"):
-        return str(task.number("Slot") + 1)  # the API numbers these slots from 0
-    return str(task.number("Slot") or task.text("NodeID"))
 
 
 def _rank(task: JsonObject) -> tuple[bool, bool, bool, int, str]:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from itertools import islice
 
 from cluster.cli.terminal.logs import read_frames
-from cluster.cli.terminal.target import slot_of
+from cluster.cli.terminal.service_status import slot_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.cli.terminal.progress import status_of
+from cluster.cli.terminal.service_status import status_of
 from cluster.client.json_object import JsonObject
 
 WEB = JsonObject({"Spec": {"Mode": {"Replicated": {"Replicas": 2}}}})

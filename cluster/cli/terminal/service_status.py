@@ -1,0 +1,174 @@
+"""Computes a service's progress at one moment from Engine API objects (pure)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from cluster.cli.terminal.hostnames import format_hostnames
+from cluster.client.json_object import JsonObject
+from cluster.model.label_names import SCHEDULE_LABEL
+from cluster.model.syntax.text import printable
+
+PERIOD_S_MIN = 60.0
+"""Shortest restart delay at which a service is assumed to be a periodic, cron-like job.
+
+When the CLI waits for such a service, a task that exits with code 0 counts as a success.
+"""
+
+FAILED = ("failed", "rejected")
+JOB_FAILED = (*FAILED, "shutdown", "orphaned")
+"""The final states of a job's task other than `complete`."""
+JOB_ENDED = ("complete", *JOB_FAILED)
+BEFORE_RUNNING = (
+    "new",
+    "allocated",
+    "pending",
+    "assigned",
+    "accepted",
+    "preparing",
+    "ready",
+    "starting",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceProgress:
+    """Snapshot of a service's progress toward its desired state."""
+
+    running: int
+    """Number of tasks that count toward the desired number.
+
+    Running tasks count, except in a job. Completed tasks count if the service is meant to exit (see
+    `is_completion_expected`).
+    """
+    desired: int
+    slots: Mapping[str, str]
+    """State or error message of the newest task of each replica.
+
+    The key is the replica number, or the node ID for a global service.
+    """
+
+    is_job: bool = False
+    """Whether the service is a job, for which `running` counts only completed tasks."""
+    failure: str = ""
+    """Error of a failed task that will not be restarted, or an empty string.
+
+    For a job, this includes a task that was stopped or whose node is lost.
+    """
+
+    @property
+    def is_converged(self) -> bool:
+        """Whether the desired number of tasks is running or has completed."""
+        return self.running >= self.desired
+
+
+def status_of(
+    service: JsonObject,
+    tasks: list[JsonObject],
+    nodes: Mapping[str, str],
+    outdated: Iterable[JsonObject] = (),
+) -> ServiceProgress:
+    """Compute a service's progress.
+
+    Args:
+        tasks: Its tasks that have the current spec.
+        nodes: State of each node, keyed by ID. Tasks on nodes that are down are not counted.
+        outdated: Its tasks with an earlier spec. A global service has not converged while any of
+            them is active.
+    """
+    if is_scheduled(service):
+        return ServiceProgress(0, 0, {}, is_job=True)  # its runs are not part of an update
+    newest: dict[str, JsonObject] = {}
+    failures: Counter[str] = Counter()
+    for task in sorted(tasks, key=lambda t: t.text("CreatedAt")):
+        state = task.text("Status.State")
+        is_desired = task.text("DesiredState") in ("running", "ready", "accepted", "complete")
+        if is_desired or state in ("complete", *FAILED):
+            newest[slot_of(service, task)] = task
+            failures[slot_of(service, task)] += state in FAILED
+    is_done_once_complete = is_completion_expected(service)
+    failures_max = failure_limit(service)
+    slots: dict[str, str] = {}
+    running, failure = 0, ""
+    for key, task in newest.items():
+        state, error = task.text("Status.State"), printable(task.text("Status.Err"))
+        is_up = state == "running" and nodes.get(task.text("NodeID"), "") != "down"
+        running += is_done_once_complete if state == "complete" else is_up and not is_job(service)
+        if state in FAILED and 0 < failures_max <= failures[key]:
+            failure = error or task.text("Status.Message") or state
+        slots[key] = state if state in ("running", *BEFORE_RUNNING) else error or state
+    for task in tasks:
+        if task.text("ID") and task.text("ID") == service.text("JobStatus.FailedTask"):
+            is_stopped = task.text("Status.State") in JOB_FAILED
+            cause = "it was stopped" if is_stopped else "its node is down"
+            failure = printable(task.text("Status.Err")) or cause
+    left = {
+        slot_of(service, task)
+        for task in outdated
+        if task.text("Status.State") in ("running", *BEFORE_RUNNING)
+        and nodes.get(task.text("NodeID"), "") != "down"
+    }
+    desired = _desired_count(service, {*newest, *left})
+    return ServiceProgress(running, desired, slots, is_job(service), failure)
+
+
+def slot_of(service: JsonObject, task: JsonObject) -> str:
+    """Return a task's replica number, from 1, or its node's ID if the service is global."""
+    if "ReplicatedJob" in service.fields("Spec.Mode"):
+        return str(task.number("Slot") + 1)  # the API numbers these slots from 0
+    return str(task.number("Slot") or task.text("NodeID"))
+
+
+def has_crashed(task: JsonObject) -> bool:
+    """Return whether a task failed after its node accepted it, so that a retry may succeed."""
+    return task.text("Status.State") == "failed"
+
+
+def is_job(service: JsonObject) -> bool:
+    """Return whether a service is a replicated or global job."""
+    return bool({"ReplicatedJob", "GlobalJob"} & service.fields("Spec.Mode").keys())
+
+
+def is_scheduled(service: JsonObject) -> bool:
+    """Return whether a service is a job that runs only when it is due, or on request."""
+    return SCHEDULE_LABEL in service.fields("Spec.Labels")
+
+
+def is_published(service: JsonObject) -> bool:
+    """Return whether a service has a port or a hostname, so that clients expect it to run."""
+    return bool(service.items("Spec.EndpointSpec.Ports") or format_hostnames(service, full=True))
+
+
+def is_completion_expected(service: JsonObject) -> bool:
+    """Return whether a service's tasks are meant to exit, so that exit code 0 counts as a success.
+
+    That is true of:
+
+    - jobs;
+    - services whose restart condition is `none` or `on-failure`;
+    - cron-like services, whose restart delay is at least `PERIOD_S_MIN`.
+    """
+    policy = service.at("Spec.TaskTemplate.RestartPolicy")
+    is_last = policy.text("Condition") in ("none", "on-failure")
+    return is_job(service) or is_last or policy.number("Delay") >= PERIOD_S_MIN * 1e9
+
+
+def failure_limit(service: JsonObject) -> int:
+    """Return the number of failures after which a slot is not restarted, or 0 if unlimited."""
+    policy = service.at("Spec.TaskTemplate.RestartPolicy")
+    if policy.text("Condition") == "none":
+        return 1
+    attempts = policy.number("MaxAttempts")
+    return attempts + 1 if attempts and not policy.number("Window") else 0
+
+
+def _desired_count(service: JsonObject, used: set[str]) -> int:
+    """Return the desired number of tasks. A global service needs one for each `used` slot."""
+    mode = service.at("Spec.Mode")
+    if {"Global", "GlobalJob"} & mode.fields().keys():
+        return len(used) or 1  # before scheduling, the count is unknown but is not zero
+    return mode.number(
+        "ReplicatedJob.TotalCompletions" if is_job(service) else "Replicated.Replicas"
+    )
