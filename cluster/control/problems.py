@@ -57,19 +57,16 @@ from cluster.model.task import (
     is_standalone,
     replica_name,
 )
+from cluster.model.thresholds import CHANGE_TIMEOUT_S, PERIOD_S_MIN, RECENT_S
 from cluster.state.https import acme_certificates
 from cluster.state.sites import sites
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
 
-CHANGE_TIMEOUT_S = 20.0
-"""How long a state that is normal during a change may last before it is a problem."""
 RECONNECT_S = 10.0
-"""The same for a missing session, whose loss the node notices only at its next heartbeat."""
+"""`CHANGE_TIMEOUT_S` for a missing session, whose loss a node notices only at a heartbeat."""
 SLOW_START_S = 300.0
 """The same for a task that starts without an error, while other replicas of its service serve."""
-RECENT_S = 45.0
-"""How long a restart or a rollback remains a problem, so that a crash loop never looks healthy."""
 _STOPPING_DAMAGE = (FaultKind.IDENTITY_DAMAGED, FaultKind.RAFT_DAMAGED)
 _OF_SERVICES = (FaultKind.SERVER_ERRORS, FaultKind.NO_RESPONSES, FaultKind.TLS_SECRET_EXPIRED)
 _NO_DATA_PLANE = Fault(FaultKind.DATA_PLANE_FAILED)
@@ -412,7 +409,7 @@ def _has_crashed(spec: ServiceSpec, task: Task) -> bool:
     state = task.status.state
     if spec.mode.is_job and policy.condition is RestartCondition.NONE and is_ended(state):
         return state is not TaskState.COMPLETE  # a stopped or lost task is not replaced either
-    is_periodic = policy.delay_s >= RECENT_S
+    is_periodic = policy.delay_s >= PERIOD_S_MIN
     may_exit = spec.may_complete or is_periodic
     return has_failed(task) or (state is TaskState.COMPLETE and not may_exit)
 

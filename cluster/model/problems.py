@@ -64,6 +64,11 @@ NEW_SOURCE_REMEDY = (
     "[node.hostname==NODE]}, labels: [hivewire.node-bound=true]}`"
 )
 """The remedy for a bind source that is known to be on no node, so creating it hides no data."""
+CLEAN_EXIT_REMEDY = (
+    "Use a long-running command, or run it once with the restart condition `none` "
+    "(deploy.restart_policy.condition)"
+)
+"""The remedy for a service whose tasks all exit with code 0, and are restarted."""
 
 KINDS: Mapping[str, tuple[Severity, str, str]] = {
     # The data plane and its sidecars.

@@ -25,7 +25,6 @@ from cluster.api.dashboard.rows import (
 )
 from cluster.api.dashboard.timeline import failures
 from cluster.control.ipam.addresses import capacity
-from cluster.control.problems import RECENT_S
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, completed_replicas, slot_key
 from cluster.model.access import describe_access
@@ -51,6 +50,7 @@ from cluster.model.task import (
     replica_name,
     restart_count,
 )
+from cluster.model.thresholds import RECENT_S
 from cluster.state.https import acme_certificates
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import time
-
 import click
 
 from cluster.cli.terminal.logs import LogStyle, print_logs
 from cluster.cli.terminal.options import client, list_options
 from cluster.cli.terminal.output import Table, echo, short, show, time_fields, with_problems
-from cluster.cli.terminal.progress import POLL_PERIOD_S
 from cluster.cli.terminal.service_status import JOB_ENDED
+from cluster.cli.terminal.task_wait import NodeDownError, UnschedulableError, wait_for_task
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_ERROR, EXIT_INTERRUPTED, CliError
@@ -21,8 +19,6 @@ _HEADERS = {
     "Name": "NAME", "Schedule": "SCHEDULE", "State": "STATE", "LastRun": "LAST RUN",
     "NextRunAt": "NEXT RUN",
 }  # fmt: skip
-PENDING_S_MAX = 20.0
-"""Time for which `job run` waits for a suitable node."""
 _EXIT_CODES = range(1, 256)
 _RAW = LogStyle(raw=True)
 _BOTH_STREAMS = {"stdout": "1", "stderr": "1"}
@@ -110,19 +106,14 @@ def _wait_for(daemon: Client, name: str, task_id: str, states: tuple[str, ...]) 
     Raises:
         CliError: If no node is suitable for the task, or its node is down.
     """
-    deadline = time.monotonic() + PENDING_S_MAX
-    while (task := daemon.get(f"/tasks/{task_id}")).text("Status.State") not in states:
-        if task.text("Status.State") == "pending" and time.monotonic() > deadline:
-            daemon.post(f"/hivewire/services/{segment(name)}/stop")  # it must not start unattended
-            raise CliError(f"failed to run job {name}: {task.text('Status.Err')}")
-        node = task.text("NodeID") and daemon.find(f"/nodes/{task.text('NodeID')}")
-        if node and node.text("Status.State") == "down":
-            raise CliError(
-                f"failed to follow job {name}: node {node.text('Description.Hostname')} is down, "
-                "so the result is unknown. Check `hivewire job ls` when the node is back"
-            )
-        time.sleep(POLL_PERIOD_S)
-    return task
+    try:
+        return wait_for_task(daemon, lambda: daemon.get(f"/tasks/{task_id}"), states)
+    except UnschedulableError as error:
+        daemon.post(f"/hivewire/services/{segment(name)}/stop")  # it must not start unattended
+        raise CliError(f"failed to run job {name}: {error}") from None
+    except NodeDownError as error:
+        advice = "Check `hivewire job ls` when the node is back"
+        raise CliError(f"failed to follow job {name}: {error}. {advice}") from None
 
 
 @job.command()

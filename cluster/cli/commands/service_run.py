@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import signal
 import sys
-import time
+from functools import partial
 from http import HTTPStatus
 
 import click
@@ -19,8 +19,8 @@ from cluster.cli.commands.tasks.execute import (
 )
 from cluster.cli.terminal.options import client
 from cluster.cli.terminal.output import echo
-from cluster.cli.terminal.progress import DEPENDENCY_WAIT_S, POLL_PERIOD_S
 from cluster.cli.terminal.service_status import JOB_ENDED
+from cluster.cli.terminal.task_wait import NodeDownError, UnschedulableError, wait_for_task
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
@@ -92,7 +92,9 @@ def run(
         signal.signal(number, signal.default_int_handler)
     try:
         _create(daemon, JsonObject(spec))
-        exit_code = _follow(daemon, job, interactive=interactive, has_tty=has_tty)
+        exit_code = _follow(daemon, job, name, interactive=interactive, has_tty=has_tty)
+    except (UnschedulableError, NodeDownError) as error:
+        raise CliError(f"failed to run the command: {error}") from None
     finally:
         _remove(daemon, job)
     sys.exit(exit_code)
@@ -111,9 +113,12 @@ def _create(daemon: Client, spec: JsonObject) -> None:
         raise
 
 
-def _follow(daemon: Client, job: str, *, interactive: bool, has_tty: bool) -> int:
+def _follow(daemon: Client, job: str, parent: str, *, interactive: bool, has_tty: bool) -> int:
     """Relay the streams of a job's task, and return its exit code."""
-    task = _wait_for(daemon, job, ("running", *JOB_ENDED))
+    from cluster.model.task import Reason  # noqa: PLC0415
+
+    fetch = partial(_task_of, daemon, job)
+    task = wait_for_task(daemon, fetch, ("running", *JOB_ENDED), parent=parent)
     is_running = task.text("Status.State") == "running"
     if is_running:
         path = f"/containers/{segment(task.text('Status.ContainerStatus.ContainerID'))}"
@@ -121,10 +126,12 @@ def _follow(daemon: Client, job: str, *, interactive: bool, has_tty: bool) -> in
         if has_tty:
             resize(daemon, path)
         relay(daemon, path, streams, interactive=interactive, has_tty=has_tty)
-    task = _wait_for(daemon, job, JOB_ENDED)
-    exit_code, error = task.number("Status.ContainerStatus.ExitCode"), task.text("Status.Err")
-    if task.text("Status.State") != "complete" and not (exit_code and "non-zero exit" in error):
-        raise CliError(f"failed to run the command: {error or 'its task was stopped'}")
+    task = wait_for_task(daemon, fetch, JOB_ENDED)
+    exit_code = task.number("Status.ContainerStatus.ExitCode")
+    has_exited = exit_code and task.text("Status.Reason") in (Reason.EXITED, Reason.OUT_OF_MEMORY)
+    if task.text("Status.State") != "complete" and not has_exited:
+        error = task.text("Status.Err") or "its task was stopped"
+        raise CliError(f"failed to run the command: {error}")
     if not is_running:
         raise CliError(
             f"failed to attach in time: the command exited with {exit_code}, and its output is lost"
@@ -132,18 +139,11 @@ def _follow(daemon: Client, job: str, *, interactive: bool, has_tty: bool) -> in
     return exit_code
 
 
-def _wait_for(daemon: Client, job: str, states: tuple[str, ...]) -> JsonObject:
-    """Return a job's task once it is in one of `states`, or the managers have given it up."""
-    deadline = time.monotonic() + DEPENDENCY_WAIT_S
-    while True:
-        service = daemon.get(f"/services/{segment(job)}").text("ID")
-        for task in daemon.get("/tasks", {"filters": {"service": [service]}}).items():
-            state = task.text("Status.State")
-            if state in states or task.text("DesiredState") == "shutdown":
-                return task
-            if state in ("new", "pending") and time.monotonic() >= deadline:
-                raise CliError(f"failed to run the command: {task.text('Status.Err') or state}")
-        time.sleep(POLL_PERIOD_S)
+def _task_of(daemon: Client, job: str) -> JsonObject:
+    """Fetch a job's only task, or return an empty object if it has none yet."""
+    service = daemon.get(f"/services/{segment(job)}").text("ID")
+    tasks = daemon.get("/tasks", {"filters": {"service": [service]}}).items()
+    return tasks[0] if tasks else JsonObject(None)
 
 
 def _remove(daemon: Client, job: str) -> None:

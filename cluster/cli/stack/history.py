@@ -17,7 +17,6 @@ from dataclasses import replace
 from http import HTTPStatus
 
 from cluster.cli.stack.derived_jobs import parent_of
-from cluster.cli.stack.progress import STOPPED_UPDATES
 from cluster.cli.stack.releases import (
     Release,
     Result,
@@ -27,6 +26,7 @@ from cluster.cli.stack.releases import (
     image_of,
 )
 from cluster.cli.terminal.service_status import is_completion_expected, is_job, is_published
+from cluster.cli.terminal.service_watch import STOPPED_UPDATES
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode

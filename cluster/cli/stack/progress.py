@@ -2,81 +2,23 @@
 
 from __future__ import annotations
 
-import re
 import time
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection
 
 from cluster.cli.stack.derived_jobs import parent_of
 from cluster.cli.terminal.output import DrawBars, echo, progress_display
-from cluster.cli.terminal.progress import (
-    DEPENDENCY_WAIT_S,
-    FAILURES_MAX,
-    MONITOR_S,
-    POLL_PERIOD_S,
-    outdated_tasks,
-)
-from cluster.cli.terminal.service_status import (
-    FAILED,
-    ServiceProgress,
-    has_crashed,
-    is_completion_expected,
-    is_published,
-    is_scheduled,
-    status_of,
-)
+from cluster.cli.terminal.progress import MONITOR_S, POLL_PERIOD_S, fetch_tasks, node_states
+from cluster.cli.terminal.service_status import is_scheduled, is_stopping
+from cluster.cli.terminal.service_watch import Failure, ServiceWatch, Verdict, past_events
 from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import Condition
 from cluster.model.label_names import STACK_LABEL
-from cluster.model.stack.compose_defaults import START_PERIOD_S, has_compose_defaults
 from cluster.model.syntax.text import printable
 
-STUCK_S = 15.0
-"""Time that a task may remain unschedulable before its service counts as failed."""
-_TERMINAL_STATES = (*FAILED, "complete")
 _STARTED_STATES = ("starting", "running", "complete", "failed")
-_EXITS_CLEANLY = "its command exits with code 0 and is restarted repeatedly"
-_SERVER_COMPLETED = (
-    "it has a port, but its command exited with code 0. Keep the server in the foreground, or set "
-    "`restart: always`"
-)
-STOPPED_UPDATES = ("paused", "rollback_started", "rollback_paused", "rollback_completed")
-_CREATE_SOURCE = (
-    "use a named volume, or create it on one node and add `deploy: {{placement: {{constraints: "
-    "[node.hostname==NODE]}}, labels: [hivewire.node-bound=true]}}`"
-)
-_MISSING_SOURCE = r"bind source path"
-_REMEDIES = {
-    # This comes first, because the error ends with the check's own output.
-    r"unhealthy container": (
-        "if it only needs more time to start, raise healthcheck.start_period. Otherwise, check "
-        "healthcheck.test and `hivewire service logs {service}`"
-    ),
-    r"bind source path .*: /etc/(timezone|localtime)$": "remove this mount, and set TZ instead",
-    _MISSING_SOURCE: (
-        "add a constraint for the node that has the data, and the label hivewire.node-bound=true "
-        "under deploy.labels. Do not create the path on other nodes, where the service would "
-        "start without its data. For new data, use a named volume"
-    ),
-    r"constraint": (
-        "label a node (`hivewire node update --label-add KEY=VALUE NODE`), or change "
-        "deploy.placement"
-    ),
-    r"insufficient resources": "lower deploy.resources.reservations, or add a node",
-    r"No such image|manifest unknown|pull|registry": (
-        "check the image name and that the nodes can reach its registry; a private registry "
-        "requires --with-registry-auth"
-    ),
-    r"no such file or directory": "check that the path exists in the image, or on the node",
-    r"restarted repeatedly": (
-        "use a long-running command, or run it once with deploy.restart_policy.condition: none"
-    ),
-    r"exit(ed)? .*code|non-zero": "check its output with `hivewire service logs {service}`",
-}
-"""Suggested remedies, keyed by a regular expression that is matched against a task's error."""
 
 
 class ServiceFailedError(CliError):
@@ -94,52 +36,14 @@ class ServiceFailedError(CliError):
         self.rolled_back = frozenset(name for name in states if states[name].startswith("rollback"))
 
 
-@dataclass(slots=True)
-class _Watch:
-    """Observations of one service since the wait began."""
-
-    service: JsonObject
-    status: ServiceProgress
-    error: str = ""
-    """Most recent error of the service's tasks."""
-    failed: set[str] = field(default_factory=set[str])
-    crashing_since: float | None = None
-    """When a task first crashed or, if that is later, when another service was last starting."""
-    stuck_since: float | None = None
-    starting_since: dict[str, float] = field(default_factory=dict[str, float])
-    """When each task was first seen waiting to become healthy, if it has Compose's defaults."""
-    slow: set[str] = field(default_factory=set[str])
-    """Those that waited for the whole default start period. A retry would take as long again."""
-    waits_for: str = "waiting for a node"
-    """Status to display while none of the service's tasks is starting."""
-    is_one_shot_running: bool = False
-    """Whether a task that will not be restarted is still running, so its result is unknown."""
-    is_stopped: bool = False
-    """Whether an update was paused or rolled back after the wait began."""
-    has_started: bool = False
-    """Whether a task with the current spec has started, even if it is not healthy."""
-
-
 def past_failures(daemon: Client, stack: str) -> frozenset[str]:
     """Record the task exits and service updates that happened before a stack deployment.
 
     Call this before deploying, and pass the result to `wait_until_up`. That function then does not
     mistake an old failed task or an old rollback for a failure of the new deployment.
-
-    Returns:
-        The ID of each task of the stack that has already failed or completed. The set also has one
-        `SERVICE_ID START_TIME` string per service, which identifies the service's latest update.
     """
     query = {"filters": {"label": [f"{STACK_LABEL}={stack}"]}}
-    tasks = daemon.get("/tasks", query).items()
-    services = daemon.get("/services", query).items()
-    ended = (task.text("ID") for task in tasks if task.text("Status.State") in _TERMINAL_STATES)
-    return frozenset([*ended, *map(_update_of, services)])
-
-
-def _update_of(service: JsonObject) -> str:
-    """Return an identifier for a service's most recent update."""
-    return f"{service.text('ID')} {service.text('UpdateStatus.StartedAt')}"
+    return past_events(daemon.get("/tasks", query).items(), daemon.get("/services", query).items())
 
 
 def wait_until_up(
@@ -177,8 +81,9 @@ def wait_until_up(
         echo(text, err=True)
         raise SystemExit(EXIT_INTERRUPTED) from None
     for name, watch in sorted(watches.items()):
-        if watch.is_one_shot_running and not quiet:
-            echo(_still_runs(name))
+        if _is_result_unknown(watch) and not quiet:
+            advice = "use `mode: replicated-job` to wait for it"
+            echo(f"{name} is still running and will not restart: {advice}")
 
 
 class StackMonitor:
@@ -194,9 +99,12 @@ class StackMonitor:
         quiet: bool,
     ) -> None:
         """Create a monitor. Without `draw`, it prints lines. See `wait_until_up` for the rest."""
-        self._daemon, self._stack, self._past = daemon, stack, past
-        self._draw, self._is_quiet = draw, quiet
-        self._watches: dict[str, _Watch] = {}
+        self._daemon = daemon
+        self._stack = stack
+        self._past = past
+        self._draw = draw
+        self._is_quiet = quiet
+        self._watches: dict[str, ServiceWatch] = {}
         self._runs: dict[str, object] = {}
         """The run of each awaited job that was observed first."""
         self._shown: dict[str, list[str]] = {}
@@ -204,17 +112,24 @@ class StackMonitor:
 
     def poll(self, names: Collection[str] | None) -> None:
         """Fetch and display the state of the named services, or of all except derived jobs."""
-        now = time.monotonic()
-        labels = [f"{STACK_LABEL}={self._stack}"]
-        services = [
-            it
-            for it in self._daemon.get("/services", {"filters": {"label": labels}}).items()
-            if (not parent_of(it.at("Spec")) if names is None else it.text("Spec.Name") in names)
-        ]
-        if missing := set(names or ()) - {it.text("Spec.Name") for it in services}:
+        filters = {"label": [f"{STACK_LABEL}={self._stack}"]}
+        services = self._daemon.get("/services", {"filters": filters}).items()
+        if names is None:
+            names = {it.text("Spec.Name") for it in services if not parent_of(it.at("Spec"))}
+        elif missing := set(names) - {it.text("Spec.Name") for it in services}:
             raise CliError(f"service {min(missing)} was removed by another client")
-        _observe(self._daemon, services, self._watches, self._past, labels=labels, now=now)
-        _excuse_crashes(self._watches.values(), now)
+        services = [it for it in services if it.text("Spec.Name") in names and not is_scheduled(it)]
+        tasks, outdated = fetch_tasks(self._daemon, services, filters)
+        nodes = node_states(self._daemon)
+        now = time.monotonic()
+        for service in services:
+            watch = self._watches.setdefault(service.text("Spec.Name"), ServiceWatch(self._past))
+            watch.observe(service, _own(service, tasks), nodes, now, _own(service, outdated))
+            if parent_of(service.at("Spec")) and any(is_stopping(it, nodes) for it in tasks):
+                watch.excuse_pending()  # its parent may be about to release a volume
+        if any(map(_may_be_awaited, self._watches.values())):
+            for watch in self._watches.values():
+                watch.excuse_crashes(now)
         self._show(is_final=False)
 
     def has_reached(self, name: str, condition: Condition) -> bool:
@@ -231,183 +146,90 @@ class StackMonitor:
         run = watch.service.get("JobStatus.JobIteration")
         if self._runs.setdefault(name, run) != run:
             raise CliError(f"job {name} was started again by another client: deploy again")
-        is_met = watch.status.is_converged or (condition is Condition.STARTED and watch.has_started)
-        if watch.is_stopped or not is_met:
+        has_started = any(task.text("Status.State") in _STARTED_STATES for task in watch.tasks)
+        is_met = watch.status.is_converged or (condition is Condition.STARTED and has_started)
+        failure = self._failure(watch)
+        if failure and (failure.verdict is Verdict.UPDATE_STOPPED or not is_met):
             self._check([watch])
         return is_met
 
-    def wait(self, names: Collection[str] | None) -> dict[str, _Watch]:
+    def wait(self, names: Collection[str] | None) -> dict[str, ServiceWatch]:
         """Poll until the services have converged and are stable. See `wait_until_up`."""
-        up_since: float | None = None
         while True:
             self.poll(names)
             self._check(self._watches.values())
-            if not all(watch.status.is_converged for watch in self._watches.values()):
-                up_since = None
-            elif up_since is None:
-                up_since = time.monotonic()
-            elif time.monotonic() - up_since >= MONITOR_S:
+            periods = [watch.stable_s(time.monotonic()) for watch in self._watches.values()]
+            if all(period is not None and period >= MONITOR_S for period in periods):
                 self._show(is_final=True)
                 return self._watches
             time.sleep(POLL_PERIOD_S)
 
-    def _check(self, watches: Collection[_Watch]) -> None:
-        if broken := [watch for watch in watches if _is_broken(watch, time.monotonic())]:
-            reports = (_report(self._daemon, watch, self._past) for watch in broken)
-            raise ServiceFailedError("\n".join(reports), [watch.service for watch in broken])
+    def _failure(self, watch: ServiceWatch) -> Failure | None:
+        return watch.failure(time.monotonic(), may_have_dependencies=len(self._watches) > 1)
+
+    def _check(self, watches: Collection[ServiceWatch]) -> None:
+        lines: list[str] = []
+        failed: list[JsonObject] = []
+        for watch in watches:
+            if failure := self._failure(watch):
+                lines += [_headline(watch, failure), *failure_lines(self._daemon, watch, failure)]
+                failed.append(watch.service)
+        if failed:
+            raise ServiceFailedError("\n".join(lines), failed)
 
     def _show(self, *, is_final: bool) -> None:
         """Draw the bars, or print each state once, so that a crash loop does not fill a log."""
         watches = sorted(self._watches.items())
         if self._draw:
             self._draw(
-                [(n, it.status.running, it.status.desired, _summary(it)) for n, it in watches]
+                [(name, it.status.running, it.status.desired, _summary(it)) for name, it in watches]
             )
-            return
-        for name, watch in () if self._is_quiet else watches:
-            line, shown = f"{name:24} {_summary(watch)}", self._shown.setdefault(name, [])
-            if line not in (shown[-1:] if is_final else shown):
-                shown.append(line)
-                echo(line)
-
-
-def _observe(
-    daemon: Client,
-    services: list[JsonObject],
-    watches: dict[str, _Watch],
-    past: frozenset[str],
-    *,
-    labels: list[str],
-    now: float,
-) -> None:
-    outdated = outdated_tasks(daemon, services, {"label": labels})
-    query = {"label": labels, "_up-to-date": ["true"]}
-    tasks = daemon.get("/tasks", {"filters": query}).items()
-    nodes = {n.text("ID"): n.text("Status.State") for n in daemon.get("/nodes").items()}
-    is_any_stopping = any(_is_stopping(task, nodes) for task in tasks)
-    for service in (it for it in services if not is_scheduled(it)):
-        own, former = _own(service, tasks), _own(service, outdated)
-        status = status_of(service, own, nodes, former)
-        watch = watches.setdefault(service.text("Spec.Name"), _Watch(service, status))
-        watch.service, watch.status = service, status
-        watch.has_started = any(task.text("Status.State") in _STARTED_STATES for task in own)
-        runs_once = service.text("Spec.TaskTemplate.RestartPolicy.Condition") == "none"
-        watch.is_one_shot_running = (
-            runs_once and not status.is_job and "running" in status.slots.values()
-        )
-        if service.text("UpdateStatus.State") == "updating":
-            watch.waits_for = "updating"
-        new = [task for task in own if task.text("ID") not in past]
-        if has_compose_defaults(service.fields("Spec.Labels")):
-            _observe_compose_service(watch, new, now)
-        _note_failures(service, watch, new)
-        if watch.crashing_since is None and len(services) > 1 and any(map(has_crashed, new)):
-            watch.crashing_since = now
-        waiting = [t.text("Status.Err") for t in own if t.text("Status.State") == "pending"]
-        awaits_parent = is_any_stopping and parent_of(service.at("Spec"))
-        if status.is_converged or awaits_parent or not any(waiting):
-            watch.stuck_since = None
-        else:
-            watch.error = next(filter(None, waiting))
-            watch.stuck_since = watch.stuck_since or now
-        if service.text("UpdateStatus.State") in STOPPED_UPDATES:
-            watch.error = service.text("UpdateStatus.Message") or watch.error
-            watch.stuck_since = now - STUCK_S
-            watch.is_stopped = _update_of(service) not in past
-            if watch.is_stopped and service.text("UpdateStatus.State") == "rollback_completed":
-                watch.error = _rollback_reason(daemon, service, past)
-
-
-def _observe_compose_service(watch: _Watch, tasks: list[JsonObject], now: float) -> None:
-    service, states = watch.service, watch.status.slots.values()
-    if "complete" in states and is_completion_expected(service) and is_published(service):
-        watch.status = replace(watch.status, running=0, failure=_SERVER_COMPLETED)
-    for task in (it.text("ID") for it in tasks if it.text("Status.State") == "starting"):
-        if now - watch.starting_since.setdefault(task, now) >= START_PERIOD_S:
-            watch.slow.add(task)
-
-
-def _is_stopping(task: JsonObject, nodes: Mapping[str, str]) -> bool:
-    states = task.text("DesiredState"), task.text("Status.State"), nodes.get(task.text("NodeID"))
-    return states == ("shutdown", "running", "ready")
-
-
-def _rollback_reason(daemon: Client, service: JsonObject, past: frozenset[str]) -> str:
-    """Explain a completed rollback with the last task error; the update's message is lost."""
-    tasks = daemon.get("/tasks", {"filters": {"service": [service.text("ID")]}}).items()
-    new = (task for task in tasks if task.text("ID") not in past)
-    errors = [task.text("Status.Err") for task in new if task.text("Status.State") in FAILED]
-    return ": ".join(["the update was rolled back", *errors[-1:]])
+        elif not self._is_quiet:
+            for name, watch in watches:
+                line = f"{name:24} {_summary(watch)}"
+                shown = self._shown.setdefault(name, [])
+                if line not in (shown[-1:] if is_final else shown):
+                    shown.append(line)
+                    echo(line)
 
 
 def _own(service: JsonObject, tasks: list[JsonObject]) -> list[JsonObject]:
     return [task for task in tasks if task.text("ServiceID") == service.text("ID")]
 
 
-def _failure_states(service: JsonObject) -> tuple[str, ...]:
-    return FAILED if is_completion_expected(service) else _TERMINAL_STATES
-
-
-def _note_failures(service: JsonObject, watch: _Watch, tasks: list[JsonObject]) -> None:
-    failed = [task for task in tasks if task.text("Status.State") in _failure_states(service)]
-    for task in sorted(failed, key=lambda t: t.text("Status.Timestamp")):
-        is_complete = task.text("Status.State") == "complete"
-        watch.error = task.text("Status.Err") or (
-            _EXITS_CLEANLY if is_complete else task.text("Status.Message")
-        )
-        watch.failed.add(task.text("ID"))
-    watch.error = watch.status.failure or watch.error
-
-
-def _excuse_crashes(watches: Collection[_Watch], now: float) -> None:
-    """Restart the clock of crashing services while another service, such as a database, starts."""
+def _may_be_awaited(watch: ServiceWatch) -> bool:
+    """Return whether a service, such as a database, is still starting, so that others may crash."""
     # A job does not count, because it may itself wait forever for the crashing service.
-    if any(not (it.status.is_converged or it.status.is_job or it.failed) for it in watches):
-        for watch in watches:
-            if watch.crashing_since is not None:
-                watch.crashing_since = now
+    return not (watch.status.is_converged or watch.status.is_job or watch.failed)
 
 
-def _is_broken(watch: _Watch, now: float) -> bool:
-    if watch.is_stopped or watch.status.failure or watch.slow & watch.failed:
-        return True
-    is_stuck = watch.stuck_since is not None and now - watch.stuck_since >= STUCK_S
-    since = watch.crashing_since
-    may_recover = since is not None and now - since < DEPENDENCY_WAIT_S
-    is_looping = len(watch.failed) >= FAILURES_MAX and not may_recover
-    return not watch.status.is_converged and (is_stuck or is_looping)
+def _is_result_unknown(watch: ServiceWatch) -> bool:
+    """Return whether a task that will not be restarted is still running."""
+    runs_once = watch.service.text("Spec.TaskTemplate.RestartPolicy.Condition") == "none"
+    return runs_once and not watch.status.is_job and "running" in watch.status.slots.values()
 
 
-def _report(daemon: Client, watch: _Watch, past: frozenset[str]) -> str:
-    name, status, error = watch.service.text("Spec.Name"), watch.status, printable(watch.error)
-    task = failure_lines(daemon, watch.service, _failure_states(watch.service), past)
-    summary = f"{name} failed to start ({status.running} of {status.desired} running): {error}"
-    summary = f"job {name} failed: {error}" if status.is_job else summary
-    return "\n".join([summary, *task, *(f"  {it}" for it in remedy_for(error, name))])
-
-
-def remedy_for(error: str, service: str, *, is_on_no_node: bool = False) -> list[str]:
-    """Return the line that suggests a remedy for a task's error, or no line if none is known.
-
-    With `is_on_no_node`, a missing bind source may be created, because that hides no data.
-    """
-    known = _REMEDIES | ({_MISSING_SOURCE: _CREATE_SOURCE} if is_on_no_node else {})
-    remedies = [it for pattern, it in known.items() if re.search(pattern, error, re.IGNORECASE)]
-    return [it.format(service=service) for it in remedies[:1]]
-
-
-def _still_runs(name: str) -> str:
-    return (
-        f"{name} is still running and will not restart: use `mode: replicated-job` to wait for it"
-    )
-
-
-def _summary(watch: _Watch) -> str:
+def _headline(watch: ServiceWatch, failure: Failure) -> str:
+    name = watch.service.text("Spec.Name")
     status = watch.status
-    states = sorted({text for text in status.slots.values() if text != "running"})
-    has_ended = status.slots and set(status.slots.values()) == {"complete"}
-    is_running = status.is_converged and not has_ended
-    is_job_running = status.is_job and status.slots
-    idle = "running" if is_running or is_job_running else watch.waits_for
-    doing = "running" if is_running else ", ".join(states) or idle
-    return f"{status.running}/{status.desired}  {doing}"
+    error = printable(failure.error)
+    if watch.service.text("UpdateStatus.State") == "rollback_completed":
+        error = "the update was rolled back"
+    if status.is_job:
+        return f"job {name} failed: {error}"
+    return f"{name} failed to start ({status.running} of {status.desired} running): {error}"
+
+
+def _summary(watch: ServiceWatch) -> str:
+    status = watch.status
+    states = set(status.slots.values())
+    if status.is_converged:
+        activity = "complete" if states == {"complete"} else "running"
+    elif others := states - {"running"}:
+        activity = ", ".join(sorted(others))
+    elif status.is_job and states:
+        activity = "running"
+    else:
+        is_updating = watch.service.text("UpdateStatus.State") == "updating"
+        activity = "updating" if is_updating else "waiting for a node"
+    return f"{status.running}/{status.desired}  {activity}"

@@ -3,19 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display
-from cluster.cli.terminal.service_status import (
-    BEFORE_RUNNING,
-    FAILED,
-    ServiceProgress,
-    failure_limit,
-    has_crashed,
-    slot_of,
-    status_of,
-)
+from cluster.cli.terminal.service_status import BEFORE_RUNNING, ServiceProgress
+from cluster.cli.terminal.service_watch import Failure, ServiceWatch, Verdict, past_events
 from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
@@ -31,37 +23,33 @@ A service's `UpdateConfig.Monitor` setting overrides it.
 SLOTS_SHOWN_MAX = 20
 """Limit on individually displayed tasks. Larger services show only the overall progress."""
 
-FAILURES_MAX = 3
-"""Number of failed tasks after which the CLI reports a service as failed."""
-DEPENDENCY_WAIT_S = 60.0
-"""Time for which a service may crash before it is reported as failed.
-
-Many programs exit until their database accepts connections, and rely on being restarted.
-"""
-
-_PAUSED = ("paused", "rollback_paused")
-_ROLLED_BACK = ("rollback_started", "rollback_completed")
 _STEPS = (*BEFORE_RUNNING, "running", "complete")
 """Task states in order. A slot's progress bar shows its position in this sequence."""
 
 
-def outdated_tasks(
+def fetch_tasks(
     daemon: Client, services: Iterable[JsonObject], filters: Mapping[str, list[str]]
-) -> list[JsonObject]:
-    """Fetch the tasks that were created from an earlier version of their service's spec.
+) -> tuple[list[JsonObject], list[JsonObject]]:
+    """Fetch the tasks that have their service's current spec, and those with an earlier one.
 
     A global service has no replica count. During an update, its old tasks show which nodes still
-    need a new task. Other services do not need this list, so the request is skipped if no service
-    is global.
+    need a new task. Other services do not need them.
 
     Args:
         daemon: Client for a manager.
-        services: Services being waited for. If none is global, the result is empty.
+        services: Services being waited for. If none is global, the second list is empty.
         filters: Engine API task filters that select these services.
     """
-    if not any("Global" in service.fields("Spec.Mode") for service in services):
-        return []
-    return daemon.get("/tasks", {"filters": {**filters, "_up-to-date": ["false"]}}).items()
+    outdated: list[JsonObject] = []
+    if any("Global" in service.fields("Spec.Mode") for service in services):
+        outdated = daemon.get("/tasks", {"filters": {**filters, "_up-to-date": ["false"]}}).items()
+    current = daemon.get("/tasks", {"filters": {**filters, "_up-to-date": ["true"]}}).items()
+    return current, outdated
+
+
+def node_states(daemon: Client) -> dict[str, str]:
+    """Fetch the state of each node, by ID."""
+    return {node.text("ID"): node.text("Status.State") for node in daemon.get("/nodes").items()}
 
 
 def wait_until_converged(
@@ -82,10 +70,9 @@ def wait_until_converged(
             repeatedly. The message includes the last log lines of the failed task.
         SystemExit: On Ctrl-C.
     """
-    stopped = _PAUSED if is_rollback else (*_PAUSED, *_ROLLED_BACK)
     try:
         with progress_display(quiet=quiet) as draw:
-            _wait(daemon, service_id, stopped, draw, quiet=quiet)
+            _wait(daemon, service_id, draw, quiet=quiet, is_rollback=is_rollback)
         if not quiet:
             echo(f"verify: Service {service_id} converged")
     except KeyboardInterrupt:
@@ -98,40 +85,26 @@ def wait_until_converged(
 
 
 def _wait(
-    daemon: Client, service_id: str, stopped: tuple[str, ...], draw: DrawBars | None, *, quiet: bool
+    daemon: Client, service_id: str, draw: DrawBars | None, *, quiet: bool, is_rollback: bool
 ) -> None:
-    converged_at: float | None = None
+    watch: ServiceWatch | None = None
     shown: set[str] = set()
-    past: set[str] | None = None
-    failures: dict[str, str] = {}
-    crashing_since: float | None = None
     while True:
         service = daemon.get(f"/services/{segment(service_id)}")
-        own = {"service": [service_id]}
-        outdated = outdated_tasks(daemon, [service], own)
-        tasks = daemon.get("/tasks", {"filters": {**own, "_up-to-date": ["true"]}}).items()
-        nodes = {n.text("ID"): n.text("Status.State") for n in daemon.get("/nodes").items()}
-        status = status_of(service, tasks, nodes, outdated)
+        tasks, outdated = fetch_tasks(daemon, [service], {"service": [service_id]})
+        nodes = node_states(daemon)
         now = time.monotonic()
-        if not status.is_converged:
-            converged_at = None
-        elif converged_at is None:
-            converged_at = now
-        failed = {
-            t.text("ID"): slot_of(service, t) for t in tasks if t.text("Status.State") in FAILED
-        }
-        past = set(failed) if past is None else past
-        failures |= {task: slot for task, slot in failed.items() if task not in past}
-        new = (task for task in tasks if task.text("ID") in failures)
-        if crashing_since is None and any(map(has_crashed, new)):
-            crashing_since = now
-        may_recover = crashing_since is not None and now - crashing_since < DEPENDENCY_WAIT_S
-        if reason := _failure(service, status, stopped, {} if may_recover else failures):
-            raise CliError("\n".join([reason, *failure_lines(daemon, service, FAILED, ())]))
-        monitor_s = (
-            0.0 if status.is_job else service.number("Spec.UpdateConfig.Monitor") / 1e9 or MONITOR_S
-        )
-        left_s = None if converged_at is None else monitor_s - (now - converged_at)
+        watch = watch or ServiceWatch(past_events(tasks), is_rollback=is_rollback)
+        watch.observe(service, tasks, nodes, now, outdated)
+        watch.excuse_pending()  # as in Docker, the command keeps waiting for a suitable node
+        status = watch.status
+        if failure := watch.failure(now):
+            lines = [_headline(failure, status), *failure_lines(daemon, watch, failure)]
+            raise CliError("\n".join(lines))
+        configured_s = service.number("Spec.UpdateConfig.Monitor") / 1e9
+        monitor_s = 0.0 if status.is_job else configured_s or MONITOR_S
+        stable_s = watch.stable_s(now)
+        left_s = None if stable_s is None else monitor_s - stable_s
         if draw:
             draw(_bars(status, left_s, monitor_s))
         if left_s is not None and left_s <= 0 and not _is_stopping(daemon, service, nodes):
@@ -151,23 +124,13 @@ def _is_stopping(daemon: Client, service: JsonObject, nodes: Mapping[str, str]) 
     return any(nodes.get(it.text("NodeID"), "down") != "down" for it in running)
 
 
-def _failure(
-    service: JsonObject,
-    status: ServiceProgress,
-    stopped: tuple[str, ...],
-    failures: Mapping[str, str],
-) -> str:
-    """Return the reason to stop waiting, if any. `failures` has the slot of each failed task."""
-    if service.text("UpdateStatus.State") in stopped:
-        return f"service {service.text('UpdateStatus.Message')}"
-    if status.failure:
-        return f"a task failed and will not be restarted: {status.failure}"
-    is_looping = max(Counter(failures.values()).values(), default=0) >= FAILURES_MAX
-    # A limit that the user has set is waited for, because the task may still succeed.
-    if is_looping and not (status.is_converged or failure_limit(service)):
+def _headline(failure: Failure, status: ServiceProgress) -> str:
+    if failure.verdict is Verdict.UPDATE_STOPPED:
+        return f"service {failure.error}"
+    if failure.verdict is Verdict.KEEPS_FAILING:
         limit = " up to the job's limit" if status.is_job else ""
         return f"a task fails repeatedly; the cluster keeps restarting it{limit}"
-    return ""
+    return f"a task failed and will not be restarted: {failure.error}"
 
 
 def _text(status: ServiceProgress, left_s: float | None) -> str:

@@ -10,12 +10,7 @@ from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.client.json_object import JsonObject
 from cluster.model.label_names import SCHEDULE_LABEL
 from cluster.model.syntax.text import printable
-
-PERIOD_S_MIN = 60.0
-"""Shortest restart delay at which a service is assumed to be a periodic, cron-like job.
-
-When the CLI waits for such a service, a task that exits with code 0 counts as a success.
-"""
+from cluster.model.thresholds import PERIOD_S_MIN
 
 FAILED = ("failed", "rejected")
 JOB_FAILED = (*FAILED, "shutdown", "orphaned")
@@ -91,9 +86,11 @@ def status_of(
     is_done_once_complete = is_completion_expected(service)
     failures_max = failure_limit(service)
     slots: dict[str, str] = {}
-    running, failure = 0, ""
+    running = 0
+    failure = ""
     for key, task in newest.items():
-        state, error = task.text("Status.State"), printable(task.text("Status.Err"))
+        state = task.text("Status.State")
+        error = printable(task.text("Status.Err"))
         is_up = state == "running" and nodes.get(task.text("NodeID"), "") != "down"
         running += is_done_once_complete if state == "complete" else is_up and not is_job(service)
         if state in FAILED and 0 < failures_max <= failures[key]:
@@ -121,9 +118,11 @@ def slot_of(service: JsonObject, task: JsonObject) -> str:
     return str(task.number("Slot") or task.text("NodeID"))
 
 
-def has_crashed(task: JsonObject) -> bool:
-    """Return whether a task failed after its node accepted it, so that a retry may succeed."""
-    return task.text("Status.State") == "failed"
+def is_stopping(task: JsonObject, nodes: Mapping[str, str]) -> bool:
+    """Return whether a task is about to end, and to release its volumes."""
+    is_running = task.text("Status.State") == "running"
+    is_reachable = nodes.get(task.text("NodeID")) == "ready"
+    return is_running and is_reachable and task.text("DesiredState") == "shutdown"
 
 
 def is_job(service: JsonObject) -> bool:

@@ -1,4 +1,4 @@
-"""Describes the task that made a deployment fail, with its error and its last log lines.
+"""Describes the task that made a deployment fail, with its error, last log lines and remedy.
 
 Invariant: a task and its node are untrusted. The description has a limited size, and contains no
 control characters other than the line breaks between its own lines.
@@ -7,12 +7,12 @@ control characters other than the line breaks between its own lines.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
 from contextlib import suppress
 from itertools import islice
 
 from cluster.cli.terminal.logs import read_frames
 from cluster.cli.terminal.service_status import slot_of
+from cluster.cli.terminal.service_watch import Failure, ServiceWatch, Verdict
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
@@ -25,25 +25,36 @@ _CONTROL_SEQUENCE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
 """Colors and cursor movements (ECMA-48, 5.4), which would leave their parameters as text."""
 
 
-def failure_lines(
-    daemon: Client, service: JsonObject, states: Collection[str], past: Collection[str]
-) -> list[str]:
-    """Return indented lines about the service's task that failed last, or none if there is none.
+def failure_lines(daemon: Client, watch: ServiceWatch, failure: Failure) -> list[str]:
+    """Return indented lines about the service's task that failed last, if any, and the remedy.
 
     A request that fails only shortens the result, so that it cannot hide the deployment's error.
-
-    Args:
-        daemon: Client for a manager.
-        states: The task states that count as a failure.
-        past: IDs of tasks that failed before the deployment.
     """
+    service = watch.service
+    tasks: list[JsonObject] = []
+    with suppress(CliError):
+        # After a rollback, the failed task is not among those that the watch observes.
+        tasks = daemon.get("/tasks", {"filters": {"service": [service.text("ID")]}}).items()
+    last = watch.last_failed_task(tasks)
+    lines = _task_lines(daemon, service, last) if last else []
+    cause = failure.task or last or JsonObject(None)
+    return [*lines, f"  {_remedy(failure.verdict, cause, service.text('Spec.Name'))}"]
+
+
+def _remedy(verdict: Verdict, task: JsonObject, service: str) -> str:
+    from cluster.model import problems  # noqa: PLC0415  (it would slow down every command's start)
+
+    if verdict is Verdict.SERVER_COMPLETED:
+        return problems.problem("server-completed", "", service=service, replica="").remedy
+    if task.text("Status.State") == "complete":
+        return problems.CLEAN_EXIT_REMEDY
+    is_pending = verdict is Verdict.UNSCHEDULABLE
+    return problems.task_remedy(task.text("Status.Reason"), service, is_pending=is_pending)
+
+
+def _task_lines(daemon: Client, service: JsonObject, task: JsonObject) -> list[str]:
     lines: list[str] = []
     with suppress(CliError):
-        tasks = daemon.get("/tasks", {"filters": {"service": [service.text("ID")]}}).items()
-        failed = [t for t in tasks if t.text("Status.State") in states and t.text("ID") not in past]
-        if not failed:
-            return []
-        task = max(failed, key=lambda it: it.text("Status.Timestamp"))
         node = daemon.find(f"/nodes/{segment(task.text('NodeID'))}") or JsonObject(None)
         name = f"{service.text('Spec.Name')}.{slot_of(service, task)}"
         error = task.text("Status.Err") or task.text("Status.State")

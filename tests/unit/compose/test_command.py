@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from cluster.cli.stack import progress
+from cluster.cli.stack.prediction import missing_source_error
+from cluster.cli.terminal import service_watch
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.model.access import AccessPolicy, access_policy, service_names
@@ -49,7 +51,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     directory.mkdir()
     monkeypatch.chdir(directory)
     monkeypatch.setattr(progress, "MONITOR_S", 0.0)
-    monkeypatch.setattr(progress, "FAILURES_MAX", 1)
+    monkeypatch.setattr(service_watch, "FAILURES_MAX", 1)
     return directory
 
 
@@ -340,8 +342,8 @@ async def test_braces_in_a_variable_can_be_escaped_as_the_error_says(
 
 
 def test_missing_time_zone_file_is_not_taken_for_data() -> None:
-    error = "bind source path does not exist on any eligible node (n1): /etc/timezone"
-    assert progress.remedy_for(error, "a") == ["remove this mount, and set TZ instead"]
+    error = missing_source_error("/etc/timezone", ["n1"], 1)
+    assert error.splitlines()[1:] == ["  Remove this mount, and set TZ instead"]
 
 
 @pytest.mark.parametrize("empty", ["[]", "''"])

@@ -11,13 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.control.liveness import NO_SESSION
-from cluster.control.problems import (
-    CHANGE_TIMEOUT_S,
-    RECENT_S,
-    RECONNECT_S,
-    Observations,
-    find_problems,
-)
+from cluster.control.problems import RECONNECT_S, Observations, find_problems
 from cluster.model.assignment import ClusterInfo
 from cluster.model.faults import (
     FAULTS_PER_KIND_MAX,
@@ -33,6 +27,7 @@ from cluster.model.ids import ClusterId, NodeId, ServiceId
 from cluster.model.node import NodeState
 from cluster.model.problems import BREAKS_LINKS, KINDS, Problem
 from cluster.model.task import TaskState, TaskStatus
+from cluster.model.thresholds import CHANGE_TIMEOUT_S, RECENT_S
 from cluster.state.changes import ReportStatus, SetNodeState
 from tests.unit.control.world import World
 

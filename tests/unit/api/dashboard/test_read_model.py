@@ -23,7 +23,7 @@ from cluster.api.dashboard.sampling import (
 )
 from cluster.api.dashboard.state import ServiceRows, node_row, task_rows
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
-from cluster.control.problems import RECENT_S, Observations, find_problems
+from cluster.control.problems import Observations, find_problems
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import FloatingAddress, FloatingInfo
 from cluster.model.faults import Fault, FaultKind
@@ -41,6 +41,7 @@ from cluster.model.service import (
 )
 from cluster.model.standalone import GuestKind, GuestSpec
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus
+from cluster.model.thresholds import RECENT_S
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
 from dataplane.addressing import GATEWAY_POOL

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cluster.cli.commands import job as job_commands
+from cluster.cli.terminal import task_wait
 from cluster.control import batch
 from cluster.model.task import TaskState, TaskStatus
 from cluster.runtime.base import LogLine
@@ -86,7 +86,7 @@ async def test_run_without_a_suitable_node_is_canceled(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await run(shell, f"{CREATE} -l hivewire.schedule=manual --constraint node.id==x host true")
-    monkeypatch.setattr(job_commands, "PENDING_S_MAX", -1)
+    monkeypatch.setattr(task_wait, "CHANGE_TIMEOUT_S", -1)
     end_runs_with(shell, monkeypatch, TaskStatus(TaskState.COMPLETE))
     assert "no suitable node" in await run(shell, "job run j", code=1)
     assert "it is not running" in await run(shell, "job stop j", code=1)

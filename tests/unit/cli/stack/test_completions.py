@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from cluster.api.dashboard.state import ServiceRows
-from cluster.cli.stack.progress import remedy_for
 from cluster.model.service import RestartCondition
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import PutVolumeBinding
@@ -88,8 +87,3 @@ async def test_server_that_completes_fails_the_deployment_and_can_be_rolled_back
     assert "`restart: always`" in await deploy(shell, SEEDED, broken, code=1)
     await shell.run("stack", "rollback", "x")
     assert running(shell, "x_seed")
-
-
-def test_remedy_for_an_unhealthy_task_names_the_start_period() -> None:
-    error = "task: non-zero exit (137): unhealthy container: /ok: No such file or directory"
-    assert "start_period" in remedy_for(error, "app")[0]

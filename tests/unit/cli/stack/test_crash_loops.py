@@ -12,7 +12,9 @@ from cluster.cli.terminal.progress import wait_until_converged
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
+from cluster.model.problems import task_remedy
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
+from cluster.model.task import Reason
 
 RESTART_DELAY_S = 5
 
@@ -71,6 +73,8 @@ def for_stack(daemon: Client) -> None:
         (for_service, 40, 0, "failed", None),
         (for_service, 999, 0, "failed", 65),
         (for_service, 999, 0, "rejected", 15),
+        (for_service, 999, 0, "complete", 15),
+        (for_stack, 999, 0, "complete", 15),
         (for_stack, 140, 100, "failed", None),
         (for_stack, 999, 100, "failed", 159),
         (for_stack, 999, 100, "rejected", 15),
@@ -120,7 +124,10 @@ def test_wait_ends_with_the_first_task_that_used_up_the_default_start_period(
         mode = {"Replicated": {"Replicas": 1}}
         spec = {"Name": "web", "Mode": mode, "Labels": {DEFAULTS_LABEL: COMPOSE}}
         state = "starting" if cluster.now < 315 else "failed"
-        task = {"ID": "t", "Status": {"State": state, "Err": "unhealthy container"}}
+        task = {
+            "ID": "t",
+            "Status": {"State": state, "Err": "unhealthy container", "Reason": "unhealthy"},
+        }
         return JsonObject({"/services": [{"Spec": spec}], "/tasks": [task]}.get(path))
 
     cluster = Cluster(0, 0, "")
@@ -129,3 +136,54 @@ def test_wait_ends_with_the_first_task_that_used_up_the_default_start_period(
     monkeypatch.setattr(time, "sleep", cluster.sleep)
     with pytest.raises(CliError, match="start_period"):
         for_stack(cluster)
+
+
+def repeating(
+    monkeypatch: pytest.MonkeyPatch, status: Mapping[str, str], policy: Mapping[str, object]
+) -> Cluster:
+    """Return a cluster without task history, in which each new task of `web` gets a status."""
+
+    def get(path: str, _query: object = None) -> JsonObject:
+        if cluster.now >= 300:
+            raise TimeoutError
+        mode = {"Replicated": {"Replicas": 1}}
+        web = {"Spec": {"Name": "web", "Mode": mode, "TaskTemplate": {"RestartPolicy": policy}}}
+        task = {"ID": str(cluster.now // RESTART_DELAY_S), "Status": status}
+        return JsonObject({"/services": [web], "/services/web": web, "/tasks": [task]}.get(path))
+
+    cluster = Cluster(0, 0, "")
+    monkeypatch.setattr(cluster, "get", get)
+    monkeypatch.setattr(time, "monotonic", lambda: cluster.now)
+    monkeypatch.setattr(time, "sleep", cluster.sleep)
+    return cluster
+
+
+@pytest.mark.parametrize("wait", [for_service, for_stack])
+def test_remedy_depends_on_the_reason_and_not_on_the_words_of_the_error(
+    monkeypatch: pytest.MonkeyPatch, wait: Callable[[Client], None]
+) -> None:
+    error = "unhealthy container: bind source path /srv/registry violates unique constraint"
+    for reason in (*Reason, "from-a-later-release"):
+        status = {"State": "failed", "Err": error, "Reason": reason}
+        with pytest.raises(CliError) as caught:
+            wait(repeating(monkeypatch, status, {"Condition": "none"}))
+        _, task, remedy = caught.value.message.splitlines()
+        assert task.endswith(error)
+        assert remedy.strip() == task_remedy(reason, "web")
+
+
+def test_wait_ends_if_the_restart_limit_exceeds_the_task_history(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with pytest.raises(CliError, match="fails repeatedly"):
+        for_service(repeating(monkeypatch, {"State": "failed"}, {"MaxAttempts": 20}))
+
+
+def test_only_a_stack_stops_waiting_for_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    status = {"State": "pending", "Err": "no suitable node", "Reason": Reason.RESOURCES}
+    cluster = repeating(monkeypatch, status, {})
+    with pytest.raises(CliError, match="Lower the reservations"):
+        for_stack(cluster)
+    assert cluster.now == 20
+    with pytest.raises(TimeoutError):
+        for_service(cluster)

@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from cluster.cli.stack import progress, rollback
 from cluster.cli.stack.history import History
 from cluster.cli.stack.releases import RELEASES_MAX, Release, Result, expired
+from cluster.cli.terminal import service_watch
 from cluster.cli.terminal.target import find_task
 from cluster.client.api import Client
 from cluster.client.json_object import JsonObject
@@ -85,7 +86,7 @@ def shop(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shop:
     """Return a stack in a cluster that rolls back every update to the version `broken`."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(progress, "MONITOR_S", 0.0)
-    monkeypatch.setattr(progress, "FAILURES_MAX", 1)
+    monkeypatch.setattr(service_watch, "FAILURES_MAX", 1)
     backend, propose = shell.backend, shell.backend.propose
 
     async def roll_back_broken(changes: Sequence[Change]) -> int:

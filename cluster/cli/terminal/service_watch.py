@@ -1,0 +1,199 @@
+"""Decides from successive observations whether a service has converged or failed (pure).
+
+Every command that waits for a service uses this verdict. `cluster.cli.terminal.progress` displays
+it for one service, and `cluster.cli.stack.progress` for a stack. Times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+
+from cluster.cli.terminal.service_status import (
+    FAILED,
+    ServiceProgress,
+    failure_limit,
+    is_completion_expected,
+    is_published,
+    slot_of,
+    status_of,
+)
+from cluster.client.json_object import JsonObject
+from cluster.model.stack.compose_defaults import START_PERIOD_S, has_compose_defaults
+from cluster.model.thresholds import CHANGE_TIMEOUT_S, DEPENDENCY_WAIT_S, FAILURES_MAX
+
+_PAUSED_UPDATES = ("paused", "rollback_paused")
+STOPPED_UPDATES = (*_PAUSED_UPDATES, "rollback_started", "rollback_completed")
+_ENDED = (*FAILED, "complete")
+
+
+class Verdict(Enum):
+    """Why it is useless to keep waiting for a service."""
+
+    UPDATE_STOPPED = auto()
+    SERVER_COMPLETED = auto()
+    NOT_RESTARTED = auto()
+    KEEPS_FAILING = auto()
+    UNSCHEDULABLE = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A verdict, with its untrusted error message and the task that has caused it, if known."""
+
+    verdict: Verdict
+    error: str
+    task: JsonObject | None = None
+
+
+class ServiceWatch:
+    """The observations of one service since a wait began.
+
+    Args:
+        past: Result of `past_events`. These are not the fault of the awaited change.
+        is_rollback: The user requested a rollback, so a rollback is not a failure.
+
+    Attributes:
+        service: The service at the last observation, as are `tasks` and `status`.
+        failed: The tasks that have failed since the wait began, by ID and oldest first.
+    """
+
+    def __init__(self, past: Collection[str], *, is_rollback: bool = False) -> None:
+        self._past = past
+        self._stopped_states = _PAUSED_UPDATES if is_rollback else STOPPED_UPDATES
+        self.service = JsonObject(None)
+        self.tasks: list[JsonObject] = []
+        self.status = ServiceProgress(0, 0, {})
+        self.failed: dict[str, JsonObject] = {}
+        self._converged_since: float | None = None
+        self._pending_since: float | None = None
+        self._crashing_since: float | None = None
+        self._starting_since: dict[str, float] = {}
+        """When each task with Compose's defaults was first seen waiting to become healthy."""
+        self._slow: set[str] = set()
+        """Those that waited for the whole default start period. A retry would take as long."""
+
+    def observe(
+        self,
+        service: JsonObject,
+        tasks: list[JsonObject],
+        nodes: Mapping[str, str],
+        now: float,
+        outdated: Iterable[JsonObject] = (),
+    ) -> None:
+        """Record the current state. See `status_of` for the arguments."""
+        self.service = service
+        self.tasks = tasks
+        self.status = status_of(service, tasks, nodes, outdated)
+        if self._has_server_completed():
+            self.status = replace(self.status, running=0)
+        self._converged_since = _since(self._converged_since, now, holds=self.status.is_converged)
+        self._pending_since = _since(self._pending_since, now, holds=bool(self._unscheduled()))
+        for task in self._failures(tasks):
+            if task.text("ID") not in self._past:
+                self.failed[task.text("ID")] = task
+        # Unlike a task that its node has rejected, one that has crashed may succeed later.
+        has_crashed = any(it.text("Status.State") == "failed" for it in self.failed.values())
+        self._crashing_since = _since(self._crashing_since, now, holds=has_crashed)
+        if has_compose_defaults(service.fields("Spec.Labels")):
+            for task_id in (it.text("ID") for it in tasks if it.text("Status.State") == "starting"):
+                if now - self._starting_since.setdefault(task_id, now) >= START_PERIOD_S:
+                    self._slow.add(task_id)
+
+    def excuse_crashes(self, now: float) -> None:
+        """Restart the time for which tasks may crash, because a dependency is still starting."""
+        if self._crashing_since is not None:
+            self._crashing_since = now
+
+    def excuse_pending(self) -> None:
+        """Restart the time for which a task may wait for a node."""
+        self._pending_since = None
+
+    def stable_s(self, now: float) -> float | None:
+        """Return for how long the service has been converged, or None if it is not."""
+        return None if self._converged_since is None else now - self._converged_since
+
+    def failure(self, now: float, *, may_have_dependencies: bool = True) -> Failure | None:
+        """Return why the service has failed, or None if it has converged or still may.
+
+        With `may_have_dependencies`, tasks may crash for `DEPENDENCY_WAIT_S`.
+        """
+        if self._is_update_stopped():
+            return Failure(Verdict.UPDATE_STOPPED, self.service.text("UpdateStatus.Message"))
+        if self._has_server_completed():
+            error = "it has a port, but its command exited with code 0"
+            return Failure(Verdict.SERVER_COMPLETED, error)
+        if self.status.failure:
+            return Failure(Verdict.NOT_RESTARTED, self.status.failure)
+        if self._pending_since is not None and now - self._pending_since >= CHANGE_TIMEOUT_S:
+            task = self._unscheduled()[0]
+            return Failure(Verdict.UNSCHEDULABLE, _error_of(task), task)
+        since = self._crashing_since if may_have_dependencies else None
+        may_recover = since is not None and now - since < DEPENDENCY_WAIT_S
+        if self._slow & self.failed.keys() or (self._is_looping() and not may_recover):
+            task = list(self.failed.values())[-1]
+            return Failure(Verdict.KEEPS_FAILING, _error_of(task), task)
+        return None
+
+    def last_failed_task(self, tasks: Iterable[JsonObject]) -> JsonObject | None:
+        """Select from all of the service's tasks, except past failures of an earlier spec."""
+        new = [task for task in tasks if task.text("ID") not in self._past]
+        failed = self._failures([*self.tasks, *new])
+        return failed[-1] if failed else None
+
+    def _failures(self, tasks: Iterable[JsonObject]) -> list[JsonObject]:
+        """Return the tasks that have ended unexpectedly, oldest first."""
+        states = FAILED if is_completion_expected(self.service) else _ENDED
+        failed = (task for task in tasks if task.text("Status.State") in states)
+        return sorted(failed, key=lambda task: task.text("Status.Timestamp"))
+
+    def _is_update_stopped(self) -> bool:
+        is_harmless = _update_of(self.service) in self._past and self.status.is_converged
+        return self.service.text("UpdateStatus.State") in self._stopped_states and not is_harmless
+
+    def _has_server_completed(self) -> bool:
+        """Return whether a server has exited, and only Compose's defaults keep it stopped."""
+        service = self.service
+        is_server = has_compose_defaults(service.fields("Spec.Labels")) and is_published(service)
+        has_exited = self.status.desired > 0 and "complete" in self.status.slots.values()
+        return is_server and has_exited and is_completion_expected(service)
+
+    def _unscheduled(self) -> list[JsonObject]:
+        """Return the needed tasks for which the scheduler has found no node."""
+        if self.status.is_converged:
+            return []
+        pending = (task for task in self.tasks if task.text("Status.State") == "pending")
+        return [task for task in pending if task.text("Status.Err")]
+
+    def _is_looping(self) -> bool:
+        # A crashing job gets all the attempts of its restart policy. The managers report the last.
+        has_limit = self.status.is_job and failure_limit(self.service) > 0
+        if self.status.is_converged or (has_limit and self._crashing_since is not None):
+            return False
+        counts = Counter(slot_of(self.service, task) for task in self.failed.values())
+        return any(count >= FAILURES_MAX for count in counts.values())
+
+
+def past_events(tasks: Iterable[JsonObject], services: Iterable[JsonObject] = ()) -> frozenset[str]:
+    """Identify the tasks that have already ended, and the latest update of each service."""
+    ended = (task.text("ID") for task in tasks if task.text("Status.State") in _ENDED)
+    return frozenset([*ended, *map(_update_of, services)])
+
+
+def _update_of(service: JsonObject) -> str:
+    return f"{service.text('ID')} {service.text('UpdateStatus.StartedAt')}"
+
+
+def _since(since: float | None, now: float, *, holds: bool) -> float | None:
+    """Return since when a condition has held without interruption, or None if it does not."""
+    if not holds:
+        return None
+    return now if since is None else since
+
+
+def _error_of(task: JsonObject) -> str:
+    if task.text("Status.State") == "complete":
+        return "its command exits with code 0 and is restarted repeatedly"
+    return task.text("Status.Err") or task.text("Status.Message")

@@ -1,0 +1,46 @@
+"""The wait of `job run` and `service run` ends when their task cannot produce a result."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from cluster.cli.terminal.service_status import JOB_ENDED
+from cluster.cli.terminal.task_wait import NodeDownError, UnschedulableError, wait_for_task
+from cluster.client.json_object import JsonObject
+from tests.unit.cli.stack.test_crash_loops import Cluster
+
+PARENT_STOPS_AT = 100
+
+
+@pytest.mark.parametrize(
+    ("state", "node_state", "error", "ends_at"),
+    [
+        ("pending", "ready", UnschedulableError, PARENT_STOPS_AT + 20),
+        ("pending", "down", UnschedulableError, 20),
+        ("running", "down", NodeDownError, 0),
+    ],
+)
+def test_task_waits_for_its_parent_but_not_for_a_lost_node(
+    monkeypatch: pytest.MonkeyPatch,
+    state: str,
+    node_state: str,
+    error: type[Exception],
+    ends_at: int,
+) -> None:
+    def get(path: str, _query: object = None) -> JsonObject:
+        assert cluster.now <= ends_at
+        node = {"ID": "n", "Status": {"State": node_state}}
+        parent = {"NodeID": "n", "DesiredState": "shutdown", "Status": {"State": "running"}}
+        tasks = [parent] if cluster.now <= PARENT_STOPS_AT else []
+        return JsonObject({"/nodes": [node], "/nodes/n": node, "/tasks": tasks}[path])
+
+    cluster = Cluster(0, 0, "")
+    monkeypatch.setattr(cluster, "get", get)
+    monkeypatch.setattr(time, "monotonic", lambda: cluster.now)
+    monkeypatch.setattr(time, "sleep", cluster.sleep)
+    task = JsonObject({"NodeID": "n", "Status": {"State": state}})
+    with pytest.raises(error):
+        wait_for_task(cluster, lambda: task, JOB_ENDED, parent="db")
+    assert cluster.now == ends_at
