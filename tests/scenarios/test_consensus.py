@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
@@ -11,6 +12,8 @@ from cluster.client.errors import CliError
 from tests.simulator.launcher import simulated
 from tests.simulator.machine import Machine
 from tests.simulator.world import World
+
+DELAY_S = 0.02
 
 
 def write(manager: Machine, name: str) -> None:
@@ -36,6 +39,21 @@ def black_out(world: World, managers: Sequence[Machine]) -> Machine:
     return wait_for_leader(world, managers)
 
 
+@contextmanager
+def isolation_during_write(world: World, leader: Machine) -> Generator[None]:
+    """Cut a leader off once it has accepted a write, and expect that write to fail.
+
+    Each request begins with a round trip that confirms the leadership. Only that one succeeds.
+    """
+    time.sleep(5)
+    partition = world.partition([leader], list(world.machines.values()), is_one_way=True)
+    with world.impairment(leader, loss=0, delay_s=DELAY_S), ExitStack() as faults:
+        world.loop.call_later(DELAY_S / 2, faults.enter_context, partition)
+        with pytest.raises(CliError):
+            write(leader, "uncommitted")
+        yield
+
+
 @simulated
 def test_acknowledged_write_survives_an_immediate_power_loss(world: World) -> None:
     """The power fails at each distance from a snapshot."""
@@ -52,9 +70,7 @@ def test_acknowledged_write_survives_an_immediate_power_loss(world: World) -> No
 @simulated
 def test_deposed_leader_answers_nothing_and_drops_its_writes(world: World) -> None:
     old, *others = managers = world.form_cluster(3, 0)
-    with world.partition([old], others):
-        with pytest.raises(CliError):
-            write(old, "uncommitted")
+    with isolation_during_write(world, old):
         write(wait_for_leader(world, others), "committed")
         with pytest.raises(CliError):
             read(old)
@@ -67,11 +83,10 @@ def test_deposed_leader_answers_nothing_and_drops_its_writes(world: World) -> No
 @simulated
 def test_half_of_the_managers_decide_nothing(world: World) -> None:
     managers = world.form_cluster(2, 0)
-    for request in (read, lambda leader: write(leader, "second")):
-        leader = wait_for_leader(world, managers)
-        world.wait_until("both managers vote", lambda: read(managers[1]) == set())
-        with world.partition(managers[:1], managers[1:]), pytest.raises(CliError):
-            request(leader)
+    with world.partition(managers[:1], managers[1:]), pytest.raises(CliError):
+        read(managers[0])
+    with isolation_during_write(world, wait_for_leader(world, managers)):
+        assert not any(it.is_leader for it in managers)
 
 
 @simulated

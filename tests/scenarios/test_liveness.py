@@ -13,6 +13,8 @@ from tests.clusters.scenario import (
     lab_scenario,
 )
 from tests.e2e.lab import wait_until
+from tests.simulator.launcher import simulated
+from tests.simulator.world import World
 from tests.support.deadlines import PROMPT_S
 from tests.support.recovery import assert_recovered
 
@@ -75,6 +77,14 @@ def test_planned_restart_keeps_tasks_and_traffic(lab: AnyLab) -> None:
     deploy(lab)
     for name in ("w1", "m1"):
         check_planned_restart(lab, lab[name], lab["w2"])
+
+
+@simulated
+def test_planned_restart_may_take_almost_two_minutes(world: World) -> None:
+    m1, w1 = world.form_cluster(1, 1)
+    w1.terminate_daemon()
+    time.sleep(115)
+    assert m1.client.get("/nodes/w1").text("Status.State") == "disconnected"
 
 
 @lab_scenario(managers=1, workers=2)

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 
 from tests.simulator.launcher import simulated
 from tests.simulator.machine import Machine
@@ -33,34 +34,50 @@ def database_host(world: World) -> Machine:
 def test_operations_conflict_with_a_volume_move(world: World) -> None:
     run = Run(world, world.form_cluster(1, 2))
     workloads = run.workloads
-    rivals = (workloads.remove_volume, workloads.update_db, workloads.migrate_db)
-    for rival in (*rivals, *[workloads.move_any_copy] * 3):
-        database_host(world)
+    for rival in (
+        workloads.remove_volume,
+        workloads.update_db,
+        workloads.migrate_db,
+        workloads.move_any_copy,
+    ):
+        source = database_host(world)
         world.run(attempt(workloads.move_volume), attempt(rival, after_s=4 * RUN_S))
-        world.run(attempt(rival))
+        world.run(attempt(partial(workloads.move_from, source)))  # now a stale copy
     run.expect_recovery()
 
 
 @simulated
-def test_operations_conflict_with_a_database_that_is_cut_off(world: World) -> None:
-    run = Run(world, world.form_cluster(3, 0))
+def test_operations_conflict_with_a_database_that_is_slow_to_stop(world: World) -> None:
+    run = Run(world, world.form_cluster(1, 1))
     workloads = run.workloads
-    for action in (workloads.update_db, workloads.migrate_db, workloads.recreate_db):
-        host = database_host(world)
-        host.kill_daemon()
+    host = database_host(world)
+    host.runtime.ignores_stop_signals = True
+    world.run(workloads.update(f"/nodes/{host}", {"Availability": "drain"}))
+    for action in (
+        workloads.update_db,
+        workloads.migrate_db,
+        workloads.recreate_db,
+        workloads.move_volume,
+    ):
+        world.run(action())
         time.sleep(20)
-        world.run(attempt(action))
-        time.sleep(5)
-        host.start_daemon()
-        time.sleep(15)
     run.expect_recovery()
 
 
 @simulated
-def test_jobs_run_once_despite_conflicts_and_clock_jumps(world: World) -> None:
+def test_only_one_of_two_concurrent_requests_succeeds(world: World) -> None:
+    run = Run(world, world.form_cluster(2, 0))
+    with world.impairment(run.machines[0], loss=0, delay_s=0.05):
+        for _ in range(3):
+            world.run(run.workloads.run_job_twice(), run.workloads.update_twice())
+            time.sleep(8)
+    run.expect_recovery()
+
+
+@simulated
+def test_jobs_run_once_despite_updates_and_clock_jumps(world: World) -> None:
     run = Run(world, world.form_cluster(1, 0))
     (manager,) = run.machines
-    world.run(run.workloads.run_job_twice(), run.workloads.update_twice())
     for _ in range(8):
         world.run(attempt(run.workloads.update_job))
         time.sleep(45)

@@ -96,6 +96,7 @@ class SimulatedRuntime(MemoryRuntime):
     def __init__(self, machine: Machine) -> None:
         super().__init__(clock_ns=time.time_ns)
         self.mounts: TaskMounts | None = None
+        self.ignores_stop_signals = False
         self._machine = machine
         self._started: dict[str, RunSpec] = {}
 
@@ -144,7 +145,8 @@ class SimulatedRuntime(MemoryRuntime):
 
     async def stop(self, task_id: str, *, signal: str, grace_s: float) -> None:
         if self.pid(task_id):
-            await asyncio.sleep(min(grace_s, self._machine.rng.uniform(*STOP_S)))
+            stop_s = min(grace_s, self._machine.rng.uniform(*STOP_S))
+            await asyncio.sleep(grace_s if self.ignores_stop_signals else stop_s)
         await super().stop(task_id, signal=signal, grace_s=grace_s)
 
     async def reset(self, run_spec: RunSpec) -> None:

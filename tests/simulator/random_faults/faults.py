@@ -41,6 +41,7 @@ class Faults:
             self.change_address,
             self.boot_clone,
             self.crash_task,
+            self.delay_stops,
         ]
         self._kinds = self._rng.sample(kinds, self._rng.randint(3, len(kinds)))
 
@@ -137,6 +138,12 @@ class Faults:
             task = self._rng.choice(running)
             self._world.note(f"{task.name} crashes on {machine}")
             machine.runtime.finish(task.task_id, 1)
+
+    async def delay_stops(self, machine: Machine) -> None:
+        self._world.note(f"the tasks on {machine} ignore their stop signals for a while")
+        machine.runtime.ignores_stop_signals = True
+        await self._last()
+        machine.runtime.ignores_stop_signals = False
 
     async def _separate(self, *sides: Sequence[Machine]) -> None:
         senders, receivers = self._rng.sample(sides, 2)

@@ -120,16 +120,16 @@ class Workloads:
     async def update_web(self) -> None:
         replicas, order = self._rng.randint(2, 5), self._rng.choice(("start-first", "stop-first"))
         self._world.note(f"update web: {replicas} replicas, {order}")
-        await self._update("/services/web", web_spec(replicas, self._rng.randrange(3), order))
+        await self.update("/services/web", web_spec(replicas, self._rng.randrange(3), order))
 
     async def update_db(self) -> None:
         self._world.note("update db")
-        await self._update("/services/db", db_spec(next(self._numbers)))
+        await self.update("/services/db", db_spec(next(self._numbers)))
 
     async def update_job(self) -> None:
         duration_s = self._rng.choice((1, 20, 70))
         self._world.note(f"update cron: runs for {duration_s} s")
-        await self._update("/services/cron", job_spec(duration_s))
+        await self.update("/services/cron", job_spec(duration_s))
 
     async def deploy_and_remove(self) -> None:
         name = f"extra{next(self._numbers)}"
@@ -146,19 +146,19 @@ class Workloads:
         machine = self._rng.choice(self._machines)
         for availability in ("drain", "active"):
             self._world.note(f"set {machine} to {availability}")
-            await self._update(f"/nodes/{machine}", {"Availability": availability})
+            await self.update(f"/nodes/{machine}", {"Availability": availability})
             await asyncio.sleep(self._rng.expovariate(1 / 10))
 
     async def move_volume(self) -> None:
         for source in self._machines:
             if any(it.name.startswith("db.") for it in source.runtime.running()):
-                await self._move_from(source)
+                await self.move_from(source)
                 return
 
     async def move_any_copy(self) -> None:
         """Start two moves at once, possibly of a stale copy."""
         holders = [it for it in self._machines if (it.config.data_root / ROWS_FILE).exists()]
-        await _count_successes(*map(self._move_from, self._rng.choices(holders, k=2)))
+        await _count_successes(*map(self.move_from, self._rng.choices(holders, k=2)))
 
     async def remove_volume(self) -> None:
         self._world.note("try to remove the volume from every node")
@@ -197,14 +197,14 @@ class Workloads:
         role = "worker" if len(managers) > MANAGERS_MIN else "manager"
         name = self._rng.choice([it for it in roles if roles[it] != role])
         self._world.note(f"make {name} a {role}")
-        await self._update(f"/nodes/{name}", {"Role": role})
+        await self.update(f"/nodes/{name}", {"Role": role})
 
     async def rotate_keys(self) -> None:
         self._world.note("rotate the CA and a join token")
         changes: dict[str, object] = {"CAConfig": {"ForceRotate": next(self._numbers)}}
-        await self._update("/swarm", changes, "&rotateWorkerToken=true")
+        await self.update("/swarm", changes, "&rotateWorkerToken=true")
 
-    async def _move_from(self, source: Machine) -> None:
+    async def move_from(self, source: Machine) -> None:
         target = self._rng.choice([it for it in self._machines if it is not source])
         self._world.note(f"move the volume from {source} to {target}")
         if self.recreate_db not in self._actions:
@@ -225,7 +225,7 @@ class Workloads:
             await self._call("POST", "/configs/create", {"Name": name, "Data": "eA=="})
             self._ledger[name] = True
 
-    async def _update(self, path: str, changes: dict[str, object], query: str = "") -> None:
+    async def update(self, path: str, changes: dict[str, object], query: str = "") -> None:
         found = await self._call("GET", path)
         target = f"{path}/update?version={found.number('Version.Index')}{query}"
         await self._call("POST", target, found.fields("Spec") | changes)
