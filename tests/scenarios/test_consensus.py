@@ -13,7 +13,7 @@ from tests.simulator.launcher import simulated
 from tests.simulator.machine import Machine
 from tests.simulator.world import World
 
-DELAY_S = 0.02
+DELAY_S = 0.05
 
 
 def write(manager: Machine, name: str) -> None:
@@ -48,7 +48,7 @@ def isolation_during_write(world: World, leader: Machine) -> Generator[None]:
     time.sleep(5)
     partition = world.partition([leader], list(world.machines.values()), is_one_way=True)
     with world.impairment(leader, loss=0, delay_s=DELAY_S), ExitStack() as faults:
-        world.loop.call_later(DELAY_S / 2, faults.enter_context, partition)
+        world.loop.call_later(DELAY_S / 25, faults.enter_context, partition)
         with pytest.raises(CliError):
             write(leader, "uncommitted")
         yield
