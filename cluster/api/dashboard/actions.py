@@ -17,7 +17,7 @@ from cluster.api.docker_json.service_view import spec_view
 from cluster.api.http.lookup import find_node, find_service
 from cluster.api.http.request import fresh_snapshot
 from cluster.api.swarm.https_commit import commit_service
-from cluster.api.swarm.services import update_change
+from cluster.api.swarm.service_changes import update_change
 from cluster.model.access import loosened
 from cluster.model.errors import (
     ConflictError,

@@ -1,22 +1,24 @@
-"""Handles `/services`: creating, listing, updating and deleting services."""
+"""Handles `/services`: creating, updating, deleting and listing services.
+
+A request to create or update a service takes three steps:
+
+1. Read a snapshot of the cluster state that has all acknowledged writes.
+2. Validate the request against it, which yields a `PutService` change (`service_changes`).
+3. Commit the change (`cluster.store.proposer`). It names the version of the service that step 1
+   saw, so it is rejected if another request came first.
+
+The response does not wait for tasks. The leader creates them later (`cluster.control.batch`).
+"""
 
 from __future__ import annotations
-
-from dataclasses import replace
 
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
-from cluster.api.backend.node_context import EngineInfo
 from cluster.api.backend.problems import observe
 from cluster.api.docker_json.fields import Json
-from cluster.api.docker_json.ignored_settings import ignored_setting_warnings
 from cluster.api.docker_json.request_keys import SERVICE_SPEC, unknown_key_warnings
-from cluster.api.docker_json.service_spec import (
-    read_service_spec,
-    with_network_ids,
-)
 from cluster.api.docker_json.service_view import (
     problems_view,
     service_statuses,
@@ -24,7 +26,7 @@ from cluster.api.docker_json.service_view import (
     spec_view,
 )
 from cluster.api.http.filters import Filters, read_filters_untrusted
-from cluster.api.http.lookup import find_network, find_service
+from cluster.api.http.lookup import find_service
 from cluster.api.http.request import (
     DRY_RUN,
     check_version,
@@ -35,58 +37,30 @@ from cluster.api.http.request import (
     read_body_untrusted,
 )
 from cluster.api.http.routes import PerServer, RouteTable
-from cluster.api.local_images.pinning import local_image_warnings, with_local_image
-from cluster.api.swarm.egress_checks import check_egress, check_running_tasks, running_task_warnings
+from cluster.api.swarm.egress_checks import running_task_warnings
 from cluster.api.swarm.existing_volumes import find_existing_volumes
-from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
-from cluster.api.swarm.http_routing import routing_warnings
 from cluster.api.swarm.https_commit import commit_service
-from cluster.api.swarm.port_checks import check_reachable, port_warnings
 from cluster.api.swarm.registries import registry_auth
+from cluster.api.swarm.service_changes import (
+    consent_fields,
+    create_change,
+    spec_warnings,
+    update_change,
+)
 from cluster.api.swarm.service_warnings import (
-    access_warnings,
-    capability_warnings,
     rollback_warnings,
-    socket_warnings,
-    socketcall_warnings,
-    traefik_warnings,
-    trust_warnings,
 )
-from cluster.api.swarm.tls_keys import admission_warnings
-from cluster.api.swarm.volume_bindings import (
-    bind_mount_warnings,
-    second_writer_warnings,
-    shared_volume_warnings,
-    split_volume_warnings,
-    update_order_warnings,
-)
-from cluster.control.admission import check_ingress, check_ports
-from cluster.control.constraints import parse_constraints
 from cluster.control.problems import find_problems
-from cluster.images.reference import is_same_registry
-from cluster.images.store import ImageStore
-from cluster.model.access import loosened
 from cluster.model.errors import (
-    ConflictError,
-    FailedPreconditionError,
     InvalidArgumentError,
-    UnimplementedError,
 )
-from cluster.model.ids import Meta, ServiceId, is_same_name, new_id
-from cluster.model.label_names import SCHEDULE_LABEL
 from cluster.model.problems import by_object
 from cluster.model.service import (
     Service,
     ServiceSpec,
-    UpdateState,
-    UpdateStatus,
-    check_label_requirements,
-    differs_only_in_update_settings,
-    with_order_of,
 )
 from cluster.model.stack.release import PEERS_HEADER
-from cluster.model.volume import exclusive_sources
-from cluster.state.changes import ABSENT, DeleteService, PutService
+from cluster.state.changes import DeleteService, PutService
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
@@ -94,39 +68,6 @@ _FILTERS = frozenset({"id", "label", "mode", "name", "runtime"})
 
 _BARRIER = PerServer(lambda: FaultBarrier("services"))
 routes = RouteTable()
-
-
-@routes.get("/services")
-async def list_services(backend: StoreAndLocal, request: web.Request) -> web.Response:
-    """Handle `GET /services`: list the services that match the filters."""
-    filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
-    snapshot = await fresh_snapshot(backend)
-    statuses = service_statuses(snapshot) if query_flag(request, "status") else {}
-    now = backend.now()
-    problems = by_object(find_problems(snapshot, observe(backend, snapshot)) if statuses else ())
-    return json_response(
-        _BARRIER.of(request).map(
-            lambda service: (
-                service_view(service, snapshot, now, status=statuses.get(service.id))
-                | problems_view(problems.get(service.id, ()))
-            ),
-            (
-                service
-                for _, service in sorted(snapshot.services.items())
-                if _matches(service, filters)
-            ),
-        )
-    )
-
-
-@routes.get("/services/{id}")
-async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
-    """Handle `GET /services/{id}`: return one service."""
-    insert_defaults = query_flag(request, "insertDefaults")
-    snapshot = await fresh_snapshot(backend)
-    service = find_service(snapshot, request.match_info["id"])
-    view = service_view(service, snapshot, backend.now(), insert_defaults=insert_defaults)
-    return json_response(view)
 
 
 @routes.post("/services/create")
@@ -155,7 +96,8 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     rollback = request.query.get("rollback", "")
     if rollback not in ("", "none", "previous"):  # Docker 29 sends "none" for an update
         raise InvalidArgumentError('unrecognized rollback option "' + rollback + '"')
-    auth, auth_from = registry_auth(request), request.query.get("registryAuthFrom", "")
+    auth = registry_auth(request)
+    auth_from = request.query.get("registryAuthFrom", "")
     body = await read_body_untrusted(request)
     snapshot = await fresh_snapshot(backend)
     service = find_service(snapshot, request.match_info["id"])
@@ -193,77 +135,32 @@ async def delete(backend: StoreAndLocal, request: web.Request) -> web.Response:
     return web.Response()
 
 
-def create_change(
-    backend: StoreAndLocal,
-    body: Json,
-    snapshot: Snapshot,
-    auth: str = "",
-    *,
-    is_dry_run: bool = False,
-) -> PutService:
-    """Validate a new service, and return the change that creates it. See `update_change`."""
-    service_id = ServiceId(new_id(backend.rng))
-    name = next((key for key in body if key.lower() == "name"), "Name")
-    if not body.get(name):
-        body[name] = f"service-{service_id[:8]}"
-    spec = _resolve(read_service_spec(body), snapshot)
-    spec = with_local_image(spec, snapshot, backend.images)
-    spec = _with_auth(spec, auth or _parent_auth(spec, snapshot))
-    check_spec(spec, service_id, snapshot, backend.now(), is_dry_run=is_dry_run)
+@routes.get("/services")
+async def list_services(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Handle `GET /services`: list the services that match the filters."""
+    filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+    snapshot = await fresh_snapshot(backend)
+    statuses = service_statuses(snapshot) if query_flag(request, "status") else {}
     now = backend.now()
-    service = Service(id=service_id, spec=spec, meta=Meta(created_at=now, updated_at=now))
-    return PutService(service, expect=ABSENT)
+    problems = by_object(find_problems(snapshot, observe(backend, snapshot)) if statuses else ())
+
+    def describe(service: Service) -> Json:
+        view = service_view(service, snapshot, now, status=statuses.get(service.id))
+        return view | problems_view(problems.get(service.id, ()))
+
+    matching = [it for _, it in sorted(snapshot.services.items()) if _matches(it, filters)]
+    # A service that cannot be described must not hide the others.
+    return json_response(_BARRIER.of(request).map(describe, matching))
 
 
-def update_change(
-    service: Service,
-    body: Json | None,
-    snapshot: Snapshot,
-    now: float,
-    *,
-    auth: str = "",
-    auth_from: str = "",
-    is_dry_run: bool = False,
-    images: ImageStore | None = None,
-) -> PutService:
-    """Validate a service update or rollback, and return the change that applies it.
-
-    Args:
-        service: The service to update.
-        body: The new spec in Docker's JSON, or None to roll back to the previous spec.
-        snapshot: The cluster state.
-        now: Current Unix time in seconds.
-        auth: New `X-Registry-Auth` credentials. If empty, existing credentials are kept.
-        auth_from: Source of the kept credentials: `spec` (the default) or `previous-spec`.
-        is_dry_run: Tolerate HTTPS secrets that do not exist yet.
-        images: This manager's image store, in which names of local images are also looked up.
-
-    Raises:
-        ClusterError: If the spec is invalid or conflicts with the cluster state.
-    """
-    if body is None:
-        spec = _previous(service)
-    else:
-        spec = with_local_image(_resolve(read_service_spec(body), snapshot), snapshot, images)
-        spec = replace(spec, task=with_order_of(service.spec.task, spec.task))
-        spec = _with_auth(spec, auth or _kept_auth(service, auth_from, spec.task.image))
-    _check_unchangeable(service.spec, spec)
-    check_spec(spec, service.id, snapshot, now, is_dry_run=is_dry_run)
-    if body is not None:  # a rollback to a stricter spec must remain possible
-        tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS)
-        check_running_tasks(service.spec, spec, tasks.values())
-    # Promoting a canary changes only the update settings, and must not lose the rollback target.
-    keeps_target = body is not None and differs_only_in_update_settings(service.spec, spec)
-    has_rollout = body is None and not spec.mode.is_job  # nothing would complete a job's status
-    changed = replace(
-        service,
-        spec=spec,
-        previous_spec=(keeps_target and service.previous_spec) or service.spec,
-        rebalance=None,
-        update_status=_requested_rollback(now) if has_rollout else None,
-        meta=replace(service.meta, updated_at=now),
-    )
-    return PutService(changed, expect=service.meta.version)
+@routes.get("/services/{id}")
+async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
+    """Handle `GET /services/{id}`: return one service."""
+    insert_defaults = query_flag(request, "insertDefaults")
+    snapshot = await fresh_snapshot(backend)
+    service = find_service(snapshot, request.match_info["id"])
+    view = service_view(service, snapshot, backend.now(), insert_defaults=insert_defaults)
+    return json_response(view)
 
 
 async def _commit(
@@ -283,149 +180,8 @@ def _dry_run_response(spec: ServiceSpec, snapshot: Snapshot, warnings: list[str]
     return json_response({**view, **consent_fields(spec, snapshot)})
 
 
-def consent_fields(spec: ServiceSpec, snapshot: Snapshot) -> Json:
-    """Return the effects of storing a spec for which a client needs the user's consent.
-
-    Both fields are always present, because a client takes a missing one for an unknown risk.
-    """
-    current = _current_spec(spec, snapshot)
-    return {
-        "StopsParent": bool(spec.settings.job_of and exclusive_sources(spec.task, spec.settings)),
-        "LoosensAccess": [] if current is None else loosened(current, spec),
-    }
-
-
 def _peers(request: web.Request) -> list[str]:
     return request.headers.get(PEERS_HEADER, "").split()
-
-
-def spec_warnings(
-    spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo, peers: list[str]
-) -> list[str]:
-    """Return a valid spec's warnings, given the earlier state and its deployment's services."""
-    current = _current_spec(spec, snapshot)
-    return [
-        *ignored_setting_warnings(spec),
-        *socket_warnings(spec.task),
-        *trust_warnings(spec.task),
-        *update_order_warnings(spec),
-        *socketcall_warnings(spec),
-        *traefik_warnings(spec),
-        *access_warnings(spec, snapshot),
-        *shared_volume_warnings(spec),
-        *split_volume_warnings(spec, snapshot),
-        *second_writer_warnings(spec, snapshot, peers),
-        *bind_mount_warnings(spec),
-        *capability_warnings(spec, snapshot, facts),
-        *certificate_warnings(spec, snapshot),
-        *routing_warnings(spec, snapshot),
-        *local_image_warnings(spec, current),
-        *admission_warnings([spec], snapshot),
-        *port_warnings(spec, current, snapshot),
-    ]
-
-
-def _current_spec(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec | None:
-    """Return the spec that `spec` replaces, or None if the service is new."""
-    return next((it.spec for it in snapshot.services.values() if it.spec.name == spec.name), None)
-
-
-def _previous(service: Service) -> ServiceSpec:
-    if service.previous_spec is None:
-        raise FailedPreconditionError(f"service {service.id} does not have a previous spec")
-    return service.previous_spec
-
-
-def _requested_rollback(now: float) -> UpdateStatus:
-    return UpdateStatus(UpdateState.ROLLBACK_STARTED, now, "manually requested rollback")
-
-
-def _with_auth(spec: ServiceSpec, auth: str) -> ServiceSpec:
-    """Return the spec with the registry credentials that nodes use to pull its image."""
-    return replace(spec, task=replace(spec.task, registry_auth=auth))
-
-
-def _parent_auth(spec: ServiceSpec, snapshot: Snapshot) -> str:
-    """Return the credentials of a derived job's parent, which the API never shows to clients."""
-    parents = (it for it in snapshot.services.values() if it.spec.name == spec.settings.job_of)
-    return next((_kept_auth(it, "spec", spec.task.image) for it in parents), "")
-
-
-def _kept_auth(service: Service, source: str, image: str) -> str:
-    """Return the credentials of the spec named by `source`, unless the registry has changed."""
-    match source:
-        case "" | "spec":
-            kept = service.spec.task
-        case "previous-spec":
-            kept = _previous(service).task
-        case _:
-            raise InvalidArgumentError(f"unsupported registryAuthFrom value {source!r}")
-    return kept.registry_auth if is_same_registry(kept.image, image) else ""
-
-
-def _resolve(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec:
-    """Replace the network names in a spec with IDs.
-
-    Raises:
-        NotFoundError: If a network does not exist.
-        InvalidArgumentError: If a network is listed twice or is the ingress network.
-    """
-    networks = {str(a.target): find_network(snapshot, a.target) for a in spec.task.networks}
-    for network in networks.values():
-        if network.spec.ingress:
-            raise InvalidArgumentError(
-                "rpc error: code = InvalidArgument desc = Service cannot be explicitly attached "
-                f'to the ingress network "{network.spec.name}"'
-            )
-    targets = [networks[str(a.target)].id for a in spec.task.networks]
-    if len(targets) != len(set(targets)):
-        raise InvalidArgumentError("invalid networks: the same network is listed more than once")
-    return with_network_ids(spec, {name: network.id for name, network in networks.items()})
-
-
-def check_spec(
-    spec: ServiceSpec,
-    service_id: ServiceId,
-    snapshot: Snapshot,
-    now: float,
-    *,
-    is_dry_run: bool = False,
-) -> None:
-    """Raise an error if a spec conflicts with the cluster state."""
-    parse_constraints(spec.task.placement.constraints)
-    # In its dry runs, `stack deploy` of release 0.4 omits the networks that it has yet to create.
-    has_overlay = bool(spec.task.networks) or (is_dry_run and spec.task.options.network is None)
-    check_label_requirements(spec, has_overlay=has_overlay)
-    check_egress(spec)
-    for other in snapshot.services.values():
-        if is_same_name(other.spec.name, spec.name) and other.id != service_id:
-            raise ConflictError(
-                "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
-                f"service {other.spec.name} already exists"
-            )
-    check_ingress(spec, snapshot)
-    check_reachable(spec, _current_spec(spec, snapshot), snapshot)
-    try:
-        check_ports(spec, snapshot, service_id)
-    except FailedPreconditionError as error:
-        raise InvalidArgumentError(f"rpc error: code = InvalidArgument desc = {error}") from None
-    check_hostnames(spec, service_id, snapshot, now, is_dry_run=is_dry_run)
-
-
-def _check_unchangeable(old: ServiceSpec, new: ServiceSpec) -> None:
-    if old.name != new.name:
-        raise UnimplementedError(
-            "rpc error: code = Unimplemented desc = renaming services is not supported"
-        )
-    if old.mode is not new.mode:
-        raise UnimplementedError(
-            "rpc error: code = Unimplemented desc = service mode change is not allowed"
-        )
-    if old.is_scheduled != new.is_scheduled:
-        raise InvalidArgumentError(
-            f"the label {SCHEDULE_LABEL} cannot be added to or removed from an existing job: use "
-            f"`hivewire service rm {old.name}` first. To pause a schedule, set it to `manual`"
-        )
 
 
 def _matches(service: Service, filters: Filters) -> bool:

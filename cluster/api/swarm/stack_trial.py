@@ -36,7 +36,7 @@ from cluster.api.swarm.existing_volumes import find_existing_volumes
 from cluster.api.swarm.hostnames import check_new_secret
 from cluster.api.swarm.networks import new_network
 from cluster.api.swarm.secrets_configs import new_file
-from cluster.api.swarm.services import (
+from cluster.api.swarm.service_changes import (
     check_spec,
     consent_fields,
     create_change,
