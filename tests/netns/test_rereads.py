@@ -153,7 +153,7 @@ async def test_late_ipv6_route_of_the_kernel_is_no_change(driver: KernelDriver) 
 async def test_sandboxes_take_turns_in_the_periodic_read(
     driver: KernelDriver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dataplane.kernel.driver.REREAD_SANDBOXES", 2)
+    monkeypatch.setattr("dataplane.kernel.apply.known_state.REREAD_SANDBOXES", 2)
     read: list[list[str]] = []
     for size in (4, 4, 3, 4):  # the turns do not depend on the number of sandboxes
         plan = World(1, REPLICAS[:size]).plan(1)

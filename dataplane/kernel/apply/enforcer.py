@@ -1,0 +1,85 @@
+"""Executes a plan's operations in such a way that the node never forwards unfiltered traffic."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Generator
+from pathlib import Path
+
+from dataplane.diff import (
+    Operation,
+    forbidden_flows,
+)
+from dataplane.driver import (
+    DriverError,
+    T,
+)
+from dataplane.kernel.apply.known_state import FoundState
+from dataplane.kernel.executor import Executor, OperationFailures
+from dataplane.kernel.host import forwarding, forwarding6
+from dataplane.kernel.rules.flush_guard import FlushGuard
+from dataplane.state import IngressRules, NodeState
+
+
+class Enforcer:
+    """Keeps IP forwarding, the flush guard and open connections in step with the node's rules.
+
+    Invariants: forwarding is enabled only after the packet filter is installed, and restored before
+    the filter is removed. Rules count as `enforced` only after the connections that they forbid
+    have been flushed.
+    """
+
+    def __init__(self, run_directory: Path) -> None:
+        self._run_directory = run_directory
+        self._guard = FlushGuard()
+        self.enforced: IngressRules | None = None
+        """The rules whose restrictions all established connections are known to meet."""
+
+    def execute(
+        self, executor: Executor, todo: tuple[Operation, ...], found: FoundState, desired: NodeState
+    ) -> OperationFailures:
+        """Execute operations, and add the sysctls that had to be enabled to `found.corrected`.
+
+        Raises:
+            DriverError: If IP forwarding cannot be configured.
+        """
+        has_ipv6 = desired.base is not None and desired.base.pool6 is not None
+        if not has_ipv6:
+            self._configure(forwarding6.restore)
+        if desired.rules is None:
+            self.enforced = None
+            self._configure(forwarding.restore)
+            self._guard.remove()
+        else:
+            self._guard.prepare(desired)
+
+        failures = executor.execute(todo)
+        self._guard.update()
+        if desired.rules is None or failures.node:
+            return failures
+
+        failures.node += executor.execute(forbidden_flows(self.enforced, desired.rules)).node
+        self.enforced = None if failures.node else desired.rules
+        before = None if found.state.rules is None else found.state.rules.host_forwarding
+        if found.state.is_observed or before != desired.rules.host_forwarding:
+            found.corrected.extend(self._configure(forwarding.enable))
+        if has_ipv6:
+            found.corrected.extend(self._configure(forwarding6.enable))
+        return failures
+
+    def close(self) -> None:
+        """Remove the flush guard, and leave the rules in place."""
+        self._guard.remove()
+
+    def _configure(self, action: Callable[[Path], T]) -> T:
+        with forwarding_errors():
+            return action(self._run_directory)
+
+
+@contextlib.contextmanager
+def forwarding_errors() -> Generator[None]:
+    """Convert an OSError from the host's forwarding settings to a `DriverError`."""
+    try:
+        yield
+    except OSError as error:
+        raise DriverError(f"failed to configure IP forwarding: {error}") from error
