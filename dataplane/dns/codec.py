@@ -50,7 +50,7 @@ _IPV6_POINTER = re.compile(r"((?:[0-9a-f]\.){32})ip6\.arpa")
 
 
 class MalformedQueryError(Exception):
-    """The data is not a valid DNS query with exactly one question."""
+    """The data is not a valid DNS query."""
 
 
 class Type(IntEnum):
@@ -82,7 +82,7 @@ _ADDRESS_RECORDS = ((Type.A, 4), (Type.AAAA, 16))
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """A parsed DNS query with one question."""
+    """A parsed DNS query."""
 
     id: int
     flags: int
@@ -94,7 +94,7 @@ class Query:
     type: int
     class_: int
     question: bytes
-    """The raw question section, as received."""
+    """The raw question section, as received. Empty unless there is exactly one question."""
     edns_bytes_max: int | None = None
     """UDP payload size that the client advertises, or None if the query has no OPT record."""
     edns_version: int = 0
@@ -140,14 +140,15 @@ def decode_query_untrusted(data: bytes) -> Query:
     """Parse a DNS query received from a task.
 
     Raises:
-        MalformedQueryError: If the message is a response, is truncated, or does not have exactly
-            one question.
+        MalformedQueryError: If the message is a response, or is truncated.
     """
     if len(data) < HEADER_BYTES:
         raise MalformedQueryError("DNS message is shorter than its header")
     id_, flags, questions, answers, authorities, additional = HEADER.unpack_from(data)
-    if flags & QR or questions != 1:
-        raise MalformedQueryError("DNS message is not a query with exactly one question")
+    if flags & QR:
+        raise MalformedQueryError("DNS message is not a query")
+    if questions != 1:
+        return _decode_without_question(data)
     labels, at = _read_question_name(data)
     end = at + _QUESTION_TAIL.size
     if end > len(data):
@@ -164,6 +165,19 @@ def decode_query_untrusted(data: bytes) -> Query:
         edns_bytes_max=edns[0] if edns else None,
         edns_version=edns[1] if edns else 0,
     )
+
+
+def _decode_without_question(data: bytes) -> Query:
+    """Parse as much of a query with zero or several questions as an error response needs."""
+    id_, flags, questions, *record_counts = HEADER.unpack_from(data)
+    at = HEADER_BYTES
+    for _ in range(questions):
+        at = _skip_name(data, at) + _QUESTION_TAIL.size
+    if at > len(data):
+        raise MalformedQueryError("DNS question is truncated")
+    edns = _find_edns(data, at, sum(record_counts))
+    size = edns[0] if edns else None
+    return Query(id_, flags, name="", type=0, class_=0, question=b"", edns_bytes_max=size)
 
 
 def encode_response(
@@ -188,7 +202,7 @@ def encode_response(
     opt = query.edns_bytes_max is not None
     return b"".join(
         (
-            HEADER.pack(query.id, flags, 1, kept, 0, int(opt)),
+            HEADER.pack(query.id, flags, 1 if query.question else 0, kept, 0, int(opt)),
             query.question,
             *records[:kept],
             _encode_opt(rcode) if opt else b"",

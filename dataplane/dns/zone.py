@@ -272,6 +272,8 @@ def _refusal(query: Query) -> Rcode | None:
     """Return the error code for an unsupported query, or None if it is supported."""
     if not query.is_standard:
         return Rcode.NOTIMP
+    if not query.question:
+        return Rcode.FORMERR
     if query.edns_version:
         return Rcode.BADVERS
     if query.class_ != CLASS_IN:

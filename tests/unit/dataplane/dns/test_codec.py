@@ -130,8 +130,7 @@ def test_reverse_address_accepts_only_complete_ipv4_names() -> None:
         b"",
         b"\0" * 11,
         b"\0\1\x80\0\0\1\0\0\0\0\0\0\0\0\1\0\1",  # a response
-        b"\0\1\0\0\0\0\0\0\0\0\0\0",  # no question
-        b"\0\1\0\0\0\2\0\0\0\0\0\0\0\0\1\0\1\0\0\1\0\1",  # two questions
+        b"\0\1\0\0\0\2\0\0\0\0\0\0\0\0\1\0\1\0\0\1",  # the second question is truncated
         b"\0\1\0\0\0\1\0\0\0\0\0\0\xc0\x0c\0\1\0\1",  # a name that points to itself
         b"\0\1\0\0\0\1\0\0\0\0\0\0\x03web",
         b"\0\1\0\0\0\1\0\0\0\0\0\0\x03web\0\0\1",

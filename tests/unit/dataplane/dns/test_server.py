@@ -173,6 +173,19 @@ async def test_malformed_query_is_counted_and_closes_tcp_connection(server: DnsS
     assert server.stats().malformed == 2
 
 
+@pytest.mark.parametrize("questions", [0, 2])
+@pytest.mark.parametrize(("opcode", "rcode"), [(0, Rcode.FORMERR), (15, Rcode.NOTIMP)])
+async def test_query_without_exactly_one_question_gets_an_error(
+    server: DnsServer, questions: int, opcode: int, rcode: Rcode
+) -> None:
+    port = (await serve(server, PLAN))["in-red"]
+    query = dns.message.make_query("web", "A", use_edns=0, flags=opcode << 11)
+    query.question = query.question * questions
+    for send in (dns.asyncquery.tcp, dns.asyncquery.udp):
+        response = await send(query, "127.0.0.1", port=port)
+        assert (int(response.rcode()), response.question, response.edns) == (rcode, [], 0)
+
+
 async def test_unknown_name_gets_first_usable_upstream_response(upstreams: Upstreams) -> None:
     refusing, first = await upstreams.start(with_rcode(dns.rcode.REFUSED))
     knowing, second = await upstreams.start(with_rcode(dns.rcode.NXDOMAIN))
