@@ -10,7 +10,7 @@ from pathlib import Path
 
 from cluster.allocation.build import gateway_address
 from cluster.api.backend.local_node import LocalTasks
-from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.docker_json.health import health_view
 from cluster.api.docker_json.node_network import NODE_NETWORK_IDS
@@ -24,6 +24,7 @@ from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode
 from cluster.model.standalone import ProcessHistory
 from cluster.model.syntax.units import human_duration
 from cluster.model.task import (
+    SHORT_ID_LENGTH,
     Health,
     HealthReport,
     Task,
@@ -276,6 +277,15 @@ def endpoints_of(container: Container) -> dict[str, Json]:
     if not found or (is_standalone(task) and is_on_bridge(task)):
         return {own: gateway_endpoint(container), **found}
     return found
+
+
+def add_legacy_aliases(view: Json, task: Task) -> None:
+    """Add the short ID and the hostname to the aliases in a `container_view`, for API 1.44."""
+    names = (container_id(task.id)[:SHORT_ID_LENGTH], hostname(task))
+    networks = Fields(view).fields("NetworkSettings").fields("Networks")
+    for endpoint in map(as_object, networks.raw().values()):
+        if endpoint and (aliases := as_list(endpoint["Aliases"])) is not None:
+            endpoint["Aliases"] = list(dict.fromkeys([*aliases, *names]))
 
 
 def gateway_endpoint(container: Container) -> Json:

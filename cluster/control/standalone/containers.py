@@ -149,7 +149,7 @@ def decide(snapshot: Snapshot, node: NodeId, request: ContainerRequest, now: flo
             task = _own_container(snapshot, node, request.id)
             if requested.target != BRIDGE:
                 (requested,) = resolve_networks(snapshot, node, [requested])
-            return [container_networks.connect(snapshot, task, requested)]
+            return container_networks.connect(snapshot, task, requested)
         case DisconnectContainer(network=name):
             task = _own_container(snapshot, node, request.id)
             # A stopped container can still name a network that has been deleted.

@@ -16,7 +16,8 @@ from cluster.model.network import Network
 from cluster.model.node import Feature
 from cluster.model.service import NetworkAttachmentSpec
 from cluster.model.task import Task, TaskState, can_use_ipv6, container_id, is_ended
-from cluster.state.changes import ConnectTask, DisconnectTask
+from cluster.state.apply import apply
+from cluster.state.changes import Change, ConnectTask, DisconnectTask
 from cluster.state.containers import is_idle
 from cluster.state.snapshot import Snapshot
 from cluster.state.task_networks import is_connected
@@ -25,19 +26,32 @@ NETWORKS_MAX = 32
 """Limit on the overlay networks of a container, up to which more can be connected."""
 
 
-def connect(snapshot: Snapshot, task: Task, requested: NetworkAttachmentSpec) -> ConnectTask:
-    """Return the change that connects a container to an overlay network or to `bridge`.
+def connect(snapshot: Snapshot, task: Task, requested: NetworkAttachmentSpec) -> list[Change]:
+    """Return the changes that connect a container to an overlay network or to `bridge`.
+
+    As in Docker, this replaces the aliases and addresses of a container that is not running.
 
     Raises:
-        ClusterError: If the container is already connected, or cannot be.
+        ClusterError: If the container is running and already connected, or cannot be connected.
     """
     _check_container(task)
-    network = snapshot.networks.get(requested.target)
-    if is_connected(task, requested.target):
-        raise ForbiddenError(
-            f"endpoint with name {task.service_name} already exists in network "
-            f"{_name(snapshot, requested.target)}"
+    if not is_connected(task, requested.target):
+        return [_add_network(snapshot, task, requested)]
+    if not is_idle(task):
+        name = _name(snapshot, requested.target)
+        raise ForbiddenError(  # clients search for either of Docker's two messages
+            f"endpoint with name {task.service_name} already exists in network {name}: "
+            f"the container is already attached to network {name}"
         )
+    if requested in task.spec.networks:
+        return []
+    removal = DisconnectTask(task.id, requested.target)
+    without = apply(snapshot, [removal], snapshot.index + 1)
+    return [removal, _add_network(without, without.tasks[task.id], requested)]
+
+
+def _add_network(snapshot: Snapshot, task: Task, requested: NetworkAttachmentSpec) -> ConnectTask:
+    network = snapshot.networks.get(requested.target)
     if is_ended(task.desired_state):
         raise FailedPreconditionError(f"container {task.service_name} is being removed")
     if network is not None:

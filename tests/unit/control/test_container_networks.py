@@ -15,6 +15,7 @@ from cluster.control.standalone.containers import (
     ConnectContainer,
     ContainerRequest,
     DisconnectContainer,
+    StartContainer,
     decide,
 )
 from cluster.model.errors import ClusterError
@@ -72,6 +73,18 @@ def test_connect_allocates_an_address_that_outranks_its_previous_owner() -> None
     assert task.allocation > before.index
 
 
+@pytest.mark.parametrize("network", ["tiny", "vault"])
+def test_second_connect_replaces_the_settings_until_the_container_starts(network: str) -> None:
+    before = with_box(network)
+    snapshot = requested(before, connect(network, "db"))
+    assert [it.aliases for it in snapshot.tasks[BOX].attachments] == [("db",)]
+    assert has_egress(snapshot) == has_egress(before)
+    started = requested(snapshot, StartContainer(BOX))
+    for text in ("already exists in network", "is already attached to network"):
+        with pytest.raises(ClusterError, match=f"{text} {network}"):
+            requested(started, connect(network, "db"))
+
+
 @settings(deadline=None, max_examples=60)
 @given(
     st.lists(st.sampled_from(NAMES[:3]), unique=True),
@@ -83,11 +96,11 @@ def test_interfaces_keep_their_numbers_and_egress_follows_the_networks(
     snapshot, expected = with_box(*first), set(first or ["bridge"])
     for is_connect, name in steps:
         request = connect(name) if is_connect else DisconnectContainer(BOX, name)
-        is_valid = is_connect != (name in expected)
+        is_valid = is_connect or name in expected
         changes = []
         with contextlib.nullcontext() if is_valid else pytest.raises(ClusterError):
             changes = decide(snapshot, ME, request, 9.0)
-            expected ^= {name}
+            expected = expected | {name} if is_connect else expected - {name}
         old, waiting = numbers(snapshot.tasks[BOX]), apply(snapshot, changes, snapshot.index + 1)
         snapshot = after(waiting)
         task = snapshot.tasks[BOX]
@@ -103,7 +116,6 @@ def test_interfaces_keep_their_numbers_and_egress_follows_the_networks(
     [
         (connect("closed"), "not manually attachable"),
         (connect("host"), "network host not found"),
-        (connect("a"), "already exists in network a"),
         (connect("tiny"), "no available IPv4 addresses"),
         (connect("bridge", "db"), "only supported for user-defined networks"),
         (DisconnectContainer(BOX, "b"), "is not connected to the network b"),

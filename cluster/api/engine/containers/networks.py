@@ -1,6 +1,6 @@
 """The routes of `network connect` and `disconnect`, for this node's standalone containers.
 
-The managers change the container's networks (see `control.container_networks`). A response is sent
+The managers change the container's networks (see `control.standalone.networks`). A response is sent
 only after this node has configured the container's interfaces.
 """
 
@@ -33,6 +33,7 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.model.ids import TaskId
+from cluster.model.service import NetworkAttachmentSpec
 from cluster.model.task import SHORT_ID_LENGTH, Task, is_ended, is_standalone, task_name
 from cluster.state.containers import is_idle
 from cluster.state.snapshot import Snapshot
@@ -49,7 +50,7 @@ async def connect(backend: StoreAndLocal, request: web.Request) -> web.Response:
     """Connect a container to an attachable network or to `bridge`.
 
     Raises:
-        UnavailableError: If the interface is not ready in time. The connect is then undone.
+        UnavailableError: If the interface is not ready in time. A new one is then removed.
         ClusterError: If the request is invalid, or the managers reject it.
     """
     body, task, network = await _read(backend, request)
@@ -57,10 +58,11 @@ async def connect(backend: StoreAndLocal, request: web.Request) -> web.Response:
     before = _endpoints(backend, task.id)
     await backend.change_container(ConnectContainer(task.id, requested))
     try:
-        await _wait(backend, task.id, network, is_connected=True)
+        await _wait(backend, task.id, network, requested)
     except UnavailableError:
-        with contextlib.suppress(ClusterError):
-            await backend.change_container(DisconnectContainer(task.id, network))
+        if not any(network in endpoint for endpoint in before):
+            with contextlib.suppress(ClusterError):
+                await backend.change_container(DisconnectContainer(task.id, network))
         raise
     _emit(backend, task, before)
     return web.Response()
@@ -79,7 +81,7 @@ async def disconnect(backend: StoreAndLocal, request: web.Request) -> web.Respon
     _, task, network = await _read(backend, request)
     before = _endpoints(backend, task.id)
     await backend.change_container(DisconnectContainer(task.id, network))
-    await _wait(backend, task.id, network, is_connected=False)
+    await _wait(backend, task.id, network, None)
     _emit(backend, task, before)
     return web.Response()
 
@@ -129,9 +131,10 @@ async def _read(backend: StoreAndLocal, request: web.Request) -> tuple[Fields, T
 
 
 async def _wait(
-    backend: StoreAndLocal, task_id: TaskId, network: str, *, is_connected: bool
+    backend: StoreAndLocal, task_id: TaskId, network: str, wanted: NetworkAttachmentSpec | None
 ) -> None:
-    is_applied = partial(_is_applied, backend, task_id, network, is_connected=is_connected)
+    """Wait until a container has the `wanted` endpoint on a network or, for None, has none."""
+    is_applied = partial(_is_applied, backend, task_id, network, wanted)
     if not await poll_until(is_applied, APPLY_TIMEOUT_S, POLL_S):
         raise UnavailableError(
             f"the container's interfaces have not changed after {APPLY_TIMEOUT_S:g} s: see "
@@ -140,7 +143,7 @@ async def _wait(
 
 
 def _is_applied(
-    backend: StoreAndLocal, task_id: TaskId, network: str, *, is_connected: bool
+    backend: StoreAndLocal, task_id: TaskId, network: str, wanted: NetworkAttachmentSpec | None
 ) -> bool:
     agent = backend.agent()
     local = None if agent is None else agent.local_tasks()
@@ -151,9 +154,19 @@ def _is_applied(
     ids = [*deferred, *(it.network for it in task.attachments)]
     if is_ended(task.status.state):
         ids = [it.target for it in task.spec.networks]
+    if wanted is not None:
+        outdated = {it.target for it in task.spec.networks if not _has_settings(it, wanted)}
+        ids = [it for it in ids if it not in outdated]
+    is_connected = wanted is not None
     known = map(local.assignment.networks.get, ids)
     names = {name for it in known if it is not None for name in (it.id, it.spec.name)}
     is_listed = is_on_bridge(task) if network == BRIDGE else network in names
     if is_ended(task.status.state):
         return is_listed == is_connected
     return is_listed == is_connected and local.has_networks(task)
+
+
+def _has_settings(stored: NetworkAttachmentSpec, wanted: NetworkAttachmentSpec) -> bool:
+    if (stored.aliases, stored.address6) != (wanted.aliases, wanted.address6):
+        return False
+    return bool(wanted.address6) or stored.address == wanted.address  # IPv6 implies the other

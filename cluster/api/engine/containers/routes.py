@@ -19,6 +19,7 @@ from cluster.api.backend.node_context import wait_while_starting
 from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.docker_json.container import (
     ContainerState,
+    add_legacy_aliases,
     container_of,
     container_state,
     container_summary,
@@ -31,7 +32,7 @@ from cluster.api.engine.containers.filters import FILTERS, ContainerFilter
 from cluster.api.engine.hijack import is_docker_cli
 from cluster.api.http.access import stream_list
 from cluster.api.http.filters import read_filters_untrusted
-from cluster.api.http.request import json_response, query_flag, query_integer
+from cluster.api.http.request import client_version, json_response, query_flag, query_integer
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import stream
 from cluster.api.swarm.logs import read_options_untrusted, stream_logs
@@ -81,7 +82,10 @@ async def inspect(backend: LocalNode, request: web.Request) -> web.Response:
     """Respond with the details of a container, for `docker inspect`."""
     local, task = _find(backend, request)
     pid = await local.runtime.main_pid(task.id) if is_active(task) else 0
-    return json_response(container_view(container_of(local, task), pid))
+    view = container_view(container_of(local, task), pid)
+    if client_version(request) < (1, 45):
+        add_legacy_aliases(view, task)
+    return json_response(view)
 
 
 @routes.get("/containers/{id}/logs")
