@@ -118,6 +118,7 @@ BASE_REQUEST: Json = {
 """The body of `POST /services/create` for the minimal service."""
 DERIVED = {
     "docker": "holds the request body itself, so that clients read back what they sent",
+    "task.is_init_declined": "records that `Init` was false, which is also its default",
     "task.is_image_local": "set by the manager, if the image was loaded",
     "task.networks.address": "set only by `--ip` of a standalone container",
     "task.networks.address6": "set only by `--ip6` of a standalone container",

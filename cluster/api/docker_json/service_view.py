@@ -191,6 +191,8 @@ def task_spec_view(spec: TaskSpec) -> Json:
     }
     container.update({key: value for key, value in optional.items() if value})
     container.update(options_view(spec.options))
+    if spec.is_init_declined:
+        container["Init"] = False
     container["StopGracePeriod"] = nanoseconds(spec.stop_grace_s)
     view: Json = {
         "ContainerSpec": container,

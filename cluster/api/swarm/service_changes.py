@@ -51,6 +51,7 @@ from cluster.model.errors import (
 from cluster.model.ids import Meta, ServiceId, is_same_name, new_id
 from cluster.model.label_names import SCHEDULE_LABEL
 from cluster.model.service import (
+    DECLINED_INIT,
     Service,
     ServiceSpec,
     UpdateState,
@@ -215,7 +216,7 @@ def _kept_auth(service: Service, source: str, image: str) -> str:
 
 
 def _resolve(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec:
-    """Replace the network names in a spec with IDs.
+    """Replace the network names in a spec with IDs, and adapt it to the protocol level.
 
     Raises:
         NotFoundError: If a network does not exist.
@@ -231,6 +232,8 @@ def _resolve(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec:
     targets = [networks[str(a.target)].id for a in spec.task.networks]
     if len(targets) != len(set(targets)):
         raise InvalidArgumentError("invalid networks: the same network is listed more than once")
+    if snapshot.level < DECLINED_INIT.level:  # the Docker CLI sends it with every new service
+        spec = replace(spec, task=replace(spec.task, is_init_declined=False))
     return with_network_ids(spec, {name: network.id for name, network in networks.items()})
 
 

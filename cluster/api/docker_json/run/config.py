@@ -78,7 +78,7 @@ def host_config_view(task: Task, network_mode: str) -> Json:
         "DnsSearch": list(options.dns.search),
         "ExtraHosts": [f"{name}:{address}" for address, name in spec.hosts] or None,
         "GroupAdd": list(options.groups) or None,
-        **({"Init": True} if options.has_init else {}),
+        **({"Init": options.has_init} if options.has_init or spec.is_init_declined else {}),
         "OomScoreAdj": options.oom_score_adjustment,
         "Privileged": False,
         "ReadonlyRootfs": options.is_read_only,

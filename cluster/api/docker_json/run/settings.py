@@ -55,7 +55,11 @@ def read_settings(config: Fields, exposed: Iterable[tuple[str, int]]) -> Contain
     for key in ("ArgsEscaped", "AttachStderr", "AttachStdin", "AttachStdout", "StdinOnce"):
         config.flag(key)  # clients could not decode another type
     verbatim: Json = {key: config.raw()[key] for key in _VERBATIM if config.raw().get(key)}
-    verbatim["HostConfig"] = {key: host.raw()[key] for key in _HOST_VERBATIM if host.raw().get(key)}
+    host_verbatim = {key: host.raw()[key] for key in _HOST_VERBATIM if host.raw().get(key)}
+    for key in ("Init", "OomKillDisable"):  # clients distinguish false from unset
+        if host.raw().get(key) is False:
+            host_verbatim[key] = False
+    verbatim["HostConfig"] = host_verbatim
     restart = read_restart(host.fields("RestartPolicy"))
     settings = ContainerSettings(restart, tuple(ports), msgspec.json.encode(verbatim).decode())
     check_settings(settings)
