@@ -119,7 +119,7 @@ class GuestStatus:
 
     link: GuestLink
     error: str = ""
-    """The reason why the latest attempt to create the device failed, if it did."""
+    """Why the device could not be created, or which address or route the guest has lost."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -202,6 +202,8 @@ def _check(config: JsonObject, container: Container, guest: JsonObject | None) -
         raise CniError(Code.UNKNOWN_CONTAINER, f"{subject} is not attached")
     if (state := guest.text("State")) != "connected":
         raise CniError(Code.CHECK_FAILED, f"{subject} is {state}")
+    if error := guest.text("Error"):
+        raise CniError(Code.CHECK_FAILED, f"{subject}: {error}")
     address = guest.text("Address")
     if all(item.text("address") != address for item in config.items("prevResult.ips")):
         raise CniError(Code.CHECK_FAILED, f"{subject} has {address}, which prevResult lacks")

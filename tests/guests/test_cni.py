@@ -61,6 +61,16 @@ def test_add_check_and_del_are_idempotent(lab: Lab) -> None:
     assert call(worker, "CHECK", "one", prevResult=result, status=1)["code"] == 3
 
 
+@pytest.mark.parametrize("part", ["address", "route"])
+def test_check_fails_until_a_flushed_interface_is_added_again(lab: Lab, part: str) -> None:
+    worker = lab["w1"]
+    result = call(worker, "ADD", "one")
+    worker.run(f"ip -netns one {part} flush dev net1")
+    wait_until("it is noticed", lambda: attachment(worker, "db")["Error"])
+    assert f"lost its {part}" in call(worker, "CHECK", "one", prevResult=result, status=1)["msg"]
+    assert call(worker, "CHECK", "one", prevResult=call(worker, "ADD", "one")) is None
+
+
 def test_containers_with_the_same_name_or_id_are_independent(lab: Lab) -> None:
     manager, worker = lab["m1"], lab["w1"]
     containers = [(manager, "one"), (manager, "two"), (worker, "one")]

@@ -61,7 +61,7 @@ def next_report(view: GuestView) -> GuestReport | None:
 
 def _running(view: GuestView, guest: GuestStatus) -> GuestReport:
     if guest.link is GuestLink.UP:
-        return GuestReport(TaskState.RUNNING, "connected", is_connected=True)
+        return GuestReport(TaskState.RUNNING, "connected", guest.error, is_connected=True)
     if view.is_removed_at_end and view.missing_s >= MISSING_S:
         return GuestReport(TaskState.COMPLETE, "the guest is gone")
     return GuestReport(TaskState.RUNNING, "disconnected", guest.error)

@@ -195,7 +195,7 @@ async def _is_usable(backend: StoreAndLocal, task: Task) -> bool:
         if tunnel is None or tunnel.peer.key != task.guest.public_key:
             return False
     is_down = guest.link is GuestLink.DOWN
-    return status.state is TaskState.RUNNING and status.is_opening == is_down
+    return status.state is TaskState.RUNNING and status.is_opening == is_down and not status.error
 
 
 async def _remove_own(backend: StoreAndLocal, task_id: TaskId) -> None:

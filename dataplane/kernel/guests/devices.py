@@ -36,7 +36,7 @@ from dataplane.kernel.host.uplink import own_networks
 from dataplane.kernel.names import GUEST_DEVICE, GUEST_TABLE_PATTERN, UPLINK_MAC
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
-from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel, limit_dumps
 from dataplane.kernel.netns import open_namespace, run_in_namespace, write_sysctl
 from dataplane.kernel.rules.nft import delete_table
 from dataplane.kernel.rules.nftables import Nft
@@ -75,6 +75,32 @@ def read_device() -> dumps.Link | None:
     with Channel() as channel:
         links = dumps.read_links(channel.dump(rt.list_links()))
     return next((link for link in links if link.name == GUEST_DEVICE), None)
+
+
+def describe_drift(state: GuestState) -> str:
+    """Name the address or route that a guest's namespace has lost, or return ""."""
+    device = state.guest.device
+    if not isinstance(device, NamespaceDevice):
+        return ""
+    try:
+        with namespaces.opened(Path(device.path), device.identity) as target:
+            return run_in_namespace(target, lambda: _read_drift(state))
+    except GuestUnavailableError:
+        return ""  # a namespace can outlive its path
+
+
+def _read_drift(state: GuestState) -> str:
+    limit_dumps()
+    with Channel() as channel:
+        addresses = dumps.read_addresses(channel.dump(rt.list_addresses()))
+        routes = dumps.read_routes(channel.dump(rt.list_routes()))
+    if all(it.address != state.address for it in addresses):
+        return f"the namespace has lost its address {state.address}: attach it again"
+    expected = (*state.subnets, _DEFAULT_ROUTE) if state.has_egress else state.subnets
+    for destination in expected:
+        if all(it.destination != destination for it in routes):
+            return f"the namespace has lost its route to {destination}: attach it again"
+    return ""
 
 
 def remove_device() -> None:

@@ -56,6 +56,7 @@ class GuestRouters:
         self._directory = directory
         self._nft = nft
         self._errors: dict[str, str] = {}
+        self._connected: dict[str, GuestState] = {}
 
     def connect(self, sandbox: str, state: GuestState) -> None:
         """Connect a guest to its sandbox, whose interfaces must exist.
@@ -73,11 +74,13 @@ class GuestRouters:
             self._errors[sandbox] = str(error)
         else:
             run_in_namespace(path, lambda: _route(state))
+            self._connected[sandbox] = state
             self._errors.pop(sandbox, None)
 
     def forget(self, sandboxes: Iterable[str]) -> None:
         """Clean up after the removal of sandboxes."""
         for sandbox in sandboxes:
+            self._connected.pop(sandbox, None)
             self._errors.pop(sandbox, None)
         devices.remove_unused_tables(self._nft)
 
@@ -90,7 +93,11 @@ class GuestRouters:
         link = run_in_namespace(sandbox_path(self._directory, sandbox), devices.read_device)
         if link is None:
             return GuestStatus(GuestLink.MISSING, self._errors.get(sandbox, ""))
-        return GuestStatus(GuestLink.UP if link.has_carrier else GuestLink.DOWN)
+        if not link.has_carrier:
+            return GuestStatus(GuestLink.DOWN)
+        # The guest stays up, because a runtime may move the address to its own network stack.
+        state = self._connected.get(sandbox)
+        return GuestStatus(GuestLink.UP, "" if state is None else devices.describe_drift(state))
 
 
 def _route(state: GuestState) -> None:
