@@ -1264,6 +1264,7 @@ cluster.model.service.TaskSpec:
   hosts: [vartuple(tuple(str str)), true, 0]
   image: [str, false, 0]
   is_image_local: [bool, true, 0]
+  is_init_declined: [bool, true, 2]
   labels: [dict(str str), true, 0]
   limits: [Resources, true, 0]
   log_driver: [LogDriver, true, 0]
