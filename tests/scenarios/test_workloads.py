@@ -11,8 +11,9 @@ from functools import partial
 from tests.simulator.launcher import simulated
 from tests.simulator.machine import Machine
 from tests.simulator.programs import RUN_S
-from tests.simulator.random_faults.scenario import Run
-from tests.simulator.random_faults.workloads import RequestError
+from tests.simulator.random_faults.scenario import Run, leftovers
+from tests.simulator.random_faults.workloads import RequestError, Workloads
+from tests.simulator.specs import service_spec
 from tests.simulator.world import World
 
 
@@ -100,3 +101,15 @@ def test_volume_move_outlasts_the_renewal_of_its_managers_certificate(world: Wor
         database_host(world)
         world.run(attempt(run.workloads.move_volume))
     run.expect_recovery()
+
+
+@simulated
+def test_port_is_closed_when_the_last_task_is_deleted_after_it_has_ended(world: World) -> None:
+    """No later assignment follows, so the node itself must drop the task's service."""
+    (manager,) = machines = world.form_cluster(1, 0)
+    manager.client.post("/services/create", body=service_spec("web", port=8080))
+    world.wait_until("the task serves", lambda: manager.request(8080))
+    world.run(Workloads(world, machines).update("/services/web", service_spec("web", 0, port=8080)))
+    world.wait_until("the task is deleted", lambda: not manager.runtime.task_ids())
+    manager.client.delete("/services/web")
+    world.converge(lambda: leftovers(machines))

@@ -53,6 +53,11 @@ class TaskTable:
             runner.local.is_deleted = task is None
             if task is not None:
                 runner.local.task = task
+        self._retain(assignment)
+        return [task for task_id, task in assignment.tasks.items() if task_id not in self.runners]
+
+    def _retain(self, assignment: Assignment) -> None:
+        """Add to `assignment` the objects that the deleted tasks still need."""
         kept = [r.local.task for r in self.runners.values() if r.local.is_deleted]
         networks = {attachment.network for task in kept for attachment in task.attachments}
         services = {task.service for task in kept}
@@ -65,7 +70,6 @@ class TaskTable:
             subset(old.allocations, deleted) | assignment.allocations,
             directory=subset(old.directory, left) | assignment.directory,
         )
-        return [task for task_id, task in assignment.tasks.items() if task_id not in self.runners]
 
     def service_of(self, task: Task) -> ServiceInfo | None:
         """Return a task's service, or None if it was removed."""
@@ -91,6 +95,8 @@ class TaskTable:
         """Drop a task from the table after it has been removed from the runtime."""
         del self.runners[task]
         self._reported.pop(task, None)
+        # No further assignment may come, and a retained service would keep its ports published.
+        self._retain(self._received or Assignment())
         self._kept = replace(self._kept, tasks=subset(self._kept.tasks, self.runners))
 
     def local_tasks(self) -> Iterator[LocalTask]:
