@@ -84,15 +84,10 @@ def _require_exclusive(snapshot: Snapshot, move: VolumeMove | None) -> VolumeMov
     if move is None:
         raise ConflictError("the volume move was aborted or has timed out: start the move again")
     if not move.is_stopped or running_users(snapshot, move):
-        raise ConflictError(
-            f"failed to move volume {', '.join(move.volumes)}: a task is still using it"
-        )
+        raise ConflictError(f"a task is still using volume {', '.join(move.volumes)}")
     has_source = move.is_restore or move.source in snapshot.nodes
     if not has_source or move.target not in snapshot.nodes:
-        raise ConflictError(
-            f"failed to move volume {', '.join(move.volumes)}: the source or target node was "
-            "removed from the cluster"
-        )
+        raise ConflictError("the source or target node was removed from the cluster")
     return move
 
 
