@@ -171,7 +171,7 @@ async def test_resize_does_not_attach_when_size_is_invalid(
     async def attach(task_id: str, *, is_watching: bool) -> Streams:
         assert not is_watching
         attached.append(task_id)
-        raise TaskRuntimeError
+        raise TaskRuntimeError("the task has no console")
 
     monkeypatch.setattr(backend.runtime, "attach", attach)
     await api.refused("POST", "/containers/web.1/resize", 400, h="tall")
