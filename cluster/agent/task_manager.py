@@ -111,7 +111,7 @@ class TaskManagerStats:
 class TaskManager:
     """Runs a node's assigned tasks and maintains its data plane.
 
-    It is the `TaskContext` of its task runners, which documents the attributes that they use.
+    Its runners see it as a `tasks.local_task.TaskContext`, which documents the members they use.
     """
 
     def __init__(

@@ -1,6 +1,7 @@
 """Runs all task control loops in sequence and combines their changes in one transaction (pure).
 
-The leader calls `decide_all`, through `incremental`, whenever the state changes or a timer expires.
+The leader (`cluster.node.manager.leader`) calls `decide_all`, through `incremental`, whenever the
+state changes or a timer expires. It commits the result through Raft, like an API request.
 
 The loops run in the order of a task's lifecycle, and each sees the changes of the previous ones. A
 single commit can therefore create, allocate and assign many replicas. The transaction is kept well
@@ -58,18 +59,18 @@ def decide_all(
     """
     loops: tuple[Callable[[Snapshot], list[Change]], ...] = (
         # Settle the existing tasks first, so that their slots and addresses can be reused.
-        lambda view: reaper.orphan_tasks(view, now),
-        lambda view: reaper.end_unassigned_tasks(view, now),
-        lambda view: standalone.enforce_constraints(view, now),
-        lambda view: stateful.adopt(view, services),
-        lambda view: volume_moves.stop_users(view, now, rng),
-        lambda view: moves.keep_placed(view, services),
+        lambda state: reaper.orphan_tasks(state, now),
+        lambda state: reaper.end_unassigned_tasks(state, now),
+        lambda state: standalone.enforce_constraints(state, now),
+        lambda state: stateful.adopt(state, services),
+        lambda state: volume_moves.stop_users(state, now, rng),
+        lambda state: moves.keep_placed(state, services),
         # Create the missing tasks, give them addresses, and choose their nodes.
-        lambda view: orchestrator.decide(view, now, rng, services),
-        lambda view: allocator.decide(view, now, services, index, barrier),
-        lambda view: assign.decide(view, now, barrier),
+        lambda state: orchestrator.decide(state, now, rng, services),
+        lambda state: allocator.decide(state, now, services, index, barrier),
+        lambda state: assign.decide(state, now, barrier),
         # Trim the history of tasks that have ended.
-        lambda view: reaper.delete_tasks(view, services),
+        lambda state: reaper.delete_tasks(state, services),
     )
     decided: list[Change] = []
     budget_bytes = BATCH_BYTES_MAX
@@ -79,6 +80,7 @@ def decide_all(
             continue
         budget_bytes -= size
         decided += changes
+        # Only the later loops see this state. Nothing is committed yet.
         snapshot = apply(snapshot, changes, snapshot.index + 1)
     return decided
 

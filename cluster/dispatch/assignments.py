@@ -19,12 +19,7 @@ from cluster.allocation.issue import Issuer
 from cluster.control.certificates import guest_key
 from cluster.dispatch import https_info
 from cluster.dispatch.snapshot_view import SnapshotView, Sources, is_same, shared_sources
-from cluster.model.assignment import (
-    Allocation,
-    Assignment,
-    FileContent,
-    ServiceInfo,
-)
+from cluster.model.assignment import Allocation, Assignment, FileContent, ServiceInfo
 from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.service import Endpoint, EndpointMode
@@ -48,7 +43,7 @@ def assignment_of(
     """Return the tasks of a node, with the networks, services, secrets and configs they need.
 
     Args:
-        view: The cluster state.
+        view: The cluster state, with the derived data that all nodes' sessions share.
         node: The node that receives the assignment.
         issuer: Signs the allocations that let the node publish its tasks' endpoints.
         barrier: Confines an unexpected error to the task that caused it.
@@ -132,12 +127,13 @@ def _files(tasks: Iterable[Task], view: SnapshotView, node: NodeId) -> dict[File
     files = view.snapshot.files
     served = view.info.https_served_by(node)
     for_https = {file for https in served for file in (https.secret, https.client_ca) if file}
-    needed = for_https | {
+    for_tasks = {
         file
         for task in tasks
         if not is_ended(task.status.state) and not is_ended(task.desired_state)
         for file in references(task.spec)
     }
+    needed = for_https | for_tasks
     acme = _acme_files(view.snapshot) if for_https else {}
     return {
         i: acme.get(i) or FileContent(files[i].data, files[i].is_template)

@@ -20,7 +20,10 @@ from cluster.store.replica import Replica, read_outcome
 COMMAND_BYTES_MAX = 1280 * 1024
 """Maximum size of an encoded transaction that Raft accepts (see `consensus.config`)."""
 FENCE = ContextVar[tuple[Change, ...]]("fence", default=())
-"""Changes that precede each transaction of the current API request, and that may reject it."""
+"""Changes that precede each transaction of the current API request, and that may reject it.
+
+`cluster.api.http.fencing` sets them, so that a client cannot write after losing its stack lock.
+"""
 
 
 class Consensus(Protocol):
@@ -53,7 +56,8 @@ class Proposer:
                 some node lacks. Nothing was changed.
         """
         changes = [*FENCE.get(), *changes]
-        # The level never decreases, so an outdated replica can only reject too much.
+        # `_replica` is this manager's copy of the state, and may be outdated. That can only reject
+        # too much, because the protocol level never decreases.
         check_features(changes, self._replica.level)
         command = encode_changes(changes)
         if len(command) > COMMAND_BYTES_MAX:

@@ -11,6 +11,7 @@ applied in a worker thread, in five steps, each with its module in `dataplane.ke
 5. `result` attributes each failure to a task or to the node.
 
 If another program changes the configuration (*drift*), the driver applies the last plan again.
+A sandbox is *writable* if its task can make such changes there, because it has `NET_ADMIN`.
 
 Invariants: traffic does not depend on the daemon running. Only objects with hivewire's names are
 removed. At most one plan is being applied at any time.
@@ -86,7 +87,7 @@ _RETRY_S = 60 / REPAIRS_PER_MINUTE_MAX
 _REPAIR_FAILED = "failed to repair network configuration, retrying: error=%s"
 _PAUSE_FACTOR = 10
 """Ratio of the pause after reading notifications to the CPU time that it took."""
-_ALL = KernelFeatures()
+_ALL_FEATURES = KernelFeatures()
 
 
 class KernelDriver:
@@ -109,7 +110,7 @@ class KernelDriver:
         *,
         node: Path | None = None,
         keepalive_s: int = 0,
-        kernel: KernelFeatures = _ALL,
+        kernel: KernelFeatures = _ALL_FEATURES,
         on_new_key: Callable[[], None] = lambda: None,
     ) -> None:
         self._directory = run_directory / names.NETNS_DIRECTORY
@@ -219,7 +220,7 @@ class KernelDriver:
         self._shares = SandboxShares(desired, writable, self.sandbox_path)
 
         # 2. The current state.
-        found = self._find(desired, writable)
+        found = self._current_state(desired, writable)
         if not self._stats.applications:
             self._flusher.inherit(found.state.sandboxes)
 
@@ -264,7 +265,7 @@ class KernelDriver:
             self._prepare().invalidate_tables(drift.tables)
             self._known.invalidate()
 
-    def _find(self, desired: NodeState, writable: Container[str]) -> FoundState:
+    def _current_state(self, desired: NodeState, writable: Container[str]) -> FoundState:
         """Return the current state. Only the parts that are not known are read from the kernel."""
         executor = self._prepare()
         cache = self._known.take()
@@ -409,10 +410,8 @@ class KernelDriver:
             watch = self._on_node(lambda: DriftWatcher(self._directory))
         except OSError as error:
             logger.warning(
-                (
-                    "failed to watch for network changes by other programs; "
-                    "such changes may take minutes to be detected and undone: error=%s"
-                ),
+                "failed to watch for network changes by other programs; "
+                "such changes may take minutes to be detected and undone: error=%s",
                 error,
             )
             return

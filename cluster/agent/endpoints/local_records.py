@@ -35,7 +35,7 @@ RECORDS_CACHED_MAX = 2048
 _NO_PORTS: PortsByTask = MappingProxyType({})
 
 
-class _Offer(NamedTuple):
+class _BuiltRecord(NamedTuple):
     """One record, both encoded for gossip and decoded for this node's own plan."""
 
     key: RecordKey
@@ -53,7 +53,7 @@ def endpoint_values(
         phases: The tasks to announce, and whether each is starting, serving or draining.
         ports: The ports on which the tasks of dual-stack networks listen.
     """
-    return {it.key: it.value for it in _offered(assignment, phases, ports)}
+    return {it.key: it.value for it in _build_records(assignment, phases, ports)}
 
 
 def endpoint_records(
@@ -68,25 +68,26 @@ def endpoint_records(
         phases: The tasks to include, and whether each is starting, serving or draining.
         ports: The ports on which the tasks of dual-stack networks listen.
     """
-    return {it.key: it.record for it in _offered(assignment, phases, ports)}
+    return {it.key: it.record for it in _build_records(assignment, phases, ports)}
 
 
-def _offered(
+def _build_records(
     assignment: Assignment, phases: Mapping[TaskId, Phase], ports: PortsByTask
-) -> Iterator[_Offer]:
+) -> Iterator[_BuiltRecord]:
     for task, phase in sorted(phases.items()):
         for allocation in assignment.allocations.get(task, ()):
             # A starting task must receive replies, but no traffic from published ports.
-            if phase is not Phase.STARTING or allocation.scope != INGRESS_SCOPE:
-                offer = _offer(allocation, phase, is_ipv6=False)
-                if task in ports and serves_ipv6(offer.record, allocation.scope, assignment, ports):
-                    offer = _offer(allocation, phase, is_ipv6=True)
-                yield offer
+            if phase is Phase.STARTING and allocation.scope == INGRESS_SCOPE:
+                continue
+            built = _build_record(allocation, phase, is_ipv6=False)
+            if task in ports and serves_ipv6(built.record, allocation.scope, assignment, ports):
+                built = _build_record(allocation, phase, is_ipv6=True)
+            yield built
 
 
 @lru_cache(maxsize=RECORDS_CACHED_MAX)
-def _offer(allocation: Allocation, phase: Phase, *, is_ipv6: bool) -> _Offer:
-    return _Offer(
+def _build_record(allocation: Allocation, phase: Phase, *, is_ipv6: bool) -> _BuiltRecord:
+    return _BuiltRecord(
         RecordKey(allocation.scope, allocation.key),
         encode(phase, allocation.body, allocation.token, serves_ipv6=is_ipv6),
         replace(decode_body(allocation.body, phase), serves_ipv6=is_ipv6),

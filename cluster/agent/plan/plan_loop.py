@@ -1,8 +1,8 @@
 """Reconciles the node's data plane and its gossip records with the desired state.
 
-The desired network configuration of the node is called its plan. It changes with calls to `update`
-and with gossip from other nodes. This node's own gossip records are published immediately. A single
-loop recomputes and applies the plan, so a burst of changes is applied once.
+The desired network configuration of the node is called its plan. It changes when the `TaskManager`
+calls `update`, and with gossip from other nodes. This node's own gossip records are published
+immediately. A single loop recomputes and applies the plan, so a burst of changes is applied once.
 
 Each round of that loop has three steps:
 
@@ -134,7 +134,7 @@ class PlanLoop:
         # The last computation.
         self._memo = Memo()
         self._planned_gossip: object = None
-        """The value that `_gossip_inputs` had then."""
+        """The result of `_gossip_inputs` when the plan was last computed."""
         self._planned_at = 0.0
         """Gossip records received before this monotonic time are in the applied plan."""
         self._conflicts = 0
@@ -248,7 +248,7 @@ class PlanLoop:
     async def _apply(self, actions: Sequence[DesiredState]) -> None:
         """Apply the plan, and only then acknowledge the drains that it implements."""
         (desired,) = actions
-        if desired.is_early:
+        if desired.is_early:  # gossip has not synchronized since the daemon started
             await self._applier.apply_early(desired)
             return
         begun_at = asyncio.get_running_loop().time()
@@ -422,9 +422,8 @@ class PlanLoop:
         """Yield the parts of the plan that are not in effect, and those that do not answer."""
         if self._applier.failures.error:
             yield Fault(FaultKind.DATA_PLANE_FAILED)
-        yield from (
-            Fault(FaultKind.TASK_NETWORK_FAILED, task) for task in self._applier.failures.sandboxes
-        )
+        for sandbox in self._applier.failures.sandboxes:
+            yield Fault(FaultKind.TASK_NETWORK_FAILED, sandbox)
         for protocol, number in self._host_ports.yielded:
             yield Fault(FaultKind.PORT_TAKEN, f"{number}/{protocol}")
         for path in self._paths.broken:

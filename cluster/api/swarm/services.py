@@ -4,8 +4,11 @@ A request to create or update a service takes three steps:
 
 1. Read a snapshot of the cluster state that has all acknowledged writes.
 2. Validate the request against it, which yields a `PutService` change (`service_changes`).
-3. Commit the change (`cluster.store.proposer`). It names the version of the service that step 1
-   saw, so it is rejected if another request came first.
+3. Commit the change (`cluster.store.proposer`). An update names the version of the service that
+   step 1 saw, so it is rejected if another request came first.
+
+Each handler's `backend` is this node (`cluster.node.node`), typed as the parts of it that the
+handler uses.
 
 The response does not wait for tasks. The leader creates them later (`cluster.control.batch`).
 """
@@ -47,18 +50,11 @@ from cluster.api.swarm.service_changes import (
     spec_warnings,
     update_change,
 )
-from cluster.api.swarm.service_warnings import (
-    rollback_warnings,
-)
+from cluster.api.swarm.service_warnings import rollback_warnings
 from cluster.control.problems import find_problems
-from cluster.model.errors import (
-    InvalidArgumentError,
-)
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.problems import by_object
-from cluster.model.service import (
-    Service,
-    ServiceSpec,
-)
+from cluster.model.service import Service, ServiceSpec
 from cluster.model.stack.release import PEERS_HEADER
 from cluster.state.changes import DeleteService, PutService
 from cluster.state.snapshot import Snapshot
@@ -77,10 +73,11 @@ async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     snapshot = await fresh_snapshot(backend)
     is_dry_run = query_flag(request, DRY_RUN)
     change = create_change(backend, body, snapshot, registry_auth(request), is_dry_run=is_dry_run)
-    warnings = spec_warnings(change.service.spec, snapshot, backend.engine_info(), _peers(request))
+    spec = change.service.spec
+    warnings = spec_warnings(spec, snapshot, backend.engine_info(), _deployed_with(request))
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if is_dry_run:
-        return _dry_run_response(change.service.spec, snapshot, warnings)
+        return _dry_run_response(spec, snapshot, warnings)
     warnings += await _commit(backend, snapshot, change)
     return json_response({"ID": change.service.id, "Warnings": warnings or None}, 201)
 
@@ -114,7 +111,7 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
         images=backend.images,
     )
     spec = change.service.spec
-    warnings = spec_warnings(spec, snapshot, backend.engine_info(), _peers(request))
+    warnings = spec_warnings(spec, snapshot, backend.engine_info(), _deployed_with(request))
     if rollback == "previous":
         tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
         warnings += rollback_warnings(service.spec, spec)
@@ -180,7 +177,8 @@ def _dry_run_response(spec: ServiceSpec, snapshot: Snapshot, warnings: list[str]
     return json_response({**view, **consent_fields(spec, snapshot)})
 
 
-def _peers(request: web.Request) -> list[str]:
+def _deployed_with(request: web.Request) -> list[str]:
+    """Return the names of all services in the stack deployment that sent the request."""
     return request.headers.get(PEERS_HEADER, "").split()
 
 

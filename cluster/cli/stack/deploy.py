@@ -11,8 +11,9 @@ drives a deployment, in four phases:
 4. **Perform** the steps in stages, so that a service waits for its dependencies. A service's step
    is an ordinary request to create or update it (`cluster.api.swarm.services`).
 
-`plan_deployment` covers the first three, which is all that `--dry-run` needs. After the fourth, the
-command waits for the services to converge (`cluster.cli.stack.progress`).
+`plan_deployment` covers the first three, which is all that `--dry-run` needs. `Deployment.perform`
+is the fourth. The command (`cluster.cli.commands.stack`) calls both, and then waits for the
+services to converge (`cluster.cli.stack.progress`).
 
 Invariant: nothing is changed unless every step has passed the trial.
 
@@ -123,7 +124,7 @@ class Deployment:
         message lists them.
 
         Args:
-            past: Result of `past_failures` from before the deployment.
+            past: Earlier task exits and service updates, which are ignored (`past_failures`).
             quiet: Print no progress.
 
         Raises:

@@ -192,23 +192,29 @@ def _frame(rules: IngressRules, kernel: KernelFeatures) -> str:
 
 
 def _target(port: PublishedPort, kernel: KernelFeatures, family: Family) -> nft.Target | None:
-    """Return the load balancer of one published port, or None if it needs no rule in `family`."""
+    """Return the load balancer of one published port, or None if it needs no rule in `family`.
+
+    For TCP port 8080 with two backends, the key is `tcp . 8080`, and `nft.Target.rules` writes:
+
+        ... dnat to numgen inc mod 2 map { 0 : 100.64.1.2 . 80, 1 : 100.64.2.2 . 80 }
+    """
     if family.is_ipv6 and not port.is_dual_stack:
         return None
-    # Refusing would affect all addresses, also those at which the host's programs listen.
+    # A target without backends refuses connections at all of the node's addresses, including those
+    # that this port leaves to the host's programs.
     if (port.access.addresses or port.reserved) and not port.backends:
         return None
-    limits = {Protocol.TCP: f"{nft.LIMIT_UNANSWERED} "} if kernel.has_timeouts else {}
+    has_syn_timeout = kernel.has_timeouts and port.protocol == Protocol.TCP
+    syn_timeout = f"{nft.LIMIT_UNANSWERED} " if has_syn_timeout else ""
+    is_sticky = port.balancing.is_sticky and kernel.has_hash and len(port.backends) > 1
     return nft.Target(
         chain=port_chain(port.protocol, port.port),
         key=f"{port.protocol} . {port.port}",
-        match=f"meta l4proto {port.protocol} {limits.get(port.protocol, '')}",
+        match=f"meta l4proto {port.protocol} {syn_timeout}",
         backends=tuple(f"{family.pooled(b.address)} . {b.port}" for b in port.backends),
         may_be_datagrams=port.protocol is Protocol.UDP,
         hashed=f"{family.ip} saddr",
-        buckets=bucket_table(tuple(b.address for b in port.backends))
-        if port.balancing.is_sticky and kernel.has_hash and len(port.backends) > 1
-        else (),
+        buckets=bucket_table(tuple(b.address for b in port.backends)) if is_sticky else (),
         guard=access_rules.guard(port.access, family, port.reserved),
     )
 
