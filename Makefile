@@ -35,7 +35,7 @@ help:
 	@echo "Test"
 	@echo "  check          Run the linters (lint), type checkers (types), unit tests and simulations"
 	@echo "  test           Run the unit, simulation, network, end-to-end and chaos tests (all: MARKERS=)"
-	@echo "  simulate       Run a cluster under random faults in virtual time (SEED=7, or SEED=1-100)"
+	@echo "  simulate       Run a cluster in virtual time (SEED=7 or SEED=1-100; SCENARIO, VERBOSE)"
 	@echo "  mutations      Check that the tests catch a list of small faults (root; some: NAME=raft/)"
 	@echo "  fuzz           Fuzz each decoder for SECONDS (600) (one of them: NAME=gossip_body)"
 	@echo "  suites         List the other suites, such as test-applications"

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from cluster.node.process.memory_tuning import aiohttp_environment
-from tests.simulator.launcher import Request, Result
+from tests.simulator.launcher import RANDOM_FAULTS, Request, Result
 
 with aiohttp_environment():
     from cluster.node.process.http_parser import patch_payload_parser
@@ -29,12 +29,15 @@ CPU_S_MAX = 600
 
 
 def run(request: Request, root: Path) -> Result:
-    found = pkgutil.resolve_name(request.scenario)
+    try:
+        found = pkgutil.resolve_name(request.scenario)
+    except (ValueError, ImportError, AttributeError) as error:
+        return Result(f"failed to load the scenario: {error}. Expected a name like {RANDOM_FAULTS}")
     world, failure = World(request.seed, root), ""
     try:
         getattr(found, "scenario", found)(world)
-    except BaseException:  # noqa: BLE001  (pytest's failures are no `Exception`)
-        failure = traceback.format_exc().rstrip()
+    except BaseException as error:  # noqa: BLE001  (pytest's failures are no `Exception`)
+        failure = variables_at(error) + traceback.format_exc().rstrip()
     detailed_from = world.loop.now - (DETAILED_S if failure else 0)
     lines = [
         str(line)
@@ -43,6 +46,14 @@ def run(request: Request, root: Path) -> Result:
     ]
     digest = world.timeline.digest
     return Result(failure, digest, "\n".join(lines), world.loop.now, time.process_time())
+
+
+def variables_at(error: BaseException) -> str:
+    """Return lines with the local variables of a failed `assert` that has no message."""
+    if not isinstance(error, AssertionError) or error.args:
+        return ""
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    return "".join(f"{name} = {value!r:.300}\n" for name, value in frame.f_locals.items())
 
 
 def run_in_child(request: Request, root: Path) -> bytes:

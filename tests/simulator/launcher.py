@@ -88,7 +88,8 @@ def simulate(scenario: str, seed: int) -> Result:
     request = Request(scenario, seed)
     result = _shared.run(request)
     if result.failure:
-        raise AssertionError(f"\n{result.timeline}\n{result.failure}\nReplay: {request.command}")
+        replay = f"Replay trace {result.digest}: {request.command}"
+        raise AssertionError(f"\n{result.timeline}\n{result.failure}\n{replay}")
     return result
 
 
