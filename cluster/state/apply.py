@@ -39,7 +39,7 @@ from cluster.model.node import (
 )
 from cluster.model.protocol_level import check_node_level
 from cluster.model.service import PublishMode, Service, host_ports
-from cluster.model.task import Task, TaskState, TaskStatus, is_ended
+from cluster.model.task import Reason, Task, TaskState, TaskStatus, is_ended
 from cluster.state import changes as c
 from cluster.state.containers import with_container_change
 from cluster.state.guests import merged_guest, standalone_port_error
@@ -292,7 +292,10 @@ class SnapshotDraft:
         for task in [t for group in groups for t in group.values() if t.node == change.id]:
             if task.status.state < TaskState.ORPHANED and not self._is_completion(task):
                 status = replace(
-                    task.status, state=TaskState.ORPHANED, error="the node was removed"
+                    task.status,
+                    state=TaskState.ORPHANED,
+                    error="the node was removed",
+                    reason=Reason.NONE,
                 )
                 self._tasks.put(replace(task, status=status, meta=self._stamp(task.meta)))
 

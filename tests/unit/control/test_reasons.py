@@ -87,3 +87,13 @@ def test_scheduler_stores_no_reason_until_the_upgrade_is_complete() -> None:
 @pytest.mark.parametrize("reason", SCHEDULER_REASONS)
 def test_node_cannot_claim_a_reason_of_the_scheduler(reason: Reason) -> None:
     assert sanitized_status(TaskStatus(TaskState.FAILED, reason=reason)).reason is Reason.NONE
+
+
+def test_removal_of_a_node_replaces_the_reason_together_with_the_error() -> None:
+    world = world_of("node a\nservice web\nrun")
+    (task,) = world.snapshot.tasks.values()
+    status = replace(task.status, error="health check failed", reason=Reason.UNHEALTHY)
+    world.apply([ReportStatus(task.id, task.node, status)])
+    world.handle("remove a")
+    status = world.snapshot.tasks[task.id].status
+    assert (status.error, status.reason) == ("the node was removed", Reason.NONE)
