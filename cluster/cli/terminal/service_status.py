@@ -120,7 +120,7 @@ def slot_of(service: JsonObject, task: JsonObject) -> str:
 
 def is_stopping(task: JsonObject, nodes: Mapping[str, str]) -> bool:
     """Return whether a task is about to end, and to release its volumes."""
-    is_running = task.text("Status.State") == "running"
+    is_running = task.text("Status.State") in ("starting", "running")  # healthy or not
     is_reachable = nodes.get(task.text("NodeID")) == "ready"
     return is_running and is_reachable and task.text("DesiredState") == "shutdown"
 

@@ -14,6 +14,7 @@ from tests.unit.cli.stack.test_crash_loops import Cluster
 PARENT_STOPS_AT = 100
 
 
+@pytest.mark.parametrize("parent_state", ["running", "starting"])
 @pytest.mark.parametrize(
     ("state", "node_state", "error", "ends_at"),
     [
@@ -24,6 +25,8 @@ PARENT_STOPS_AT = 100
 )
 def test_task_waits_for_its_parent_but_not_for_a_lost_node(
     monkeypatch: pytest.MonkeyPatch,
+    *,
+    parent_state: str,
     state: str,
     node_state: str,
     error: type[Exception],
@@ -32,7 +35,7 @@ def test_task_waits_for_its_parent_but_not_for_a_lost_node(
     def get(path: str, _query: object = None) -> JsonObject:
         assert cluster.now <= ends_at
         node = {"ID": "n", "Status": {"State": node_state}}
-        parent = {"NodeID": "n", "DesiredState": "shutdown", "Status": {"State": "running"}}
+        parent = {"NodeID": "n", "DesiredState": "shutdown", "Status": {"State": parent_state}}
         tasks = [parent] if cluster.now <= PARENT_STOPS_AT else []
         return JsonObject({"/nodes": [node], "/nodes/n": node, "/tasks": tasks}[path])
 
