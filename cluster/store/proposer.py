@@ -55,14 +55,23 @@ class Proposer:
             ClusterError: If the transaction is rejected, is too large, or uses a feature that
                 some node lacks. Nothing was changed.
         """
-        changes = [*FENCE.get(), *changes]
         # `_replica` is this manager's copy of the state, and may be outdated. That can only reject
         # too much, because the protocol level never decreases.
-        check_features(changes, self._replica.level)
-        command = encode_changes(changes)
-        if len(command) > COMMAND_BYTES_MAX:
-            raise InvalidArgumentError(
-                f"request too large: it needs {len(command)} bytes in the Raft log, but at "
-                f"most {COMMAND_BYTES_MAX} are allowed"
-            )
+        command = checked_command([*FENCE.get(), *changes], self._replica.level)
         return read_outcome(await self._consensus.propose(command))
+
+
+def checked_command(changes: Sequence[Change], level: int) -> bytes:
+    """Encode a transaction for the Raft log of a cluster that has the given protocol level.
+
+    Raises:
+        ClusterError: If it is too large, or uses a feature that some node lacks.
+    """
+    check_features(changes, level)
+    command = encode_changes(changes)
+    if len(command) > COMMAND_BYTES_MAX:
+        raise InvalidArgumentError(
+            f"request too large: it needs {len(command)} bytes in the Raft log, but at "
+            f"most {COMMAND_BYTES_MAX} are allowed"
+        )
+    return command

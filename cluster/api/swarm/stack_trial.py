@@ -53,9 +53,10 @@ from cluster.model.secret_config import FILES_BYTES_MAX, FileKind
 from cluster.model.service import Service, ServiceSpec
 from cluster.model.stack.trial import placeholder
 from cluster.model.templates import is_template
-from cluster.state.changes import DeleteService, PutFile, PutNetwork
+from cluster.state.changes import Change, DeleteService, PutFile, PutNetwork
 from cluster.state.snapshot import Snapshot
 from cluster.state.volumes import bindings_of
+from cluster.store.proposer import checked_command
 from cluster.volumes.mounts import DOCKER_ROOT
 
 TRIAL_BYTES_MAX = BODY_BYTES_MAX + FILES_BYTES_MAX * 4 // 3
@@ -119,12 +120,18 @@ async def list_missing_paths(_backend: StoreAndLocal, request: web.Request) -> w
 
 def _try_object(backend: StoreAndLocal, forecast: Forecast, step: Fields, stack: str) -> None:
     """Create a network, secret or config, or replace the content of a secret or config."""
-    snapshot = forecast.snapshot
+    changes = _object_changes(backend, forecast.snapshot, step, stack)
+    checked_command(changes, forecast.snapshot.level)
+    forecast.commit(changes)
+
+
+def _object_changes(
+    backend: StoreAndLocal, snapshot: Snapshot, step: Fields, stack: str
+) -> list[Change]:
     body = step.fields("Spec").raw()
     now = backend.now()
     if step.text("Kind") == "network":
-        forecast.commit([PutNetwork(new_network(backend, body, snapshot))])
-        return
+        return [PutNetwork(new_network(backend, body, snapshot))]
     if step.text("Kind") not in tuple(FileKind):
         raise InvalidArgumentError(
             f"invalid Kind {step.text('Kind')!r}: expected network, secret, config or service"
@@ -134,10 +141,9 @@ def _try_object(backend: StoreAndLocal, forecast: Forecast, step: Fields, stack:
     check_new_secret(new, snapshot, now)
     if step.text("Action") == "create":
         check_file_name(new.name)
-        forecast.commit([PutFile(new)])
-    else:
-        old = find_file(snapshot, kind, new.name)
-        forecast.commit(rotation.update(snapshot, old, new, now, stack))
+        return [PutFile(new)]
+    old = find_file(snapshot, kind, new.name)
+    return rotation.update(snapshot, old, new, now, stack)
 
 
 async def _try_service(
@@ -171,6 +177,7 @@ async def _try_service(
         return service.id, result  # the client will send no update
     check_spec(spec, change.service.id, _without_updates(snapshot, before), backend.now())
     bindings, warnings = await find_existing_volumes(backend, spec, snapshot)
+    checked_command([*bindings, change], before.level)
     forecast.commit(bindings)
     forecast.put_service(change)
     result["Warnings"] = spec_warnings(spec, snapshot, backend.engine_info(), peers) + warnings

@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import create_autospec
+from unittest.mock import create_autospec, patch
 
 import pytest
 
@@ -125,6 +125,23 @@ def large_configs() -> str:
 async def test_stack_with_large_configs_is_predicted(shell: Shell) -> None:
     write(SSD, rest=large_configs())
     assert "no suitable node" in await shell.run("stack", "deploy", "--dry-run", code=1)
+
+
+async def test_object_that_exceeds_a_raft_entry_is_rejected(shell: Shell, tmp_path: Path) -> None:
+    (tmp_path / "large").write_text("".join(f"V{n}={'x' * 100_000}\n" for n in range(14)))
+    (tmp_path / "data").write_text("x" * 1_000_000)
+    config = f"configs: {{c: {{file: data, labels: [a={'x' * 400_000}]}}}}"
+    write("", "env_file: large", rest=config)
+    refusal = await shell.run("stack", "deploy", "--dry-run", code=1)
+    assert "config x_c: request too large" in refusal
+    assert "service x_s1: request too large" in refusal
+
+
+async def test_feature_that_an_old_node_lacks_is_rejected(shell: Shell) -> None:
+    write("", "deploy: {mode: replicated-job, labels: [hivewire.attached=true]}")
+    upgrading = replace(shell.backend.snapshot(), level=1)
+    with patch.object(shell.backend, "fresh_snapshot", return_value=upgrading):
+        assert "finish the upgrade" in await shell.run("stack", "deploy", "--dry-run", code=1)
 
 
 async def test_port_that_only_a_later_stage_frees_is_rejected(shell: Shell) -> None:
