@@ -74,6 +74,9 @@ async def read_body_untrusted(request: web.Request) -> Json:
         raise BodyTooLargeError(too_large) from None
     except (web.RequestPayloadError, http_exceptions.BadHttpMessage) as error:
         raise InvalidArgumentError(f"failed to read the request body: {error}") from None
+    # Decoding multiplies the size of small values, so a raised limit admits only longer strings.
+    if sum(map(body.count, b",[{")) > BODY_BYTES_MAX:
+        raise BodyTooLargeError("the request body has too many values")
     if body and request.content_type != "application/json":
         raise InvalidArgumentError(
             f"unsupported Content-Type header ({request.content_type}): must be 'application/json'"

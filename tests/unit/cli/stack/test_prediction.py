@@ -11,6 +11,7 @@ from unittest.mock import create_autospec, patch
 
 import pytest
 
+from cluster.api.http.request import BODY_BYTES_MAX
 from cluster.cli.stack.images import ImageResolver
 from cluster.client.api import Client
 from cluster.client.errors import ApiError
@@ -142,6 +143,13 @@ async def test_feature_that_an_old_node_lacks_is_rejected(shell: Shell) -> None:
     upgrading = replace(shell.backend.snapshot(), level=1)
     with patch.object(shell.backend, "fresh_snapshot", return_value=upgrading):
         assert "finish the upgrade" in await shell.run("stack", "deploy", "--dry-run", code=1)
+
+
+async def test_trial_has_no_more_values_than_an_ordinary_request(shell: Shell) -> None:
+    daemon = Client(f"unix://{shell.socket}")
+    body = {"Padding": [[[[0]]]] * (BODY_BYTES_MAX // 4)}
+    with pytest.raises(ApiError, match="too many values"):
+        await asyncio.to_thread(daemon.post, "/hivewire/stacks/trial", body=body)
 
 
 async def test_port_that_only_a_later_stage_frees_is_rejected(shell: Shell) -> None:
