@@ -63,7 +63,7 @@ def run(
     receives none of its traffic. It is removed afterward. Options must come before SERVICE. Exits
     with the command's exit code.
     """
-    from cluster.cli.stack.derived_jobs import derived_job, stops_parent  # noqa: PLC0415
+    from cluster.cli.stack.derived_jobs import derived_job  # noqa: PLC0415
 
     command = command[1:] if command[:1] == ("--",) else command
     if not command:
@@ -82,10 +82,12 @@ def run(
         **JsonObject(spec).fields("TaskTemplate"),
         "LogDriver": {"Name": "none"},
     }
-    if stops_parent(daemon.post("/services/create", {"dryRun": "true"}, spec)) and not volumes:
+    stops_parent = daemon.post("/services/create", {"dryRun": "true"}, spec).get("StopsParent")
+    if stops_parent is not False and not volumes:
+        doubt = "" if stops_parent else "the manager is too old to report whether "
         raise CliError(
-            f"failed to run the command: {name} has a volume that allows only one writer. Use "
-            "`--volumes read-only`, `--volumes exclusive` to stop the service meanwhile, or "
+            f"failed to run the command: {doubt}{name} has a volume that allows only one writer. "
+            "Use `--volumes read-only`, `--volumes exclusive` to stop the service meanwhile, or "
             "`hivewire exec`"
         )
     for number in (signal.SIGTERM, signal.SIGHUP):

@@ -11,12 +11,7 @@ import re
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import IMAGE_LABEL, Json
 from cluster.model.label_names import STACK_LABEL
-from cluster.model.labels import (
-    AT_MOST_ONE_LABEL,
-    JOB_OF_LABEL,
-    NODE_BOUND_LABEL,
-    SHARED_VOLUMES_LABEL,
-)
+from cluster.model.labels import JOB_OF_LABEL
 
 _INHERITED = re.compile(r"hivewire\.(?!https|port\.|balance|attached|schedule).*")
 """Labels that a job inherits. Those of other programs could make a proxy route requests to it."""
@@ -77,21 +72,3 @@ def is_job_spec(spec: JsonObject) -> bool:
 def parent_of(spec: JsonObject) -> str:
     """Return the name of the service from which a spec is derived, or an empty string."""
     return str(spec.fields("Labels").get(JOB_OF_LABEL, ""))
-
-
-def stops_parent(dry_run: JsonObject) -> bool:
-    """Return whether a job may stop its parent, given the response to its dry run.
-
-    A manager of release 0.4.0 does not say. Every job that writes to a volume then counts, unless
-    its labels declare the volume as shared.
-    """
-    if dry_run.get("StopsParent") is not None:
-        return dry_run.flag("StopsParent")
-    spec = dry_run.at("Spec")
-    labels = spec.fields("Labels")
-    is_shared = labels.get(SHARED_VOLUMES_LABEL) == "true" and AT_MOST_ONE_LABEL not in labels
-    if is_shared or not parent_of(spec):
-        return False
-    counts_binds = AT_MOST_ONE_LABEL in labels or NODE_BOUND_LABEL in labels
-    written = (it for it in spec.items(f"{_CONTAINER}.Mounts") if not it.flag("ReadOnly"))
-    return any(it.text("Source") and (counts_binds or it.text("Type") != "bind") for it in written)

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
 
-from cluster.cli.stack.derived_jobs import parent_of, stops_parent
+from cluster.cli.stack.derived_jobs import parent_of
 from cluster.cli.stack.images import ImageResolver
 from cluster.cli.stack.object_steps import ObjectPlanner
 from cluster.cli.stack.report import Report
@@ -101,7 +101,7 @@ class ServicePlanner:
         `completed` has the names of the services that would run again if they got new tasks.
         """
         name = draft.change.name
-        if stops_parent(result):
+        if result.flag("StopsParent"):
             self._check_interruptible(name)
         if name not in self._existing:
             return draft

@@ -101,6 +101,9 @@ async def assert_deploys(shell: Shell) -> None:
     lines = (await shell.run(*PLAN, code=1)).splitlines()
     (refusal,) = (line for line in lines if "pre_start must stop the service" in line)
     assert "x_s1" in refusal
+    nfs = "volumes: {v: {driver_opts: {type: nfs, o: addr=192.0.2.1, device: ':/v'}}}"
+    write(f"{migrated}, volumes: ['v:/data']", rest=nfs)
+    await shell.run(*PLAN, "--detach")
 
 
 async def test_old_client_deploys_through_a_current_manager(release: Path, shell: Shell) -> None:

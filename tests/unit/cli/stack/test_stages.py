@@ -189,6 +189,9 @@ async def test_run_refuses_to_be_a_second_writer(
     await shell.run("service", "create", "-d", "--name=db", "--mount=src=data,dst=/d", "host", "db")
     assert "--volumes read-only" in await shell.run("service", "run", "db", "--", "ls", code=1)
     assert set(specs(shell)) == {"db"}
+    if not is_reported:
+        await shell.run("service", "create", "-d", "--name=web", "host", "web")
+        assert "too old" in await shell.run("service", "run", "web", "--", "ls", code=1)
 
 
 def job_spec(command: str) -> Json:
