@@ -14,7 +14,7 @@ from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
-from cluster.compose.plan import StackAction
+from cluster.compose.plan import StackAction, StackChange
 from cluster.model.problems import NEW_SOURCE_REMEDY, REMEDIES, task_remedy
 from cluster.model.syntax.text import printable
 from cluster.model.task import Reason, missing_source_reason
@@ -42,9 +42,26 @@ def run_trial(
         if any("Spec" in result for result in results):
             raise  # a current manager accepts as much as the cluster can store
     if not any("Spec" in result or "Error" in result for result in results):  # release 0.4
+        errors = _errors_in_reverse(daemon, stack, steps)
         for step, result in zip(steps, results, strict=True):
+            result["Error"] = errors[step.change]
             result.update(missing_fields(daemon, step, existing))
     return [JsonObject(result) for result in results]
+
+
+def _errors_in_reverse(
+    daemon: Client, stack: str, steps: Sequence[Step]
+) -> dict[StackChange, object]:
+    """Return the error of each step, if any, when the services are written in reverse order.
+
+    Stages can reorder updates, but release 0.4 lets a service take a port or hostname that an
+    earlier step frees.
+    """
+    writes = [step for step in steps if step.change.kind == "service" and step.body]
+    reordered = [without_config_data(step) for step in steps if step not in writes]
+    reordered += reversed(writes)
+    results = _post_trial(daemon, stack, reordered)
+    return {step.change: it.get("Error") for step, it in zip(reordered, results, strict=True)}
 
 
 def _post_trial(daemon: Client, stack: str, steps: Sequence[Step]) -> list[Json]:

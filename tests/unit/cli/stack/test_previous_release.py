@@ -127,3 +127,13 @@ async def test_current_client_deploys_through_an_old_manager(old_manager: Shell)
     refused = await old_manager.run(*DEPLOY, code=1)
     assert "config no/slash: invalid name" in refused
     assert refused.endswith("Nothing was changed.\n")
+
+
+async def test_old_manager_rejects_a_port_that_only_a_later_stage_frees(old_manager: Shell) -> None:
+    await old_manager.run("swarm", "init")
+    server = "restart: always"
+    published = f"{server}, ports: ['80:80']"
+    write(server, published, server)
+    await old_manager.run(*DEPLOY)
+    write(server, server + ", depends_on: {s0: {condition: service_healthy}}", published)
+    assert "x_s2: port '80' is already in use" in await old_manager.run(*PLAN, code=1)
