@@ -23,6 +23,7 @@ from aiohttp import web
 from cluster.aio.task_group import TaskGroup, causes
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.backend.local_node import LocalNode
+from cluster.api.backend.node_context import wait_while_starting
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp_ns
 from cluster.api.http.lookup import find_service
@@ -192,6 +193,7 @@ class _Merger:
                 return
             self._query = replace(self._query, tail=ENTRIES_MAX)
             await asyncio.sleep(POLL_PERIOD_S)
+            await wait_while_starting(self._backend)
 
     async def _read_round(self, nodes: Iterable[Node]) -> None:
         self._entries, self._errors = [], {}

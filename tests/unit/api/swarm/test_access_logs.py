@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.api.backend.node_context import Membership
 from cluster.api.swarm.access_logs import TEXT_LENGTH_MAX, validated_page
 from cluster.cli.terminal.access_log import format_entry
 from cluster.client.json_object import JsonObject
@@ -16,6 +17,7 @@ from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
 from cluster.state.changes import ABSENT, PutNode
+from cluster.state.snapshot import Snapshot
 from dataplane.http_traffic import AccessEntry, AccessPage
 from tests.fakes.backend import IDLE_VIEW, MemoryBackend, make_node
 from tests.unit.api.caller import Caller
@@ -53,6 +55,33 @@ async def test_entries_are_ordered_and_filtered_and_missing_nodes_are_named(
         == "1970-01-01T00:00:04.000Z 192.0.2.1 GET a.test/4 HTTP/2.0 200 7B 3ms -"
     )
     assert error.text("Error").startswith("incomplete access log: node w1")
+
+
+async def test_followed_log_continues_after_a_restart_of_the_manager(
+    api: Caller, backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await api.post("/secrets/create", secret("a.test"), 201)
+    await api.post("/services/create", web(log="true"), 201)
+    starting = replace(backend.membership(), is_starting=True)
+    restart = pytest.MonkeyPatch()
+    entries = [entry(1)]
+
+    def finish_restart() -> Membership:
+        restart.undo()
+        entries.append(entry(2))
+        return starting
+
+    async def read_and_restart(_service: str, after: int) -> AccessPage:
+        if not after:  # the state is empty until the API has noticed the restart
+            restart.setattr(backend, "snapshot", Snapshot)
+            restart.setattr(backend, "membership", finish_restart)
+        return AccessPage(tuple(entries[after:]), len(entries))
+
+    monkeypatch.setattr(backend, "view", lambda: replace(IDLE_VIEW, access_log=read_and_restart))
+    monkeypatch.setattr("cluster.api.swarm.access_logs.POLL_PERIOD_S", 0.001)
+    async with api.client.get(f"{PATH}?follow=1") as response:
+        assert b'"/1"' in await response.content.readline()
+        assert b'"/2"' in await response.content.readline()
 
 
 async def test_service_without_the_label_has_no_access_log(api: Caller) -> None:
