@@ -178,6 +178,8 @@ def _node_error(layout: Layout, node: LocalNode) -> str:
     try:
         return daemon.get("/info").text("Swarm.Error")
     except CliError as failure:
+        if isinstance(failure.__cause__, TimeoutError):  # a starting node delays its responses
+            return f"no response within {RESPONSE_TIMEOUT_S:g} s: the node may still be starting"
         return str(failure)
 
 
