@@ -30,7 +30,7 @@ _SO_SNDBUFFORCE = 32
 
 @dataclass(frozen=True, slots=True)
 class Channel:
-    """The socket pair over which HAProxy receives connections (see `ingress.handover`)."""
+    """The socket pair over which HAProxy receives connections (see `proxy.handover`)."""
 
     accept: socket.socket
     handover: socket.socket

@@ -6,14 +6,8 @@ import contextlib
 from collections.abc import Callable, Generator
 from pathlib import Path
 
-from dataplane.diff import (
-    Operation,
-    forbidden_flows,
-)
-from dataplane.driver import (
-    DriverError,
-    T,
-)
+from dataplane.diff import Operation, forbidden_flows
+from dataplane.driver import DriverError, T
 from dataplane.kernel.apply.known_state import FoundState
 from dataplane.kernel.executor import Executor, OperationFailures
 from dataplane.kernel.host import forwarding, forwarding6

@@ -7,11 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from dataplane.addressing import address_order
-from dataplane.diff import (
-    ConntrackFilter,
-    FlushRemovedBackends,
-    endpoints,
-)
+from dataplane.diff import ConntrackFilter, FlushRemovedBackends, endpoints
 from dataplane.kernel import names, resets
 from dataplane.kernel.deferred_flushes import DeferredFlushes
 from dataplane.kernel.executor import Executor

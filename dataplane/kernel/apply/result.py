@@ -6,10 +6,7 @@ import logging
 from collections.abc import Iterable
 
 from dataplane.addressing import is_wireguard_address
-from dataplane.driver import (
-    ApplyResult,
-    DriverError,
-)
+from dataplane.driver import ApplyResult, DriverError
 from dataplane.kernel.apply.changes import Changes
 from dataplane.kernel.executor import OperationFailures, subject
 from dataplane.state import NodeState, Port
