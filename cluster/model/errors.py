@@ -69,6 +69,10 @@ class UnavailableError(ClusterError):
     """The cluster has no leader or no quorum. Retry later; the result of a write is unknown."""
 
 
+class AgentStoppedError(UnavailableError):
+    """The node's agent stopped during an operation, which its successor can safely repeat."""
+
+
 ERRORS: dict[str, type[ClusterError]] = {
     "Invalid": InvalidArgumentError,
     "NotFound": NotFoundError,

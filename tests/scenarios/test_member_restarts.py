@@ -130,3 +130,27 @@ def test_stopped_container_starts_with_the_daemon_but_not_with_a_new_role(world:
     w1.kill_daemon()
     w1.start_daemon()
     world.wait_until("the container runs", w1.containers)
+
+
+@simulated
+def test_stop_and_restart_of_a_container_outlast_a_change_of_role(world: World) -> None:
+    m1, w1 = SimulatedCluster.form(world, 1, 1).nodes
+    spec = {**CONTAINER, "Cmd": ["sh", "-c", "trap '' TERM; sleep infinity"]}
+    for name in ("stopped", "restarted"):
+        w1.api.call("POST", f"/containers/create?name={name}", spec)
+        w1.api.call("POST", f"/containers/{name}/start")
+    started_at = w1.get("/containers/restarted/json").text("State.StartedAt")
+
+    async def post(path: str) -> None:
+        async with connect(world.machines["w1"]) as client:
+            await client.post(path)
+
+    stop = world.start(post("/containers/stopped/stop?t=10"))
+    restart = world.start(post("/containers/restarted/restart?t=10"))
+    time.sleep(1)
+    m1.docker("node promote w1")
+    world.wait_until("both requests have succeeded", lambda: stop.done() and restart.done())
+    assert w1.get("/containers/stopped/json").text("State.Status") == "exited"
+    restarted = w1.get("/containers/restarted/json")
+    assert restarted.text("State.Status") == "running"
+    assert restarted.text("State.StartedAt") != started_at

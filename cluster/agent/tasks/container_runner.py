@@ -25,7 +25,7 @@ from cluster.agent.tasks.runner import TaskRunner
 from cluster.agent.tasks.state_machine import Failure
 from cluster.agent.tasks.table import TaskTable
 from cluster.control.standalone.containers import RunContainer
-from cluster.model.errors import ClusterError, UnavailableError
+from cluster.model.errors import AgentStoppedError, ClusterError, UnavailableError
 from cluster.model.ids import TaskId
 from cluster.model.standalone import ContainerSettings, ProcessHistory, RestartMode
 from cluster.model.task import (
@@ -276,7 +276,11 @@ class LocalContainers:
                 logger.warning("failed to stop or restart container: task=%s error=%r", task, error)
                 errors.append(error)
 
-        await asyncio.shield(self._context.spawn(run()))
+        running = self._context.spawn(run())
+        await asyncio.wait([running])  # unlike a direct `await`, this never cancels it
+        if running.cancelled():
+            raise AgentStoppedError("the node's agent stopped before the container did: try again")
+        running.result()
         if errors and isinstance(errors[0], TimeoutError):
             raise UnavailableError(
                 "timed out waiting for the container to stop or restart: see the daemon's log"

@@ -28,7 +28,7 @@ from cluster.api.http.request import query_flag
 from cluster.api.http.routes import Route
 from cluster.api.http.streaming import stream
 from cluster.model.cluster import UserRole
-from cluster.model.errors import ForbiddenError
+from cluster.model.errors import AgentStoppedError, ForbiddenError
 
 logger = logging.getLogger(__name__)
 
@@ -125,6 +125,10 @@ def delayed(backend: ClusterStore, route: Route) -> Route:
 
     async def handler(request: web.Request) -> web.StreamResponse:
         await wait_while_starting(backend)
-        return await route.handler(request)
+        try:
+            return await route.handler(request)
+        except AgentStoppedError:  # as when the node's role changes during `docker stop`
+            await wait_while_starting(backend)
+            return await route.handler(request)
 
     return replace(route, handler=handler)
