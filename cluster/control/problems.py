@@ -131,7 +131,8 @@ def find_problems(
         if task and task.guest and should_run(task):
             state = "lost" if task.node in lost else guest_state(task)
             if state in ("lost", "disconnected"):
-                found.append(problem(f"guest-{state}", f"guest {task.service_name}", "", (key,)))
+                name = safe_identifier(task.service_name)
+                found.append(problem(f"guest-{state}", f"guest {name}", "", (key,), guest=name))
     if seen.info is not None:
         found += _ingress_problems(seen.info, snapshot, lost)
     wrong = (it for it in _merged(found, snapshot) if it.severity is not Severity.OK)
@@ -169,7 +170,7 @@ def _of_node(
     kind: str, node: str, name: str, services: Iterable[str] = (), /, **values: object
 ) -> Problem:
     name = safe_identifier(name)
-    return problem(kind, f"node {name}", node, tuple(services), node=name, **values)
+    return problem(kind, f"node {name}", node, tuple(services), node=name, node_id=node, **values)
 
 
 def _local_problems(
@@ -208,7 +209,10 @@ def _reported(
         subject, services = _resolve(affected, snapshot)
         if fault.kind is FaultKind.PORT_TAKEN:
             services = [it.id for it in snapshot.services.values() if subject in _ports(it)]
-        yield _of_node(fault.kind, *about, services, subject=safe_identifier(subject), **ports)
+        service = snapshot.services.get(services[0]) if services else None
+        name = service.spec.name if service else "SERVICE"
+        subject = safe_identifier(subject)
+        yield _of_node(fault.kind, *about, services, subject=subject, service=name, **ports)
 
 
 def _resolve(subject: str, snapshot: Snapshot) -> tuple[str, list[ServiceId]]:

@@ -24,7 +24,7 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NetworkId, NodeId
 from cluster.model.label_names import HTTPS_LABEL, STACK_LABEL
 from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL, PORT_ADDRESSES_MAX, PORT_SOURCES_MAX
-from cluster.model.network import Network
+from cluster.model.network import ENCRYPT_INGRESS, Network
 from cluster.model.port_labels import ADDRESS, FROM, port_label, split_port_label
 from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec
 from cluster.model.stack.names import fitted_name
@@ -131,7 +131,7 @@ def cleartext_warnings(spec: ServiceSpec, networks: Iterable[Network]) -> Iterat
         elif network.spec.ingress and limits_clients:
             yield (
                 f"{text} forge packets that bypass the client restrictions of {spec.name}: "
-                "re-create the network with `--ingress --opt encrypted`"
+                f"{ENCRYPT_INGRESS}"
             )
 
 

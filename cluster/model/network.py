@@ -11,6 +11,12 @@ from dataplane.dual_stack import SubnetPair
 from dataplane.plan import IPV6_EXTRA_BYTES, OVERLAY_MTU, VXLAN_BYTES, WIREGUARD_OVERHEAD_BYTES
 
 INGRESS_NETWORK_NAME = "ingress"
+ENCRYPT_INGRESS = (
+    "encrypt the ingress network. Unpublish the ports of all services, run `hivewire network rm "
+    "ingress` and `hivewire network create --ingress --opt encrypted ingress`, then publish them "
+    "again"
+)
+"""The end of each remedy that needs an encrypted ingress network."""
 MTU_OPTION = "com.docker.network.driver.mtu"
 """The network option that sets the MTU of the path between nodes in bytes, as in Docker."""
 ENCRYPTED_OPTION = "encrypted"

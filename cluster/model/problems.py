@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from cluster.model.faults import FaultKind
+from cluster.model.network import ENCRYPT_INGRESS
 from cluster.model.node import Severity
 from cluster.model.syntax.text import printable
 from cluster.model.task import Reason
@@ -50,9 +51,10 @@ REMEDIES: Mapping[str, str] = {
     ),
     Reason.RESOURCES: "Lower the reservations (deploy.resources.reservations), or add a node",
     Reason.VOLUME: (
-        "Bring back or activate the volume's node. If it is lost, remove it with "
-        "`hivewire node rm --force`. Then run `hivewire volume restore` with an export, or "
-        "`hivewire volume release` to start with an empty volume"
+        "Bring back or activate the volume's node, and check that it meets the service's "
+        "constraints. If it is lost, remove it with `hivewire node rm --force NODE`. Then run "
+        "`hivewire volume restore VOLUME --node NODE <FILE` with an export, or `hivewire volume "
+        "release VOLUME` to start with an empty volume"
     ),
     Reason.NO_NODE: (
         "Add or activate a suitable node, or relax the service's constraints and reservations"
@@ -75,12 +77,19 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     FaultKind.DATA_PLANE_FAILED: (
         ERROR,
         "cannot apply its network configuration, so its tasks may not start or be reachable",
-        "Read the error in the daemon's log on {node}, and run `hivewire doctor` there",
+        (
+            "Read the error in the daemon's log on {node}, and run `hivewire doctor` there. If an "
+            "address is in use, stop the program that `ss -lnup` shows on the cluster's VXLAN or "
+            "WireGuard port"
+        ),
     ),
     FaultKind.TASK_NETWORK_FAILED: (
         ERROR,
         "cannot configure the network of task {subject}",
-        "Read the error in the daemon's log on {node}, then replace the task",
+        (
+            "Read the error in the daemon's log on {node}, then replace the task: "
+            "`hivewire service update --force {service}`"
+        ),
     ),
     FaultKind.SIDECAR_FAILED: (
         ERROR,
@@ -118,7 +127,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     FaultKind.NOT_LISTENING: (
         ERROR,
         "runs replica {subject}, which does not listen and is avoided if another one does",
-        "Find the port with `hivewire service ps`, and the cause with `hivewire service logs`",
+        (
+            "Find the port with `hivewire service ps --no-trunc {service}`, and the cause with "
+            "`hivewire service logs {service}`. `hivewire service update --force {service}` "
+            "restarts the replicas"
+        ),
     ),
     # HTTP and certificates.
     FaultKind.SERVER_ERRORS: (
@@ -158,9 +171,9 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         ERROR,
         "does not vote as a manager, because {subject} in its data root is damaged or missing",
         (
-            "On another manager, run `hivewire node demote {node}` (without a quorum, after "
+            "On another manager, run `hivewire node demote {node_id}` (without a quorum, after "
             "`hivewire swarm init --force-new-cluster`), and once this problem is gone, `hivewire "
-            "node promote {node}`. If it is the only manager, copy its data root, then run "
+            "node promote {node_id}`. If it is the only manager, copy its data root, then run "
             "`hivewire swarm leave --force` and `hivewire swarm restore BACKUP`"
         ),
     ),
@@ -183,7 +196,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         (
             "Run `hivewire stack deploy` for the commands that keep its data. If it prints none, "
             "save the data with `hivewire volume export`, or discard it: once its task has ended, "
-            "run `hivewire volume rm --node {node}` with the name after the colon"
+            "run `hivewire volume rm --node {node_id}` with the name after the colon"
         ),
     ),
     FaultKind.DISK_NOT_MOUNTED: (
@@ -230,7 +243,10 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     FaultKind.MANAGER_LOCKED: (
         ERROR,
         "is a locked manager, so it does not vote and starts no tasks",
-        "Run `hivewire swarm unlock` on {node}. `hivewire swarm unlock-key` prints the key",
+        (
+            "Run `hivewire swarm unlock` on {node} with the key that you saved. While the other "
+            "managers have a quorum, `hivewire swarm unlock-key` on one of them prints it"
+        ),
     ),
     # The host.
     #
@@ -258,7 +274,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "is down",
         (
             "Start the host and its daemon, and run `hivewire doctor` there. If it is gone for "
-            "good, run `hivewire node rm --force {node}`"
+            "good, run `hivewire node rm --force {node_id}`"
         ),
     ),
     "node-unreachable": (
@@ -293,7 +309,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "is a manager without a Raft connection, so the cluster tolerates fewer failures",
         (
             "Start or unlock its daemon and run `hivewire doctor` there, or replace it after "
-            "`hivewire node demote {node}`"
+            "`hivewire node demote {node_id}`"
         ),
     ),
     "low-resources": (
@@ -306,7 +322,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "can run no task, because it is rootless or behind NAT and ingress is not encrypted",
         (
             "Run the daemon on {node} as root with an advertised address that the host has, or "
-            "recreate the ingress network with `--opt encrypted`"
+            + ENCRYPT_INGRESS
         ),
     ),
     "no-encryption": (
@@ -337,12 +353,12 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     "guest-lost": (
         ERROR,
         "is lost, because its node does not respond",
-        "Restore the node, or attach the guest to another one",
+        "Restore the node, or run `hivewire network detach {guest}` and attach it to another one",
     ),
     "guest-disconnected": (
         WARNING,
         "is disconnected",
-        "Start the guest and attach it again, or remove it with `hivewire network detach`",
+        "Start the guest and attach it again, or remove it with `hivewire network detach {guest}`",
     ),
     "replica-lost": (
         ERROR,
@@ -441,7 +457,8 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
 
 The cause continues a sentence that begins with the problem's subject, which for a fault is the node
 that reports it. In both texts, `{node}` is that node's name and `{subject}` is `Fault.subject`.
-`{vxlan_port}` and `{wireguard_port}` are the cluster's data path ports.
+Commands take `{node_id}`, because a host that has joined again shares its name with its former
+node. `{vxlan_port}` and `{wireguard_port}` are the cluster's data path ports.
 If several nodes report the same about a service, one problem of that service replaces theirs.
 Neither text ends with a period. Read-only users see a cause only up to its first colon, so an error
 message comes after one. A fault with the severity `OK` is only evidence for a rule.

@@ -189,7 +189,8 @@ def _unresolved(case: Case, rcode: int) -> Step:
 
 
 def _check_replicas(case: Case, destination: Destination, evidence: Evidence) -> Step:
-    check, name = "vip" if destination.is_balanced else "replicas", destination.name
+    check = "vip" if destination.is_balanced else "replicas"
+    name = destination.name
     if not case.replicas:
         return Step(check, _FAILED, *_not_running(destination))
     if (task := destination.tasks[0]).guest is not None and task.status.is_opening:
@@ -300,7 +301,10 @@ def _label_remedy(spec: ServiceSpec, label: str) -> str:
 def _attach_remedy(case: Case, task: Task, network: str) -> str:
     name = task.service_name
     if task.guest is not None:
-        return f"Run `hivewire network attach {network} --name NAME`."
+        return (
+            f"On node {case.node_name(task)}, run `hivewire network attach {network} --name NAME` "
+            "with the guest's option --netns, --host, --tap or --wireguard."
+        )
     if is_standalone(task):
         return f"Run `hivewire network connect {network} {name}`."
     service = case.snapshot.services.get(task.service)

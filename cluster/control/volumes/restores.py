@@ -76,5 +76,5 @@ def _unconfirmed(subject: str, node: Node) -> str:
     name = node_name(node)
     return (
         f"node {name} has not confirmed that {subject} has stopped. Try again when it has. "
-        f"If the node is lost, power off its host and run `hivewire node rm --force {name}`"
+        f"If the node is lost, power off its host and run `hivewire node rm --force {node.id}`"
     )

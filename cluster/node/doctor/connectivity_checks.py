@@ -128,8 +128,8 @@ def diagnose_member(node: NodeInfo, view: MemberView | None) -> CheckResult:
     hint = _firewall_hint(node, "udp", node.gossip_port)
     if view is None or view.state in (MemberState.DEAD, MemberState.LEFT):
         text = (
-            "does not respond to gossip. Start that host or its daemon (`hivewire daemon`), and "
-            f"{hint}"
+            "does not respond to gossip. Start that host or its daemon (`hivewire daemon`). On "
+            f"both hosts, {hint}"
         )
         return "gossip", Severity.ERROR, text
     if view.state is MemberState.SUSPECT:

@@ -124,7 +124,10 @@ def _check_all(*, is_rootless: bool) -> Iterator[tuple[str, Severity, str]]:
     if Cgroups.detect().version:
         yield "limits", Severity.OK, "memory and CPU limits are supported"
     else:
-        text = "memory and CPU limits are not enforced: the daemon cannot create cgroups"
+        text = (
+            "memory and CPU limits are not enforced: the daemon cannot create cgroups. Restart it "
+            "as root, with write access to /sys/fs/cgroup"
+        )
         yield "limits", Severity.WARNING, text
     if syscalls.is_clock_synchronized():
         yield "clock", Severity.OK, "synchronized"

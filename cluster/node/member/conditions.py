@@ -31,11 +31,12 @@ from dataplane.kernel.netns import run_in_namespace
 logger = logging.getLogger(__name__)
 
 SAMPLE_INTERVAL_S = 2.0
-_CHECKS: Mapping[Condition, str] = {
+CHECKS: Mapping[Condition, str] = {
     Condition.DISK_PRESSURE: "disk",
     Condition.CONNTRACK_PRESSURE: "conntrack",
     Condition.NEIGHBOR_PRESSURE: "neighbors",
 }
+"""The name of the `hivewire doctor` check for each condition."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +117,7 @@ def diagnose_samples(
         reported: The shortages, such as `DiskPressure`, that the node reports to the managers. A
             shortage is still reported briefly after usage drops, and then yields a warning.
     """
-    for condition, check in _CHECKS.items():
+    for condition, check in CHECKS.items():
         own = [it for it in samples if CONDITION_OF[it.resource] is condition]
         if not (usage := _usage(own, condition)):
             continue
@@ -151,7 +152,7 @@ def _remedy(condition: Condition, limit: int) -> str:
     if condition is Condition.DISK_PRESSURE:
         return (
             "New replicas are not scheduled here. Free space in the data root: see "
-            "`docker system df` and `hivewire image prune`"
+            "`docker system df`. `hivewire image prune --all` deletes the unused images"
         )
     if condition is Condition.CONNTRACK_PRESSURE:
         settings = f"{tables.CONNTRACK_LIMIT}={limit * 2}"
