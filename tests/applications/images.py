@@ -42,6 +42,12 @@ class Image:
 
     def build(self) -> PackedImage:
         """Return the image. The first call on a host downloads its packages."""
+        blob = self.archive().read_bytes()
+        layer = Layer(blob, f"sha256:{hashlib.sha256(gzip.decompress(blob)).hexdigest()}")
+        return pack([layer], {"Env": [f"PATH={SEARCH_PATH}"], **self.config}, is_docker=False)
+
+    def archive(self) -> Path:
+        """Return the cached tar file of the root file system, and build it if necessary."""
         key = hashlib.sha256(repr((self.packages, self.script)).encode()).hexdigest()[:12]
         cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
         archive = cache / "hivewire" / "images" / f"{self.name}-{key}.tar.gz"
@@ -52,9 +58,7 @@ class Image:
                 partial = archive.with_suffix(".partial")
                 partial.write_bytes(gzip.compress(self._root_file_system(), compresslevel=1))
                 partial.rename(archive)
-        blob = archive.read_bytes()
-        layer = Layer(blob, f"sha256:{hashlib.sha256(gzip.decompress(blob)).hexdigest()}")
-        return pack([layer], {"Env": [f"PATH={SEARCH_PATH}"], **self.config}, is_docker=False)
+        return archive
 
     def _root_file_system(self) -> bytes:
         command = [

@@ -291,6 +291,10 @@ class Node(Host):
         self._daemon.wait(COMMAND_TIMEOUT_S)
         self._daemon = None
 
+    def restart_daemon(self, *options: str) -> None:
+        self.stop_daemon()
+        self.start_daemon(*options)
+
     @contextmanager
     def daemon_hung(self) -> Generator[None]:
         """Suspend the daemon during the block."""

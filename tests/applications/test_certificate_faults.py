@@ -7,13 +7,17 @@ import ssl
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from deploy.demo.api import Api
 from tests.applications.test_server_errors import doctor
+from tests.clusters.local import LocalCluster
 from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.e2e.networking.test_acme import LABELS, SERVICE, configure_acme, get
 from tests.e2e.pebble import running_pebble_without_records
 from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 from tests.support.recovery import assert_recovered
+from tests.support.remedies import wait_for_remedy
 
 pytestmark = requires(LOCAL_CLUSTER, *map(program, ("pebble", "pebble-challtestsrv", "openssl")))
 GOOD, LATE, MOVED, OLD = "good.test", "late.test", "moved.test", "old.test"
@@ -27,18 +31,16 @@ def states(api: Api) -> dict[str, str]:
     return {it["Hostname"]: it["State"] for it in found}
 
 
-def update(api: Api) -> None:
-    service = json.loads(api.call("GET", "/services/web"))
-    api.call("POST", f"/services/web/update?version={service['Version']['Index']}", service["Spec"])
-
-
-def test_each_hostname_fails_and_recovers_alone(tmp_path: Path) -> None:
+@pytest.mark.remedy("certificate-failed", "certificate-renewal-failed", "certificate-expired")
+def test_each_hostname_fails_and_recovers_alone(tmp_path: Path) -> None:  # noqa: PLR0915
+    """All cases share one timeline, because each has to wait for a certificate to age."""
     with (
         local_cluster(short_directory(), managers=1, workers=0) as layout,
         running_pebble_without_records(layout, tmp_path, validity_s=VALIDITY_S) as pebble,
     ):
         (node,) = layout.nodes
-        api = Api(layout.socket(node))
+        m1 = LocalCluster.of(layout)["m1"]
+        api = m1.api
         trusted = ssl.create_default_context(cadata=pebble.root())
 
         def wait_until_served(name: str) -> None:
@@ -67,18 +69,25 @@ def test_each_hostname_fails_and_recovers_alone(tmp_path: Path) -> None:
         assert doctor(layout, LATE)
 
         pebble.set_record(OLD, None)
+        pebble.set_record(PUBLIC, None)
         pebble.set_record(LATE, node.address)
         wait_until_served(LATE)
         pebble.set_record(MOVED, None)
         pebble.set_record(MOVED, node.address)
-        update(api)
+        wait_for_remedy(m1, "certificate-failed", MOVED).run(m1, "service update")
         wait_until_served(MOVED)
         assert log.read_text().count(failure) == 2
         assert doctor(layout, LATE) == doctor(layout, MOVED) == []
 
-        for state in ("renewal-failed", "expired"):
-            wait_for_state(OLD, state)
-            assert doctor(layout, OLD)
+        wait_for_state(OLD, "renewal-failed")
+        assert doctor(layout, OLD)
+        remedy = wait_for_remedy(m1, "certificate-renewal-failed", PUBLIC)
+        pebble.set_record(PUBLIC, node.address)
+        remedy.run(m1, "service update")
+        wait_for_state(PUBLIC, "issued")
+
+        wait_for_state(OLD, "expired")
+        assert doctor(layout, OLD)
         assert b"task" in get(layout, node, GOOD, trusted)  # its first certificate has expired too
         pebble.set_record(OLD, node.address)
         wait_until_served(OLD)

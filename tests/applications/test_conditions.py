@@ -8,10 +8,12 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.applications.images import REDIS
 from tests.applications.lab import Lab, Node, running_lab
 from tests.e2e.lab import wait_until
 from tests.scenarios.test_problems import conditions
 from tests.support.deadlines import PROMPT_S
+from tests.support.remedies import remedied, wait_for_remedy
 
 MIB = 1 << 20
 DISK_BYTES = 1024 * MIB
@@ -19,7 +21,7 @@ DISK_BYTES = 1024 * MIB
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with running_lab(workers=1, disk_bytes=DISK_BYTES) as made:
+    with running_lab(REDIS, workers=1, disk_bytes=DISK_BYTES) as made:
         yield made
 
 
@@ -47,6 +49,7 @@ def test_layers_of_exited_tasks_are_deleted_first(lab: Lab) -> None:
     m1.docker("service rm ended large")
 
 
+@pytest.mark.remedy("doctor/conntrack")
 def test_conntrack_pressure_is_reported_at_80_percent(lab: Lab) -> None:
     """The entries are real. The limit is faked with a bind mount, because the host shares it."""
     w1, sysctl = lab["w1"], "/proc/sys/net/netfilter/nf_conntrack_max"
@@ -62,4 +65,18 @@ def test_conntrack_pressure_is_reported_at_80_percent(lab: Lab) -> None:
         seconds=10,
     )
     assert "nf_conntrack_max=2000" in w1.hivewire("doctor")
+    with remedied(w1, "conntrack") as remedy:
+        w1.run(remedy.command("sysctl"))
+        assert "of 2000 entries" in w1.hivewire("doctor")
     w1.run(f"umount {sysctl}")
+
+
+@pytest.mark.remedy("low-resources", "doctor/disk")
+def test_printed_command_frees_the_space_of_unused_images(lab: Lab) -> None:
+    m1, w1 = lab["m1"], lab["w1"]
+    w1.docker("pull redis")
+    with w1.disk_filled(free_share=0.09), remedied(m1, "low-resources") as pointer:
+        assert "DiskPressure" in pointer.run(w1, "doctor", status=1)
+        remedy = wait_for_remedy(w1, "disk")
+        assert "Images" in w1.docker(remedy.command("docker").removeprefix("docker "))
+        assert "redis" in remedy.run(w1, "image prune", stdin="y\n")

@@ -18,9 +18,11 @@ from tests.e2e.lab import (
 )
 from tests.e2e.test_damage import hivewire, stopped
 from tests.support.recovery import assert_recovered
+from tests.support.remedies import remedied
 from tests.support.state_files import NOT_DIRECTORIES
 
 
+@pytest.mark.remedy("volume-directory-damaged", "disk-not-mounted")
 @pytest.mark.parametrize("damage", NOT_DIRECTORIES)
 def test_daemon_starts_with_something_else_in_place_of_its_directories(damage: str) -> None:
     with local_cluster(short_directory(), managers=1, workers=1) as layout:
@@ -49,6 +51,7 @@ def test_daemon_starts_with_something_else_in_place_of_its_directories(damage: s
         assert_recovered(layout)
 
 
+@pytest.mark.remedy("disk-read-only", "node-error")
 def test_daemon_starts_on_a_read_only_disk_and_recovers() -> None:
     with running_lab(managers=1, workers=0) as lab:
         m1, root = lab["m1"], lab["m1"].data_root
@@ -59,6 +62,8 @@ def test_daemon_starts_on_a_read_only_disk_and_recovers() -> None:
         m1.start_daemon()
         wait_until("it is named", lambda: b"dmesg" in m1.api.call("GET", "/hivewire/doctor"))
         m1.run(f'curl -fsS --noproxy "*" --max-time 5 -o /dev/null http://{m1.address}:8080')
-        m1.run(f"mount -o remount,bind,rw {root}")
+        with remedied(m1, "disk-read-only", "remount"), remedied(m1, "node-error", "log on m1"):
+            assert "Read-only file system" in m1.read_log()
+            m1.run(f"mount -o remount,bind,rw {root}")
         assert m1.wait_running("web", 1) == tasks
         assert_recovered(lab)

@@ -212,6 +212,7 @@ def test_guest_is_named_instead_of_the_tunnel(lab: Lab) -> None:
     assert "Check that the guest is connected" in text
 
 
+@pytest.mark.remedy("diagnose/network")
 def test_missing_network_is_named_and_its_remedy_works(lab: Lab) -> None:
     step, text = failure(lab, "pinned elsewhere:80")
     assert step == "network"

@@ -13,6 +13,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import pytest
+
 from tests.applications.images import NGINX, POSTGRES, REDIS
 from tests.applications.lab import Lab, Node, running_lab
 from tests.clusters.base import run
@@ -151,6 +153,7 @@ def test_data_survives_a_kill_an_update_and_a_reboot(tmp_path: Path) -> None:
         shop.assert_has_data()
 
 
+@pytest.mark.remedy("anonymous-volume")
 def test_data_survives_an_upgrade(tmp_path: Path) -> None:
     old = previous_release.unpack(tmp_path / "old")
     with running_shop(tmp_path, PYTHONPATH=str(old)) as shop:

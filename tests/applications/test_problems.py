@@ -36,6 +36,7 @@ def dns_sidecar(node: Node) -> psutil.Process:
     return found
 
 
+@pytest.mark.remedy("sidecar-failed")
 def test_sidecar_that_cannot_start_and_occupied_port_are_named(lab: Lab) -> None:
     w1, log = lab["w1"], "/run/hivewire/dns.log"
     with w1.spawn(sys.executable, "-c", LISTENER) as listener:
@@ -55,6 +56,7 @@ def test_sidecar_that_cannot_start_and_occupied_port_are_named(lab: Lab) -> None
         wait_until(
             "the manager knows the port", lambda: "port-taken" in kinds(lab["m1"]), seconds=PROMPT_S
         )
+        assert log in w1.read_log(), "the remedy refers to the log"
         w1.run(f"rmdir {log}")
     assert_no_problem(lab)
     assert_recovered(lab)

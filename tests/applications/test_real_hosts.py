@@ -54,6 +54,7 @@ def firewall_warnings(node: Node) -> list[str]:
     return [it["Text"] for it in findings if it["Text"].startswith("the firewall ")]
 
 
+@pytest.mark.remedy("doctor/firewall")
 def test_doctor_compares_the_firewall_with_what_clients_reach(lab: Lab) -> None:
     m1, w1, address6 = lab["m1"], lab["w1"], f"{IPV6_PREFIX}12"
     run("ip", "address", "add", f"{IPV6_GATEWAY}/64", "dev", "lan", "nodad")

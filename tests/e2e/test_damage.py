@@ -120,6 +120,7 @@ def test_every_file_is_classified(layout: Layout, assert_db_runs_on: Callable[[]
     assert unclassified(root, root / "run", layout.images) <= of_local_cluster
 
 
+@pytest.mark.remedy("volume-options-lost", "raft-damaged", "gossip-key-damaged")
 def test_volumes_raft_and_gossip_key_are_kept_until_their_remedies(
     layout: Layout, docker: Docker, assert_db_runs_on: Callable[[], None]
 ) -> None:
@@ -166,6 +167,7 @@ def test_replaceable_files_are_rebuilt_while_tasks_run(
         assert_recovered(layout)
 
 
+@pytest.mark.remedy("identity-damaged")
 def test_identity_is_restored_from_a_copy_or_replaced_by_joining_again(
     layout: Layout, assert_db_runs_on: Callable[[], None]
 ) -> None:

@@ -157,6 +157,7 @@ def test_bound_replica_returns_after_the_remedy_for_a_shut_down_node(layout: Lay
     hivewire(layout, "m1", "service rm back")
 
 
+@pytest.mark.remedy("reason/volume")
 def test_volumes_of_a_lost_node_are_restored_or_replaced(layout: Layout) -> None:
     """Runs last, because it removes the worker."""
 

@@ -561,6 +561,7 @@ async def test_host_bridges_switch_frames_but_do_not_route(site: Lab) -> None:
     check(site, {"bridged": Destination(PRIVATE_HOST, PORT, EVERYONE, "private")}, Source.LAN_HOST)
 
 
+@pytest.mark.remedy("doctor/firewall")
 @pytest.mark.parametrize(
     "firewall",
     [
@@ -572,6 +573,11 @@ async def test_host_bridges_switch_frames_but_do_not_route(site: Lab) -> None:
         ),
         pytest.param(
             "iptables -P FORWARD DROP", marks=requires(program("iptables")), id="iptables"
+        ),
+        pytest.param(
+            "iptables -P FORWARD DROP; iptables -N DOCKER-USER; iptables -A FORWARD -j DOCKER-USER",
+            marks=requires(program("iptables")),
+            id="Docker",
         ),
     ],
 )

@@ -196,6 +196,7 @@ async def test_ipv6_transit_opens_when_another_program_enables_forwarding(site6:
     check_transit(site6, is_routed=True)
 
 
+@pytest.mark.remedy("doctor/firewall")
 @requires(program("ip6tables"))
 async def test_ipv6_firewall_is_reported_only_with_a_dual_stack_network(site6: Lab) -> None:
     node = site6.nodes[1].namespace

@@ -23,6 +23,7 @@ from tests.scenarios.test_liveness import is_serving, promote_workers
 from tests.simulator.launcher import simulated
 from tests.simulator.world import World
 from tests.support.recovery import assert_recovered
+from tests.support.remedies import wait_until_ended
 
 
 def deploy(m1: Host) -> None:
@@ -71,6 +72,7 @@ def test_node_runs_tasks_after_booting_with_a_new_address(lab: AnyLab) -> None:
         assert_moved(lab)
 
 
+@pytest.mark.remedy("no-manager", "doctor/managers")
 @lab_scenario(managers=1, workers=2)
 def test_join_reconnects_workers_after_all_addresses_have_changed(lab: AnyLab) -> None:
     deploy(lab["m1"])
@@ -79,6 +81,7 @@ def test_join_reconnects_workers_after_all_addresses_have_changed(lab: AnyLab) -
     workers[0].wait_for_finding("hivewire swarm join")
     for worker in workers:
         assert "joined a swarm as a worker" in worker.docker(f"swarm join {m1.address}:2377")
+        wait_until_ended(worker, "no-manager", "managers")
     assert_moved(lab)
 
 
@@ -105,6 +108,7 @@ def test_join_rejects_a_manager_that_was_demoted_while_it_was_off(lab: AnyLab) -
     assert_recovered(lab)
 
 
+@pytest.mark.remedy("no-leader")
 @pytest.mark.slow
 @lab_scenario(managers=1, workers=2)
 def test_join_restores_the_quorum_after_all_addresses_have_changed(lab: AnyLab) -> None:

@@ -6,6 +6,8 @@ import json
 import signal
 from typing import Any
 
+import pytest
+
 from tests.clusters.base import Host
 from tests.clusters.scenario import (
     AnyLab,
@@ -14,6 +16,7 @@ from tests.clusters.scenario import (
 )
 from tests.e2e.lab import wait_until
 from tests.support.recovery import assert_recovered
+from tests.support.remedies import remedied
 
 
 def errors(node: Host) -> list[str]:
@@ -97,6 +100,7 @@ def test_clone_does_not_replace_an_original_whose_daemon_restarts(lab: AnyLab) -
     assert_recovered(lab)
 
 
+@pytest.mark.remedy("host-changed")
 @lab_scenario(managers=2, workers=0)
 def test_clone_of_a_manager_restores_no_quorum_until_it_is_accepted(lab: AnyLab) -> None:
     other, original = lab.nodes
@@ -107,7 +111,8 @@ def test_clone_of_a_manager_restores_no_quorum_until_it_is_accepted(lab: AnyLab)
         copy.power_on()
         wait_for_error(copy, "may be a clone", "node accept-host")
         assert 2377 not in copy.listening_ports()
-        copy.hivewire("node accept-host")
+        with remedied(copy, "host-changed") as remedy:
+            remedy.run(copy, "node accept-host")
         assert_recovered(lab)
 
 

@@ -18,6 +18,7 @@ from tests.clusters.scenario import (
 from tests.e2e.lab import wait_until
 from tests.scenarios.test_backup import back_up
 from tests.support.recovery import assert_recovered
+from tests.support.remedies import wait_for_remedy
 from tests.support.state_files import DAMAGES
 
 
@@ -36,6 +37,7 @@ def wait_for_report(node: Host, *words: str) -> None:
     assert "node-error" not in text, "the damage is reported once"
 
 
+@pytest.mark.remedy("raft-damaged", "identity-damaged")
 @cluster_scenario(managers=1, workers=1)
 def test_only_manager_is_restored_from_a_backup(cluster: AnyCluster) -> None:
     m1 = cluster["m1"]
@@ -54,6 +56,7 @@ def test_only_manager_is_restored_from_a_backup(cluster: AnyCluster) -> None:
         assert "damaged" not in m1.findings()
 
 
+@pytest.mark.remedy("raft-damaged")
 @pytest.mark.slow
 @cluster_scenario(managers=2, workers=0)
 def test_one_of_two_managers_rejoins_a_forced_cluster(cluster: AnyCluster) -> None:
@@ -65,9 +68,10 @@ def test_one_of_two_managers_rejoins_a_forced_cluster(cluster: AnyCluster) -> No
                 remove_tree(root / "raft")
         wait_for_report(m2, "raft.key", "--force-new-cluster")
         assert "raft.key is damaged" in m2.hivewire("swarm init --force-new-cluster", status=1)
-        m1.hivewire("swarm init --force-new-cluster")
-        m1.hivewire("node demote m2")
+        remedy = wait_for_remedy(m2, "raft-damaged")
+        remedy.run(m1, "swarm init")
+        remedy.run(m1, "node demote")
         wait_until("the problem is gone", lambda: "damaged" not in m2.findings())
-        m1.hivewire("node promote m2")
+        remedy.run(m1, "node promote")
         wait_until("it is a manager", lambda: m2.get("/info").flag("Swarm.ControlAvailable"))
         assert_recovered(cluster)

@@ -184,6 +184,7 @@ class SimulatedHost:
             "Simulated Linux",
             cpus=2,
             memory_bytes=4 << 30,
+            features=machine.features,
         )
         self._machine = machine
 

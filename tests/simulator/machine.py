@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from cluster.api.dashboard.overview import ClusterView
 from cluster.client.api import Client
+from cluster.model.node import Feature
 from cluster.model.problems import Problem
 from cluster.node.daemon import serve_node
 from cluster.node.node import Node
@@ -81,6 +82,8 @@ class Machine:
         self.mac = (b"\2" + self.rng.randbytes(5)).hex(":")
         self.uuid = self.rng.randbytes(16).hex()
         self.clock_offset_s = 0.0
+        self.features = frozenset(Feature)
+        """The optional features that the next daemon finds."""
         self.interface = Interface(world.network, name, world.new_address())
         self.address_changed = asyncio.Event()
         self.disk = Disk(self.config.data_root, self.rng)

@@ -25,11 +25,15 @@ class Authority:
         certificate = self._certificate(self._name, self._key.public_key(), is_ca=True)
         self.pem = certificate.sign(self._key, hashes.SHA256()).public_bytes(_PEM)
 
-    def issue(self, *names: str, client_ca: bytes = b"") -> Credential:
+    def issue(
+        self, *names: str, client_ca: bytes = b"", until: datetime.datetime = _UNTIL
+    ) -> Credential:
         """Issue a certificate and key for the given hostnames."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, names[0])])
-        certificate = self._certificate(subject, key.public_key(), is_ca=False).add_extension(
+        certificate = self._certificate(
+            subject, key.public_key(), is_ca=False, until=until
+        ).add_extension(
             x509.SubjectAlternativeName([x509.DNSName(name) for name in names]), critical=False
         )
         plain = serialization.NoEncryption()
@@ -40,7 +44,12 @@ class Authority:
         )
 
     def _certificate(
-        self, subject: x509.Name, key: ec.EllipticCurvePublicKey, *, is_ca: bool
+        self,
+        subject: x509.Name,
+        key: ec.EllipticCurvePublicKey,
+        *,
+        is_ca: bool,
+        until: datetime.datetime = _UNTIL,
     ) -> x509.CertificateBuilder:
         # Since Python 3.13, default contexts require key identifiers and a CA's key usage.
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
@@ -62,7 +71,7 @@ class Authority:
             .public_key(key)
             .serial_number(x509.random_serial_number())
             .not_valid_before(_FROM)
-            .not_valid_after(_UNTIL)
+            .not_valid_after(until)
             .add_extension(x509.BasicConstraints(ca=is_ca, path_length=None), critical=True)
             .add_extension(usage, critical=True)
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)

@@ -1,0 +1,62 @@
+"""The commands that `doctor` prints for ufw and firewalld work with those programs.
+
+Installing either would change the test host's firewall, so they run in a chroot, inside
+the namespaces of a lab's node.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+
+import pytest
+
+from tests.applications.images import Image
+from tests.applications.lab import Lab, running_lab
+from tests.support.recovery import assert_recovered
+from tests.support.remedies import remedied
+
+FIREWALLS = Image("firewalls", ("ufw", "firewalld", "procps"), {})
+ROOT = "/run/firewalls"
+
+
+@pytest.fixture
+def lab() -> Iterator[Lab]:
+    archive = FIREWALLS.archive()
+    with running_lab(workers=1) as made:
+        made["w1"].run(
+            f"mkdir {ROOT}; cd {ROOT}; tar -xf {archive}; mkdir -p dev run/dbus;"
+            " mknod -m 666 dev/null c 1 3; mount -t proc -o ro proc proc"
+        )
+        made["m1"].docker("service create -d --name web --mode global -p 8080:80 nginx")
+        made["m1"].wait_running("web", 2)
+        yield made
+
+
+def administer(lab: Lab, script: str) -> None:
+    lab["w1"].run(f"chroot {ROOT} sh -ec {shlex.quote(script)}")
+
+
+@pytest.mark.remedy("doctor/firewall", "doctor/data")
+def test_ufw_admits_the_cluster(lab: Lab) -> None:
+    m1, w1 = lab.nodes
+    administer(lab, "ufw logging off; ufw allow 7946; ufw --force enable")
+    with remedied(m1, "data") as remedy:
+        administer(lab, remedy.command("ufw allow"))
+    assert not lab.answers(w1, 8080)
+    with (
+        remedied(w1, "firewall", "ufw drops forwarded packets") as forwarding,
+        remedied(w1, "firewall", "the firewall denies 8080/tcp") as bypass,
+    ):
+        administer(lab, forwarding.text.partition("As root: ")[2])
+        administer(lab, bypass.command("ufw allow"))
+    assert_recovered(lab)
+
+
+@pytest.mark.remedy("doctor/firewall")
+def test_firewalld_admits_the_cluster(lab: Lab) -> None:
+    ports = " ".join(f"--add-port={it}" for it in ("7946/tcp", "7946/udp", "4789/udp", "8080/tcp"))
+    administer(lab, f"firewall-offline-cmd {ports}; dbus-daemon --system; firewalld")
+    with remedied(lab["w1"], "firewall", "firewalld drops forwarded packets") as remedy:
+        administer(lab, remedy.text.partition("As root: ")[2])
+    assert_recovered(lab)

@@ -1,0 +1,95 @@
+"""Follows the remedies that `doctor` and `network diagnose` print.
+
+A test that causes a problem, follows its remedy and sees it end has the marker `remedy`.
+`tests/unit/test_remedies.py` requires one for each kind of problem and for each check.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from cluster.model.errors import ClusterError
+from cluster.model.problems import KINDS
+from tests.clusters.base import Host
+from tests.e2e.lab import wait_until
+
+POLL_S = 2.0
+"""Each run of `doctor` probes the kernel and all other nodes."""
+_OF_THE_TEST_HOST = ("encrypted networks use userspace WireGuard", "not synchronized")
+"""The starts of the warnings about the kernel that all nodes of a test share."""
+
+
+@dataclass(frozen=True, slots=True)
+class Remedy:
+    """The printed text of a problem, with its remedy."""
+
+    text: str
+
+    def command(self, start: str, **placeholders: object) -> str:
+        """Return the first quoted command with this start, and fill in placeholders like `FILE`."""
+        quoted: list[str] = re.findall(r"`([^`]+)`", self.text)
+        command = next((it for it in quoted if it.startswith(start)), None)
+        assert command is not None, f"no `{start}` in: {self.text}"
+        for name, value in placeholders.items():
+            assert name in command, command
+            command = command.replace(name, str(value))
+        return command
+
+    def run(
+        self, node: Host, start: str, *, stdin: str = "", status: int = 0, **placeholders: object
+    ) -> str:
+        """Run the quoted command that starts with `hivewire START`, and return its output."""
+        command = self.command(f"hivewire {start}", **placeholders)
+        return node.hivewire(command.removeprefix("hivewire "), stdin=stdin, status=status)
+
+
+def findings(node: Host) -> list[tuple[str, str]]:
+    """Return the check or kind, and the text, of each warning and error of `doctor`."""
+    found = node.get("/hivewire/doctor").items()
+    return [
+        (it.text("Check"), it.text("Text"))
+        for it in found
+        if it.text("Severity") != "ok" and not it.text("Text").startswith(_OF_THE_TEST_HOST)
+    ]
+
+
+def wait_for_remedy(node: Host, check: str, saying: str = "") -> Remedy:
+    """Wait until `doctor` reports a check or a kind of problem, with `saying` in its text."""
+
+    def find() -> Remedy:
+        found = findings(node)
+        for name, text in found:
+            if name == check and saying in text:
+                return Remedy(text)
+        raise ClusterError(f"it reports {found}")
+
+    return wait_until(f"{node.name} reports {check} {saying!r}", find, interval_s=POLL_S)
+
+
+def wait_until_ended(node: Host, *checks: str) -> None:
+    """Wait until `doctor` reports none of these checks or kinds of problems."""
+
+    def have_ended() -> bool:
+        if remaining := [text for name, text in findings(node) if name in checks]:
+            raise ClusterError(f"it reports {remaining}")
+        return True
+
+    wait_until(f"the problem ends on {node.name}", have_ended, interval_s=POLL_S)
+
+
+@contextmanager
+def remedied(node: Host, check: str, saying: str = "") -> Generator[Remedy]:
+    """Wait for a finding, let the block follow its remedy, and wait until no problem is left.
+
+    A remedy that only turns one problem into another therefore fails.
+
+    Args:
+        node: The node whose `doctor` is asked.
+        check: The name of a check, or a kind of problem.
+        saying: The words of the remedy that the block follows, unless it runs a quoted command.
+    """
+    yield wait_for_remedy(node, check, saying)
+    wait_until_ended(node, check, *KINDS)

@@ -1,0 +1,68 @@
+"""Each remedy has a test that follows it. See "Test a remedy" in `docs/development/testing.md`."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from cluster.model.node import Severity
+from cluster.model.problems import KINDS, REMEDIES
+from cluster.node.member.conditions import CHECKS
+
+ROOT = Path(__file__).parents[2]
+UNTESTABLE = {
+    "doctor/neighbors": "all namespaces share the table and its limit with the test's host",
+    "doctor/address": "it describes a node behind NAT, and has no remedy",
+}
+"""The names that no test has in its marker, each with the reason."""
+_MARKER = re.compile(r"^@pytest\.mark\.remedy\(([^)]*)\)", re.MULTILINE)
+
+
+def check_names(package: str, result_type: str) -> Iterator[str]:
+    """Yield the names of the checks in those modules of a package that create a `result_type`."""
+    for path in (ROOT / package).rglob("*.py"):
+        source = path.read_text()
+        if re.search(rf"\b{result_type}\(", source):
+            for node in ast.walk(ast.parse(source)):
+                for place in _places_of_a_name(node, result_type):
+                    yield from re.findall(r"'([a-z][a-z0-9-]*)'", ast.unparse(place))
+
+
+def _places_of_a_name(node: ast.AST, result_type: str) -> list[ast.expr]:
+    match node:
+        case ast.Call(args=parts) | ast.Tuple(elts=parts) if "Severity.OK" in map(
+            ast.unparse, parts
+        ):
+            return []  # a check that passes has no remedy
+        case ast.Call(func=ast.Name(id=called)) if called == result_type:
+            return node.args[:2]
+        case ast.Tuple(elts=[ast.Constant() as name, ast.Starred()]):
+            return [name]
+        case ast.Tuple(elts=[name, second, _]) if "severity" in ast.unparse(second).lower():
+            return [name]
+        case ast.Assign(targets=[ast.Name(id="check")]):
+            return [node.value]
+        case _:
+            return []
+
+
+def test_every_remedy_is_followed_by_a_test_or_listed_as_untestable() -> None:
+    """This also fails for a name that no longer exists, or that `check_names` no longer finds."""
+    doctor = [*CHECKS.values()]
+    for package in ("cluster/node", "cluster/api"):
+        doctor += check_names(package, "Finding")
+    existing = {
+        *(str(kind) for kind, (severity, _, _) in KINDS.items() if severity is not Severity.OK),
+        *(f"reason/{reason}" for reason in REMEDIES),
+        *(f"doctor/{check}" for check in doctor),
+        *(f"diagnose/{check}" for check in check_names("cluster/api/diagnose", "Step")),
+    }
+    tested: set[str] = set()
+    for path in (ROOT / "tests").rglob("test_*.py"):  # collecting them would take much longer
+        for arguments in _MARKER.findall(path.read_text()):
+            tested.update(ast.literal_eval(f"[{arguments}]"))
+
+    assert sorted(existing - tested) == sorted(UNTESTABLE)
+    assert sorted(tested - existing) == []
