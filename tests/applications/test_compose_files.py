@@ -19,6 +19,8 @@ from tests.applications.lab import Lab, running_lab
 from tests.clusters.base import HIVEWIRE, run
 from tests.e2e.lab import wait_until
 
+pytestmark = pytest.mark.smoke
+
 FILES = Path(__file__).parents[1] / "data/compose"
 CHECKS: dict[str, dict[str, str]] = tomllib.loads((FILES / "checks.toml").read_text())
 FUNCTIONS = """

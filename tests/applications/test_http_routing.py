@@ -29,7 +29,7 @@ from tests.support.prerequisites import Prerequisite, program, requires, succeed
 from tests.unit.dataplane.proxy.authority import authority
 
 GRPC = Prerequisite("grpcio for Python", probe=succeeds(f"{PYTHON} -Ic 'import grpc'"))
-pytestmark = requires(program("haproxy"), program("curl"))
+pytestmark = [requires(program("haproxy"), program("curl")), pytest.mark.smoke]
 PROTOCOLS = {"--http1.1": "HTTP/1.1", "--http2": "HTTP/2"}
 FORGED = ("-H", "X-Forwarded-For: 6.6.6.6", "-H", "X-Forwarded-Proto: gopher")
 

@@ -28,6 +28,8 @@ from tests.e2e.lab import wait_until
 from tests.support.recovery import assert_recovered
 from tests.unit.dataplane.proxy.authority import authority
 
+pytestmark = pytest.mark.smoke
+
 PORT = 8080
 PYTHON = str(Path(sys.executable).resolve())
 """The interpreter itself, outside the virtual environment, which tasks do not see."""

@@ -19,6 +19,8 @@ from tests.e2e.lab import wait_until
 from tests.support.prerequisites import program, requires
 from tests.support.recovery import assert_recovered
 
+pytestmark = pytest.mark.smoke
+
 IDLE = "--init alpine sleep 1000"
 COMPOSE_FILE = """
 services:
