@@ -15,11 +15,20 @@ from cluster.agent.tasks import local_restart
 from cluster.agent.tasks import state_machine as steps
 from cluster.agent.tasks.local_restart import ExitCause
 from cluster.agent.tasks.local_task import LocalTask
+from cluster.agent.tasks.state_machine import Failure
 from cluster.agent.tasks.table import may_overlap
 from cluster.dispatch.messages import is_reportable
 from cluster.model.assignment import Assignment
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.task import NODE_RESTARTED, NODE_SHUT_DOWN, Task, TaskState, TaskStatus, is_ended
+from cluster.model.task import (
+    NODE_RESTARTED,
+    NODE_SHUT_DOWN,
+    Reason,
+    Task,
+    TaskState,
+    TaskStatus,
+    is_ended,
+)
 from cluster.runtime.base import Exit
 
 MISSING_IMAGE = "missing"
@@ -248,7 +257,7 @@ class Host:
         if runner.prepared_at <= self._now:
             is_missing = runner.local.task.spec.image == MISSING_IMAGE
             runner.local.is_prepared = not is_missing
-            runner.local.failure = "no such image" if is_missing else ""
+            runner.local.failure = Failure("no such image", Reason.IMAGE) if is_missing else None
 
     def _start(self, local: LocalTask) -> None:
         task = local.task
