@@ -7,14 +7,9 @@ from enum import StrEnum
 from random import Random
 from typing import Protocol
 
-from cluster.aio.waiting import poll_until
 from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import NodeId
 from cluster.model.node import Feature
-
-START_WAIT_S = 20.0
-"""Maximum time for which a starting member delays API requests, as in moby daemon/cluster."""
-_START_POLL_S = 0.02
 
 
 class LocalState(StrEnum):
@@ -173,8 +168,3 @@ class NodeContext(Protocol):
     def rng(self) -> Random:
         """The random source for IDs and keys: a `SystemRandom`, or a seeded generator in tests."""
         ...
-
-
-async def wait_while_starting(backend: NodeContext) -> None:
-    """Wait until the node can describe itself again. See `Membership.is_starting`."""
-    await poll_until(lambda: not backend.membership().is_starting, START_WAIT_S, _START_POLL_S)

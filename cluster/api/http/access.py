@@ -20,7 +20,7 @@ import msgspec
 from aiohttp import web
 
 from cluster.api.backend.cluster_store import ClusterStore
-from cluster.api.backend.node_context import wait_while_starting
+from cluster.api.backend.starting import wait_while_starting
 from cluster.api.http.allowlist import VISIBLE, visible
 from cluster.api.http.forwarding import with_visible_fields
 from cluster.api.http.node_states import ALWAYS, require, rule_of

@@ -23,7 +23,7 @@ from aiohttp import web
 from cluster.aio.task_group import TaskGroup, causes
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.backend.local_node import LocalNode
-from cluster.api.backend.node_context import wait_while_starting
+from cluster.api.backend.starting import wait_while_starting
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp_ns
 from cluster.api.http.lookup import find_service

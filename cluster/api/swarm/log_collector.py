@@ -27,8 +27,8 @@ from cluster.aio.request_shares import CLIENT
 from cluster.aio.task_group import TaskGroup
 from cluster.aio.waiting import wait_for_event
 from cluster.api.backend.interfaces import StoreLocalAndRemote
-from cluster.api.backend.node_context import wait_while_starting
 from cluster.api.backend.remote_nodes import TaskLogLine
+from cluster.api.backend.starting import wait_while_starting
 from cluster.api.swarm.node_logs import (
     LogEvent,
     NodeLogQuery,

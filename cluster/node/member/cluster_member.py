@@ -13,7 +13,7 @@ from cluster.aio.local_events import LocalEvents
 from cluster.aio.task_group import TaskGroup
 from cluster.aio.waiting import poll_until
 from cluster.api.backend.interfaces import Backend
-from cluster.api.backend.node_context import START_WAIT_S
+from cluster.api.backend.starting import START_WAIT_S
 from cluster.api.http.errors import NO_LEADER
 from cluster.ca.certificates import PeerIdentity
 from cluster.ca.tls import TlsContexts, tls_contexts

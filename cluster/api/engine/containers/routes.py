@@ -15,8 +15,8 @@ from aiohttp import web
 
 from cluster.aio.waiting import poll_until
 from cluster.api.backend.local_node import LocalNode, LocalTasks, assigned_tasks
-from cluster.api.backend.node_context import wait_while_starting
 from cluster.api.backend.remote_nodes import TaskLogLine
+from cluster.api.backend.starting import wait_while_starting
 from cluster.api.docker_json.container import (
     ContainerState,
     add_legacy_aliases,
