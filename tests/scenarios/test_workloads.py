@@ -17,7 +17,7 @@ from tests.simulator.specs import service_spec
 from tests.simulator.world import World
 
 
-async def attempt(action: Callable[[], Awaitable[None]], after_s: float = 0.0) -> None:
+async def attempt(action: Callable[[], Awaitable[object]], after_s: float = 0.0) -> None:
     await asyncio.sleep(after_s)
     with suppress(RequestError):
         await action()
@@ -92,15 +92,14 @@ def test_jobs_run_once_despite_updates_and_clock_jumps(world: World) -> None:
 
 
 @simulated
-def test_volume_move_outlasts_the_renewal_of_its_managers_certificate(world: World) -> None:
-    """A renewal restarts the member, which closes the HTTP session of the running request."""
-    run = Run(world, world.form_cluster(1, 1))
-    world.run(run.workloads.rotate_keys())
-    until = world.loop.now + 40
-    while world.loop.now < until:
-        database_host(world)
-        world.run(attempt(run.workloads.move_volume))
-    run.expect_recovery()
+def test_relayed_requests_outlive_the_restart_of_their_manager(world: World) -> None:
+    """A rotation restarts each member, and so closes the HTTP session that the requests use."""
+    *managers, worker = machines = world.form_cluster(3, 1)
+    workloads = Workloads(world, machines)
+    ping = partial(workloads.call, "GET", f"/hivewire/nodes/{worker}/version")
+    world.run(workloads.rotate_keys())
+    with world.impairment(managers[1], loss=0, delay_s=0.2):
+        world.run(*(attempt(ping, after_s=tick / 5) for tick in range(200)))
 
 
 @simulated

@@ -91,11 +91,11 @@ class Workloads:
         self._actions = self._rng.sample(actions, self._rng.randint(3, len(actions)))
 
     async def deploy(self) -> None:
-        await self._call("POST", "/networks/create", {"Name": "app", "Driver": "overlay"})
+        await self.call("POST", "/networks/create", {"Name": "app", "Driver": "overlay"})
         secret = {"Name": "password", "Data": base64.b64encode(SECRET).decode()}
-        seed = seed_spec((await self._call("POST", "/secrets/create", secret)).text("ID"))
+        seed = seed_spec((await self.call("POST", "/secrets/create", secret)).text("ID"))
         for spec in (web_spec(), db_spec(), seed, job_spec(), job_spec(5, "extra-job", "manual")):
-            await self._call("POST", "/services/create", spec)
+            await self.call("POST", "/services/create", spec)
 
     async def operate(self, until: float) -> None:
         while self._world.loop.now < until:
@@ -113,7 +113,7 @@ class Workloads:
                 await self.check_ledger()
 
     async def check_ledger(self) -> None:
-        listed = {it.text("Spec.Name") for it in (await self._call("GET", "/configs")).items()}
+        listed = {it.text("Spec.Name") for it in (await self.call("GET", "/configs")).items()}
         wrong = [name for name, exists in self._ledger.items() if exists != (name in listed)]
         assert not wrong, f"acknowledged writes were lost: {wrong}"
 
@@ -135,12 +135,12 @@ class Workloads:
         name = f"extra{next(self._numbers)}"
         network = self._rng.choice((name, "app"))
         self._world.note(f"deploy {name} on the network {network}")
-        await self._call("POST", "/networks/create", {"Name": name, "Driver": "overlay"})
-        await self._call("POST", "/services/create", service_spec(name, 2, network=network))
+        await self.call("POST", "/networks/create", {"Name": name, "Driver": "overlay"})
+        await self.call("POST", "/services/create", service_spec(name, 2, network=network))
         await asyncio.sleep(self._rng.expovariate(1 / 10))
         self._world.note(f"remove {name}")
-        await self._call("DELETE", f"/services/{name}")
-        await self._call("DELETE", f"/networks/{name}")
+        await self.call("DELETE", f"/services/{name}")
+        await self.call("DELETE", f"/networks/{name}")
 
     async def drain(self) -> None:
         machine = self._rng.choice(self._machines)
@@ -163,35 +163,35 @@ class Workloads:
     async def remove_volume(self) -> None:
         self._world.note("try to remove the volume from every node")
         path = f"/volumes/{VOLUME}"
-        await _count_successes(*(self._call("DELETE", path, machine=it) for it in self._machines))
+        await _count_successes(*(self.call("DELETE", path, machine=it) for it in self._machines))
 
     async def recreate_db(self) -> None:
         self._world.note("remove db, and create it again")
         with suppress(RequestError):
-            await self._call("DELETE", "/services/db")
-        await self._call("POST", "/services/create", db_spec())
+            await self.call("DELETE", "/services/db")
+        await self.call("POST", "/services/create", db_spec())
 
     async def migrate_db(self) -> None:
         name = f"db-job{next(self._numbers)}"
         self._world.note(f"run {name} on the volume")
         spec = service_spec(name, Command=["sleep", "2"], Mounts=_MOUNTS)
         job = spec | {"Mode": _ONE_RUN, "Labels": {"hivewire.job-of": "db"}}
-        await self._call("POST", "/services/create", job)
+        await self.call("POST", "/services/create", job)
 
     async def run_job_twice(self) -> None:
         self._world.note("start extra-job twice at once")
         path = "/hivewire/services/extra-job/run"
-        await _count_successes(self._call("POST", path), self._call("POST", path))
+        await _count_successes(self.call("POST", path), self._call("POST", path))
 
     async def update_twice(self) -> None:
-        found = await self._call("GET", "/secrets/password")
+        found = await self.call("GET", "/secrets/password")
         path = f"/secrets/password/update?version={found.number('Version.Index')}"
         specs = [{"Name": "password", "Labels": {"n": str(next(self._numbers))}} for _ in range(2)]
-        successes = await _count_successes(*(self._call("POST", path, it) for it in specs))
+        successes = await _count_successes(*(self.call("POST", path, it) for it in specs))
         assert successes <= 1, "two updates of the same version were acknowledged"
 
     async def change_role(self) -> None:
-        nodes = (await self._call("GET", "/nodes")).items()
+        nodes = (await self.call("GET", "/nodes")).items()
         roles = {it.text("Description.Hostname"): it.text("Spec.Role") for it in nodes}
         managers = [name for name, role in roles.items() if role == "manager"]
         role = "worker" if len(managers) > MANAGERS_MIN else "manager"
@@ -209,28 +209,28 @@ class Workloads:
         self._world.note(f"move the volume from {source} to {target}")
         if self.recreate_db not in self._actions:
             with suppress(RequestError):  # as the error about a stale copy advises
-                await self._call("DELETE", f"/volumes/{VOLUME}", machine=target)
+                await self.call("DELETE", f"/volumes/{VOLUME}", machine=target)
         query = f"volume={VOLUME}&from={source}&to={target}"
-        result = await self._call("POST", f"/hivewire/volume-moves?{query}")
+        result = await self.call("POST", f"/hivewire/volume-moves?{query}")
         self._world.note(f"result of the move: {result.text('Error') or 'done'}")
 
     async def _write_entry(self) -> None:
         existing = [name for name, exists in self._ledger.items() if exists]
         if len(existing) > 5:
             del self._ledger[name := self._rng.choice(existing)]
-            await self._call("DELETE", f"/configs/{name}")
+            await self.call("DELETE", f"/configs/{name}")
             self._ledger[name] = False
         else:
             name = f"entry{next(self._numbers)}"
-            await self._call("POST", "/configs/create", {"Name": name, "Data": "eA=="})
+            await self.call("POST", "/configs/create", {"Name": name, "Data": "eA=="})
             self._ledger[name] = True
 
     async def update(self, path: str, changes: dict[str, object], query: str = "") -> None:
-        found = await self._call("GET", path)
+        found = await self.call("GET", path)
         target = f"{path}/update?version={found.number('Version.Index')}{query}"
-        await self._call("POST", target, found.fields("Spec") | changes)
+        await self.call("POST", target, found.fields("Spec") | changes)
 
-    async def _call(
+    async def call(
         self, method: str, path: str, body: object = None, *, machine: Machine | None = None
     ) -> JsonObject:
         """Return the response, or the last line of a stream."""
