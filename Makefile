@@ -65,7 +65,7 @@ PARALLEL_PYTEST := $(BIN)/python -m pytest -m '$(MARKERS)' -n 4 --dist worksteal
 # could not delete the files of other runs from inside the namespace.
 UNSHARE := $(shell unshare -Urnm true 2>/dev/null && echo env LOGNAME=userns$$(id -u) unshare -Urnm)
 # These cover rootless nodes, but need /dev/net/tun, which some hosts allow only to root.
-ROOTLESS_TUN_TESTS := $(addprefix tests/netns/,test_egress.py \
+ROOTLESS_TUN_TESTS := $(addprefix tests/netns/,test_pasta.py \
 	test_encryption.py::test_vip_and_large_transfers_work_when_encrypted \
 	'test_net_admin.py::test_task_and_exec_administer_only_their_sandbox[container]')
 ifeq ($(shell id -u),0)

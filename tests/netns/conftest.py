@@ -18,7 +18,7 @@ from tests.support.prerequisites import KERNEL_NETWORKING, TUN, Prerequisite, re
 
 _ALL_USERS = ["0", "0", "4294967295"]
 _IS_ROOT = Path("/proc/self/uid_map").read_text().split() == _ALL_USERS
-collect_ignore = ["test_egress.py"] if _IS_ROOT else []
+collect_ignore = ["test_pasta.py"] if _IS_ROOT else []
 """pasta drops root privileges, so the Makefile runs its test in a user namespace instead."""
 ON_ANY_KERNEL = pytest.mark.parametrize(
     "three", [(), ("bare-kernel",)], indirect=True, ids=["full", "minimal"]

@@ -26,7 +26,7 @@ _OMITTED = {
     "test_changes.py": "counts failed connections under load, which an emulated CPU cannot carry",
     "test_contract.py": "tests the fake driver, and the real one's error handling",
     "test_doctor.py": "tests the CLI; `test_cluster` runs the same checks",
-    "test_egress.py": "needs a rootless node",
+    "test_pasta.py": "needs a rootless node",
     "test_two_hosts.py": "tests a benchmark",
     "test_wireguard.py": "tests the sidecar, which this kernel does not need",
 }
