@@ -106,6 +106,7 @@ def test_every_parsed_field_is_a_known_field() -> None:
     known |= {"Address", "Hook"}  # floating addresses
     known |= {"Stack", "Steps", "Action", "Paths"}  # the prediction of a deployment
     known |= {"Slots"}  # the departure of a volume
+    known |= {"NetworkSettings"}  # read from a response, to adapt it to an older API version
     while trees:
         for key, subtree in trees.pop().children.values():
             known.add(key)

@@ -75,7 +75,7 @@ PLAN = NodePlan(
 
 
 def question(name: str, type_: int = A) -> Query:
-    return Query(1, RD, name, type_, 1, b"")
+    return Query(1, RD, name, type_, 1, question=b"not empty")
 
 
 def zone(sandbox: str, plan: NodePlan = PLAN) -> Zone:
