@@ -181,7 +181,7 @@ class Workloads:
     async def run_job_twice(self) -> None:
         self._world.note("start extra-job twice at once")
         path = "/hivewire/services/extra-job/run"
-        await _count_successes(self.call("POST", path), self._call("POST", path))
+        await _count_successes(self.call("POST", path), self.call("POST", path))
 
     async def update_twice(self) -> None:
         found = await self.call("GET", "/secrets/password")
