@@ -313,7 +313,7 @@ test("a killed node is shown as down", async (t) => {
   const kill = () => hivewire(`local kill w2 --tasks --dir ${directory}`);
   await shows(t, kill, '"down"', ".node.critical", "w2 is down");
   await see(".matrix tr", /^w1.*dead/);
-  await see(".node.critical .remedy", "hivewire node rm --force w2");
+  await see(".node.critical .remedy", /hivewire node rm --force [0-9a-z]{25}/);
   await inspect("nodes");
   await follow("nav a", "Stacks");
   await see("[aria-label=Volumes] tr", "dataw2dbnode down");
