@@ -47,6 +47,7 @@ from tests.chaos.faults import (
 )
 from tests.chaos.register import REQUEST_ERRORS, Register, check_history
 from tests.e2e import lab
+from tests.support.deadlines import DEADLINE_S
 from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 
 logger = logging.getLogger(__name__)
@@ -60,8 +61,11 @@ REPLICAS_MAX = watch.ANSWERS_KEPT // 2
 WATCHED_PER_S = 30
 """Total probe rate of all `watch` tasks, limited so that they do not overload the host."""
 FAULT_S = (1.0, 25.0)
-HEALED_S_MAX = 60.0 * max(1.0, (MANAGERS + WORKERS) / 8)
-"""Recovery timeout. It grows with the cluster size, because all nodes share one host."""
+HEALED_S_MAX = (60.0 if MINUTES else 2 * DEADLINE_S) * max(1.0, (MANAGERS + WORKERS) / 8)
+"""Recovery timeout. It grows with the cluster size, because all nodes share one host.
+
+The short run shares the host with other tests too, so its timeout only detects a hang.
+"""
 FAULT_FREE_S = 2.0 if MINUTES else 1.0
 REQUEST_S = 0.5
 """A request that starts within this time before the next fault may be affected by it."""
