@@ -18,6 +18,8 @@ from tests.unit.dataplane.proxy.site import client_context
 
 _SERVER = r'read line; printf "HTTP/1.1 101 $NODE\r\n\r\n"; exec cat >/dev/null'
 """Accepts a WebSocket upgrade, responds with its node's hostname, and sends nothing more."""
+_LISTEN = "-" + "l" * 1024
+"""The number of `-l` options is the backlog. With only two, concurrent clients would time out."""
 _UPGRADE = b"GET / HTTP/1.1\r\nHost: web.test\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
 
 
@@ -65,7 +67,8 @@ def deploy(lab: Lab) -> list[ServicePath]:
         m1.docker(
             f"service create --detach --name {name} --mode global -e NODE={{{{.Node.Hostname}}}}"
             f" -l hivewire.https={name}.test -l hivewire.https.port=80"
-            f" -l hivewire.https.tls={options} busybox nc -ll -p 80 -e sh -c {shlex.quote(_SERVER)}"
+            f" -l hivewire.https.tls={options}"
+            f" busybox nc {_LISTEN} -p 80 -e sh -c {shlex.quote(_SERVER)}"
         )
     task = next(it for it in m1.wait_running("web", len(lab.nodes)) if it.node == "m1")
     network = m1.docker("network inspect --format {{.Id}} net")
