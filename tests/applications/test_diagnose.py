@@ -121,7 +121,7 @@ def test_other_names_of_a_working_destination_pass(lab: Lab) -> None:
     ("question", "step", "text"),
     [
         ("pinned app:80", "network", "refers to sticky only on vault"),
-        ("client 10.0.1.200:80", "network", "no current service or task has the address"),
+        ("client 10.113.1.200:80", "network", "no current service or task has the address"),
         ("client www2:81", "listener", "sticky.2 does not listen on 81/tcp"),
         ("client six:80", "listener", "only over IPv6"),
         ("client localhost:80", "connection", "is client.1 itself"),

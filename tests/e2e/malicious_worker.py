@@ -55,10 +55,13 @@ def forged_records(
     own = next(r for p, r in genuine.items() if p.scope == network)
     offer = next(r for p, r in genuine.items() if p.scope == INGRESS_SCOPE)
     own = replace(own, allocation=FUTURE_ALLOCATION, service_allocation=FUTURE_ALLOCATION)
-    yield network, replace(own, task=TaskId("forged1"), address=IPv4Address("10.0.1.200"))
-    yield network, replace(own, task=TaskId("forged2"), vip=IPv4Address("10.0.1.201"))
+    yield network, replace(own, task=TaskId("forged1"), address=IPv4Address("10.113.1.200"))
+    yield network, replace(own, task=TaskId("forged2"), vip=IPv4Address("10.113.1.201"))
     for last in range(2, 20):  # includes other tasks, the gateway and the VIP
-        yield network, replace(own, task=TaskId(f"l{last}"), address=IPv4Address(f"10.0.1.{last}"))
+        yield (
+            network,
+            replace(own, task=TaskId(f"l{last}"), address=IPv4Address(f"10.113.1.{last}")),
+        )
     for port in (STOLEN_PORT, offer.ports[0].published):
         ports = (RecordPort(Protocol.TCP, port, 7),)
         yield INGRESS_SCOPE, replace(offer, task=TaskId(f"forged-{port}"), ports=ports)

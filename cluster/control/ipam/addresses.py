@@ -6,7 +6,15 @@ from collections.abc import Iterable, Sequence
 from ipaddress import AddressValueError, IPv4Address, IPv4Network, NetmaskValueError
 from itertools import chain
 
+from cluster.model.cluster import DEFAULT_ADDRESS_POOL
 from cluster.model.network import SubnetSpec
+
+_RARELY_USED = ("10.113.0.0/16", "10.115.0.0/16")
+"""The parts of the default pool that are allocated first.
+
+Cloud networks usually start at 10.0.0.0. A host reaches their other subnets through its default
+route, so it cannot report that they are in use.
+"""
 
 
 def parse_subnet(text: str) -> IPv4Network | None:
@@ -25,6 +33,12 @@ def address_to_int(address: str) -> int:
     """
     a, b, c, d = map(int, address.split("."))
     return a << 24 | b << 16 | c << 8 | d
+
+
+def search_order(pools: tuple[str, ...]) -> list[IPv4Network]:
+    """Return the ranges in which to look for a free subnet, given a cluster's address pools."""
+    preferred = _RARELY_USED if pools == DEFAULT_ADDRESS_POOL else ()
+    return [pool for pool in map(parse_subnet, (*preferred, *pools)) if pool]
 
 
 def find_free_subnet(

@@ -26,7 +26,7 @@ from ipaddress import IPv4Network, IPv6Network
 
 from cluster.control.ipam import container_claims as claims
 from cluster.control.ipam.address_usage import UsageIndex
-from cluster.control.ipam.addresses import AddressPool, find_free_subnet, parse_subnet
+from cluster.control.ipam.addresses import AddressPool, find_free_subnet, parse_subnet, search_order
 from cluster.control.ipam.ipv6 import allocate_subnet6
 from cluster.model.cluster import Cluster
 from cluster.model.errors import (
@@ -270,7 +270,7 @@ def _allocate_networks(snapshot: Snapshot, cluster: Cluster) -> list[Network]:
     reserved = IPv4Network(cluster.gateway_pool)
     avoided = [reserved, *allocated, *chosen, *_node_addresses(snapshot)]
     in_use = _host_networks(snapshot)
-    pools = [p for p in map(parse_subnet, cluster.address_pool) if p]
+    pools = search_order(cluster.address_pool)
     allocated6 = [IPv6Network(n.subnet6) for n in snapshot.networks.values() if n.subnet6]
     made: list[Network] = []
     for network in sorted(waiting, key=lambda n: not n.spec.subnets):

@@ -209,7 +209,7 @@ class World:
             ca_certificate=b"",
             ca_key=b"",
             join_tokens=JoinTokens("", ""),
-            address_pool=tuple(options.get("pool", "10.0.0.0/8").split(",")),
+            address_pool=tuple(options.get("pool", "10.0.0.0/9").split(",")),
             subnet_size=int(options.get("size", "24")),
         )
         self.apply([c.PutCluster(cluster)])
