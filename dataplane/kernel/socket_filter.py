@@ -10,7 +10,7 @@ import socket
 import struct
 from collections.abc import Sequence
 
-LOAD_WORD, LOAD_BYTE, JUMP_IF_EQUAL = 0x20, 0x30, 0x15
+LOAD_WORD, LOAD_BYTE, JUMP_IF_EQUAL, AND = 0x20, 0x30, 0x15, 0x54
 Instruction = tuple[int, int, int, int]
 """An opcode, the instructions to skip if true and if false, and the operand.
 

@@ -24,11 +24,18 @@ from itertools import islice
 from pathlib import Path
 
 from dataplane.kernel.names import sandbox_of
-from dataplane.kernel.netlink import events
+from dataplane.kernel.netlink import events, port_ids
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, NETLINK_ROUTE
 from dataplane.kernel.netlink.codec import MalformedNetlinkError, unpack_messages
 from dataplane.kernel.netns import is_namespace, run_in_namespace
-from dataplane.kernel.socket_filter import ACCEPT, DROP, JUMP_IF_EQUAL, LOAD_WORD, attach_filter
+from dataplane.kernel.socket_filter import (
+    ACCEPT,
+    AND,
+    DROP,
+    JUMP_IF_EQUAL,
+    LOAD_WORD,
+    attach_filter,
+)
 
 _SOL_NETLINK = 270
 _ADD_MEMBERSHIP = 1
@@ -43,10 +50,6 @@ _RECEIVE_BYTES = 1 << 16
 _BUFFER_BYTES = 1 << 17
 EVENTS_MAX = 1024
 """Limit on the notifications read from one socket at a time. More than that count as drift."""
-_OWN_PORT = 1 << 30
-"""Offset added to the PID to form the watcher's netlink port ID. The plain PID is left to
-libnftables, so that it identifies this process's own changes.
-"""
 _SENDER_OFFSET = 12
 """Byte offset of `nlmsg_pid` in a netlink message header."""
 
@@ -215,12 +218,12 @@ def _has_change(listener: socket.socket, drift: Drift, path: Path | None) -> boo
 
 def _has_external_change(listener: socket.socket, path: Path | None) -> bool:
     """Consume routing notifications, and return whether one is evidently not the driver's."""
-    names, port = _device_name if path is None else None, os.getpid()
+    names = _device_name if path is None else None
     try:
         # A large plan overflows the socket by itself, so lost notifications prove nothing.
         batch = [it for data in _receive(listener) or () for it in unpack_messages(data)]
         batch, _ = events.without_deleted_ports(batch)
-        external = (it for it in batch if events.is_external(it, port))
+        external = (it for it in batch if events.is_external(it, port_ids.is_own))
         return any(events.is_routing_change(it, names) for it in external)
     except MalformedNetlinkError:
         return True
@@ -230,10 +233,10 @@ def _open(family: int, groups: tuple[int, ...]) -> socket.socket:
     kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
     sock = socket.socket(socket.AF_NETLINK, kind, family)
     try:
-        sock.bind((_OWN_PORT + os.getpid(), 0))
+        port_ids.bind(sock)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
         if family == NETLINK_NETFILTER:
-            _ignore_sender(sock, os.getpid())
+            _ignore_own_changes(sock)
         for group in groups:
             sock.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
     except OSError:
@@ -242,13 +245,14 @@ def _open(family: int, groups: tuple[int, ...]) -> socket.socket:
     return sock
 
 
-def _ignore_sender(listener: socket.socket, port: int) -> None:
-    """Attach a BPF filter that drops the notifications caused by one netlink port ID.
+def _ignore_own_changes(listener: socket.socket) -> None:
+    """Attach a BPF filter that drops the notifications caused by this process.
 
     Writing a large nftables table would otherwise produce thousands of notifications.
     """
-    is_sender = (JUMP_IF_EQUAL, 0, 1, socket.htonl(port))
-    attach_filter(listener, [(LOAD_WORD, 0, 0, _SENDER_OFFSET), is_sender, DROP, ACCEPT])
+    load_pid = [(LOAD_WORD, 0, 0, _SENDER_OFFSET), (AND, 0, 0, socket.htonl(port_ids.PID_MASK))]
+    is_own = (JUMP_IF_EQUAL, 0, 1, socket.htonl(os.getpid()))
+    attach_filter(listener, [*load_pid, is_own, DROP, ACCEPT])
 
 
 def _receive(listener: socket.socket) -> list[bytes] | None:

@@ -332,11 +332,11 @@ def test_flood_of_notifications_implicates_only_its_sandbox(place: Path, tmp_pat
 def test_task_cannot_forge_netlink_responses(place: Path) -> None:
     def forge() -> None:
         with (
-            Channel(NETLINK_NETFILTER),  # its port is the PID
+            Channel(NETLINK_NETFILTER) as channel,
             netfilter_socket(place) as sender,
             pytest.raises(ConnectionRefusedError),
         ):
-            sender.sendto(b"forged", (os.getpid(), 0))
+            sender.sendto(b"forged", channel._socket.getsockname())  # pyright: ignore[reportPrivateUsage]
 
     netns.run_in_namespace(place, forge)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 from collections.abc import AsyncGenerator
 from dataclasses import replace
 from itertools import chain, repeat
@@ -20,7 +21,8 @@ from dataplane.kernel.executor import Executor
 from dataplane.kernel.host import forwarding
 from dataplane.kernel.host.uplink import address_changes
 from dataplane.kernel.names import TABLE, egress_table, sandbox_of
-from dataplane.kernel.netns import run_in_namespace
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, NETLINK_ROUTE
+from dataplane.kernel.netns import open_socket_in, run_in_namespace
 from dataplane.kernel.rules import ingress_rules, vip_rules
 from dataplane.plan import NodePlan
 from tests.netns.lab import lab
@@ -137,6 +139,41 @@ async def test_change_that_coincides_with_a_read_replaces_no_table(driver: Kerne
     assert (of_sandbox.call_count, of_node.call_count) == (0, 0)
     added = plan.networks[0].services[-1].vip
     assert f"{added} : goto" in shell(driver.sandbox_path("task0"), "nft list ruleset")
+
+
+def allowing(*entries: str, plan: NodePlan = PLAN) -> NodePlan:
+    restricted = (replace(it, egress=EgressPolicy(entries)) for it in plan.sandboxes)
+    return replace(plan, sandboxes=tuple(restricted))
+
+
+@pytest.mark.parametrize("family", [NETLINK_NETFILTER, NETLINK_ROUTE], ids=["nftables", "routes"])
+async def test_own_changes_are_not_repaired_while_another_thread_uses_netlink(
+    driver: KernelDriver, node: Path, family: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The kernel gives the PID as a port ID only to the first socket of a process."""
+    plan = allowing("a.test:1", plan=World(2, (*REPLICAS, Replica("remote", 2, 21))).plan(1))
+    before = driver.stats().observations
+    with contextlib.ExitStack() as stack:
+        for place in (node, driver.sandbox_path("a")):
+            reader = open_socket_in(place, socket.AF_NETLINK, socket.SOCK_RAW, family)
+            stack.enter_context(reader).bind((0, 0))
+        await driver.apply(plan)
+    await driver.apply(plan)
+
+    assert "repaired external changes" not in caplog.text
+    assert driver.stats().observations == before
+
+
+async def test_policy_change_that_coincides_with_a_read_keeps_its_table(
+    driver: KernelDriver, node: Path
+) -> None:
+    show_handle = f"nft --handle list table inet {egress_table('a')} | grep ^table"
+    await driver.apply(allowing("a.test:1"))
+    before = shell(node, show_handle)
+    await driver.invalidate(is_partial=True)
+    await driver.apply(allowing("a.test:1", "b.test:1"))
+
+    assert shell(node, show_handle) == before
 
 
 async def test_late_ipv6_route_of_the_kernel_is_no_change(driver: KernelDriver) -> None:

@@ -57,16 +57,18 @@ class Cache:
         return assumed | {name: desired.sandboxes[name] for name in repairs.errors}
 
     def with_last_rules(self, desired: NodeState, rules: IngressRules | None) -> NodeState:
-        """Return `desired` with the load-balancing rules that were last installed, where known.
+        """Return `desired` with the nftables rules that were last installed, where known.
 
         Only a table's digest is read. If it were compared with that of a new plan, the whole table
-        would be replaced, which restarts every round robin and loses the record of UDP flows.
+        would be replaced. That restarts every round robin, and loses the record of UDP flows, the
+        counts of refused connections, and the addresses that an egress policy has opened.
         """
-        last = self.sandboxes
-        expected = {
-            name: replace(sandbox, services=last[name].services) if name in last else sandbox
-            for name, sandbox in desired.sandboxes.items()
-        }
+        expected = dict(desired.sandboxes)
+        for name in expected.keys() & self.sandboxes.keys():
+            last = self.sandboxes[name]
+            expected[name] = replace(
+                expected[name], services=last.services, policy=last.policy, egress=last.egress
+            )
         is_same_base = rules is not None and rules.base == desired.base
         return replace(desired, sandboxes=expected, rules=rules if is_same_base else desired.rules)
 

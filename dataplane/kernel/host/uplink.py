@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
 import socket
 from collections import defaultdict
 from collections.abc import AsyncGenerator
@@ -14,7 +13,7 @@ from pathlib import Path
 from dataplane.addressing import Address
 from dataplane.guests import HOST_DEVICE_PREFIX
 from dataplane.kernel.names import GATEWAY_DEVICE, INGRESS_DEVICE, is_port_name
-from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink import dumps, port_ids
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import NETLINK_ROUTE, Channel
 from dataplane.kernel.netlink.codec import unpack_messages
@@ -24,7 +23,6 @@ _RTMGRP_IPV4_IFADDR, _RTMGRP_IPV6_IFADDR = 0x10, 0x100
 """Netlink multicast groups for address changes (see rtnetlink(7))."""
 _IPV6_ADDRESSES = Path("/proc/thread-self/net/if_inet6")
 _IFA_F_TEMPORARY, _IFA_F_DADFAILED, _IFA_F_DEPRECATED, _IFA_F_PERMANENT = 0x01, 0x08, 0x20, 0x80
-_PORT_BASE = 1 << 29
 _NOTIFICATION_BYTES_MAX = 1 << 16
 _LOOPBACK = "lo"
 _PREFIX_LENGTH_MIN = 8
@@ -116,9 +114,7 @@ async def address_changes() -> AsyncGenerator[None]:
     """
     kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
     with socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE) as notifications:
-        # The default port ID is the PID, by which `watch` recognizes the driver's own changes.
-        port = _PORT_BASE + os.fstat(notifications.fileno()).st_ino % _PORT_BASE
-        notifications.bind((port, _RTMGRP_IPV4_IFADDR | _RTMGRP_IPV6_IFADDR))
+        port_ids.bind(notifications, _RTMGRP_IPV4_IFADDR | _RTMGRP_IPV6_IFADDR)
         while True:
             yield
             try:

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Self
 
+from dataplane.kernel.netlink import port_ids
 from dataplane.kernel.netlink.codec import (
     NLM_F_ACK,
     NLM_F_DUMP,
@@ -77,6 +78,7 @@ class Channel:
             socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, family
         )
         self._sequence = 0
+        port_ids.bind(self._socket)
         self._socket.connect((0, 0))  # otherwise, a task with NET_ADMIN could forge responses
         self._socket.settimeout(_TIMEOUT_S)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)

@@ -82,8 +82,8 @@ def is_routing_change(received: Received, names: DeviceNames | None) -> bool:
             return received.type == _RTM_NEWNETCONF and _is_forwarding_off(received, names)
 
 
-def is_external(received: Received, own_port: int) -> bool:
-    """Return whether a change is unlikely to be the driver's, whose netlink port ID is `own_port`.
+def is_external(received: Received, is_own: Callable[[int], bool]) -> bool:
+    """Return whether a change is unlikely to be the driver's, whose port IDs satisfy `is_own`.
 
     The kernel names no sender when a link goes down or a sysctl changes. The driver disables
     neither a link nor forwarding, unless it removes them.
@@ -94,7 +94,7 @@ def is_external(received: Received, own_port: int) -> bool:
     if received.type == _RTM_NEWNETCONF:  # that of a new link has all attributes
         attributes = unpack_attributes(received.body[_NETCONFMSG_BYTES:])
         return attributes.keys() == {_NETCONFA_IFINDEX, _NETCONFA_FORWARDING}
-    return received.port not in (0, own_port)
+    return received.port != 0 and not is_own(received.port)
 
 
 def without_deleted_ports(batch: Sequence[Received]) -> tuple[list[Received], set[str]]:

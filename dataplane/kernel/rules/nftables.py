@@ -24,6 +24,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol
 
+from dataplane.kernel.netlink import port_ids
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER
 from dataplane.kernel.netns import run_in_thread
 
@@ -98,7 +99,7 @@ class LibraryNft:
         run_in_thread(run)
 
     def run_in_this_thread(self, commands: str, *, is_check: bool) -> None:
-        """Like `run`, for a process that has few open descriptors."""
+        """Like `run`, for a process that has only the standard streams open."""
         # A context's socket is tied to the namespace it was created in, so contexts are not reused.
         context = self._new_context()
         try:
@@ -110,6 +111,7 @@ class LibraryNft:
         context: int = self._library.nft_ctx_new(0)
         self._library.nft_ctx_buffer_output(context)
         self._library.nft_ctx_buffer_error(context)
+        _bind_library_socket()
         return context
 
     def _run(self, context: int, commands: str, *, is_check: bool) -> None:
@@ -131,7 +133,7 @@ class OwnerNft(LibraryNft):
 
         Raises:
             NftError: If the transaction is rejected.
-            OSError: If the library is not installed, or another thread has a netfilter socket open.
+            OSError: If the library is not installed.
         """
         super().__init__()
         with contextlib.ExitStack() as cleanup:
@@ -139,10 +141,7 @@ class OwnerNft(LibraryNft):
             self._thread.submit(_take_own_descriptors).result()
             self._context = self._thread.submit(self._new_context).result()
             cleanup.callback(self._thread.submit, self._library.nft_ctx_free, self._context)
-            with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as reserved:
-                # The socket must not take this port ID, by which `watch` recognizes our changes.
-                reserved.bind((os.getpid(), 0))
-                self.run(commands)
+            self.run(commands)
             self._cleanup = cleanup.pop_all()
 
     def run(self, commands: str, *, is_check: bool = False) -> None:
@@ -197,6 +196,21 @@ def _take_own_descriptors() -> None:
     if libc.syscall(_SYS_CLOSE_RANGE, first, last, ctypes.c_uint(_CLOSE_RANGE_UNSHARE)) != 0:
         code = ctypes.get_errno()
         raise OSError(code, f"close_range: {os.strerror(code)}")
+
+
+def _bind_library_socket() -> None:
+    """Give the socket of a new context a port ID by which `watch` recognizes our changes.
+
+    The library neither binds nor exposes it, but it is the first descriptor in a private table.
+    """
+    with contextlib.suppress(OSError):  # denied in the helper of `confined_nft`, which needs none
+        sock = socket.socket(
+            socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER, _FIRST_DESCRIPTOR
+        )
+        try:
+            port_ids.bind(sock)
+        finally:
+            sock.detach()
 
 
 def release_memory() -> None:
