@@ -146,6 +146,7 @@ def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:
         index=node.index,
         hostname=printable(node.description.hostname),
         role=node.spec.role,
+        zone=node.spec.zone,
         state=node.state,
         address=node.address,
         gossip_port=node.gossip_port,

@@ -154,6 +154,8 @@ class NodeInfo:
     """Whether the node fails the TLS constraints, and so loses its open backend connections."""
     has_verified_gossip_port: bool = False
     """See `NodeDescription.has_verified_gossip_port`."""
+    zone: str = ""
+    """See `NodeSpec.zone`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from typing import Annotated
 import msgspec
 
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.ids import ID_LENGTH
+from cluster.model.ids import ID_LENGTH, NodeId
 from cluster.model.label_names import HTTPS_LABEL, SCHEDULE_LABEL
 from cluster.model.port_labels import ADDRESS, FROM, PORT_LABEL, port_label, split_port_label
 from cluster.model.protocol_level import Since
@@ -65,6 +65,8 @@ UNCHECKED_LABEL = "hivewire.unchecked"
 
 The command activates only nodes with this label, so a node that an operator paused stays paused.
 """
+ZONE_LABEL = "zone"
+"""Node label that names the node's site. Engine labels do not count, because a worker sets them."""
 PUBLISH_LABEL = "hivewire.attach.publish"
 """Node label that lets a worker's guests publish ports on every node."""
 ATTACH_CONSTRAINT_LABEL = "hivewire.attach.constraint"
@@ -96,6 +98,26 @@ class Balance(StrEnum):
     """The same replica for all connections from one address (see `dataplane.affinity`)."""
     LOCAL = "local"
     """Round robin among the serving replicas of the balancing node, or all if it has none."""
+    ZONE = "zone"
+    """Round robin among the serving replicas in that node's zone, or all if it has none."""
+
+    @property
+    def since(self) -> Since | None:
+        """The protocol level that all nodes need to understand this method."""
+        return Since(2, "label hivewire.balance=zone") if self is Balance.ZONE else None
+
+    def preferred_nodes(self, own: NodeId, zones: Mapping[NodeId, str]) -> frozenset[NodeId]:
+        """Return the nodes whose replicas get all connections of node `own`, while any serves.
+
+        Args:
+            own: The balancing node.
+            zones: The zone of each node, which is empty if it has none.
+        """
+        if self is Balance.LOCAL:
+            return frozenset({own})
+        if self is Balance.ZONE and zones.get(own):
+            return frozenset(node for node, zone in zones.items() if zone == zones[own])
+        return frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,7 +189,7 @@ class TrafficSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             one_of({it.value: it for it in Balance}),
             "Selects the replica for a connection to the VIP, a published port or an HTTPS "
             "hostname: each in turn, always the same one for a client address, or one on the same "
-            "node if any.",
+            "node or in the same zone if any.",
             requires=Requirement.LOAD_BALANCER,
         ),
     ] = Balance.ROUND_ROBIN
@@ -543,6 +565,12 @@ NETWORK_LABELS = (
     ),
 )
 NODE_LABELS = (
+    Label(
+        ZONE_LABEL,
+        Syntax("Any name"),
+        "Names the node's site, for `hivewire.balance=zone` and the dashboard.",
+        default="No zone",
+    ),
     Label(
         VOLUMES_MISSING_LABEL,
         Syntax("`true`"),

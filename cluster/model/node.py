@@ -19,6 +19,7 @@ from typing import Annotated
 from cluster.model.faults import Fault, bounded_faults
 from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import Meta, NodeId, ServiceId
+from cluster.model.labels import ZONE_LABEL
 from cluster.model.protocol_level import Since
 from cluster.model.service import PortSpec
 from cluster.model.syntax.text import printable
@@ -216,6 +217,11 @@ class NodeSpec:
     name: str = ""
     labels: dict[str, str] = field(default_factory=dict[str, str])
     availability: Availability = Availability.ACTIVE
+
+    @property
+    def zone(self) -> str:
+        """The name of the node's site, or an empty string."""
+        return self.labels.get(ZONE_LABEL, "")
 
 
 @dataclass(frozen=True, slots=True)

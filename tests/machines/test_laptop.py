@@ -48,7 +48,7 @@ def test_cluster_is_set_up_used_and_removed_from_a_laptop(site: Site) -> None:
         # This shared connection predates the user's membership in the socket's group.
         laptop.run("mkdir ~/.ssh; cat >~/.ssh/config", stdin=SHARING)
         laptop.run("ssh admin@s1 true >/dev/null 2>&1")
-        output = laptop.run("hivewire machine init admin@s1")
+        output = laptop.run("hivewire machine init --label zone=cloud admin@s1")
         assert "building the package" in output
         assert "SWMTKN" not in output
         assert nodes(laptop) == {"s1": "Ready Active Leader"}
@@ -81,6 +81,7 @@ def test_cluster_is_set_up_used_and_removed_from_a_laptop(site: Site) -> None:
 def check_init_changes_no_member(laptop: Host, server: Host) -> None:
     started = server.run(STARTED)
     assert "already installed" in laptop.run("hivewire machine init admin@s1")
+    assert '"zone": "cloud"' in laptop.run("hivewire node inspect s1")
     assert "cannot be changed" in laptop.run(
         "hivewire machine init --no-encrypt admin@s1", status=1
     )

@@ -214,6 +214,7 @@ class SimulatedHost:
             nano_cpus=self.engine.cpus * 1_000_000_000,
             memory_bytes=self.engine.memory_bytes,
             engine_version=VERSION,
+            engine_labels=dict(self._machine.config.labels),
             protocol_level=LEVEL,
             features=self.engine.features,
             networks=(str(LAN),),

@@ -70,7 +70,7 @@ class Endpoint:
     (`traffic.mark_avoided`).
     """
     is_passed_over: bool = False
-    """Whether load balancers skip this task for one that listens, or for one on this node.
+    """Whether load balancers skip this task for one that listens, or for a nearer one.
 
     Unlike `is_avoided`, this does not affect DNS (see `traffic`).
     """

@@ -195,13 +195,19 @@ def _forwarding_route(
         best = min(statuses[it.id] for it in nodes)
         nodes = [it for it in nodes if statuses[it.id] is best]
     pool = IPv4Network(info.gateway_pool)
-    addresses = [ingress_address(it.index, pool) for it in nodes if not it.is_rootless]
+    tunneled = [it for it in nodes if not it.is_rootless]
+    addresses = [ingress_address(it.index, pool) for it in _nearest(own, tunneled)]
     is_balancer = False
     if not addresses:
-        addresses = _advertised_ipv4(nodes)
+        addresses = _advertised_ipv4(_nearest(own, nodes))
         is_balancer = any(it in network for it in _advertised_ipv4([own]) for network in balancers)
     backends = tuple(ProxyBackend(address, PORT) for address in sorted(addresses))
     return ProxyRoute("", backends, ProtocolMode.FORWARD, proxy_protocol=2 if is_balancer else 0)
+
+
+def _nearest(own: NodeInfo, nodes: list[NodeInfo]) -> list[NodeInfo]:
+    """Return the nodes in this node's zone, or else all. They choose replicas by their own zone."""
+    return [it for it in nodes if own.zone and it.zone == own.zone] or nodes
 
 
 def _advertised_ipv4(nodes: Iterable[NodeInfo]) -> list[IPv4Address]:

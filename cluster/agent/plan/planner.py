@@ -46,7 +46,7 @@ from cluster.agent.plan.own_names import with_own_names
 from cluster.agent.plan.port_access import Port
 from cluster.agent.plan.port_plan import Gateway, local_claims, plan_ports
 from cluster.agent.plan.readiness import Reachable, reachable_services
-from cluster.agent.plan.scope_plan import Scope, plan_scope
+from cluster.agent.plan.scope_plan import PreferredNodes, Scope, plan_scope
 from cluster.agent.plan.traffic import TrafficStatus, traffic_status, with_unreachable
 from cluster.allocation.build import gateway_address, ingress_ports
 from cluster.allocation.records import (
@@ -59,6 +59,7 @@ from cluster.model import network as model
 from cluster.model.assignment import Assignment, ClusterInfo, DirectoryEntry, NodeInfo, ServiceInfo
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.labels import Balance
 from cluster.model.task import Attachment, Task, can_use_ipv6
 from cluster.runtime.capabilities import NET_ADMIN, granted_capabilities, needs_user_namespace
 from dataplane.access import IPV4, IPV6, LOCALHOST
@@ -160,6 +161,11 @@ class _Nodes:
     @cached_property
     def avoided(self) -> frozenset[NodeId]:
         return frozenset(peer for peer, it in self.statuses.items() if it is TrafficStatus.AVOIDED)
+
+    @cached_property
+    def preferred(self) -> PreferredNodes:
+        zones = {node: it.zone for node, it in self.infos.items()}
+        return {it: nodes for it in Balance if (nodes := it.preferred_nodes(self.own.id, zones))}
 
 
 def planned_records(reading: DecodedRecords) -> DecodedRecords:
@@ -418,7 +424,7 @@ def _scope(
             and it.record.service not in served
         ]
     return plan_scope(
-        memo, nodes.own.id, name, found, stranded, avoided=nodes.avoided, directory=directory
+        memo, nodes.preferred, name, found, stranded, avoided=nodes.avoided, directory=directory
     )
 
 

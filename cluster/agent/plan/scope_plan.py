@@ -16,16 +16,19 @@ from ipaddress import IPv4Address
 
 from cluster.agent.endpoints.conflicts import ResolvedEndpoints, resolve_conflicts, supersede
 from cluster.agent.endpoints.gossip_view import Endpoint
-from cluster.agent.plan.traffic import mark_avoided, prefer_local
+from cluster.agent.plan.traffic import mark_avoided, prefer_nodes
 from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, Phase
 from cluster.model.assignment import DirectoryEntry
 from cluster.model.ids import NodeId, ServiceId, TaskId
+from cluster.model.labels import Balance
 from cluster.model.task import short_id
 from dataplane.memo import Memo, subset
 
 _TASKS_PREFIXES = re.compile(r"^(?:tasks\.)+")
 GroupKey = tuple[ServiceId, ...]
 """The sorted IDs of a group's services."""
+PreferredNodes = Mapping[Balance, frozenset[NodeId]]
+"""The result of `Balance.preferred_nodes`, for each method that prefers any node."""
 _Members = tuple[
     list[Endpoint], list[Endpoint], frozenset[NodeId], Mapping[ServiceId, DirectoryEntry]
 ]
@@ -59,7 +62,7 @@ class Scope:
 
 def plan_scope(
     memo: Memo,
-    own: NodeId,
+    preferred: PreferredNodes,
     network: str,
     endpoints: Iterable[Endpoint],
     stranded: Iterable[Endpoint],
@@ -71,7 +74,7 @@ def plan_scope(
 
     Args:
         memo: Supplies the groups that have not changed.
-        own: This node's ID.
+        preferred: The nodes whose replicas this node prefers.
         network: The network's name, or "" if this node does not plan the network.
         endpoints: The endpoints that are in use.
         stranded: The endpoints on nodes whose daemon is dead but whose host responds.
@@ -87,14 +90,14 @@ def plan_scope(
     alone: dict[GroupKey, _Members] = {
         (it,): members((it,), live[it], lost[it]) for it in {*live, *lost, *directory}
     }
-    groups = {**memo.each("alone", _group, alone, own, network)}
+    groups = {**memo.each("alone", _group, alone, preferred, network)}
     joined: dict[GroupKey, _Members] = {}
     for key in _overlapping(groups):
         for service in key:
             del groups[service,]
         found, left = ([it for service in key for it in each[service]] for each in (live, lost))
         joined[key] = members(key, found, left)
-    groups |= memo.each("joined", _group, joined, own, network)
+    groups |= memo.each("joined", _group, joined, preferred, network)
     return Scope(
         groups,
         [endpoint for it in groups.values() for endpoint in it.endpoints],
@@ -111,9 +114,11 @@ def _by_service(endpoints: Iterable[Endpoint]) -> defaultdict[ServiceId, list[En
     return found
 
 
-def _group(members: _Members, own: NodeId, network: str) -> Group:
+def _group(members: _Members, preferred: PreferredNodes, network: str) -> Group:
     received, stranded, avoided, directory = members
-    endpoints = prefer_local(mark_avoided(supersede(received), avoided), own)
+    endpoints = mark_avoided(supersede(received), avoided)
+    for balance, nodes in preferred.items():
+        endpoints = prefer_nodes(endpoints, balance, nodes)
     return Group(
         endpoints,
         sorted(stranded, key=lambda it: (it.record.allocation, it.record.task, it.owner)),

@@ -86,23 +86,26 @@ def mark_avoided(endpoints: list[Endpoint], avoided: Collection[NodeId]) -> list
     ]
 
 
-def prefer_local(endpoints: list[Endpoint], own: NodeId) -> list[Endpoint]:
-    """Return the endpoints, with remote ones passed over where `Balance.LOCAL` has a local one.
+def prefer_nodes(
+    endpoints: list[Endpoint], balance: Balance, preferred: Collection[NodeId]
+) -> list[Endpoint]:
+    """Return the endpoints, with the others passed over where a preferred node has a backend.
 
     Args:
         endpoints: All task endpoints of one network.
-        own: This node's ID.
+        balance: Only the services with this method are affected.
+        preferred: The result of `balance.preferred_nodes` for this node.
     """
     served = {
         (it.record.service, it.record.ports)
         for it in endpoints
-        if it.record.traffic.balance is Balance.LOCAL and it.owner == own and it.is_backend
+        if it.record.traffic.balance is balance and it.owner in preferred and it.is_backend
     }
     if not served:
         return endpoints
     return [
         replace(it, is_passed_over=True)
-        if it.owner != own and (it.record.service, it.record.ports) in served
+        if it.owner not in preferred and (it.record.service, it.record.ports) in served
         else it
         for it in endpoints
     ]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from ipaddress import IPv4Network
 
 from msgspec.structs import replace
@@ -122,6 +122,7 @@ def service_tables(
     """
     found = snapshot.services.get(service)
     balance = found.spec.settings.traffic.balance if found else Balance.ROUND_ROBIN
+    zones = {key: it.spec.zone for key, it in snapshot.nodes.items()}
     balancers: dict[str, BalancerRow] = {}
     for target in targets_of(found.endpoint if found else None):
         by_address = _tasks_by_address(target, tasks, snapshot, pool)
@@ -129,10 +130,10 @@ def service_tables(
         compared, row = None, None
         for node, report in reports.items():
             if backends := report.backends.get(target):
-                if balance is Balance.LOCAL:
-                    row = _compare(node, target, backends, by_address, is_local=True)
-                elif row is None or backends != compared:  # most nodes have identical backends
-                    compared, row = backends, _compare(node, target, backends, by_address)
+                preferred = balance.preferred_nodes(node, zones)
+                if row is None or (backends, preferred) != compared:  # equal for most nodes
+                    compared = (backends, preferred)
+                    row = _compare(node, target, backends, by_address, preferred)
                     if is_narrowed and all(backends):  # each task uses one replica
                         row = replace(row, desired=len(row.actual), missing=[])
                 balancers[f"{node} {target}"] = replace(row, node=node)
@@ -171,16 +172,14 @@ def _compare(
     target: str,
     backends: list[list[str]],
     by_address: Mapping[str, TaskRow],
-    *,
-    is_local: bool = False,
+    preferred: Collection[str],
 ) -> BalancerRow:
     def named(addresses: Iterable[str]) -> list[str]:
         return sorted(by_address[a].name if a in by_address else a for a in addresses)
 
     backends = [each[: len(by_address) + SURPLUS_MAX] for each in backends[:VARIANTS_MAX]]
     desired = {address for address, row in by_address.items() if row.is_serving}
-    if is_local:
-        desired = {it for it in desired if by_address[it].node == node} or desired
+    desired = {it for it in desired if by_address[it].node in preferred} or desired
     anywhere = set[str]().union(*backends)
     missing = desired - anywhere.intersection(*backends)
     return BalancerRow(

@@ -16,6 +16,7 @@ from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, EndpointRecord, Ph
 from cluster.model.assignment import Assignment, ClusterInfo, HttpsInfo
 from cluster.model.https.settings import HttpRouting, Https, Location
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.labels import ZONE_LABEL, ServiceSettings, TrafficSettings
 from cluster.model.node import Node, NodeDescription, NodeSpec
 from cluster.model.service import (
     Endpoint,
@@ -49,19 +50,22 @@ def worker_snapshot(
     """
     remote: dict[TaskId, Task] = {}
     endpoints: dict[ServiceId, Endpoint] = {}
+    traffic = defaultdict[ServiceId, TrafficSettings](TrafficSettings)
     for scope, owner, record in records:
+        traffic[record.service] = record.traffic
         task = remote.get(record.task) or _task(owner, record)
         remote[task.id] = _attached(task, NetworkId(scope), record)
         known = endpoints.get(record.service, Endpoint())
         endpoints[record.service] = _extended(known, NetworkId(scope), record)
     endpoints |= {service.id: service.endpoint for service in assignment.services.values()}
+    traffic |= {key: service.settings.traffic for key, service in assignment.services.items()}
     tasks = tasks_of((remote | assignment.tasks).values())
     names = _https_by_service(info.https)
     return Snapshot(
         nodes={
             n.id: Node(
                 n.id,
-                NodeSpec(n.role),
+                NodeSpec(n.role, labels={ZONE_LABEL: n.zone} if n.zone else {}),
                 NodeDescription(n.hostname),
                 n.index,
                 n.address,
@@ -71,7 +75,11 @@ def worker_snapshot(
         },
         networks=assignment.networks,
         services={
-            key: Service(key, _spec(group.values(), names.get(key)), endpoint=endpoints.get(key))
+            key: Service(
+                key,
+                _spec(group.values(), names.get(key), traffic[key]),
+                endpoint=endpoints.get(key),
+            )
             for key, group in tasks.by_service.items()
             if TaskId(key) not in group  # skip standalone containers
         },
@@ -127,7 +135,7 @@ def _https_by_service(routes: Iterable[HttpsInfo]) -> dict[ServiceId, Https]:
     }
 
 
-def _spec(tasks: Collection[Task], https: Https | None) -> ServiceSpec:
+def _spec(tasks: Collection[Task], https: Https | None, traffic: TrafficSettings) -> ServiceSpec:
     newest = max(tasks, key=lambda task: task.meta.created_at)
     selected = [task for task in tasks if not is_ended(task.desired_state)]
     networks = {a.network: a.aliases for task in tasks for a in task.attachments}
@@ -142,4 +150,5 @@ def _spec(tasks: Collection[Task], https: Https | None) -> ServiceSpec:
         mode=ServiceMode.REPLICATED if newest.slot else ServiceMode.GLOBAL,
         replicas=len({task.slot for task in selected}),
         https=https,
+        settings=ServiceSettings(traffic),
     )

@@ -126,8 +126,10 @@ class Case:
             if self.destination.balance is Balance.CLIENT_IP:
                 client = int(IPv4Address(self.address_of(self.source)))
                 running.sort(key=lambda it: score(client, IPv4Address(it[0])))
-            elif self.destination.balance is Balance.LOCAL:
-                running.sort(key=lambda it: it[1].node != self.source.node)
+            elif self.source.node is not None:
+                zones = {key: it.spec.zone for key, it in self.snapshot.nodes.items()}
+                preferred = self.destination.balance.preferred_nodes(self.source.node, zones)
+                running.sort(key=lambda it: it[1].node not in preferred)
         return dict(running[:REPLICAS_MAX])
 
     @cached_property

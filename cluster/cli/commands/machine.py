@@ -8,8 +8,8 @@ Invariants:
 - A new node receives neither tasks nor a Raft vote before its connectivity to the other nodes is
   checked. Only a cluster member can run that check. The host therefore joins as a paused worker,
   and is activated or promoted afterward. The manager join token is never sent to the host.
-- A host could claim another node's ID. Before a node is promoted or removed, a random value (nonce)
-  is therefore sent to that node through the cluster, and the host must repeat it over SSH.
+- A host could claim another node's ID. Before a node is labeled, promoted or removed, a random
+  value (nonce) is therefore sent to it through the cluster, and the host must repeat it over SSH.
 - Only a manager's build of the package is installed on other hosts, and only within its context.
 """
 
@@ -33,7 +33,7 @@ from cluster.cli.provision.host import print_step
 from cluster.cli.provision.ssh import RemoteShell, connect
 from cluster.cli.terminal.options import client, context_name
 from cluster.cli.terminal.output import echo
-from cluster.cli.terminal.values import duration_ns
+from cluster.cli.terminal.values import duration_ns, key_values
 from cluster.client import contexts, fallback
 from cluster.client.api import Client
 from cluster.client.errors import CliError
@@ -48,6 +48,12 @@ _IN_A_CLUSTER = (
 _NOT_REMOVED = "the host reports no membership, so no node was removed: check `hivewire node ls`"
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
+_label_option = click.option(
+    "--label",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Add or update a node label, such as zone=home. Repeatable.",
+)
 
 
 def _ssh_options(function: _Function) -> _Function:
@@ -106,6 +112,7 @@ def machine() -> None:
     default=True,
     help="Encrypt all overlay networks. Enabled by default, and cannot be changed later.",
 )
+@_label_option
 @address_options
 @_install_options
 @_ssh_options
@@ -114,6 +121,7 @@ def init(
     destination: str,
     name: str,
     encrypt: bool,
+    label: tuple[str, ...],
     package: str,
     force: bool,
     identity: str | None,
@@ -147,6 +155,7 @@ def init(
         contexts.remember(name, entry._replace(node=node))
         daemon = fallback.connect(name)
         members.wait(remote, lambda: members.unready(daemon, remote, node), members.WAIT_S)
+        members.add_labels(daemon, node, key_values(label))
         members.summarize(remote, members.inspect(daemon, node))
     make_default(name)
 
@@ -163,6 +172,7 @@ def init(
     metavar="HOST[:PORT]",
     help="Address of the manager to join. Defaults to the connected manager's address.",
 )
+@_label_option
 @address_options
 @_install_options
 @_ssh_options
@@ -172,6 +182,7 @@ def add(
     package: str,
     manager: bool,
     join_addr: str,
+    label: tuple[str, ...],
     force: bool,
     identity: str | None,
     ssh_option: tuple[str, ...],
@@ -199,8 +210,9 @@ def add(
             checked = host.run_doctor(remote)
             members.report(remote, checked, "the host has not joined", force=force)
             node = members.join(daemon, remote, token, join_addr, _flags(addresses))
-        if manager:
+        if manager or label:
             members.verify_identity(daemon, remote, node)
+        members.add_labels(daemon, node, key_values(label))
         members.admit(daemon, remote, node, checked, force=force)
         if manager:
             members.set_role(daemon, remote, node, "manager")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 
 from cluster.cli.provision import host
@@ -178,6 +178,12 @@ def summarize(remote: RemoteShell, node: JsonObject) -> None:
             remote,
             f"run `hivewire node update --availability active {name}` to let it accept tasks",
         )
+
+
+def add_labels(daemon: Client, node: str, labels: Mapping[str, str]) -> None:
+    """Add or update labels of a node, and keep its others."""
+    if labels:
+        update(daemon, node, Labels={**inspect(daemon, node).fields("Spec.Labels"), **labels})
 
 
 def set_role(daemon: Client, remote: RemoteShell, node: str, role: str) -> None:

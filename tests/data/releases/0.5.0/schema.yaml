@@ -705,6 +705,7 @@ cluster.model.assignment.NodeInfo:
   state: [NodeState, false, null]
   terminates_tls: [bool, true, null]
   tunnel_key: [bytes, true, null]
+  zone: [str, true, null]
 cluster.model.assignment.PathInfo:
   is_h2: [bool, true, null]
   is_withheld: [bool, true, null]
@@ -991,10 +992,12 @@ cluster.model.labels:
   TIMEZONE_LABEL: [hivewire.schedule.timezone, true, null]
   UNCHECKED_LABEL: [hivewire.unchecked, true, null]
   VOLUMES_MISSING_LABEL: [hivewire.volumes-missing, true, null]
+  ZONE_LABEL: [zone, true, null]
 cluster.model.labels.Balance:
   CLIENT_IP: ['''client-ip''', false, null]
   LOCAL: ['''local''', false, null]
   ROUND_ROBIN: ['''round-robin''', false, null]
+  ZONE: ['''zone''', false, null]
 cluster.model.labels.RateLimit:
   period_s: [int, false, 0]
   requests: [int, false, 0]

@@ -1,4 +1,4 @@
-"""The balancing methods `local` and `client-ip`, from endpoint records to backends."""
+"""The balancing methods `local`, `zone` and `client-ip`, from endpoint records to backends."""
 
 from __future__ import annotations
 
@@ -34,7 +34,12 @@ from tests.unit.dataplane.proxy.test_messages import received
 BACKENDS = st.lists(st.ip_addresses(v=4), min_size=2, max_size=6, unique=True).map(tuple)
 
 
-def planned(balance: Balance, phase: Phase = Phase.SERVING, local: int = 1) -> PlanResult:
+def planned(
+    balance: Balance,
+    phase: Phase = Phase.SERVING,
+    local: int = 1,
+    zones: tuple[str, str] = ("", ""),
+) -> PlanResult:
     """Return the plan of a rootless node, for a service that also has two replicas elsewhere."""
     web = objects.service(EndpointMode.VIP, objects.published())
     tasks = [task(10 + number) for number in range(local)]
@@ -54,6 +59,8 @@ def planned(balance: Balance, phase: Phase = Phase.SERVING, local: int = 1) -> P
         for scope, found in records.items()
     }
     info = replace(objects.info(), https=(HttpsInfo(WEB, ("web.example",), "bytes", None),))
+    nodes = (replace(it, zone=zone) for it, zone in zip(info.nodes, zones, strict=False))
+    info = replace(info, nodes=tuple(nodes))
     phases, reading = dict.fromkeys(assigned.tasks, phase), DecodedRecords({B: ""}, endpoints)
     result = plan(PlanInputs(A, assigned, info, phases, phases, reading, has_reachable_ports=False))
     assert result is not None
@@ -88,6 +95,24 @@ def test_method_applies_to_every_path(balance: Balance, phase: Phase, backends: 
     assert found == [(backends, balance is Balance.CLIENT_IP)] * 4
     names = {name.name: name.addresses for name in network.names}
     assert len(names["tasks.web"]) == 2 + (phase is Phase.SERVING)
+
+
+@pytest.mark.parametrize(
+    ("zones", "phase", "backends"),
+    [
+        (("home", "home"), Phase.SERVING, 3),
+        (("home", "cloud"), Phase.SERVING, 1),
+        (("home", ""), Phase.SERVING, 1),
+        (("", "cloud"), Phase.SERVING, 3),
+        (("home", "cloud"), Phase.DRAINING, 2),
+        (("home", "cloud"), Phase.NOT_LISTENING, 2),
+    ],
+)
+def test_zone_applies_to_every_path(zones: tuple[str, str], phase: Phase, backends: int) -> None:
+    result = planned(Balance.ZONE, phase, zones=zones)
+    assert len(result.plan.networks[0].services[0].backends) == backends
+    assert len(result.plan.ports[0].backends) == backends
+    assert [len(it.backends) for it in routes(result)] == [backends] * 2
 
 
 def test_each_task_uses_one_backend_of_a_sticky_vip() -> None:

@@ -154,6 +154,18 @@ def test_https_is_forwarded_only_to_reachable_nodes(*, is_routed: bool) -> None:
     assert [str(it.address) for it in route.backends] == ["100.64.2.254"]
 
 
+def test_https_is_forwarded_within_the_zone_while_that_is_reachable() -> None:
+    seen = view()
+    own, far, near = seen.info.nodes
+    nodes = (replace(own, terminates_tls=False, zone="home"), far, replace(near, zone="home"))
+    seen = replace(seen, info=replace(seen.info, nodes=nodes, https=(site(WEB, is_routed=False),)))
+    for inputs, address in ((seen, "100.64.3.254"), (breaking(seen, VXLAN_TO_C), "100.64.2.254")):
+        result = plan(inputs)
+        assert result is not None
+        (route,) = result.https_routes.ports[0].routes
+        assert [str(it.address) for it in route.backends] == [address]
+
+
 def test_replica_without_listener_keeps_its_names_and_routes_but_gets_no_connections() -> None:
     closed = view(endpoint(B, 2, Phase.NOT_LISTENING), endpoint(C, 3))
     healthy = view(endpoint(B, 2), endpoint(C, 3))

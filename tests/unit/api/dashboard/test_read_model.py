@@ -28,6 +28,7 @@ from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import FloatingAddress, FloatingInfo
 from cluster.model.faults import Fault, FaultKind
 from cluster.model.ids import ClusterId, Meta, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.labels import Balance, TrafficSettings
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Availability, NodeDescription, Role
 from cluster.model.problems import by_object
@@ -50,6 +51,7 @@ from dataplane.proxy.messages import RouteStats
 from dataplane.proxy.routes import UDP, V6
 from tests.fakes.backend import make_node
 from tests.fakes.specs import with_labels
+from tests.unit.agent import objects
 
 NODE, NET, WEB = NodeId("n1"), NetworkId("net"), ServiceId("s1")
 SERVICE = Service(
@@ -221,6 +223,21 @@ def test_worker_snapshot_includes_remote_replicas_from_gossip() -> None:
 
     assert (row.level, row.ready, row.desired) == ("ok", 1, 1)
     assert (row.networks, row.ports) == ({"net": "10.0.0.99"}, ["8080:80/tcp"])
+
+
+@pytest.mark.parametrize("balance", [Balance.LOCAL, Balance.ZONE])
+def test_worker_expects_only_the_preferred_replicas(balance: Balance) -> None:
+    own, far = objects.info(objects.A, objects.B).nodes
+    info = replace(objects.info(), nodes=(replace(own, zone="home"), far))
+    near, other = (replace(objects.record(it), traffic=TrafficSettings(balance)) for it in (2, 3))
+    snapshot = worker_snapshot(info, Assignment(), [("net", own.id, near), ("net", far.id, other)])
+    reports = {own.id: ServiceReport({f"net/{near.vip}": [[str(near.address)]]}, {}, [], None)}
+    rows = task_rows(snapshot.tasks.values(), {}, (), 0)
+    (row,) = service_tables(near.service, rows, reports, snapshot, GATEWAY_POOL)[
+        "balancers"
+    ].values()
+    assert isinstance(row, BalancerRow)
+    assert (row.desired, row.missing) == (1, [])
 
 
 def test_timeline_drops_oldest_rows_at_limit() -> None:

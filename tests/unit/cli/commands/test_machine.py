@@ -79,6 +79,7 @@ async def claims(
         ("rm --force", [VICTIM], "failed to prove"),
         ("rm", [VICTIM[:5]], "another cluster"),
         ("add --manager --force", [VICTIM], "failed to prove"),
+        ("add --label zone=home", [VICTIM], "failed to prove"),
         ("upgrade", [""], "not in the cluster"),
         ("add", ["", "", VICTIM], "expected the ID of a new node"),
     ],
@@ -91,6 +92,13 @@ async def test_machine_changes_nothing_when_it_claims_another_node(
     output = await shell.run("machine", *command.split(), "host", code=1)
     assert shell.backend.snapshot() is before
     assert error in output
+
+
+async def test_machine_add_sets_labels_and_keeps_others(shell: Shell, claims: list[str]) -> None:
+    claims.append(OWN)
+    await shell.run("node", "update", "--label-add=zone=old", "--label-add=disk=ssd", OWN)
+    await shell.run("machine", "add", "--label=zone=home", "host")
+    assert shell.backend.snapshot().nodes[OWN].spec.labels == {"zone": "home", "disk": "ssd"}
 
 
 async def test_machine_rm_removes_the_proven_node(shell: Shell, claims: list[str]) -> None:
