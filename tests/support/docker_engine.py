@@ -1,0 +1,83 @@
+"""A real Docker Engine on a test host that has its own network and PID namespaces and `/run`.
+
+The Engine keeps its files under `/run`, and ends with the host. It changes neither the files nor
+the kernel modules of the machine that runs the tests.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from tests.e2e.lab import wait_until
+from tests.support.prerequisites import DOCKER, Prerequisite, program
+
+_PROGRAMS = ("dockerd", "docker-proxy", "containerd", "containerd-shim-runc-v2", "runc", "iptables")
+DOCKER_ENGINE = Prerequisite("the Docker Engine", depends_on=(DOCKER, *map(program, _PROGRAMS)))
+_ROOT = "/run/dockerd"
+_START = f"""
+mkdir -p {_ROOT}/bin {_ROOT}/etc; cd {_ROOT}
+ln -sf /bin/false bin/modprobe
+for name in iptables ip6tables; do ln -sf "$(command -v $name-$BACKEND)" bin/$name; done
+echo '{{}}' >daemon.json
+: >log
+if dockerd --version | grep -q 'version 20'; then  # it would create /etc/docker/key.json
+    echo '{{"deprecated-key-path": "{_ROOT}/etc/key.json"}}' >daemon.json
+fi
+mount --rbind -o ro /opt /opt  # containerd would create /opt/containerd
+# With the variable `container`, it loads no AppArmor profile.
+container=test PATH={_ROOT}/bin:$PATH setsid dockerd --config-file daemon.json \
+    --data-root {_ROOT}/data --storage-driver vfs --cgroup-parent / \
+    --exec-opt native.cgroupdriver=cgroupfs $OPTIONS </dev/null >log 2>&1 &
+echo $! >pid
+"""
+
+
+@dataclass(frozen=True)
+class DockerEngine:
+    """The Engine of one test host.
+
+    Attributes:
+        run: Runs a shell script as root on that host, and returns its output.
+    """
+
+    run: Callable[[str], str]
+
+    def start(self, options: str = "", *, backend: str = "nft") -> None:
+        """Start `dockerd` with the iptables backend `nft` or `legacy`, and wait for its API."""
+        variables = f"BACKEND={backend} OPTIONS={shlex.quote(options)}"
+        self._run(f"{variables} unshare --mount sh -ec {shlex.quote(_START)}")
+        wait_until("dockerd is ready", lambda: "API listen" in self._log() or not self._is_alive())
+        assert self._is_alive(), self._log()
+
+    def stop(self) -> None:
+        """Stop `dockerd` and its containers. As on any host, its firewall rules remain."""
+        self.run(f"kill $(cat {_ROOT}/pid)")
+        wait_until("dockerd has exited", lambda: not self._is_alive())
+
+    def docker(self, arguments: str) -> str:
+        """Run the Docker CLI against this Engine, and return its output."""
+        return self._run(f"docker --host unix:///run/docker.sock {arguments}")
+
+    def serve(self, name: str, options: str = "") -> None:
+        """Run a container with `/busybox` that answers HTTP requests on port 80 with its name."""
+        if not self.docker("images --quiet busybox"):
+            self._run(f"cd {_ROOT}; cp $(command -v busybox) .; tar -cf image.tar busybox")
+            self.docker(f"import {_ROOT}/image.tar busybox")
+        script = f"echo {name} >index.html; exec /busybox httpd -f"
+        self.docker(
+            f"run --detach --name {name} --stop-signal KILL {options} "
+            f"busybox /busybox sh -c '{script}'"
+        )
+
+    def _run(self, script: str) -> str:
+        # `deploy/setup` unpacks the programs into the virtual environment.
+        return self.run(f"PATH=$PATH:{shlex.quote(os.environ['PATH'])}; {script}")
+
+    def _log(self) -> str:
+        return self.run(f"cat {_ROOT}/log")
+
+    def _is_alive(self) -> bool:
+        return bool(self.run(f"readlink /proc/$(cat {_ROOT}/pid)/exe || true"))
