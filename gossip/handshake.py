@@ -108,7 +108,7 @@ class Handshakes:
         if is_answer and now <= member.challenge_created_at + _CHALLENGE_TTL_S:
             member.challenge = 0
             self._on_verified(member, hello, salt, now)
-            self._core.members.note_source(member, source)
+            member.path.is_working |= source == member.reached_at
         if member.salt == salt:
             self._learn_address(member, (hello.host, hello.port), source, now=now)
         if hello.challenge and self._outbox.may_respond(member, now=now):
@@ -125,7 +125,7 @@ class Handshakes:
         This prevents a member from directing other nodes' traffic at a third party.
         """
         if source == home:
-            member.address, member.translated = home, None
+            member.advertise(home)
         elif home != member.address and self._outbox.may_respond(member, now=now):
             self._send_hello(member, now=now, to=home)
 

@@ -11,7 +11,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from gossip.keys import Cipher, node_tag
 from gossip.messages import Address, MemberState
@@ -27,6 +27,18 @@ new one.
 
 
 @dataclass(frozen=True, slots=True)
+class Roaming:
+    """The IP addresses at which a member may answer besides its advertised one (see `paths`)."""
+
+    lan_hosts: tuple[str, ...] = ()
+    """Its addresses behind NAT, which are preferred."""
+    seen_hosts: tuple[str, ...] = ()
+    """The addresses that it had in connections outside gossip."""
+    last_host: str = ""
+    """The address that this node's previous daemon used, which this one starts with."""
+
+
+@dataclass(frozen=True, slots=True)
 class MemberEntry:
     """One entry of the member list that the managers distribute."""
 
@@ -37,6 +49,30 @@ class MemberEntry:
     """IP address of the node for data-plane traffic."""
     public: bytes = field(repr=False)
     """The node's public keys (see `keys.NodeKeys`)."""
+    roaming: Roaming | None = None
+    """None if the node may answer only at its advertised IP address, although at any port."""
+
+
+@dataclass(slots=True)
+class PathState:
+    """The state of the search for the address at which one member answers (see `paths`)."""
+
+    address: Address | None = None
+    """The address that has replaced the advertised one."""
+    is_working: bool = False
+    """Whether the address in use has answered, and has not fallen silent since."""
+    misses: int = 0
+    """The number of rounds that have begun since its last answer."""
+    source: Address | None = None
+    """The latest other source of the member's packets."""
+    listed: list[Address] = field(default_factory=list[Address])
+    """The candidates as of the last member list."""
+    challenges: dict[Address, tuple[int, float]] = field(
+        default_factory=dict[Address, tuple[int, float]]
+    )
+    """The sequence number and creation time of each candidate's unanswered challenge."""
+    round_at: float = -1e9
+    timer: int = 0
 
 
 @dataclass(slots=True)
@@ -63,7 +99,7 @@ class Member:
     node_id: str
     tag: bytes
     address: Address
-    """The member's gossip IP address and port.
+    """The member's advertised gossip IP address and port.
 
     It comes from the latest handshake or, before the first one, from the managers' member list.
     """
@@ -88,8 +124,7 @@ class Member:
     salt: bytes = b""
     """Random prefix of the encryption nonces in the member's packets. It changes on each restart.
     """
-    translated: Address | None = None
-    """Source address of the member's packets if NAT changes their port, otherwise None."""
+    path: PathState = field(default_factory=PathState)
     cipher: Cipher | None = None
     """Cipher shared with the member, derived on first use."""
     windows: dict[bytes, tuple[int, int]] = field(default_factory=dict[bytes, tuple[int, int]])
@@ -113,12 +148,24 @@ class Member:
 
     @property
     def reached_at(self) -> Address:
-        """The IP address and port to which packets for this member are sent.
+        """The IP address and port to which packets for this member are sent."""
+        return self.path.address or self.address
 
-        If a NAT device changes the source port of the member's packets, the changed port is used,
-        because the device accepts replies only there (RFC 4787).
-        """
-        return self.translated or self.address
+    @property
+    def stream_address(self) -> Address:
+        """The address for TCP connections. A port that NAT has mapped admits only UDP."""
+        return self.reached_at[0], self.address[1]
+
+    @property
+    def data_reached_at(self) -> str:
+        """The IP address for data-plane traffic. It follows gossip unless it is a separate one."""
+        return self.reached_at[0] if self.data_address == self.address[0] else self.data_address
+
+    def advertise(self, address: Address) -> None:
+        """Set the advertised address. A new one also becomes the address in use."""
+        if address != self.address:
+            self.address = address
+            self.path = PathState(timer=self.path.timer)
 
     def accept_counter(self, salt: bytes, counter: int) -> bool:
         """Record a packet's counter, and return False if the packet is a replay (RFC 4303, 3.4.3).
@@ -204,6 +251,8 @@ class Members:
                 continue
             tag, address = node_tag(node_id), (one.host, one.port)
             member = Member(one, node_id, tag, address, one.data_address, now)
+            if one.roaming is not None and one.roaming.last_host:
+                member.path.address = one.roaming.last_host, one.port
             self._all[node_id] = self._tags[tag] = self._gone[node_id] = member
             self.version += 1
         if removed:
@@ -232,14 +281,6 @@ class Members:
             self._gone[member.node_id] = member
         self.version += 1
 
-    def note_source(self, member: Member, source: Address) -> None:
-        """Record the source address of a member's packet, to detect port translation by NAT."""
-        if source == member.address:
-            member.translated = None
-        elif source[0] == member.address[0]:
-            is_relay = any(source == other.address for other in self._all.values())
-            member.translated = member.translated if is_relay else source
-
     def mark_alive(self, members: Iterable[Member]) -> None:
         """Set several members to ALIVE without a handshake. Used by simulations and tests."""
         for member in members:
@@ -249,12 +290,16 @@ class Members:
         self.version += 1
 
     def _relist(self, member: Member, listed: MemberEntry) -> None:
+        if listed.roaming != member.entry.roaming:
+            member.entry = replace(member.entry, roaming=listed.roaming)
+            if listed.roaming is None:
+                member.path = PathState(timer=member.path.timer)
         if listed == member.entry:
             return
         if listed.public != member.entry.public:
             member.cipher = None
         member.entry = listed
-        member.address, member.data_address = (listed.host, listed.port), listed.data_address
-        member.translated = None
+        member.advertise((listed.host, listed.port))
+        member.data_address = listed.data_address
         member.retry_s = member.retry_at = 0.0  # earlier attempts used the old entry
         self.version += 1

@@ -124,7 +124,9 @@ class Outbox:
 
         Each item of `bodies` is a list of encoded messages, and becomes one frame.
         """
-        self.pushes.append(StreamPush(member.node_id, member.address, tuple(map(pack, bodies))))
+        self.pushes.append(
+            StreamPush(member.node_id, member.stream_address, tuple(map(pack, bodies)))
+        )
 
     def drain(self) -> list[tuple[bytes, Address]]:
         """Empty the buffer, and return the datagrams to send with their destinations."""

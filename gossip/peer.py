@@ -26,6 +26,7 @@ from gossip.notes import NotesByNode
 from gossip.protocol import GossipProtocol
 from gossip.transport import Sockets, Transport
 from gossip.views import (
+    AddressChanged,
     Event,
     GossipStats,
     IdentityConflict,
@@ -290,6 +291,8 @@ class Peer:
                 logger.info(
                     "gossip member state changed node=%s state=%s", event.node_id, event.state.name
                 )
+            case AddressChanged(node_id, address):
+                logger.info("gossip member moved node=%s address=%s port=%d", node_id, *address)
             case PathChanged(is_relay_only=True):
                 logger.warning(
                     (

@@ -29,6 +29,7 @@ from gossip.messages import NODES, Address, Delta, InvalidError, MemberState, Me
 from gossip.notes import Notes, NotesByNode
 from gossip.outbox import Outbox, StreamPush
 from gossip.packets import unpack_untrusted
+from gossip.paths import Paths
 from gossip.queues import Queues
 from gossip.replication.anti_entropy import Syncer
 from gossip.replication.digests import Digests
@@ -107,6 +108,7 @@ class GossipProtocol:
         self._membership.prober.on_probe = self._sync.piggyback
         self._validator = Validator(core, self._signatures, scopes, disseminator, self._sync)
         self._notes = Notes(core, outbox, self._membership.prober.send_via_relays)
+        self._paths = Paths(core, outbox, self._membership.reachability)
         self._since: float | None = None
         self._has_left = False
         self._now = 0.0
@@ -151,6 +153,7 @@ class GossipProtocol:
         """
         others = [one for one in listed if one.node_id != self._core.node_id]
         self._membership.set_members(others, now=now)
+        self._paths.check_listed(now=now)
 
     def set_wall_offset(self, wall_offset_s: float) -> None:
         """Update the offset of Unix time from monotonic time, which changes if the clock is set."""
@@ -253,10 +256,12 @@ class GossipProtocol:
             return
         if not member.accept_counter(header.salt, header.counter):
             counters.replayed += 1
-        elif header.salt != member.salt:
+            return
+        if header.salt != member.salt:
             self._handle_unverified(messages, member, header.salt, source, now=now)
         else:
             self._handle_verified(messages, member, header.salt, source, now=now)
+        self._paths.note_source(member, source, now=now)
 
     def receive_frame(self, data: bytes, *, peer: str, now: float) -> bool:
         """Process one frame received over TLS. Only batches of records (`Delta`) in it are used.
@@ -289,7 +294,7 @@ class GossipProtocol:
 
     def is_member_host(self, host: str) -> bool:
         """Return whether the IP address `host` belongs to a member."""
-        return any(member.address[0] == host for member in self._core.members.all())
+        return any(member.reached_at[0] == host for member in self._core.members.all())
 
     def next_timer(self) -> float:
         """Return the monotonic time at which `handle_timer` must next be called."""
@@ -405,8 +410,6 @@ class GossipProtocol:
         self, messages: list[Message], member: Member, salt: bytes, source: Address, *, now: float
     ) -> None:
         self._signatures.begin_packet(member.node_id)
-        if source != member.reached_at:
-            self._core.members.note_source(member, source)
         for message in messages:
             self._dispatch(message, member, salt, source, now=now)
         if member.is_live:
@@ -414,15 +417,17 @@ class GossipProtocol:
         else:
             self._membership.handshakes.reverify(member, now=now)
 
-    def _dispatch(  # noqa: C901 - one case for each kind
+    def _dispatch(  # noqa: C901, PLR0912 - one case for each kind
         self, message: Message, member: Member, salt: bytes, source: Address, *, now: float
     ) -> None:
         prober = self._membership.prober
         match message:
             case wire.Ping():  # most frequent types first
-                prober.handle_ping(message, member, source, now=now)
+                if not self._paths.is_relayed_challenge(message, member, source):
+                    prober.handle_ping(message, member, source, now=now)
             case wire.Ack():
                 prober.handle_ack(message, member, now=now)
+                self._paths.handle_ack(message, member, now=now)
             case wire.Digest():
                 self._sync.handle_digest(message, member, now=now)
             case wire.Update():

@@ -25,11 +25,22 @@ def members(
     """
     me = membership.handshakes.local_hello
     views = [
-        MemberView(core.node_id, state, me.host, me.port, me.data_address, me.incarnation, since)
+        MemberView(
+            core.node_id,
+            state,
+            me.host,
+            me.port,
+            me.data_address,
+            me.incarnation,
+            since,
+            advertised=me.host,
+        )
     ]
     views += (
         MemberView(
-            *(m.node_id, m.state, *m.address, m.data_address, m.incarnation, m.since, m.reporter),
+            *(m.node_id, m.state, *m.reached_at, m.data_reached_at, m.incarnation, m.since),
+            reporter=m.reporter,
+            advertised=m.address[0],
             suspicion_ends_at=membership.suspicions.deadline(m.node_id),
             round_trip_s=membership.reachability.round_trip_s(m.node_id),
             is_relay_only=membership.reachability.is_relay_only(m.node_id),

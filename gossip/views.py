@@ -6,7 +6,7 @@ from bisect import bisect_left
 from dataclasses import dataclass, field
 from typing import Annotated
 
-from gossip.messages import MemberState
+from gossip.messages import Address, MemberState
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,6 +16,7 @@ class MemberView:
     node_id: str
     state: MemberState
     address: str
+    """The IP address in use, which NAT can make differ from `advertised`."""
     port: int
     data_address: str
     incarnation: int
@@ -38,6 +39,7 @@ class MemberView:
 
     This can become true before the state changes to SUSPECT.
     """
+    advertised: str = ""
 
     @property
     def is_suspected(self) -> bool:
@@ -108,6 +110,14 @@ class MemberChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class AddressChanged:
+    """An event reporting that a member is now reached at another address."""
+
+    node_id: str
+    address: Address
+
+
+@dataclass(frozen=True, slots=True)
 class PathChanged:
     """An event reporting that a member became reachable only through relays, or directly again."""
 
@@ -154,6 +164,7 @@ class IdentityConflict:
 Event = (
     MemberChanged
     | MemberSlow
+    | AddressChanged
     | PathChanged
     | RecordsChanged
     | ResponsivenessChanged

@@ -32,6 +32,7 @@ from cluster.model.assignment import ClusterInfo
 from cluster.model.faults import Fault, FaultKind, safe_identifier
 from cluster.model.https.settings import PORT
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
+from cluster.model.nat import may_nat_separate
 from cluster.model.node import (
     Condition,
     Feature,
@@ -212,7 +213,11 @@ def _reported(
         service = snapshot.services.get(services[0]) if services else None
         name = service.spec.name if service else "SERVICE"
         subject = safe_identifier(subject)
-        yield _of_node(fault.kind, *about, services, subject=subject, service=name, **ports)
+        kind: str = fault.kind
+        if peer and kind == FaultKind.LINK_BROKEN and may_nat_separate(info, about[0], peer.id):
+            kind = "nat-blocked"
+            ports["gossip_port"] = peer.gossip_port
+        yield _of_node(kind, *about, services, subject=subject, service=name, **ports)
 
 
 def _resolve(subject: str, snapshot: Snapshot) -> tuple[str, list[ServiceId]]:

@@ -30,6 +30,7 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.model.ids import Meta, NodeId
+from cluster.model.nat import is_behind_nat
 from cluster.model.node import (
     GOSSIP_PORT,
     ROOTLESS_IPV6,
@@ -117,7 +118,14 @@ def new_node(
 def storable_description(sent: Registration, seen_address: str, level: int) -> NodeDescription:
     """Return the description to store at a protocol level, for a connection from `seen_address`."""
     is_verified = sent.gossip_port != GOSSIP_PORT and sent.address in ("", seen_address)
-    description = replace(sent.description, has_verified_gossip_port=is_verified)
+    has_moved = seen_address != sent.address and all(
+        is_behind_nat(it, sent.description) for it in (sent.address, seen_address)
+    )
+    description = replace(
+        sent.description,
+        has_verified_gossip_port=is_verified,
+        seen_address=seen_address if has_moved else "",
+    )
     return without_newer_fields(description, level)
 
 

@@ -156,6 +156,11 @@ class NodeInfo:
     """See `NodeDescription.has_verified_gossip_port`."""
     zone: str = ""
     """See `NodeSpec.zone`."""
+    is_behind_nat: bool = False
+    lan_addresses: tuple[str, ...] = ()
+    """Some private addresses of a node that is behind NAT."""
+    seen_address: str = ""
+    """See `NodeDescription.seen_address`."""
 
 
 @dataclass(frozen=True, slots=True)

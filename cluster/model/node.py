@@ -301,6 +301,11 @@ class NodeDescription:
 
     The manager sets this, whatever the node reports.
     """
+    seen_address: Annotated[str, Since(2, "changed NAT addresses")] = ""
+    """The public source address of the node's session, if NAT has replaced the advertised one.
+
+    The manager sets this too.
+    """
 
 
 def port_conflicts(description: NodeDescription, port: PortSpec) -> list[str]:

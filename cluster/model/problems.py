@@ -114,6 +114,16 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "cannot reach {subject} by gossip or by tunnel, so it avoids the replicas there if it can",
         "Repair the route, or allow all of the cluster's ports, " + _BETWEEN,
     ),
+    "nat-blocked": (
+        ERROR,
+        "cannot reach {subject} at any address, and both are behind NAT",
+        (
+            "Forward {gossip_port}/udp and {wireguard_port}/udp to {subject}, which must advertise "
+            "its public address, or run the cluster over a VPN. If both share a LAN, allow these "
+            "ports there. Meanwhile, the service label hivewire.balance=zone keeps connections "
+            "within each site"
+        ),
+    ),
     FaultKind.VXLAN_BROKEN: (
         ERROR,
         "cannot reach {subject} through VXLAN, so it avoids the replicas there if it can",

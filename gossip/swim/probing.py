@@ -281,7 +281,7 @@ class Prober:
 
     def _number(self) -> int:
         """Return an unpredictable sequence number, so that acks cannot be prepared in advance."""
-        return self._core.rng.getrandbits(64)
+        return self._core.rng.getrandbits(63)  # higher numbers are for `gossip.paths`
 
     def _request(self, probe: _Probe, number: int) -> None:
         self._pending[number] = probe
@@ -331,7 +331,7 @@ class Prober:
         """Connect to a suspect's host, which has accepted `accepted` connections so far."""
         if self._is_current(held):
             held.has_host_accepted = False
-            self._outbox.host_checks[held.member.node_id] = held.member.address
+            self._outbox.host_checks[held.member.node_id] = held.member.stream_address
             judge = partial(self._judge_host, held, accepted)
             self._core.after_running(self._core.config.probe_timeout_min_s, judge, now=now)
 

@@ -38,6 +38,7 @@ from cluster.dispatch.messages import ManagerAddress
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId, TaskId
+from cluster.node.member.gossip_peer import member_entries
 from cluster.node.storage import gossip_keys, state_file
 from cluster.node.storage.keystore import KeyStore
 from dataplane.plan import Protocol
@@ -93,7 +94,7 @@ async def impersonate_node(data_root: Path, network: str) -> None:
 
 def publish_records(peer: Peer, info: ClusterInfo, assignment: Assignment, network: str) -> None:
     phases = dict.fromkeys(assignment.allocations, Phase.SERVING)
-    peer.set_members(gossip_keys.member_entries(info))
+    peer.set_members(member_entries(info, NodeId(peer.node_id), {}, {}))
     for scope in (INGRESS_SCOPE, network):
         peer.attach(scope)
     for place, value in endpoint_values(assignment, phases).items():

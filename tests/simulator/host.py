@@ -30,7 +30,7 @@ from cluster.api.backend.node_context import EngineInfo
 from cluster.images.peers.provider import ClusterImages
 from cluster.model.assignment import ClusterInfo, HttpsInfo
 from cluster.model.errors import ClusterError
-from cluster.model.node import Finding, ListeningPort, NodeDescription, ResourceSample
+from cluster.model.node import Feature, Finding, ListeningPort, NodeDescription, ResourceSample
 from cluster.model.protocol_level import LEVEL
 from cluster.model.task import Reason
 from cluster.model.version import VERSION
@@ -49,7 +49,7 @@ from dataplane.kernel.guests.tunnels import GuestTunnels
 from dataplane.plan import NodePlan
 from tests.fakes.dataplane import RoutingDriver
 from tests.fakes.runtime import MemoryRuntime
-from tests.simulator.system.network import LOOPBACK
+from tests.simulator.system.network import LOOPBACK, Address, Kind, Packet
 
 if TYPE_CHECKING:
     from tests.simulator.machine import Machine
@@ -68,12 +68,15 @@ class SimulatedDriver(RoutingDriver):
         self.listening = {("tcp", 80)}
         self.on_new_key: Callable[[], object] = bool
         self._machine = machine
+        self.endpoints: dict[int, Address] = {}
+        """The WireGuard endpoint of each peer, by node index."""
         self._key = machine.rng.randbytes(32)
 
     async def apply(self, plan: NodePlan) -> ApplyResult:
         if plan != self.plan:
             await asyncio.sleep(self._machine.rng.uniform(*APPLY_S))
         previous_key = self.tunnel_key
+        self._set_endpoints(plan)
         result = await super().apply(plan)
         self.tunnel_key = self._key if plan.encryption else b""
         if self.tunnel_key != previous_key:
@@ -83,6 +86,35 @@ class SimulatedDriver(RoutingDriver):
     def open_ports(self, sandbox_id: str) -> AbstractSet[tuple[str, int]]:
         ports = super().open_ports(sandbox_id)
         return ports if self._machine.runtime.is_listening(sandbox_id) else frozenset()
+
+    def _set_endpoints(self, plan: NodePlan) -> None:
+        """Like the real driver, overwrite a learned endpoint only if its peer has changed."""
+        known = self.plan.encryption.peers if self.plan.encryption else ()
+        learned, self.endpoints = self.endpoints, {}
+        if plan.encryption is not None:
+            for peer in plan.encryption.peers:
+                planned = str(peer.address), plan.encryption.port
+                self.endpoints[peer.index] = (
+                    learned.get(peer.index, planned) if peer in known else planned
+                )
+
+    def _send_to(self, node_index: int, port: int) -> RoutingDriver | None:
+        """Let WireGuard packets cross NAT, and their receiver learn their source."""
+        world, own, config = self._machine.world, self.plan.underlay, self.plan.encryption
+        if own is None or config is None or port != config.port or node_index == own.index:
+            return super()._send_to(node_index, port)
+        if node_index not in self.endpoints:
+            return None
+        packet = Packet((self._machine.address, port), self.endpoints[node_index], Kind.DATAGRAM)
+        if (routed := world.network.route(self._machine.interface, packet)) is None:
+            return None
+        receiver, packet = routed
+        peer = world.machines[receiver.name].driver
+        theirs = peer.plan.underlay
+        if theirs is None or theirs.index != node_index or own.index not in peer.endpoints:
+            return None
+        peer.endpoints[own.index] = packet.source
+        return peer
 
     def _send(self, address: str, port: int) -> RoutingDriver | None:
         world = self._machine.world
@@ -216,7 +248,8 @@ class SimulatedHost:
             engine_version=VERSION,
             engine_labels=dict(self._machine.config.labels),
             protocol_level=LEVEL,
-            features=self.engine.features,
+            features=self.engine.features
+            - ({Feature.CLEAR_NETWORKS} if is_behind_nat else set[Feature]()),
             networks=(str(LAN),),
             addresses=(self._machine.address,),
             has_haproxy=True,

@@ -21,6 +21,7 @@ from tests.simulator.machine import Machine
 from tests.simulator.programs import start_program
 from tests.simulator.system.interpose import interpose
 from tests.simulator.system.loop import Loop
+from tests.simulator.system.nat import Nat
 from tests.simulator.system.network import Network
 from tests.simulator.timeline import Timeline
 
@@ -54,9 +55,13 @@ class World:
     def new_address(self) -> str:
         return str(next(self._addresses))
 
-    def add_machine(self, name: str) -> Machine:
-        """Boot a machine, and wait until its daemon answers."""
+    def add_machine(self, name: str, address: str = "", nat: Nat | None = None) -> Machine:
+        """Boot a machine, possibly behind NAT, and wait until its daemon answers."""
         machine = self.machines[name] = Machine(self, name)
+        machine.interface.renumber(address or machine.address)
+        machine.interface.nat = nat
+        if nat is not None:
+            self.network.nats.append(nat)
         machine.power_on()
         self.loop.run_until(machine.config.api_socket.exists)
         return machine

@@ -14,7 +14,6 @@ from cluster.node.member.conditions import CHECKS
 ROOT = Path(__file__).parents[2]
 UNTESTABLE = {
     "doctor/neighbors": "all namespaces share the table and its limit with the test's host",
-    "doctor/address": "it describes a node behind NAT, and has no remedy",
 }
 """The names that no test has in its marker, each with the reason."""
 _MARKER = re.compile(r"^@pytest\.mark\.remedy\(([^)]*)\)", re.MULTILINE)

@@ -2,7 +2,7 @@
 
 If only the daemon is down, the node's tasks and kernel forwarding keep working, so routes to it
 must be kept. If the host is down, connections to it must be reset. A running host responds on the
-gossip port, if only by refusing the connection.
+gossip port or inside its tunnel, if only by refusing the connection.
 
 If there are several other members and none of their hosts responds, this node has probably lost its
 own link. All hosts then count as up, so that traffic resumes as soon as the link does.
@@ -28,9 +28,8 @@ PROBE_INTERVAL_S = 5.0
 PROBED_HOSTS_MAX = 64
 """Maximum number of hosts to probe. Any further hosts count as down."""
 
-HostProbe = Callable[[str, int], Coroutine[None, None, bool]]
-"""Returns whether a host accepts or refuses a connection to (address, port). Never raises OSError.
-"""
+HostProbe = Callable[[NodeId, str, int], Coroutine[None, None, bool]]
+"""Returns whether a node's host is up, given its gossip address and port. Never raises OSError."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +83,7 @@ class DeadHosts:
             probed = dict(self._dead)
             async with TaskGroup() as group:
                 probes = {
-                    node: group.create_task(self._probe(member.address, member.port))
+                    node: group.create_task(self._probe(node, member.address, member.port))
                     for node, member in probed.items()
                 }
             gone = {node for node, probe in probes.items() if not probe.result()}

@@ -418,6 +418,11 @@ class PlanLoop:
         """Whether this node has handed its task endpoints to the gossip layer for distribution."""
         return bool(self._records.publisher.published.scopes)
 
+    @property
+    def unreachable(self) -> frozenset[str]:
+        """The IDs of the nodes to which a tunnel is broken."""
+        return frozenset(it.node for it in self._paths.broken)
+
     def faults(self) -> Iterator[Fault]:
         """Yield the parts of the plan that are not in effect, and those that do not answer."""
         if self._applier.failures.error:

@@ -276,8 +276,13 @@ def _reachable_in(view: PlanInputs, scope: str, nodes: _Nodes) -> _Nodes:
 def _paths(
     nodes: _Nodes, owners: Iterable[tuple[bool, Collection[NodeId]]], *, has_hostnames: bool
 ) -> frozenset[PeerPath]:
-    """Return the paths to the endpoints' owners, and to the nodes that HTTPS is forwarded to."""
+    """Return the paths to the endpoints' owners, and to the nodes that HTTPS is forwarded to.
+
+    A node behind NAT probes all peers, whose WireGuard learns its port only from its packets.
+    """
     own = nodes.own
+    if own.is_behind_nat and nodes.encryption is not None:
+        owners = [*owners, (True, [it.id for it in nodes.infos.values() if it.tunnel_key])]
     proxies = [
         it.id
         for it in nodes.infos.values()
@@ -299,7 +304,10 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
     statuses = {peer: traffic_status(peer, reading) for peer in infos}
     statuses[node] = TrafficStatus.ACTIVE
     pool = IPv4Network(info.gateway_pool)
-    tunnels = subset(_tunnels(node, reading.live, reading.lost, infos), sorted(infos))
+    tunnels = reached = subset(_tunnels(node, reading.live, reading.lost, infos), sorted(infos))
+    if info.is_ingress_encrypted:
+        # Whoever forwards a node's gossip can become its address, which only WireGuard tolerates.
+        tunnels = _tunnels(node, dict.fromkeys(reached, ""), {}, infos)
     return _Nodes(
         own,
         infos,
@@ -309,7 +317,7 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
         tunnels=tunnels,
         encrypted_tunnels={peer: wireguard_address(infos[peer].index) for peer in tunnels},
         peers=tuple(Peer(infos[peer].index, tunnel) for peer, tunnel in tunnels.items()),
-        encryption=_wireguard_config(info.encrypted_path_port, tunnels, infos),
+        encryption=_wireguard_config(info.encrypted_path_port, reached, infos),
         underlay=Underlay(
             own.index,
             address,
@@ -318,7 +326,7 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
             info.is_ingress_encrypted,
             ingress_mtu=info.ingress_mtu,
         ),
-        addresses=_node_addresses(info),
+        addresses=_node_addresses(info).union({*reached.values()} - {*tunnels.values()}),
     )
 
 
@@ -552,8 +560,12 @@ def _tunnels(
     taken = {*tunnels.values(), own_address}
     for node, gossiped in lost.items():
         tunnel = tunnel_to(node, gossiped)
-        # The host may have rejoined under another node ID.
-        if node in nodes and tunnel is not None and tunnel not in taken:
+        # The host may have rejoined under another node ID, unless the address is that of a router.
+        if (
+            node in nodes
+            and tunnel is not None
+            and (tunnel not in taken or nodes[node].is_behind_nat)
+        ):
             tunnels[node] = tunnel
     return tunnels
 

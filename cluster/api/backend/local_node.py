@@ -93,6 +93,8 @@ class AgentView:
     flows: Callable[[bool], Awaitable[NodeFlows]]
     """Returns the connections of this node's tasks. The argument adds a scan for open ones."""
     conditions: frozenset[Condition] = frozenset()
+    unreachable: frozenset[str] = frozenset()
+    """The IDs of the nodes to which a tunnel is broken."""
 
 
 @dataclass(frozen=True, slots=True)

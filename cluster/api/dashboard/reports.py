@@ -78,10 +78,14 @@ class Link(Struct, frozen=True, array_like=True):
 
     state: Annotated[str, Meta(max_length=16)]
     """The peer's gossip state: alive, relayed (reachable only indirectly), suspect, dead or left.
+
+    A peer that is alive, but does not answer through a tunnel, has the state no-tunnel.
     """
     round_trip_ms: Number | None
     encrypted_bytes: Number | None
     """Bytes per second sent to the peer through WireGuard, or None if there is no tunnel."""
+    address: Annotated[str, Meta(max_length=64)] = ""
+    """The `host:port` to which the reporting node sends the peer's gossip."""
 
 
 class NodeReport(Struct, frozen=True):

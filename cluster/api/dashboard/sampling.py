@@ -33,6 +33,7 @@ from cluster.api.dashboard.reports import (
 )
 from cluster.api.swarm.log_collector import has_output
 from cluster.model.ids import TaskId
+from cluster.model.syntax.host_port import host_port
 from cluster.runtime.base import TaskRuntimeError, TaskUsage
 from dataplane.driver import NamespaceCounters, port_target, vip_target
 from dataplane.floating.driver import AddressState
@@ -382,14 +383,20 @@ def _load(found: Totals, traffic: Mapping[str, Traffic], held: list[str]) -> Loa
 
 
 def _links(backend: LocalNode, found: Totals) -> dict[str, Link]:
-    agent = backend.agent()
-    return {
-        member.node_id: Link(
-            "relayed"
-            if member.is_relay_only and member.state.name == "ALIVE"
-            else member.state.name.lower(),
+    if (agent := backend.agent()) is None:
+        return {}
+    unreachable = agent.view().unreachable
+    links: dict[str, Link] = {}
+    for member in agent.gossip().peer.members()[1:]:
+        state = member.state.name.lower()
+        if state == "alive" and member.is_relay_only:
+            state = "relayed"
+        elif state == "alive" and member.node_id in unreachable:
+            state = "no-tunnel"
+        links[member.node_id] = Link(
+            state,
             None if member.round_trip_s is None else round(member.round_trip_s * 1e3, 1),
             found.get(("encrypted", "", member.node_id)),
+            host_port(member.address.partition("%")[0], member.port),  # a zone is free text
         )
-        for member in (() if agent is None else agent.gossip().peer.members()[1:])
-    }
+    return links

@@ -20,10 +20,13 @@ from cluster.dispatch.messages import ManagerAddress
 from cluster.model.assignment import NodeInfo
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId
+from cluster.model.nat import may_nat_separate
 from cluster.model.node import Finding, Severity
+from cluster.model.problems import problem
 from cluster.model.syntax.host_port import split_host_port
 from cluster.node.member.agent import Agent
 from cluster.node.member.cluster_member import ClusterMember
+from cluster.node.member.gossip_peer import is_dialable
 from cluster.node.member.host_system import HostSystem
 from dataplane.driver import PathMtus
 from gossip.peer import MemberState, MemberView
@@ -50,16 +53,13 @@ async def check_cluster(member: ClusterMember, system: HostSystem) -> list[Findi
     agent = member.agent
     if agent is None:
         return found
-    if not device:
-        text = (
-            f"address {member.record.address} is not on any local interface. This is expected "
-            "behind NAT, but this node cannot reach other nodes that are also behind NAT"
-        )
-        found.append(Finding(hostname, "address", Severity.WARNING, text))
     found.append(Finding(hostname, *diagnose_session(await _wait_for_session(agent))))
     others = [node for node in agent.info.nodes if node.id != member.record.node]
     views = {view.node_id: view for view in agent.peer.members()}
     alive = {n.id: n for n in others if n.id in views and views[n.id].state is MemberState.ALIVE}
+    dialable = {
+        it: views[it.id].address for it in alive.values() if is_dialable(it, views[it.id].address)
+    }
     pool = IPv4Network(agent.info.gateway_pool)
     blocked = await asyncio.to_thread(system.find_pool_conflicts, pool)
     found += [Finding(hostname, "firewall", Severity.ERROR, text) for text in blocked]
@@ -68,15 +68,19 @@ async def check_cluster(member: ClusterMember, system: HostSystem) -> list[Findi
     await agent.driver.probe_tunnels()
     async with TaskGroup() as group:
         clocks = group.create_task(_check_managers(agent, others, system.now))
-        streams = group.create_task(_try_streams(alive.values()))
+        streams = group.create_task(_try_streams(dialable))
         measuring = group.create_task(agent.driver.measure_paths())
         handshakes = group.create_task(_wait_for_tunnels(agent, alive.keys()))
     # Tailscale's rule also drops the replies to the path probes.
     paths, tunnels = None if blocked else measuring.result(), handshakes.result()
     for node in others:
+        is_cut = node.id in alive and views[node.id].is_relay_only
+        if is_cut and may_nat_separate(agent.info, member.record.node, node.id):
+            found += summarize(node.hostname, [diagnose_nat(node, agent.info.encrypted_path_port)])
+            continue
         results = [diagnose_member(node, views.get(node.id)), *clocks.result().get(node.id, ())]
         if node.id in alive:
-            results += diagnose_stream(node, is_open=streams.result()[node.id])
+            results += diagnose_stream(node, is_open=streams.result().get(node.id, True))
             results += diagnose_path(node, paths, agent.info.data_path_port, device)
             results += diagnose_tunnel(node, tunnels, agent.info.encrypted_path_port)
         found += summarize(node.hostname, results)
@@ -142,6 +146,13 @@ def diagnose_member(node: NodeInfo, view: MemberView | None) -> CheckResult:
     return "gossip", Severity.OK, f"responds in {view.round_trip_s * 1000:.1f} ms"
 
 
+def diagnose_nat(node: NodeInfo, wireguard_port: int) -> CheckResult:
+    """Return the check result for a node that NAT separates from this one."""
+    ports = {"gossip_port": node.gossip_port, "wireguard_port": wireguard_port}
+    found = problem("nat-blocked", "this node", subject=node.hostname, **ports)
+    return "gossip", found.severity, f"{found.text}. {found.remedy}"
+
+
 def diagnose_stream(node: NodeInfo, *, is_open: bool) -> list[CheckResult]:
     """Return a failed check if the node's gossip TCP port is closed, otherwise nothing."""
     if is_open:
@@ -199,9 +210,9 @@ def diagnose_tunnel(node: NodeInfo, tunnels: LocalTunnels | None, port: int) -> 
     state = tunnels.state(node.id)
     if state is TunnelState.OPEN:
         return [("encryption", Severity.OK, "WireGuard tunnel is up")]
-    problem = "never succeeded" if state is TunnelState.SILENT else "has expired"
+    outcome = "never succeeded" if state is TunnelState.SILENT else "has expired"
     text = (
-        f"WireGuard handshake with node {node.hostname} {problem}, so encrypted networks "
+        f"WireGuard handshake with node {node.hostname} {outcome}, so encrypted networks "
         f"cannot reach it. On both hosts, {_firewall_hint(node, 'udp', port)}"
     )
     return [("encryption", Severity.ERROR, text)]
@@ -247,14 +258,14 @@ async def _check_managers(
     return {node: task.result() for node, task in asked.items()}
 
 
-async def _try_streams(nodes: Iterable[NodeInfo]) -> Mapping[NodeId, bool]:
-    """Return, for each node, whether its gossip port accepts a TCP connection."""
+async def _try_streams(nodes: Mapping[NodeInfo, str]) -> Mapping[NodeId, bool]:
+    """Return, for each node and its address, whether its gossip port accepts a TCP connection."""
     slots = asyncio.Semaphore(CONNECTIONS_MAX)
 
     async def connects(node: NodeInfo) -> bool:
         try:
             async with slots, asyncio.timeout(CONNECT_S):
-                _, writer = await asyncio.open_connection(node.address, node.gossip_port)
+                _, writer = await asyncio.open_connection(nodes[node], node.gossip_port)
         except (OSError, TimeoutError):
             return False
         writer.close()

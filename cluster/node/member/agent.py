@@ -48,7 +48,7 @@ from cluster.node.member.addresses import gossip_host
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
 from cluster.node.member.description import Describer
 from cluster.node.member.floating import FloatingAddresses, FloatingStats
-from cluster.node.member.gossip_peer import create_peer, probe_host
+from cluster.node.member.gossip_peer import create_peer, member_entries, probe_host
 from cluster.node.member.host_system import HostSystem
 from cluster.node.member.https_proxy import (
     ProxyStats,
@@ -70,7 +70,7 @@ from dataplane.dns.server import (
 from dataplane.driver import DriverStats, GuestTunnel
 from dataplane.plan import NodePlan
 from dataplane.proxy.client import proxy_ports
-from gossip.peer import MemberState, PeerStats
+from gossip.peer import MemberState, MemberView, PeerStats
 
 logger = logging.getLogger(__name__)
 
@@ -159,7 +159,7 @@ class Agent:
         self._volumes, self._events, self._barrier = volumes, events, FaultBarrier("events")
         self._record = record
         self.board, self._fault_timer = board, FaultTimer()
-        self.managers = ManagerConnections(peers, record, self._gossip_address, system.rng)
+        self.managers = ManagerConnections(peers, record, self._gossip_member, system.rng)
         self._needs_registration = asyncio.Event()
         """Set when the node's description has changed since it last registered."""
         self._describer = Describer(describe, system)
@@ -215,7 +215,9 @@ class Agent:
             wait_until_committed=self.client.wait_until_committed,
             state_directory=state_directory,
             boot_id=boot_id(config.run_root),
-            probe_host=probe_host,
+            probe_host=lambda node, host, port: probe_host(
+                self.info, self.driver, node, host, port
+            ),
             now=system.now,
             proxy_ports=self._proxy_ports(),
             on_yield=self.announce,
@@ -451,6 +453,7 @@ class Agent:
             self._proxy.haproxy.access_log,
             lambda with_open: self._data_plane.flows.read(with_open=with_open),
             self.monitor.stats.conditions,
+            network.unreachable,
         )
 
     def local_tasks(self, only: Collection[TaskId] = ()) -> LocalTasks:
@@ -513,10 +516,8 @@ class Agent:
         await self._describer.list_ports()
         return await self.managers.open_session(manager, extra_s)
 
-    def _gossip_address(self, node: str) -> str:
-        """Return the address that a node gossips from, or "" if it is unknown."""
-        members = self.peer.members()
-        return next((m.address for m in members if m.node_id == node and m.address), "")
+    def _gossip_member(self, node: str) -> MemberView | None:
+        return next((it for it in self.peer.members() if it.node_id == node and it.address), None)
 
     def _emit(self, task: Task, action: str, attributes: Mapping[str, str]) -> None:
         with self._barrier(task.id):
@@ -552,7 +553,10 @@ class Agent:
 
     def _apply_cluster_info(self, info: ClusterInfo) -> None:
         """Pass the cluster information to gossip and the task manager."""
-        self.peer.set_members(gossip_keys.member_entries(info))
+        saved = self.tasks.saver.saved.gossip_view.live
+        self.peer.set_members(
+            member_entries(info, self._record.node, self.managers.join_hosts, saved)
+        )
         self.info = info
         self.tasks.set_cluster_info(info)
         self.floating.update(info)

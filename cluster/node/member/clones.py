@@ -21,6 +21,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
+from itertools import product
 from pathlib import Path
 
 from cluster.aio.waiting import wait_for_event
@@ -236,7 +237,9 @@ async def _find_original(
     managers = dict(record.managers)
     if record.node in managers:
         managers[record.node] = host_port(known.address, record.control_port)
-    replies = await peers.challenge([ManagerAddress(*it) for it in managers.items()], challenge)
+    joined = product(sorted(managers.keys() - {record.node}), record.names)
+    targets = dict.fromkeys((*managers.items(), *joined))
+    replies = await peers.challenge([ManagerAddress(*it) for it in targets], challenge)
     # Only the original has this node's certificate. Without a quorum, it has no session.
     if record.node in replies:
         replies[record.node] = ChallengeReply(known.address)

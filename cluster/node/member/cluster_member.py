@@ -19,7 +19,6 @@ from cluster.ca.certificates import PeerIdentity
 from cluster.ca.tls import TlsContexts, tls_contexts
 from cluster.dispatch.http_client import http_session
 from cluster.dispatch.manager_client import ManagerClient
-from cluster.dispatch.messages import ManagerAddress
 from cluster.dispatch.snapshot_view import managers_in
 from cluster.images.store import ImageStore
 from cluster.model.assignment import ClusterInfo
@@ -445,8 +444,8 @@ class ClusterMember:
             and role is Role.MANAGER
         ):
             return await manager.admission.renew(identity, csr)
-        others = [ManagerAddress(n, a) for n, a in self.record.managers if n != self.record.node]
-        return await peers.renew(others, csr)
+        managers = [] if self.agent is None else self.agent.managers.by_preference()
+        return await peers.renew([it for it in managers if it.node != self.record.node], csr)
 
     def _announce(self) -> None:
         if self.agent is not None:

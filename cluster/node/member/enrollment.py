@@ -176,6 +176,7 @@ class Enrollment:
         self._pending_request = None
         self.clear_leftovers()
         self._certificates.save(joined.credentials)
+        listed = {it.address for it in response.managers}
         state_file.save(
             self._config.data_root,
             MembershipRecord(
@@ -189,7 +190,7 @@ class Enrollment:
                 data_device=addresses.device_of(data_address or address, interfaces),
                 managers=tuple((m.node, m.address) for m in response.managers),
                 names=tuple(
-                    filter(addresses.is_dns_name, map(with_port, request.remote_addresses))
+                    it for it in map(with_port, request.remote_addresses) if it not in listed
                 ),
             ),
         )

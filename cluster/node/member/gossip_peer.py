@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from dataclasses import replace
 from random import Random
 
 from cluster.ca.tls import TlsContexts, node_of_untrusted
+from cluster.model.assignment import ClusterInfo, NodeInfo
+from cluster.model.ids import NodeId
+from cluster.model.nat import is_in_lan
 from cluster.node.storage.config import Profile
 from cluster.node.storage.state_file import MembershipRecord
+from dataplane.driver import Driver, PeerPath
 from gossip.core import GossipConfig
 from gossip.keys import SecretKeys
+from gossip.members import MemberEntry, Roaming
 from gossip.peer import Peer
 
 LOCAL_PROBE_S = 0.4
@@ -26,6 +32,8 @@ host, where a restart takes longer than a probe interval.
 """
 LOCAL_SUSPICION_MULTIPLIER_MAX = 3
 HOST_PROBE_TIMEOUT_S = 1.0
+TUNNEL_PROBE_TIMEOUT_S = 3.5
+"""It covers two retransmissions, because a failed probe removes the tunnel that the next needs."""
 
 
 def create_peer(
@@ -53,8 +61,53 @@ def create_peer(
     )
 
 
-async def probe_host(address: str, port: int) -> bool:
-    """Return whether a host is up: it accepts or refuses a TCP connection within the timeout."""
+def member_entries(
+    info: ClusterInfo, own_id: NodeId, dialed: Mapping[NodeId, str], saved: Mapping[NodeId, str]
+) -> list[MemberEntry]:
+    """Return the gossip member list: all nodes that have an address and a gossip key.
+
+    Args:
+        info: The latest cluster information.
+        own_id: This node's ID.
+        dialed: The IP addresses at which this node has had sessions with managers.
+        saved: The data path addresses in the agent's state file.
+    """
+    own = next((it for it in info.nodes if it.id == own_id), None)
+
+    def roaming(node: NodeInfo) -> Roaming | None:
+        if own is None or not info.is_ingress_encrypted:  # plain VXLAN trusts source addresses
+            return None
+        # Hosting providers take packets for private addresses as a network scan.
+        nearby = node.lan_addresses if is_in_lan(own) else ()
+        return Roaming(
+            lan_hosts=tuple(it for it in nearby if it not in (own.address, *own.lan_addresses)),
+            seen_hosts=tuple(filter(None, (node.seen_address, dialed.get(node.id)))),
+            last_host=saved.get(node.id, "") if node.data_address == node.address else "",
+        )
+
+    return [
+        MemberEntry(it.id, it.address, it.gossip_port, it.data_address, it.gossip_key, roaming(it))
+        for it in info.nodes
+        if it.address and it.gossip_key
+    ]
+
+
+def is_dialable(node: NodeInfo, address: str) -> bool:
+    """Return whether the address in use is the node's own, and not that of a NAT router."""
+    return address in node.lan_addresses if node.is_behind_nat else address == node.address
+
+
+async def probe_host(
+    info: ClusterInfo, driver: Driver, node_id: NodeId, address: str, port: int
+) -> bool:
+    """Return whether a host is up: it accepts or refuses a TCP connection within the timeout.
+
+    Across NAT, the connection goes through the tunnel, because a router would drop or refuse it.
+    """
+    node = next((it for it in info.nodes if it.id == node_id), None)
+    if node is not None and info.is_ingress_encrypted and not is_dialable(node, address):
+        path = PeerPath(node.id, node.index, is_encrypted=True)
+        return (await driver.probe_paths([path], TUNNEL_PROBE_TIMEOUT_S)).get(path, False)
     try:
         async with asyncio.timeout(HOST_PROBE_TIMEOUT_S):
             _, writer = await asyncio.open_connection(address, port)

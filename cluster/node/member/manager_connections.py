@@ -2,8 +2,8 @@
 
 The stored address of a manager can be outdated, and a node needs a working connection to receive
 the new one. A manager that has moved still takes part in gossip, however, so the address that it
-gossips from is tried first. If all managers have moved, the DNS names that were given to `swarm
-join` are the fallback.
+answers at is tried first. If all managers have moved or are behind NAT, the addresses that were
+given to `swarm join` are the fallback.
 
 Invariant: a node reaches its own manager at the listen address. The advertised address is only for
 other nodes, because NAT may not forward the node's own connections back to it.
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 from random import Random
 
@@ -28,8 +28,9 @@ from cluster.model.assignment import ClusterInfo
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.syntax.host_port import host_port, split_host_port
-from cluster.node.member.addresses import local_address
+from cluster.node.member.addresses import is_dns_name, local_address
 from cluster.node.storage.state_file import MembershipRecord
+from gossip.peer import MemberView
 
 logger = logging.getLogger(__name__)
 
@@ -41,7 +42,7 @@ class ManagerConnections:
         self,
         client: ManagerClient,
         record: MembershipRecord,
-        gossip_address: Callable[[str], str],
+        gossip_member: Callable[[str], MemberView | None],
         rng: Random,
     ) -> None:
         """Start with the managers in the stored membership.
@@ -49,16 +50,18 @@ class ManagerConnections:
         Args:
             client: TLS client for the managers' control port.
             record: This node's membership.
-            gossip_address: Returns the IP address that a node gossips from, or "" if unknown.
+            gossip_member: Returns gossip's view of a node, if it has one.
             rng: Chooses among the join names.
         """
         self._client = client
         self._join_names = record.names
         self._own = ManagerAddress(record.node, local_address(record))
-        self._gossip_address = gossip_address
+        self._gossip_member = gossip_member
         self._rng = rng
         self._managers = self._with_own(ManagerAddress(*it) for it in record.managers)
         self._session_manager: ManagerAddress | None = None
+        self.join_hosts: dict[NodeId, str] = {}
+        """The IP addresses given to `swarm join`, by the manager that has answered there."""
 
     def update(self, info: ClusterInfo) -> None:
         """Replace the known managers with those in `info`, unless it lists none."""
@@ -67,34 +70,38 @@ class ManagerConnections:
     def locate(self, manager: str) -> str:
         """Return an alternative host for the manager with this node ID, in case it has moved.
 
-        This is the address that the manager gossips from, or else one of the DNS names that were
+        This is the address that the manager advertises in gossip, or else one of those that were
         given to `swarm join`, or else "".
         """
-        return self._gossip_address(manager) or (
-            split_host_port(self._rng.choice(self._join_names))[0] if self._join_names else ""
-        )
+        if member := self._gossip_member(manager):
+            return member.advertised
+        return split_host_port(self._rng.choice(self._join_names))[0] if self._join_names else ""
 
     async def open_session(self, manager: ManagerAddress, extra_s: float) -> Channel:
-        """Open a session with a manager, trying at most two addresses.
+        """Open a session with a manager, trying at most four addresses.
 
         `extra_s` is added to the timeout of each attempt.
 
         Raises:
-            UnavailableError: If the manager is unreachable at both.
+            UnavailableError: If the manager is unreachable at all of them.
         """
-        if manager.node == self._own.node:
-            return await self._open_session_at(
-                manager.node, *split_host_port(self._own.address), extra_s
-            )
-        known, port = split_host_port(manager.address)
-        first = self._gossip_address(manager.node) or known
-        second = self.locate(manager.node) or known
-        try:
-            return await self._open_session_at(manager.node, first, port, extra_s)
-        except UnavailableError:
-            if second == first:
-                raise
-        return await self._open_session_at(manager.node, second, port, extra_s)
+        errors: list[str] = []
+        for candidate in self._candidates(manager):
+            try:
+                channel = await self._client.open_session(candidate, extra_s)
+            except UnavailableError as error:
+                errors.append(str(error))
+                continue
+            self._session_manager = candidate
+            if candidate.address in self._join_names and not is_dns_name(candidate.address):
+                self.join_hosts[manager.node] = split_host_port(candidate.address)[0]
+            return channel
+        raise UnavailableError("; ".join(errors))
+
+    def by_preference(self) -> list[ManagerAddress]:
+        """Return the managers, starting with the session's, which is most likely to be up."""
+        found = (self._candidates(it)[0] for it in self._managers)
+        return list(dict.fromkeys(filter(None, (self._session_manager, *found))))
 
     async def dial_back(self, ticket: str, api_socket: Path) -> None:
         """Open a connection to the current manager, over which it can call this node's API.
@@ -110,41 +117,49 @@ class ManagerConnections:
 
     def get(self, path: str) -> AbstractAsyncContextManager[StreamedResponse]:
         """Return a context manager for a manager's response to a read-only API request."""
-        return self._client.reading(self._managers, path)
+        return self._client.reading(self.by_preference(), path)
 
     async def fetch_time(self, manager: ManagerAddress) -> float:
         """Return a manager's clock as Unix time, truncated to whole seconds."""
-        return await self._client.ask_time(manager)
+        *preferred, last = self._candidates(manager)
+        for candidate in preferred:
+            with suppress(UnavailableError):
+                return await self._client.ask_time(candidate)
+        return await self._client.ask_time(last)
 
     async def change_container(self, request: StandaloneRequest) -> None:
         """Have a manager record a change to a standalone (non-service) container on this node."""
-        await self._client.change_container(self._managers, request)
+        await self._client.change_container(self.by_preference(), request)
 
     async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:
         """Request a manager's permission to delete one of this node's volumes."""
-        return await self._client.request_removal(self._managers, removal)
+        return await self._client.request_removal(self.by_preference(), removal)
 
     async def image_sources(self, image: str) -> Sequence[NodeId]:
         """Return the nodes that may have the image with this digest, best first."""
-        return await self._client.image_sources(self._by_preference(), image)
+        return await self._client.image_sources(self.by_preference(), image)
 
     def read_blob(
         self, source: NodeId, image: str, blob: str
     ) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
         """Return a context manager for the unverified chunks of a blob on the node `source`."""
         # A manager serves its own blobs without a relay.
-        managers = sorted(self._by_preference(), key=lambda it: it.node != source)
+        managers = sorted(self.by_preference(), key=lambda it: it.node != source)
         return self._client.read_blob(managers, source, image, blob)
 
     def _with_own(self, managers: Iterable[ManagerAddress]) -> list[ManagerAddress]:
         return [self._own if it.node == self._own.node else it for it in managers]
 
-    def _by_preference(self) -> list[ManagerAddress]:
-        """Return the managers, starting with the session's, which is most likely to be up."""
-        return list(dict.fromkeys(filter(None, (self._session_manager, *self._managers))))
-
-    async def _open_session_at(
-        self, manager: NodeId, host: str, port: int, extra_s: float
-    ) -> Channel:
-        self._session_manager = ManagerAddress(manager, host_port(host, port))
-        return await self._client.open_session(self._session_manager, extra_s)
+    def _candidates(self, manager: ManagerAddress) -> list[ManagerAddress]:
+        """Return the addresses at which a manager may answer, best first."""
+        if manager.node == self._own.node:
+            return [self._own]
+        known, port = split_host_port(manager.address)
+        member = self._gossip_member(manager.node)
+        hosts = (known,) if member is None else (member.address, member.advertised)
+        found = [host_port(it, port) for it in hosts]
+        # Unless gossip has reached the manager directly, its address there proves nothing.
+        if self._join_names and (member is None or member.round_trip_s is None):
+            name = self._rng.choice(self._join_names)
+            found += host_port(split_host_port(name)[0], port), name
+        return [ManagerAddress(manager.node, it) for it in dict.fromkeys(found)]

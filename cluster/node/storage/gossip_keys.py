@@ -1,4 +1,4 @@
-"""Loads this node's gossip keys, and lists the public keys of the other members.
+"""Loads this node's gossip keys.
 
 The keys are derived from a secret that the node generates once. They sign the data that the node
 gossips. They are independent of its TLS certificate, so that data does not have to be signed again
@@ -12,10 +12,8 @@ from __future__ import annotations
 import logging
 import secrets
 
-from cluster.model.assignment import ClusterInfo
 from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
 from gossip.keys import SecretKeys
-from gossip.members import MemberEntry
 
 logger = logging.getLogger(__name__)
 
@@ -34,12 +32,3 @@ def load(keystore: KeyStore) -> SecretKeys:
                 error,
             )
     return SecretKeys(secret)
-
-
-def member_entries(info: ClusterInfo) -> list[MemberEntry]:
-    """Return the gossip member list: all nodes that have an address and a gossip key."""
-    return [
-        MemberEntry(node.id, node.address, node.gossip_port, node.data_address, node.gossip_key)
-        for node in info.nodes
-        if node.address and node.gossip_key
-    ]

@@ -59,7 +59,8 @@ class MembershipRecord:
     names: tuple[str, ...] = ()
     """The `host:port` addresses at which to look for managers that have moved.
 
-    These are the DNS names given to `swarm join`, and the address of its last use on a member.
+    These are the DNS names and NAT addresses given to `swarm join`, and the address of its last use
+    on a member.
     """
     host: Host | None = None
     """The host that a manager or an operator last accepted, or None before the first session."""

@@ -91,7 +91,8 @@ class ConntrackShares:
             (closed if conntrack.is_closed(entry) else active).append(entry)
         victims = closed + active[: max(0, excess - len(closed))]
         # Blocking another node would let one of its tasks cut it off from this one.
-        is_node = any(source == _source_of(peer.address.packed, rules) for peer in rules.peers)
+        nodes = rules.node_addresses.union(peer.address for peer in rules.peers)
+        is_node = any(source == _source_of(it.packed, rules) for it in nodes)
         if (len(closed) < excess or holder == previous) and not is_node:
             runner.run(_block(source, protocol))
         logger.warning(

@@ -17,6 +17,7 @@ from random import Random
 from typing import NamedTuple
 
 from tests.simulator.system.loop import Loop
+from tests.simulator.system.nat import Nat
 
 Address = tuple[str, int]
 ANY, LOOPBACK = "0.0.0.0", "127.0.0.1"
@@ -79,6 +80,7 @@ class Network:
         """The hosts that are powered on, by IP address."""
         self.links = defaultdict[tuple[str, str], Link](Link)
         """By the names of the sending and the receiving host."""
+        self.nats: list[Nat] = []
         self._rng = rng
         self._on_packet = on_packet
 
@@ -93,10 +95,34 @@ class Network:
         is_lost = link.cuts or (link.loss and self._rng.random() < link.loss)
         return None if is_lost or port in link.blocked_ports else receiver
 
+    def route(self, sender: Interface, packet: Packet) -> tuple[Interface, Packet] | None:
+        """Return the host that a packet reaches and the packet after NAT, or None if it is lost."""
+        arriving = self._translate(sender, packet) if self.nats else packet
+        if arriving is None or (receiver := self.passes(sender, *arriving.target)) is None:
+            return None
+        return receiver, arriving
+
+    def _translate(self, sender: Interface, packet: Packet) -> Packet | None:
+        host, port = packet.target
+        if host == LOOPBACK:
+            return packet
+        if (private := self.hosts.get(host)) and private.nat:
+            return packet if sender.nat and sender.nat.lan == private.nat.lan else None
+        is_udp = packet.kind is Kind.DATAGRAM
+        if sender.nat:
+            source = sender.nat.outbound(packet.source, packet.target, is_udp=is_udp)
+            packet = packet._replace(source=source)
+        for nat in self.nats:
+            if nat.address == host:
+                target = nat.inbound(packet.source, port, is_udp=is_udp)
+                return None if target is None else packet._replace(target=target)
+        return packet
+
     def send(self, sender: Interface, packet: Packet) -> None:
-        receiver = self.passes(sender, *packet.target)
-        if receiver is None or packet.source[0] not in (sender.address, LOOPBACK):
+        routed = self.route(sender, packet)
+        if routed is None or packet.source[0] not in (sender.address, LOOPBACK):
             return
+        receiver, packet = routed
         self._on_packet(packet)
         link = self.links[sender.name, receiver.name]
         at = self.loop.now + self._rng.uniform(LATENCY_S[0], LATENCY_S[1] + 2 * link.delay_s)
@@ -113,6 +139,8 @@ class Interface:
         self.name = name
         self.address = address
         self.is_up = False
+        self.nat: Nat | None = None
+        """The router of the host's private network. Private addresses are unique, too."""
         self.is_isolated = False
         """Whether the host is cut off from all others, including future ones."""
         self.udp_ports: dict[int, Receiver] = {}

@@ -78,7 +78,7 @@ class Bench:
     async def _wait_until_committed(self, _: TaskId) -> None:
         await self.managers_respond.wait()
 
-    async def _probe_host(self, address: str, port: int) -> bool:  # noqa: ARG002
+    async def _probe_host(self, node: str, address: str, port: int) -> bool:  # noqa: ARG002
         await asyncio.sleep(0.01)
         return self.hosts_answer
 

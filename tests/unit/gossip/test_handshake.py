@@ -183,23 +183,6 @@ def test_advertised_address_is_adopted_only_after_packet_from_it() -> None:
     assert view.address == ELSEWHERE[0]
 
 
-def test_replies_go_to_source_port_when_member_is_behind_nat() -> None:
-    a, b = make_protocol("a"), make_protocol("b")
-    meet(a, b)
-    host, port = address("b")
-
-    def ask_from(source: tuple[str, int], now: float) -> set[tuple[str, int]]:
-        """Deliver the packets of `b` from `source`, and return the destinations that `a` uses."""
-        b.handle_timer(now=now)
-        for data, _ in b.datagrams_to_send():
-            a.receive_datagram(data, source, now=now)
-        a.handle_timer(now=now)
-        return {to for _, to in a.datagrams_to_send()}
-
-    assert ask_from((host, 20440), 1.0) == {(host, 20440)}
-    assert ask_from((host, port), 2.0) == {(host, port)}
-
-
 @pytest.mark.parametrize(("missing", "pause_s"), [("b", 5.0), ("bcdefghijklmnopq", 60.0)])
 def test_handshake_retries_back_off_for_unreachable_member(missing: str, pause_s: float) -> None:
     """The backoff is capped so that some unreachable member is tried about every five seconds."""

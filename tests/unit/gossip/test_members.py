@@ -62,7 +62,7 @@ def test_member_is_live_only_when_alive_or_suspect() -> None:
 def test_changed_key_or_address_in_list_takes_effect() -> None:
     members = _members()
     old = _b(members)
-    old.cipher, old.translated = object(), ELSEWHERE  # type: ignore[assignment]  # placeholder
+    old.cipher, old.path.address = object(), ELSEWHERE  # type: ignore[assignment]  # placeholder
     (b, c) = listed("bc")
     members.set_members([replace(b, host="10.0.0.9"), c], now=1.0)
     assert old.reached_at == ("10.0.0.9", 7946)
@@ -71,26 +71,6 @@ def test_changed_key_or_address_in_list_takes_effect() -> None:
 
     assert _b(members) is old
     assert old.cipher is None
-
-
-def test_member_is_reached_at_source_port_behind_nat() -> None:
-    members = _members()
-    b = _b(members)
-    members.note_source(b, ELSEWHERE)
-    assert b.reached_at == ELSEWHERE
-    members.note_source(b, address("c"))  # another host, so the packet was relayed
-    assert b.reached_at == ELSEWHERE
-    members.note_source(b, HOME)
-    assert b.reached_at == HOME
-
-
-def test_relay_on_same_host_is_not_mistaken_for_nat() -> None:
-    members = Members()
-    b, c = listed("bc")
-    members.set_members([b, replace(c, host=HOME[0], port=7950)], now=0.0)
-    members.note_source(_b(members), (HOME[0], 7950))
-
-    assert _b(members).reached_at == HOME
 
 
 def test_replay_windows_are_bounded_and_keep_the_current_salt() -> None:

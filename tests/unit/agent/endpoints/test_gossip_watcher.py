@@ -32,7 +32,7 @@ SCOPES = frozenset({NET, INGRESS_SCOPE})
 
 @asynccontextmanager
 async def watching(peer: EtherPeer) -> AsyncGenerator[GossipWatcher]:
-    async def probe_host(_address: str, _port: int) -> bool:
+    async def probe_host(_node: str, _address: str, _port: int) -> bool:
         return False
 
     watcher = GossipWatcher(

@@ -1,0 +1,168 @@
+"""Chooses, for each member, the address at which it answers (pure).
+
+The candidates are, best first: the member's LAN addresses, its advertised address, the addresses at
+which others have seen it, and the latest source of its packets. A candidate is challenged with a
+Ping whose random sequence number goes nowhere else. The Ack proves that packets to that address
+reach the member. A member whose only candidate is its advertised address is not challenged.
+
+Invariants:
+    Only the answer to a recent challenge moves a member, so a silent one keeps its address.
+    An address that answers is given up only for a better one.
+    No challenge succeeds through a relay. At least the node that has asked for the relay knows its
+        address, and neither sends a challenge there nor answers one from there.
+
+Source: QUIC's path validation (RFC 9000, section 8.2).
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from gossip.core import Core
+from gossip.members import Member
+from gossip.messages import Ack, Address, Ping
+from gossip.outbox import Outbox
+from gossip.swim.probing import Reachability
+from gossip.timers import TokenBuckets
+from gossip.views import AddressChanged
+
+_RANDOM_BITS = 52
+_CHALLENGE_PREFIX = 0xFFF
+"""The bits above the random ones, which distinguish a challenge from a probe."""
+_CHALLENGE_TTL_S = 4.0
+"""A later answer may have been withheld by an attacker."""
+_MISSES_MAX = 4
+"""Consecutive unanswered challenges after which the address in use may be replaced by any other."""
+_PAUSE_S_MAX = 10.0
+"""Longest pause between two rounds of challenges. It also keeps NAT mappings open."""
+_SEARCHES_PER_S, _SEARCHES_BURST = 0.2, 12.0
+"""Rate limit for the rounds that try a member's other addresses.
+
+A member names its own addresses, which may be those of a third party.
+"""
+
+
+class Paths:
+    """Challenges the candidate addresses of members, and sets `Member.path`."""
+
+    def __init__(self, core: Core, outbox: Outbox, reachability: Reachability) -> None:
+        self._core, self._outbox, self._reachability = core, outbox, reachability
+        self._searches = TokenBuckets(rate=_SEARCHES_PER_S, burst=_SEARCHES_BURST)
+
+    def check_listed(self, *, now: float) -> None:
+        """Challenge the members whose candidates have changed with the member list."""
+        for member in self._core.members.all():
+            if (listed := _listed(member)) != member.path.listed:
+                member.path.listed = listed
+                self._start_rounds(member, now)
+
+    def note_source(self, member: Member, source: Address, *, now: float) -> None:
+        """Challenge the source of an authentic packet, which may be a copy or a replay."""
+        path = member.path
+        if source == member.reached_at or (source == path.source and path.is_working):
+            return
+        is_allowed = member.entry.roaming is not None or source[0] == member.address[0]
+        if is_allowed and not self._is_relay(source, member):
+            path.source = source
+            if now >= path.round_at + self._core.config.probe_timeout_s:
+                self._start_rounds(member, now)
+            elif source not in path.challenges:
+                self._challenge(member, source, now)
+
+    def is_relayed_challenge(self, ping: Ping, member: Member, source: Address) -> bool:
+        """Return whether a ping must be ignored, because its ack would validate a relay."""
+        return ping.sequence >> _RANDOM_BITS == _CHALLENGE_PREFIX and self._is_relay(source, member)
+
+    def handle_ack(self, ack: Ack, member: Member, *, now: float) -> None:
+        """Validate the address whose challenge an ack answers, wherever the ack comes from."""
+        for address, (sequence, created_at) in list(member.path.challenges.items()):
+            if sequence == ack.sequence and now <= created_at + _CHALLENGE_TTL_S:
+                del member.path.challenges[address]
+                self._adopt(member, address)
+
+    def _adopt(self, member: Member, address: Address) -> None:
+        path = member.path
+        if address != member.reached_at:
+            if address not in _alternatives(member):
+                return
+            path.address = address
+            self._core.events.append(AddressChanged(member.node_id, address))
+        path.is_working, path.misses = True, 0
+        self._reachability.answered(member.node_id, is_direct=True)
+
+    def _is_relay(self, address: Address, member: Member) -> bool:
+        """Return whether `address` belongs to another member than `member`.
+
+        Nodes behind one router advertise the same address. It belongs to the one that answers.
+        """
+        return any(
+            other.path.is_working
+            or (address != member.reached_at and other.path.misses < _MISSES_MAX)
+            for other in self._core.members.all()
+            if other.reached_at == address and other.is_live and other is not member
+            if not self._reachability.is_relay_only(other.node_id)
+        )
+
+    def _start_rounds(self, member: Member, now: float) -> None:
+        self._core.timers.cancel(member.path.timer)
+        self._run_round(member, self._core.config.probe_timeout_s, now)
+
+    def _run_round(self, member: Member, pause_s: float, now: float) -> None:
+        """Challenge the address in use, and those that could replace it."""
+        core, path = self._core, member.path
+        is_listed = core.members.get(member.node_id) is member
+        if not is_listed or _candidates(member) == [member.reached_at]:
+            return
+        path.misses += 1
+        path.round_at = now
+        may_search = self._searches.take(member.node_id, now=now)
+        others = [it for it in _alternatives(member) if may_search or it == path.source]
+        for address in (*others, member.reached_at):
+            if not self._is_relay(address, member):
+                self._challenge(member, address, now)
+        timeout_s = core.config.probe_timeout_s * (core.lag.score + 1)
+        path.timer = core.timers.at(now + timeout_s, partial(self._end_round, member, pause_s))
+
+    def _end_round(self, member: Member, pause_s: float, now: float) -> None:
+        """Repeat a round at once while the address in use is in doubt, and otherwise back off."""
+        path = member.path
+        if path.misses >= _MISSES_MAX:
+            path.is_working = False
+        if 0 < path.misses <= _MISSES_MAX:
+            self._start_rounds(member, now)
+            return
+        if pause_s == _PAUSE_S_MAX:
+            path.source = None
+        again = partial(self._run_round, member, min(2 * pause_s, _PAUSE_S_MAX))
+        path.timer = self._core.timers.at(now + pause_s, again)
+
+    def _challenge(self, member: Member, address: Address, now: float) -> None:
+        path, candidates = member.path, _candidates(member)
+        path.challenges = {
+            target: (sequence, created_at)
+            for target, (sequence, created_at) in path.challenges.items()
+            if target in candidates and now <= created_at + _CHALLENGE_TTL_S / 2
+        }
+        fresh = _CHALLENGE_PREFIX << _RANDOM_BITS | self._core.rng.getrandbits(_RANDOM_BITS)
+        sequence, _ = path.challenges.setdefault(address, (fresh, now))
+        self._outbox.send(member, Ping(sequence), to=address)
+
+
+def _listed(member: Member) -> list[Address]:
+    """Return the candidates that do not depend on the source of any packet, best first."""
+    roaming, (host, port) = member.entry.roaming, member.address
+    hosts = (host,) if roaming is None else (*roaming.lan_hosts, host, *roaming.seen_hosts)
+    return [(it, port) for it in hosts]
+
+
+def _candidates(member: Member) -> list[Address]:
+    """Return all candidates, best first."""
+    learned = member.reached_at, member.path.source or member.reached_at
+    return list(dict.fromkeys((*_listed(member), *learned)))
+
+
+def _alternatives(member: Member) -> list[Address]:
+    """Return the candidates that replace the address in use if they answer."""
+    candidates = _candidates(member)
+    rank = candidates.index(member.reached_at)
+    return candidates[:rank] + ([] if member.path.is_working else candidates[rank + 1 :])

@@ -1,0 +1,116 @@
+"""Only the answer to a challenge moves a member, and never to the address of a relay."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+import pytest
+
+from gossip.members import Roaming
+from gossip.messages import Ack, Address, Ping
+from tests.unit.gossip.insider import Insider
+from tests.unit.gossip.pair import address, listed, make_protocol, member
+
+HOME, LAN, MOVED = address("z"), ("192.168.1.9", 7946), ("198.51.100.2", 1024)
+RELAY = address("y")
+CHALLENGE_MIN = 0xFFF << 52
+
+
+class Bench:
+    """The node `a`, and its members `y` and `z`, which the test controls."""
+
+    def __init__(self, roaming: Roaming | None, other: Address = RELAY) -> None:
+        self.a, self.y, self.z = make_protocol("a", "yz"), Insider("y"), Insider()
+        self.y.meet(self.a)
+        self.z.meet(self.a)
+        self.now = 1.0
+        y, z = listed("yz")
+        entries = replace(y, host=other[0], port=other[1]), replace(z, roaming=roaming)
+        self.a.set_members(entries, now=self.now)
+
+    def run(
+        self, seconds: float, source: Address, answering: Collection[Address]
+    ) -> list[tuple[int, Address]]:
+        """Let `z` send from `source` and answer at some addresses. Return the other challenges."""
+        unanswered: list[tuple[int, Address]] = []
+        for _ in range(round(seconds * 20)):
+            self.now += 0.05
+            self.a.handle_timer(now=self.now)
+            self.z.send(self.a, Ping(1), now=self.now, source=source)
+            for message, to in self.z.received(self.a):
+                if isinstance(message, Ping) and to in answering:
+                    self.z.send(self.a, Ack(message.sequence), now=self.now, source=to)
+                elif isinstance(message, Ping) and message.sequence >= CHALLENGE_MIN:
+                    unanswered.append((message.sequence, to))
+        return unanswered
+
+    def in_use(self) -> Address:
+        view = member(self.a, "z")
+        assert view is not None
+        return view.address, view.port
+
+
+def test_member_moves_to_a_source_only_once_it_answers_there() -> None:
+    bench = Bench(Roaming())
+    bench.run(4, MOVED, ())
+    assert bench.in_use() == HOME
+    bench.run(1, MOVED, {MOVED})
+    assert bench.in_use() == MOVED
+    bench.run(30, HOME, ())
+    assert bench.in_use() == MOVED
+
+
+def test_forwarder_does_not_replace_an_address_that_answers() -> None:
+    bench = Bench(Roaming(lan_hosts=(LAN[0],)))
+    for port in range(1024, 1124):
+        bench.run(0.05, (MOVED[0], port), {HOME, (MOVED[0], port)})
+        assert bench.in_use() == HOME
+
+
+def test_lan_address_is_used_while_it_answers() -> None:
+    bench = Bench(Roaming(lan_hosts=("172.17.0.1", LAN[0])))
+    for answering, expected in (({HOME, LAN}, LAN), ({HOME}, HOME), ({HOME, LAN}, LAN)):
+        bench.run(15, HOME, answering)
+        assert bench.in_use() == expected
+
+
+def test_separate_data_address_does_not_follow_gossip() -> None:
+    bench = Bench(Roaming(lan_hosts=(LAN[0],)))
+    before = bench.a.members()[-1].data_address
+    bench.run(1, HOME, {LAN})
+    assert (bench.in_use(), bench.a.members()[-1].data_address) == (LAN, before)
+
+
+@pytest.mark.parametrize(("change", "delay_s"), [(1, 0.0), (0, 5.0)])
+def test_wrong_or_withheld_answer_is_ignored(change: int, delay_s: float) -> None:
+    bench = Bench(Roaming(lan_hosts=(LAN[0],)))
+    sequence, _ = bench.run(1, HOME, {HOME})[-1]
+    bench.z.send(bench.a, Ack(sequence ^ change), now=bench.now + delay_s, source=LAN)
+    assert bench.in_use() == HOME
+
+
+def test_member_that_may_not_roam_changes_only_its_port() -> None:
+    bench, translated = Bench(None), (HOME[0], 20440)
+    for source, expected in ((MOVED, HOME), (translated, translated), (HOME, HOME)):
+        bench.run(4, source, {source})
+        assert bench.in_use() == expected
+
+
+@pytest.mark.parametrize("relay", [address("y"), LAN, (HOME[0], 7950)])
+def test_relay_is_no_candidate(relay: Address) -> None:
+    bench = Bench(Roaming(lan_hosts=(LAN[0],)), other=relay)
+    bench.run(4, relay, {relay})
+    assert bench.in_use() == HOME
+
+
+def test_probe_is_answered_through_a_relay_but_a_challenge_is_not() -> None:
+    bench = Bench(Roaming())
+    bench.z.send(bench.a, Ping(7), Ping(CHALLENGE_MIN), now=bench.now, source=address("y"))
+    assert [it for it, _ in bench.z.received(bench.a) if isinstance(it, Ack)] == [Ack(7)]
+
+
+def test_member_cannot_direct_many_packets_at_a_third_party() -> None:
+    bench = Bench(Roaming(lan_hosts=(LAN[0],)))
+    sent = [to for port in range(120) for _, to in bench.run(0.5, (MOVED[0], port), {HOME})]
+    assert 0 < sent.count(LAN) <= 24
