@@ -18,6 +18,7 @@ from operator import attrgetter
 from dataplane.addressing import (
     INGRESS_VNI,
     Address,
+    Prefix,
     gateway_address,
     ingress_address,
     wireguard_address,
@@ -269,6 +270,8 @@ class IngressRules:
     """The ports that the node serves, which source NAT gives only to `port_owners`."""
     port_owners: frozenset[tuple[Address, Protocol, int]] = frozenset()
     """The local tasks that may send from a published port, in both address families."""
+    routed_sources: tuple[Prefix, ...] = ()
+    """The source prefixes for which the host has routing rules, the longest first."""
 
     def destinations(self, port: PublishedPort) -> list[tuple[Address, int]]:
         """Return the (address, port) pairs of both families to which a port is translated."""

@@ -83,6 +83,10 @@ PROXY_MARK = 0x48571000
 """Firewall mark of connections that the HTTPS proxy opens, often from a client's address."""
 GRANT_MARK = 0x48572000
 """Firewall mark of the datagrams with which the DNS sidecar opens addresses for a task."""
+SOURCE_MARK = 0x48573000
+"""Base value of the firewall marks that stand for `IngressRules.routed_sources` during routing."""
+RULE_PROTOCOL = 0x48
+"""The `protocol` (see ip-rule(8)) of the routing rules that are derived from the host's own."""
 NEEDS_FILTER_BIT = 0x80000000
 """Firewall mark bit that the flush guard sets in a packet, and the node's table clears."""
 NEEDS_EGRESS_BIT = 0x20000000

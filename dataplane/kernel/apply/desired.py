@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+from dataclasses import replace
 from ipaddress import IPv6Address
 from pathlib import Path
 
-from dataplane.addressing import Address
+from dataplane.addressing import Address, Prefix
 from dataplane.kernel import ipv6
 from dataplane.kernel.apply.enforcer import forwarding_errors
-from dataplane.kernel.host import forwarding, forwarding6, tables
+from dataplane.kernel.host import forwarding, forwarding6, policy_routing, tables
 from dataplane.kernel.host.uplink import device_mtu
 from dataplane.kernel.rules.nftables import Nft
 from dataplane.memo import Memo
@@ -40,7 +41,14 @@ class PlanResolver:
         Raises:
             DriverError: If the host's forwarding settings cannot be read.
         """
-        mtu = _uplink_mtu(plan, known)
+        desired, unsupported = self._supported_state(plan, _uplink_mtu(plan, known), nft)
+        if desired.rules is not None and (sources := _routed_sources(known)):
+            desired = replace(desired, rules=replace(desired.rules, routed_sources=sources))
+        return desired, unsupported
+
+    def _supported_state(
+        self, plan: NodePlan, mtu: int, nft: Nft
+    ) -> tuple[NodeState, dict[str, str]]:
         with forwarding_errors():
             host = forwarding.host_settings(self._run_directory)
         if plan.underlay is None or plan.underlay.pool6 is None:
@@ -68,6 +76,14 @@ class PlanResolver:
                 has_changed |= host6 != rules.host_forwarding6
                 has_changed |= not forwarding6.is_enabled()
         return has_changed
+
+
+def _routed_sources(known: NodeState | None) -> tuple[Prefix, ...]:
+    """Return the host's routed source prefixes. A change of its rules discards `known`."""
+    if known is not None and known.rules is not None:
+        return known.rules.routed_sources
+    with forwarding_errors():
+        return policy_routing.routed_sources()
 
 
 def _uplink_mtu(plan: NodePlan, known: NodeState | None) -> int:

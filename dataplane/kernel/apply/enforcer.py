@@ -10,7 +10,7 @@ from dataplane.diff import Operation, forbidden_flows
 from dataplane.driver import DriverError, T
 from dataplane.kernel.apply.known_state import FoundState
 from dataplane.kernel.executor import Executor, OperationFailures
-from dataplane.kernel.host import forwarding, forwarding6
+from dataplane.kernel.host import forwarding, forwarding6, policy_routing
 from dataplane.kernel.rules.flush_guard import FlushGuard
 from dataplane.state import IngressRules, NodeState
 
@@ -49,6 +49,11 @@ class Enforcer:
 
         failures = executor.execute(todo)
         self._guard.update()
+        if found.was_read or found.state.base != desired.base:
+            try:
+                policy_routing.reconcile(desired.rules)
+            except OSError as error:
+                failures.leftovers.append(f"failed to follow the host's routing rules: {error}")
         if desired.rules is None or failures.node:
             return failures
 

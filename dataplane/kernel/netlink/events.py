@@ -74,8 +74,8 @@ def is_routing_change(received: Received, names: DeviceNames | None) -> bool:
             is_ours = route.table in _TABLES or _is_on_ours(route.index, names)
             # The kernel maintains this table, and adds its IPv6 routes after an `apply` has ended.
             return is_ours and route.table != rt.RT_TABLE_LOCAL
-        case rt.RTM_DELRULE:
-            return any(rule.priority in _TABLES for rule in dumps.read_rules([received]))
+        case rt.RTM_NEWRULE | rt.RTM_DELRULE:
+            return names is not None  # some of the node's rules are derived from the host's
         case rt.RTM_NEWNEIGH | rt.RTM_DELNEIGH:
             return _is_entry_change(received, names)
         case _:

@@ -56,9 +56,11 @@ from dataplane.addressing import (
 from dataplane.affinity import bucket_table
 from dataplane.kernel.names import (
     MARK,
+    MARK_MASK,
     PROXY_MARK,
     RETURN_MAC,
     SHARES_TABLE,
+    SOURCE_MARK,
     TABLE,
     port_chain,
 )
@@ -314,7 +316,8 @@ def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
 
 def _frame_changes(old: IngressRules, new: IngressRules, family: Family) -> Iterator[str]:
     """Yield the commands that update everything except the published ports."""
-    for name, rules_of in (("prerouting_raw", _raw), ("transit", filter_rules.transit)):
+    chains = {"prerouting_raw": _raw, "transit": filter_rules.transit, "by_source": _by_source}
+    for name, rules_of in chains.items():
         if (wanted := rules_of(new, family)) != rules_of(old, family):
             yield from nft.replace_rules(family.table, name, wanted)
     if old.peers != new.peers:
@@ -345,10 +348,15 @@ def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[
         *nft.chain_block(
             "prerouting_mark", [*_MARKING, *to_proxy], "type filter hook prerouting priority -150"
         ),
+        *nft.chain_block("by_source", _by_source(rules, family)),
+        # After DNAT, and after the host has set its own marks.
+        *nft.chain_block(
+            "prerouting_source", [_BY_SOURCE], "type filter hook prerouting priority -99"
+        ),
         # Resets and ICMP errors that the node sends for a sandbox also return via the entry node.
         *nft.chain_block(
             "output_mark",
-            [f"ct mark {IS_MARKED} meta mark set ct mark", *from_proxy],
+            [f"ct mark {IS_MARKED} meta mark set ct mark", *from_proxy, _BY_SOURCE],
             "type route hook output priority -150",
         ),
         # A NAT chain sees only the first packet of a connection, which keeps the check cheap.
@@ -373,12 +381,21 @@ def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[
     if family.is_ipv6:
         hook = "type filter hook input priority -150"
         blocks.extend(nft.chain_block("input_return", [_RETURN_TO_OWN_CLIENT], hook))
+    # Clear the marks before encapsulation, or they would also route the outer packet.
+    clearing = [f"meta mark & {MARK_MASK:#x} == {SOURCE_MARK:#x} meta mark set 0"]
     if not kernel.has_egress_hook:
-        # Clear the mark before encapsulation, or the outer VXLAN packet would be routed in a loop.
-        rule = f"oifname {TUNNEL} meta mark {IS_MARKED} meta mark set 0"
-        hook = "type filter hook postrouting priority -150"
-        blocks.extend(nft.chain_block("postrouting_mark", [rule], hook))
-    return blocks
+        clearing.append(f"oifname {TUNNEL} meta mark {IS_MARKED} meta mark set 0")
+    hook = "type filter hook postrouting priority -150"
+    return [*blocks, *nft.chain_block("postrouting_mark", clearing, hook)]
+
+
+def _by_source(rules: IngressRules, family: Family) -> list[str]:
+    """Return the rules that mark the packets of published ports for `host.policy_routing`."""
+    is_published = f"ct reply {family.ip} saddr {family.pooled_subnet(rules.base.pool)}"
+    return [
+        f"ct original {family.ip} daddr {source} {is_published} meta mark set {mark:#x} return"
+        for mark, source in enumerate(family.select(rules.routed_sources), SOURCE_MARK)
+    ]
 
 
 def _balance(family: Family) -> list[str]:
@@ -397,6 +414,7 @@ def _from_proxy(base: Base, kernel: KernelFeatures) -> list[str]:
 
 
 _TO_PROXY = f"{FROM_INSIDE} ct direction reply ct mark {PROXY_MARK:#x} meta mark set ct mark"
+_BY_SOURCE = "meta mark 0 ct status dnat jump by_source"
 _MARKING = [
     f"iifname {TUNNEL} ct state new ct mark set ether saddr map @marks",
     f"{FROM_INSIDE} ct mark {IS_MARKED} meta mark set ct mark",
