@@ -272,6 +272,11 @@ class IngressRules:
     """The local tasks that may send from a published port, in both address families."""
     routed_sources: tuple[Prefix, ...] = ()
     """The source prefixes for which the host has routing rules, the longest first."""
+    hidden_clients: frozenset[tuple[Prefix, Address]] = frozenset()
+    """The overlay subnets of local backends, each with the backend's IPv4 gateway address.
+
+    A task would send its replies to a client in such a subnet into the overlay network.
+    """
 
     def destinations(self, port: PublishedPort) -> list[tuple[Address, int]]:
         """Return the (address, port) pairs of both families to which a port is translated."""
@@ -385,7 +390,12 @@ def _node_state(
         gossip_endpoints=plan.gossip_endpoints,
         needed_ports=reserved.union([(it.protocol, it.port) for it in plan.ports]),
     )
-    rules = replace(rules, port_owners=_port_owners(rules, reserved))
+    backends = {b.address for it in plan.ports for b in it.backends if b.node_index == base.index}
+    rules = replace(
+        rules,
+        port_owners=_port_owners(rules, reserved),
+        hidden_clients=memo.call("", _hidden_clients, plan.sandboxes, settings, backends),
+    )
     return NodeState(
         base=base,
         peers=memo.call("", _inside_tunnels, rules.peers) if base.is_encrypted else rules.peers,
@@ -411,6 +421,21 @@ def _port_owners(
         if [(it.node_index, it.port) for it in port.backends] == [(rules.base.index, port.port)]
         for address, target in rules.destinations(port)
     )
+
+
+def _hidden_clients(
+    sandboxes: Iterable[Sandbox], networks: Mapping[str, Network], backends: set[Address]
+) -> frozenset[tuple[Prefix, Address]]:
+    found: set[tuple[Prefix, Address]] = set()
+    for sandbox in sandboxes:
+        address = sandbox.gateway_address
+        has_clients = sandbox.ingress_ports or sandbox.backend_ports or address in backends
+        if address is None or not has_clients:
+            continue
+        for network in (networks[it.network] for it in sandbox.interfaces):
+            subnets = filter(None, (*(it.prefix for it in network.subnets), network.subnet6))
+            found.update((subnet, address) for subnet in subnets)
+    return frozenset(found)
 
 
 def _settings(network: Network) -> Network:

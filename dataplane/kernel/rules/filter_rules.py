@@ -96,6 +96,10 @@ def sets(family: Family) -> dict[str, tuple[str, str]]:
         "gossip_endpoints": ("set", f"type {family.address_type} . inet_service"),
         "needed_ports": ("set", "type inet_proto . inet_service"),
         "port_owners": targets,
+        "hidden_clients": (
+            "set",
+            f"type {family.address_type} . {family.address_type}; flags interval",
+        ),
     }
 
 
@@ -140,6 +144,11 @@ def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
             f"{a} . {port}" for a, port in rules.gossip_endpoints if a.version == family.version
         ),
         "needed_ports": frozenset(f"{k} . {n}" for k, n in rules.needed_ports if n in SNAT_PORTS),
+        "hidden_clients": frozenset(
+            f"{subnet} . {family.pooled(task)}"
+            for subnet, task in rules.hidden_clients
+            if subnet.version == family.version
+        ),
         "port_owners": frozenset(
             f"{a} . {kind} . {n}" for a, kind, n in rules.port_owners if a.version == family.version
         ),

@@ -20,7 +20,8 @@ client port may reach the same backend through two entry nodes.
 
 The source is translated (SNAT) to the entry node's address only if replies could not return
 otherwise: for loopback clients, for clients on the backend's own node, and between sandboxes on the
-same node, including a sandbox that reaches itself.
+same node, including a sandbox that reaches itself. A client whose address is in one of the
+backend's overlay subnets gets the gateway address of the backend's node.
 
 The HTTPS proxy (`dataplane.proxy`) connects to replicas from its clients' addresses. Those
 connections are marked, so that replies are routed to the proxy's local sockets instead of to the
@@ -453,12 +454,14 @@ def _sources(base: Base, family: Family) -> list[str]:
     subnet = filter_rules.own_subnet(base, family)
     hairpin = f"ct status & dnat != 0 {FROM_SANDBOX} {TO_SANDBOX} goto as_node"
     egress = f"ct status & dnat == 0 {family.ip} saddr {subnet} {TO_OUTSIDE}"
+    hidden = f"{family.ip} saddr . {family.ip} daddr @hidden_clients goto as_gateway"
     if family.is_ipv6:
-        return [hairpin, f'{egress} oifname != "lo" goto as_uplink']
+        return [hairpin, hidden, f'{egress} oifname != "lo" goto as_uplink']
     return [
         f"ct status & dnat != 0 ip saddr {family.loopback} {TO_INSIDE} goto as_node",
         f"ct status & dnat != 0 oifname {TUNNEL} ip saddr . ip daddr @nodes goto as_node",
         hairpin,
+        hidden,
         f"{egress} goto as_uplink",
     ]
 

@@ -23,15 +23,16 @@ _SOURCE = "meta l4proto . th sport"
 
 
 def blocks(base: Base, family: Family) -> list[str]:
-    """Return the chains `as_uplink`, which masquerades, and `as_node`, for traffic to tasks.
+    """Return the chains `as_uplink`, which masquerades, and `as_node` and `as_gateway`.
 
-    They refer to the sets in `filter_rules.sets`.
+    The last two are for traffic to tasks. All refer to the sets in `filter_rules.sets`.
     """
     is_owner = f"ct original {family.ip} saddr . {_SOURCE} @port_owners"
     # Without an explicit port, the kernel would resolve a collision with any other port.
     kept = [f"meta l4proto {it} {is_owner} masquerade to :{it} sport" for it in Protocol]
     gateway = family.pooled(gateway_address(base.index, base.pool))
-    host = f"[{gateway}]" if family.is_ipv6 else base.ipv4_source
+    inside = f"[{gateway}]" if family.is_ipv6 else gateway
+    host = inside if family.is_ipv6 else base.ipv4_source
     # A random port can be a needed one. A drop discards the choice, so a retransmission gets
     # another.
     check = [
@@ -42,6 +43,7 @@ def blocks(base: Base, family: Family) -> list[str]:
     return [
         *nft.chain_block("as_uplink", [*kept, *_into_range("masquerade to "), "masquerade"]),
         *nft.chain_block("as_node", _into_range(f"snat to {host}")),
+        *nft.chain_block("as_gateway", _into_range(f"snat to {inside}")),
         *nft.chain_block("translated", check, "type filter hook postrouting priority 101"),
     ]
 
