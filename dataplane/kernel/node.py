@@ -22,6 +22,7 @@ from dataplane.addressing import (
 )
 from dataplane.diff import AddPeers, DropPeers
 from dataplane.kernel import ipv6, resets
+from dataplane.kernel.host.tables import LIBERAL_CONNTRACK
 from dataplane.kernel.names import (
     GATEWAY_DEVICE,
     INGRESS_DEVICE,
@@ -51,7 +52,7 @@ _GONE = (errno.ENODEV, errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL)
 
 
 def sysctls(base: Base | None) -> tuple[tuple[str, str], ...]:
-    """Return the (sysctl, value) pairs of the gateway device and the ingress VXLAN device."""
+    """Return the (sysctl, value) pairs of the node, its gateway device and its ingress device."""
     has_ipv6 = base is not None and base.pool6 is not None
     return (
         *ipv6.device_sysctls(GATEWAY_DEVICE, is_enabled=has_ipv6),
@@ -60,6 +61,7 @@ def sysctls(base: Base | None) -> tuple[tuple[str, str], ...]:
         (f"net/ipv4/conf/{INGRESS_DEVICE}/route_localnet", "1"),
         # Reverse path filtering needs the firewall mark to find the return route.
         (f"net/ipv4/conf/{INGRESS_DEVICE}/src_valid_mark", "1"),
+        *(() if base is None else (LIBERAL_CONNTRACK,)),
     )
 
 

@@ -20,6 +20,7 @@ from dataplane.addressing import Address, endpoint_mac
 from dataplane.diff import Attach, CreateSandbox, Detach, RemoveSandboxes
 from dataplane.dual_stack import UPLINK_HOP
 from dataplane.kernel import ipv6
+from dataplane.kernel.host.tables import LIBERAL_CONNTRACK
 from dataplane.kernel.names import (
     GUEST_DEVICE,
     INSIDE_GROUP,
@@ -50,6 +51,7 @@ SYSCTLS = (
     ("net/ipv4/ip_unprivileged_port_start", "0"),
     ("net/ipv4/conf/all/accept_redirects", "0"),
     ("net/ipv4/conf/default/accept_redirects", "0"),
+    LIBERAL_CONNTRACK,
 )
 
 

@@ -22,6 +22,12 @@ NEIGHBOR_SOFT_LIMIT = "net.ipv4.neigh.default.gc_thresh2"
 CONNTRACK_BUCKETS = "net.netfilter.nf_conntrack_buckets"
 _CONNTRACK_COUNT = "net.netfilter.nf_conntrack_count"
 _SYSCTLS = Path("/proc/sys")
+LIBERAL_CONNTRACK = ("net/netfilter/nf_conntrack_tcp_be_liberal", "1")
+"""The sysctl that every namespace with NAT needs.
+
+Without it, a segment outside the TCP window is not translated. It then matches no socket, and the
+kernel answers with a valid reset (moby/libnetwork#1090).
+"""
 
 NEIGHBORS = 65_536
 """Neighbor table limit, large enough for each of a node's 250 tasks to talk to 250 peers."""
