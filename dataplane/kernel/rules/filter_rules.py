@@ -65,6 +65,7 @@ SNAT_PORTS = range(32768, 61000)
 """Linux's default ephemeral ports. hivewire never assigns one of them as a published port."""
 
 _TO_CLUSTER_PORT = f"{FROM_SANDBOX} meta l4proto . th dport @cluster_ports"
+_CLAMP_MSS = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
 _BRIDGES_MAX = 65_535
 # Reset connections to a sandbox that no longer exists, so that they do not hang.
 _REFUSE_UNASSIGNED = f'oifname "{GATEWAY_DEVICE}" goto refuse'
@@ -295,7 +296,9 @@ def _forward(base: Base, family: Family) -> list[str]:
     to_node = f"{family.ip} daddr @node_addresses"
     to_gossip = f"meta l4proto {{ tcp, udp }} {family.ip} daddr . th dport @gossip_endpoints"
     return [
-        f"oifname {TUNNEL} tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu",
+        f"oifname {TUNNEL} {_CLAMP_MSS}",
+        # The host announces the MSS of a narrow uplink, and so does not depend on ICMP.
+        f"{FROM_INSIDE} {TO_OUTSIDE} {_CLAMP_MSS}",
         _REFUSE_UNASSIGNED,
         f"{TO_OUTSIDE} {FROM_OUTSIDE} goto transit",
         f"iifname {TUNNEL} ct mark @excluded_marks {to_backend} goto refuse",
