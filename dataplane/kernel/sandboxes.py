@@ -42,10 +42,13 @@ from dataplane.kernel.netns import (
     is_namespace,
     open_namespace,
     run_in_namespace,
+    write_sysctl,
 )
 from dataplane.state import Port, Uplink
 
 _LOOPBACK_INDEX = 1
+_PING_GROUPS = "net/ipv4/ping_group_range"
+_GROUP_ID_MAX = 2**31 - 1
 SYSCTLS = (
     ("net/ipv6/conf/default/disable_ipv6", "1"),
     ("net/ipv4/ip_unprivileged_port_start", "0"),
@@ -73,14 +76,17 @@ def uplink_sysctls(far: str, *, has_ipv6: bool) -> tuple[tuple[str, str], ...]:
 def create_sandbox(directory: Path, operation: CreateSandbox) -> None:
     """Create a sandbox's network namespace, if necessary, and bring up its loopback interface."""
 
-    def enable_loopback() -> None:
+    def initialize() -> None:
+        # Not one of `SYSCTLS`, because a container may have its own value.
+        try:
+            write_sysctl(_PING_GROUPS, f"0 {_GROUP_ID_MAX}")
+        except OSError:  # a user namespace has fewer groups
+            write_sysctl(_PING_GROUPS, "0 0")
         with Channel() as channel:
             channel.request(rt.set_link(_LOOPBACK_INDEX))
 
     path = sandbox_path(directory, operation.sandbox)
-    ensure_namespace(
-        path, SYSCTLS, enable_loopback, has_user_namespace=operation.has_user_namespace
-    )
+    ensure_namespace(path, SYSCTLS, initialize, has_user_namespace=operation.has_user_namespace)
 
 
 def attach(directory: Path, operation: Attach) -> None:
