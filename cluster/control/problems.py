@@ -16,8 +16,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
+from ipaddress import IPv4Network
 
 from cluster.control.certificates.acme_certificates import managers_without_dns_hook
+from cluster.control.ipam.overlaps import overlaps
 from cluster.control.liveness import NO_SESSION
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import (
@@ -63,6 +65,7 @@ from cluster.state.https import acme_certificates
 from cluster.state.sites import sites
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
+from dataplane.addressing import gateway_subnet
 
 RECONNECT_S = 10.0
 """`CHANGE_TIMEOUT_S` for a missing session, whose loss a node notices only at a heartbeat."""
@@ -122,6 +125,7 @@ def find_problems(
     found = list(_local_problems(snapshot, seen, lost))
     for node in snapshot.nodes.values():
         found += _node_problems(node, snapshot, seen, lost)
+    found += _overlap_problems(snapshot)
     if of_services:
         for service in snapshot.services.values():
             found += _service_problems(service, snapshot, seen, lost)
@@ -267,6 +271,23 @@ def _node_problems(
     needed = Feature.ENCRYPTION if is_encrypted else Feature.CLEAR_NETWORKS
     if needed not in node.description.features:  # see `scheduler.filters`
         yield _of_node("no-encryption" if is_encrypted else "needs-encryption", *about)
+
+
+def _overlap_problems(snapshot: Snapshot) -> Iterator[Problem]:
+    """Yield the hosts' routes that the subnet of an overlay network or of a node hides."""
+    if snapshot.cluster is None:
+        return
+    nodes = [it for it in snapshot.nodes.values() if it.state is not NodeState.DOWN]
+    # No task has an interface on the ingress network.
+    networks = (it for it in snapshot.networks.values() if not it.spec.ingress)
+    names = {it.subnet: network.spec.name for network in networks for it in network.subnets}
+    for node, route, subnet in overlaps(nodes, names):
+        about = node.id, node_name(node)
+        yield _of_node("subnet-overlap", *about, route=route, subnet=subnet, network=names[subnet])
+    pool = IPv4Network(snapshot.cluster.gateway_pool)
+    gateways = (str(gateway_subnet(it.index, pool)) for it in nodes if it.index)
+    for node, route, subnet in overlaps(nodes, gateways):
+        yield _of_node("gateway-overlap", node.id, node_name(node), route=route, subnet=subnet)
 
 
 def _has_shut_down(node: Node, snapshot: Snapshot) -> bool:

@@ -340,6 +340,20 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "can run no task, because it lacks WireGuard and the ingress network is encrypted",
         "Load the wireguard module on {node} or allow /dev/net/tun, then restart the daemon",
     ),
+    "subnet-overlap": (
+        WARNING,
+        "has a route to {route}, which subnet {subnet} of network {network} hides from its tasks",
+        (
+            "If they need those addresses, remove the network's services, and run `hivewire "
+            "network rm {network}` and `hivewire network create --subnet SUBNET {network}` with "
+            "its other options. For a stack, set the subnet in ipam.config instead"
+        ),
+    ),
+    "gateway-overlap": (
+        WARNING,
+        "has a route to {route}, which overlaps the gateway subnet {subnet} of a node's tasks",
+        "Move that network to another range, or create a cluster with another --gateway-addr-pool",
+    ),
     "haproxy-missing": (
         WARNING,
         "forwards routed hostnames to other nodes, because HAProxy is missing",

@@ -233,7 +233,7 @@ class SimulatedHost:
             await changed.wait()
 
     def networks(self) -> Sequence[IPv4Network]:
-        return (LAN,)
+        return (LAN, *self._machine.routes)
 
     def identify(self, record: MembershipRecord) -> Host:
         return Host(record.address, self._machine.mac, self._machine.uuid)
@@ -250,7 +250,7 @@ class SimulatedHost:
             protocol_level=LEVEL,
             features=self.engine.features
             - ({Feature.CLEAR_NETWORKS} if is_behind_nat else set[Feature]()),
-            networks=(str(LAN),),
+            networks=tuple(map(str, self.networks())),
             addresses=(self._machine.address,),
             has_haproxy=True,
         )

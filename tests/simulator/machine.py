@@ -6,6 +6,7 @@ import asyncio
 import logging
 import shutil
 from contextvars import Context
+from ipaddress import IPv4Network
 from random import Random
 from typing import TYPE_CHECKING
 
@@ -79,6 +80,8 @@ class Machine:
         self.config = NodeConfig(root / "data", root / "run", hostname=name)
         self.client = Client(f"unix://{self.config.api_socket}", timeout_s=REQUEST_TIMEOUT_S)
         """Blocks, and advances the simulation meanwhile."""
+        self.routes: list[IPv4Network] = []
+        """The networks besides the LAN to which the host has a route."""
         self.mac = (b"\2" + self.rng.randbytes(5)).hex(":")
         self.uuid = self.rng.randbytes(16).hex()
         self.clock_offset_s = 0.0

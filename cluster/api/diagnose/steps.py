@@ -55,9 +55,16 @@ def _check_unknown(case: Case) -> Step:
     attached = (case.snapshot.networks.get(it.network) for it in case.source.attachments)
     for network in filter(None, attached if case.target.is_address else ()):
         subnets = filter(None, (*(it.subnet for it in network.subnets), network.subnet6))
-        if any(ip_address(host) in ip_network(subnet) for subnet in subnets):
-            text = f"no current service or task has the address {host} on {network.spec.name}"
-            return Step("network", _FAILED, text, "A task's address changes. Connect to a name.")
+        if subnet := next((it for it in subnets if ip_address(host) in ip_network(it)), None):
+            text = (
+                f"no current service or task has the address {host} on {network.spec.name}, whose "
+                f"subnet {subnet} hides any outside machine with that address"
+            )
+            remedy = (
+                "A task's address changes, so connect to its name. To reach an outside machine, "
+                "create the network again with another --subnet."
+            )
+            return Step("network", _FAILED, text, remedy)
     return Step("network", _OK, f"{host} is not a service or task of this cluster")
 
 

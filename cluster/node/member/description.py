@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 import platform
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
+from ipaddress import IPv4Network
 from itertools import chain
 from pathlib import Path
 
@@ -24,8 +25,8 @@ from dataplane.kernel.host.uplink import node_addresses, own_networks
 from dataplane.kernel.listeners import has_sctp, listening_programs
 from dataplane.proxy.client import proxy_ports
 
-HAPROXY_CHECK_S = 5.0
-"""Interval at which a node checks whether HAProxy was installed or removed."""
+HOST_CHECK_S = 5.0
+"""Interval at which a node checks its routes, and whether HAProxy is installed."""
 _EPHEMERAL_PORT_MIN = 32768
 """Start of Linux's default ephemeral port range (`ip_local_port_range`)."""
 
@@ -73,7 +74,6 @@ def describe_node(engine: EngineInfo, *, is_behind_nat: bool) -> NodeDescription
     features = engine.features
     if is_behind_nat:
         features -= {Feature.CLEAR_NETWORKS}
-    widest = sorted(own_networks(), key=lambda network: network.prefixlen)[:MACHINE_FACTS_MAX]
     return NodeDescription(
         hostname=engine.hostname,
         os="linux",
@@ -88,13 +88,17 @@ def describe_node(engine: EngineInfo, *, is_behind_nat: bool) -> NodeDescription
         generic_resources=engine.generic_resources,
         features=features,
         is_rootless=Feature.CLEAR_NETWORKS not in engine.features,
-        networks=tuple(map(str, widest)),
+        networks=_widest(own_networks()),
         addresses=tuple(it for it in addresses if not is_ipv6(it))[:MACHINE_FACTS_MAX],
         addresses6=tuple(it for it in addresses if is_ipv6(it))[:MACHINE_FACTS_MAX],
         has_sctp=engine.has_sctp,
         has_haproxy=find_haproxy() is not None,
         lacks_ipv6=not ipv6.is_in_kernel(),
     )
+
+
+def _widest(networks: Iterable[IPv4Network]) -> tuple[str, ...]:
+    return tuple(map(str, sorted(networks, key=lambda it: it.prefixlen)[:MACHINE_FACTS_MAX]))
 
 
 def listening_ports(run_root: Path) -> tuple[ListeningPort, ...]:
@@ -122,11 +126,11 @@ def _operating_system() -> str:
 
 
 class Describer:
-    """Describes the node for registrations, and detects that HAProxy was installed or removed."""
+    """Describes the node for registrations, and detects changes of its routes and of HAProxy."""
 
     def __init__(self, describe: Callable[[], NodeDescription], system: HostSystem) -> None:
         self._describe, self._system = describe, system
-        self._has_haproxy: bool | None = None
+        self._reported: NodeDescription | None = None
         self._listening: tuple[ListeningPort, ...] = ()
         self._listing = asyncio.Lock()
 
@@ -138,14 +142,22 @@ class Describer:
     def describe(self) -> NodeDescription:
         """Return the node's description for a registration."""
         description = self._describe()
-        self._has_haproxy = description.has_haproxy
+        self._reported = description
         return replace(description, listening=self._listening)
 
     async def run(self, on_change: Callable[[], None]) -> None:
         """Call `on_change` while the last description is outdated, until canceled."""
         while True:
-            await asyncio.sleep(HAPROXY_CHECK_S)
-            is_installed = await asyncio.to_thread(self._system.has_haproxy)
-            if self._has_haproxy not in (None, is_installed):
-                self._has_haproxy = None
+            await asyncio.sleep(HOST_CHECK_S)
+            if self._reported and await asyncio.to_thread(self._is_outdated, self._reported):
+                self._reported = None
                 on_change()
+
+    def _is_outdated(self, reported: NodeDescription) -> bool:
+        try:
+            networks = set(_widest(self._system.networks()))
+        except OSError:
+            networks = set[str]()
+        # A host has no routes while its link is down, which its session may well outlast.
+        has_other_routes = bool(networks) and networks != set(reported.networks)
+        return has_other_routes or self._system.has_haproxy() != reported.has_haproxy

@@ -18,7 +18,7 @@ from cluster.api.diagnose.messages import (
     ProbeResult,
     StepResult,
 )
-from cluster.api.diagnose.steps import explain
+from cluster.api.diagnose.steps import check_network, explain
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec
@@ -99,6 +99,15 @@ def test_any_target_is_resolved_or_rejected(text: str) -> None:
 def test_destination_is_found_on_the_sources_network(destination: str, vip: str) -> None:
     case = case_for(destination)
     assert (case.vip, list(case.replicas)) == (vip, [REPLICA])
+
+
+def test_subnet_is_named_if_it_hides_an_address() -> None:
+    shop = Network(SHOP, NetworkSpec(SHOP), subnet="10.0.0.0/24")
+    snapshot = replace(cluster(), networks={SHOP: shop})
+    case = resolve_case(snapshot, "shop_web", parse_target_untrusted("10.0.0.200:5432"))
+    step = check_network(case)
+    assert "on shop, whose subnet 10.0.0.0/24 hides" in step.text
+    assert "another --subnet" in step.remedy
 
 
 def test_source_must_exist_and_run_on_an_available_node() -> None:

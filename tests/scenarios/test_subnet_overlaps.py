@@ -1,0 +1,32 @@
+"""A route that a host gains later is reported if one of the cluster's subnets hides it."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Network
+
+import pytest
+
+from tests.clusters.simulated import SimulatedCluster
+from tests.simulator.launcher import simulated
+from tests.simulator.world import World
+from tests.support.remedies import remedied
+
+
+@pytest.mark.remedy("subnet-overlap", "gateway-overlap")
+@simulated
+def test_overlap_ends_with_another_subnet_or_without_the_route(world: World) -> None:
+    m1, _ = SimulatedCluster.form(world, managers=1, workers=1).nodes
+    m1.hivewire("network create app")
+    routes = world.machines["w1"].routes
+    # No task has an interface on the ingress network, and no node has that part of the pool.
+    routes += [IPv4Network("10.113.0.0/24"), IPv4Network("100.70.0.0/16")]
+
+    routes.append(IPv4Network("10.113.1.128/25"))
+    with remedied(m1, "subnet-overlap", "subnet 10.113.1.0/24 of network app") as remedy:
+        assert "w1" in remedy.text
+        remedy.run(m1, "network rm")
+        remedy.run(m1, "network create", SUBNET="10.200.0.0/24")
+
+    routes.append(IPv4Network("100.64.0.0/16"))
+    with remedied(m1, "gateway-overlap", "Move that network to another range"):
+        routes.pop()
