@@ -70,6 +70,11 @@ RELEASE_SUITES = {
         "setup",
         f"{_PYTEST} tests/compose_comparison -n 2 -rP --timeout 1800",
     ),
+    "host-comparison": Suite(
+        "A task's network against its host's, under generated routes (root; CONDITIONS=100)",
+        "setup-test",
+        f"HIVEWIRE_CONDITIONS=${{CONDITIONS:-100}} {_PYTEST} tests/netns/test_host_comparison.py",
+    ),
     # The netavark plugin needs a newer podman than Debian 12's.
     "guests": Suite(
         "podman, a VM and a WireGuard client on a network (root, micromamba)",
