@@ -49,12 +49,13 @@ def test_arp_resolution_and_link_up_are_not_drift() -> None:
     assert not is_routing_change(notification(rt.set_link(2)), None)  # the link came up
 
 
-def test_rule_deletion_is_reported_only_for_own_priority() -> None:
+def test_any_rule_of_the_node_is_reported_but_none_of_a_sandbox() -> None:
     rule = rt.remove_rule(mark=1, mask=1, table=ROUTE_TABLE, priority=ROUTE_TABLE)
     other = rt.remove_rule(mark=1, mask=1, table=ROUTE_TABLE, priority=1)
 
     assert is_routing_change(notification(rule), names)
-    assert not is_routing_change(notification(other), names)
+    assert is_routing_change(notification(other), names)
+    assert not is_routing_change(notification(other), None)
 
 
 def test_firewall_change_is_reported_only_for_own_table() -> None:
