@@ -390,7 +390,7 @@ def _node_state(
         gossip_endpoints=plan.gossip_endpoints,
         needed_ports=reserved.union([(it.protocol, it.port) for it in plan.ports]),
     )
-    backends = {b.address for it in plan.ports for b in it.backends if b.node_index == base.index}
+    backends = [b.address for it in plan.ports for b in it.backends if b.node_index == base.index]
     rules = replace(
         rules,
         port_owners=_port_owners(rules, reserved),
@@ -424,12 +424,13 @@ def _port_owners(
 
 
 def _hidden_clients(
-    sandboxes: Iterable[Sandbox], networks: Mapping[str, Network], backends: set[Address]
+    sandboxes: Iterable[Sandbox], networks: Mapping[str, Network], backends: Iterable[Address]
 ) -> frozenset[tuple[Prefix, Address]]:
+    published = set(backends)  # includes the ports in host mode
     found: set[tuple[Prefix, Address]] = set()
     for sandbox in sandboxes:
         address = sandbox.gateway_address
-        has_clients = sandbox.ingress_ports or sandbox.backend_ports or address in backends
+        has_clients = sandbox.ingress_ports or sandbox.backend_ports or address in published
         if address is None or not has_clients:
             continue
         for network in (networks[it.network] for it in sandbox.interfaces):
