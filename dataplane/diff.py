@@ -154,6 +154,15 @@ class Attach:
 
 
 @dataclass(frozen=True, slots=True)
+class SetRouteMtu:
+    """Change the MTU of an interface's routes, without replacing the interface."""
+
+    sandbox: str
+    number: int
+    interface: Port
+
+
+@dataclass(frozen=True, slots=True)
 class Detach:
     """Remove one interface of a sandbox."""
 
@@ -321,6 +330,7 @@ Operation = (
     | DropRemotes
     | CreateSandbox
     | Attach
+    | SetRouteMtu
     | Detach
     | ConnectGuest
     | RemoveSandboxes
@@ -450,9 +460,19 @@ def _sandboxes(found: NodeState, desired: NodeState) -> list[Operation]:
         # Detach first, because an address or a default route can exist only once.
         made.extend(Detach(name, number) for number in sorted(surplus))
         for number, interface in sandbox.interfaces.items():
-            if current.interfaces.get(number) != interface:
-                made.append(Attach(name, number, interface))
+            if (before := current.interfaces.get(number)) != interface:
+                made.append(_interface_change(name, number, before, interface))
     return made
+
+
+def _interface_change(
+    sandbox: str, number: int, before: Port | Uplink | None, after: Port | Uplink
+) -> Operation:
+    match before, after:
+        case Port() as old, Port() as new if replace(old, route_mtu=new.route_mtu) == new:
+            return SetRouteMtu(sandbox, number, new)
+        case _:
+            return Attach(sandbox, number, after)
 
 
 def _policies(found: NodeState, desired: NodeState) -> list[Operation]:

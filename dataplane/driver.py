@@ -285,8 +285,15 @@ class Driver(Protocol):
         """Send a packet through each WireGuard tunnel, so that `tunnels` shows whether it works."""
         ...
 
-    async def measure_paths(self) -> PathMtus | None:
+    @property
+    def link_mtu(self) -> int:
+        """The MTU of the data-path interface in bytes, or Ethernet's if it is unknown or larger."""
+        ...
+
+    async def measure_paths(self, across_nat: Collection[int]) -> PathMtus | None:
         """Probe the path MTU to each peer in the plan. Return None if it cannot be measured.
+
+        The nodes whose index is in `across_nat` are probed through the encrypted ingress network.
 
         This takes several seconds if probes are lost.
         """

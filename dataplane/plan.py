@@ -29,6 +29,9 @@ OVERLAY_MTU = 1450
 """Default overlay MTU in bytes: Ethernet's 1500 minus 50 for VXLAN over IPv4 (RFC 7348)."""
 WIREGUARD_OVERHEAD_BYTES = 60
 """Size that WireGuard over IPv4 adds to each packet: 20 for IP, 8 for UDP and 32 of its own."""
+ETHERNET_MTU = 1500
+NAT_LINK_MTU = 1404
+"""The MTU that is assumed behind NAT, in bytes. It fits PPPoE, DS-Lite and most mobile links."""
 IPV6_EXTRA_BYTES = 20
 """Size by which the outermost IP header is larger if the nodes have IPv6 addresses."""
 
@@ -67,6 +70,7 @@ class Underlay:
     """MTU in bytes of the ingress network and the sandboxes' uplinks, or None for the default."""
     pool6: IPv6Network | None = None
     """The IPv6 counterpart of `pool`. It is set only if the cluster has a dual-stack network."""
+    is_behind_nat: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,9 @@ from dataplane.egress import EgressPolicy
 from dataplane.guests import GuestState
 from dataplane.memo import Memo
 from dataplane.plan import (
+    ETHERNET_MTU,
     IPV6_EXTRA_BYTES,
+    NAT_LINK_MTU,
     OVERLAY_MTU,
     VXLAN_BYTES,
     WIREGUARD_OVERHEAD_BYTES,
@@ -46,6 +48,13 @@ from dataplane.plan import (
     WireGuardConfig,
 )
 from dataplane.policy import BridgePort, Policy, SourceCheck, SourceFilter, with_ipv6
+
+_WIREGUARD_BLOCK_BYTES = 16
+
+
+def allow_for_padding(mtu: int) -> int:
+    """Round an overlay MTU down, so that WireGuard adds no padding to a full-size packet."""
+    return mtu - (mtu + VXLAN_BYTES) % _WIREGUARD_BLOCK_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +100,13 @@ class Port:
     """The network's other subnets, which are on the same link."""
     address6: IPv6Interface | None = None
     """The IPv6 address with its prefix length, on a dual-stack network."""
+    route_mtu: int = 0
+    """See `Base.route_mtu`."""
+
+    @property
+    def subnet(self) -> IPv4Network:
+        """The subnet of `address`."""
+        return IPv4Network((self.address, self.prefix_length), strict=False)
 
     @property
     def addresses(self) -> tuple[Address, ...]:
@@ -165,6 +181,12 @@ class Base:
     """The configured MTU of the ingress network (see `Underlay.ingress_mtu`)."""
     pool6: IPv6Network | None = None
     """The IPv6 counterpart of `pool`, or None if the node routes no IPv6."""
+    is_behind_nat: bool = False
+
+    @property
+    def vxlan_bytes(self) -> int:
+        """The size that VXLAN adds to a packet, including the larger header of IPv6 nodes."""
+        return VXLAN_BYTES + (IPV6_EXTRA_BYTES if isinstance(self.address, IPv6Address) else 0)
 
     @property
     def pools(self) -> SubnetPair | None:
@@ -196,8 +218,20 @@ class Base:
         coordination between nodes.
         """
         limit = self.mtu - WIREGUARD_OVERHEAD_BYTES if is_encrypted else self.mtu
-        ethernet = OVERLAY_MTU - (IPV6_EXTRA_BYTES if isinstance(self.address, IPv6Address) else 0)
-        return mtu if self.mtu >= ethernet else min(mtu, limit)
+        return mtu if self.mtu + self.vxlan_bytes >= ETHERNET_MTU else min(mtu, limit)
+
+    def route_mtu(self, mtu: int, *, is_encrypted: bool) -> int:
+        """Return the largest packet to send and announce on an interface, or 0 if its MTU applies.
+
+        The interface still receives larger ones, as established connections need (decision 0080).
+        """
+        overhead = self.vxlan_bytes + WIREGUARD_OVERHEAD_BYTES
+        link_mtu = mtu + overhead
+        if self.is_behind_nat and link_mtu <= ETHERNET_MTU:  # jumbo frames are a deliberate choice
+            link_mtu = min(link_mtu, NAT_LINK_MTU)
+        if not is_encrypted or link_mtu >= ETHERNET_MTU:
+            return 0
+        return allow_for_padding(link_mtu - overhead)
 
 
 @dataclass(frozen=True, slots=True)
@@ -347,6 +381,7 @@ def _base(underlay: Underlay, uplink_mtu: int) -> Base:
         underlay.is_ingress_encrypted,
         underlay.ingress_mtu,
         pool6=underlay.pool6,
+        is_behind_nat=underlay.is_behind_nat,
     )
 
 
@@ -641,14 +676,16 @@ def _interfaces(
         network = networks[interface.network]
         own = (network.subnet_of(interface.address) or network.subnets[0]).prefix
         pair = _dual_stack(sandbox, network)
+        mtu = _network_mtu(network, base)
         found[number] = Port(
             network.id,
             interface.address,
             own.prefixlen,
             interface.mac,
-            _network_mtu(network, base),
+            mtu,
             routes=frozenset(subnet.prefix for subnet in network.subnets) - {own},
             address6=None if pair is None else pair.interface(interface.address),
+            route_mtu=base.route_mtu(mtu, is_encrypted=network.is_encrypted),
         )
     if sandbox.gateway_address is not None:
         gateway = gateway_address(base.index, base.pool)

@@ -164,6 +164,7 @@ def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:
         has_verified_gossip_port=node.description.has_verified_gossip_port,
         is_behind_nat=is_behind_nat(node.address, node.description),
         lan_addresses=lan_addresses(node),
+        link_mtu=node.description.link_mtu,
         seen_address=node.description.seen_address,
     )
 

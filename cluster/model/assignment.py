@@ -19,6 +19,7 @@ from cluster.model.node import NodeState, Role
 from cluster.model.service import Endpoint, EndpointMode
 from cluster.model.task import Task
 from dataplane.addressing import GATEWAY_POOL
+from dataplane.plan import ETHERNET_MTU
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +162,7 @@ class NodeInfo:
     """Some private addresses of a node that is behind NAT."""
     seen_address: str = ""
     """See `NodeDescription.seen_address`."""
+    link_mtu: int = ETHERNET_MTU
 
 
 @dataclass(frozen=True, slots=True)

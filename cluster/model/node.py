@@ -23,6 +23,7 @@ from cluster.model.labels import ZONE_LABEL
 from cluster.model.protocol_level import Since
 from cluster.model.service import PortSpec
 from cluster.model.syntax.text import printable
+from dataplane.plan import ETHERNET_MTU
 
 GOSSIP_PORT = 7946
 RESTART_GRACE_S = 120.0
@@ -296,6 +297,8 @@ class NodeDescription:
     """Whether the daemon runs with `--acme-dns-hook`."""
     addresses6: Annotated[tuple[str, ...], Since(2, "IPv6 addresses of hosts")] = ()
     """The stable IPv6 addresses of the host."""
+    link_mtu: Annotated[int, Since(2, "MTUs of hosts")] = ETHERNET_MTU
+    """See `Driver.link_mtu`."""
     has_verified_gossip_port: Annotated[bool, Since(2, "verified gossip ports")] = False
     """Whether the node has a custom gossip port, and has connected from its advertised address.
 

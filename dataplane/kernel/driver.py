@@ -66,7 +66,7 @@ from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import NftError, find_nft
 from dataplane.kernel.tunnel_key import TunnelKey
 from dataplane.kernel.watch import Drift, DriftWatcher
-from dataplane.plan import NodePlan
+from dataplane.plan import ETHERNET_MTU, NAT_LINK_MTU, NodePlan
 from dataplane.state import NodeState
 
 logger = logging.getLogger(__name__)
@@ -517,14 +517,27 @@ class KernelDriver:
         if plan is not None and plan.encryption is not None:
             await asyncio.to_thread(encryption.probe_peers, self._directory, plan.encryption.peers)
 
-    async def measure_paths(self) -> PathMtus | None:
+    @property
+    def link_mtu(self) -> int:
+        """See `Driver.link_mtu`."""
+        rules = self._enforcer.enforced
+        return ETHERNET_MTU if rules is None else rules.base.mtu + rules.base.vxlan_bytes
+
+    async def measure_paths(self, across_nat: Collection[int]) -> PathMtus | None:
         """Probe the path MTU to each peer. Return None if there is no plan or the probe fails."""
         plan = self._plan
         if plan is None or plan.underlay is None:
             return None
         desired = vxlan_mtu(plan.underlay.address) + vxlan_bytes(plan.underlay.address)
+        if plan.underlay.is_behind_nat:
+            desired = min(desired, NAT_LINK_MTU)
+        direct = [peer for peer in plan.peers if peer.index not in across_nat]
         try:
-            longest = await asyncio.to_thread(pmtu.measure, plan.underlay, plan.peers, desired)
+            longest = await asyncio.to_thread(pmtu.measure, plan.underlay, direct, desired)
+            tunneled = [peer.index for peer in plan.peers if peer.index not in longest]
+            if tunneled and (rules := self._enforcer.enforced) is not None:
+                measure = partial(pmtu.measure_tunnels, rules.base, tunneled, desired)
+                longest |= await asyncio.to_thread(self._on_node, measure)
         except OSError as error:
             logger.warning("path MTU probe failed: error=%s", error)
             return None

@@ -40,6 +40,7 @@ _OnNetwork = (
 _OnSandbox = (
     diff.CreateSandbox
     | diff.Attach
+    | diff.SetRouteMtu
     | diff.Detach
     | diff.ConnectGuest
     | diff.RemoveSandboxes
@@ -63,6 +64,7 @@ SUBJECTS: dict[type[diff.Operation], str] = {
     diff.DropRemotes: "remote endpoint entries",
     diff.CreateSandbox: "namespace",
     diff.Attach: "interface",
+    diff.SetRouteMtu: "routes",
     diff.Detach: "interface",
     diff.ConnectGuest: "guest",
     diff.RemoveSandboxes: "obsolete sandboxes",
@@ -126,6 +128,7 @@ class OperationFailures:
             case (
                 diff.CreateSandbox(sandbox=str(sandbox))
                 | diff.Attach(sandbox=str(sandbox))
+                | diff.SetRouteMtu(sandbox=str(sandbox))
                 | diff.Detach(sandbox=str(sandbox))
                 | diff.ConnectGuest(sandbox=str(sandbox))
                 | diff.SetServices(sandbox=str(sandbox))
@@ -341,6 +344,8 @@ class Executor:
                 sandboxes.create_sandbox(self._directory, operation)
             case diff.Attach():
                 sandboxes.attach(self._directory, operation)
+            case diff.SetRouteMtu():
+                sandboxes.set_route_mtu(self._directory, operation)
             case diff.Detach():
                 sandboxes.detach(self._directory, operation)
             case diff.ConnectGuest():

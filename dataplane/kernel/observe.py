@@ -414,8 +414,9 @@ def _with_routes(
     """Add the expected routes that exist. A task with NET_ADMIN may have added others itself."""
     if not isinstance(found, Port) or not isinstance(expected, Port):
         return found
-    present = {route.destination for route in view.routes if route.index == link.index}
-    return replace(found, routes=expected.routes & present)
+    own = [route for route in view.routes if route.index == link.index]
+    mtu = max((route.mtu for route in own if route.destination == expected.subnet), default=0)
+    return replace(found, routes=expected.routes & {it.destination for it in own}, route_mtu=mtu)
 
 
 def _services(

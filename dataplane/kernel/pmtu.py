@@ -6,7 +6,7 @@ and sets the Don't Fragment bit. One small request first goes through the real V
 a stateful local firewall accepts the replies.
 
 An encrypted ingress network does not accept plaintext VXLAN. In that case the probes are ordinary
-pings to the peer's host.
+pings to the peer's host. Across NAT, or if a firewall drops those, they go through the tunnel.
 
 `measure` blocks for at most two rounds of `_ROUND_S` per `PEERS_MAX` peers.
 
@@ -25,7 +25,8 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, ip_address
 
 from dataplane.addressing import INGRESS_VNI, Address, ingress_address, ingress_mac
-from dataplane.plan import Peer, Underlay
+from dataplane.plan import NAT_LINK_MTU, WIREGUARD_OVERHEAD_BYTES, Peer, Underlay
+from dataplane.state import Base, allow_for_padding
 
 SIZES = (1500, 1492, 1480, 1460, 1450, 1440, 1420, 1400, 1380, 1340, 1280, 1200, 1000, 576, 128)
 """Probe sizes in bytes, including the IP header: common MTUs of links, tunnels and cloud networks.
@@ -117,6 +118,24 @@ def measure(underlay: Underlay, peers: Sequence[Peer], size_max: int) -> dict[in
     return found
 
 
+def measure_tunnels(base: Base, indexes: Sequence[int], size_max: int) -> dict[int, int]:
+    """Like `measure`, but through the encrypted ingress network, in the node's namespace.
+
+    The sizes include the encapsulation. A probe also passes if its fragments do.
+    """
+    overhead = base.vxlan_bytes + WIREGUARD_OVERHEAD_BYTES
+    sizes = sorted(
+        size for size in (*SIZES, NAT_LINK_MTU, size_max) if 2 * overhead < size <= size_max
+    )
+    outer = {min(allow_for_padding(size - overhead), base.ingress_mtu): size for size in sizes}
+    found: dict[int, int] = {}
+    for start in range(0, len(indexes), PEERS_MAX):
+        batch = {ingress_address(it, base.pool): it for it in indexes[start : start + PEERS_MAX]}
+        longest = _ping(_ICMP[4], list(batch), max(outer), sorted(outer, reverse=True))
+        found |= {batch[it]: outer[longest[it]] for it in batch if longest[it] in outer}
+    return found
+
+
 def ping(addresses: Sequence[Address], size_max: int) -> dict[Address, int]:
     """Ping hosts without fragmentation, from the calling thread's network namespace.
 
@@ -133,11 +152,13 @@ def ping(addresses: Sequence[Address], size_max: int) -> dict[Address, int]:
     longest: dict[Address, int] = {}
     for version, icmp in _ICMP.items():
         if targets := [address for address in addresses if address.version == version]:
-            longest |= _ping(icmp, targets, size_max)
+            longest |= _ping(icmp, targets, size_max, SIZES)
     return longest
 
 
-def _ping(icmp: _Icmp, addresses: Sequence[Address], size_max: int) -> dict[Address, int]:
+def _ping(
+    icmp: _Icmp, addresses: Sequence[Address], size_max: int, steps: Sequence[int]
+) -> dict[Address, int]:
     longest = dict.fromkeys(addresses, 0)
     identifier = os.getpid() & 0xFFFF
     with _open_icmp_socket(icmp) as echoes:
@@ -145,7 +166,7 @@ def _ping(icmp: _Icmp, addresses: Sequence[Address], size_max: int) -> dict[Addr
             echoes.setsockopt(*option)
         if echoes.type is socket.SOCK_DGRAM:  # the kernel overwrites the identifier
             identifier = echoes.getsockname()[1]
-        for sizes in ((size_max,), (size_max, *(size for size in SIZES if size < size_max))):
+        for sizes in ((size_max,), (size_max, *(size for size in steps if size < size_max))):
             for address in [it for it in addresses if longest[it] < size_max]:
                 for size in sizes:
                     request = _echo(identifier, size, icmp.header_bytes + _ECHO.size, icmp.request)

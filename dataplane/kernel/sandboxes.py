@@ -17,8 +17,8 @@ from ipaddress import ip_network
 from pathlib import Path
 
 from dataplane.addressing import Address, endpoint_mac
-from dataplane.diff import Attach, CreateSandbox, Detach, RemoveSandboxes
-from dataplane.dual_stack import UPLINK_HOP
+from dataplane.diff import Attach, CreateSandbox, Detach, RemoveSandboxes, SetRouteMtu
+from dataplane.dual_stack import IPV6_MTU_MIN, UPLINK_HOP
 from dataplane.kernel import ipv6
 from dataplane.kernel.host.tables import LIBERAL_CONNTRACK
 from dataplane.kernel.names import (
@@ -46,6 +46,8 @@ from dataplane.kernel.netns import (
 )
 from dataplane.state import Port, Uplink
 
+_IPV6_PREFIX_PRIORITY = 256
+"""Priority of the route that the kernel adds for the subnet of an IPv6 address."""
 _LOOPBACK_INDEX = 1
 _PING_GROUPS = "net/ipv4/ping_group_range"
 _GROUP_ID_MAX = 2**31 - 1
@@ -165,12 +167,33 @@ def _configure(name: str, interface: Port | Uplink) -> None:
             channel.request(address, rt.set_link(index), *routes)
             if (address6 := interface.address6) is not None:
                 channel.request(rt.set_address(index, address6.ip, address6.network.prefixlen))
+            if interface.route_mtu:
+                _set_route_mtu(name, interface)
             return
         _route_by_default(channel, index, interface.address, interface.gateway)
         # VPN clients add a route to their server through the gateway, without `onlink`.
         channel.request(rt.set_route(ip_network(interface.gateway), index=index))
         if interface.address6 is not None:
             _route_by_default(channel, index, interface.address6, UPLINK_HOP)
+
+
+def set_route_mtu(directory: Path, operation: SetRouteMtu) -> None:
+    """Replace the routes of a sandbox's interface to its overlay network."""
+    path, name = sandbox_path(directory, operation.sandbox), interface_name(operation.number)
+    run_in_namespace(path, lambda: _set_route_mtu(name, operation.interface))
+
+
+def _set_route_mtu(name: str, port: Port) -> None:
+    index = socket.if_nametoindex(name)
+    with Channel() as channel:
+        if port.address6 is not None:
+            mtu = max(port.route_mtu or port.mtu, IPV6_MTU_MIN)
+            subnet6 = port.address6.network
+            channel.request(
+                rt.set_route(subnet6, index=index, mtu=mtu, priority=_IPV6_PREFIX_PRIORITY)
+            )
+        for subnet in (*port.routes, port.subnet):  # `observe` reads the last one
+            channel.request(rt.set_route(subnet, index=index, mtu=port.route_mtu))
 
 
 def _route_by_default(channel: Channel, index: int, address: Address, gateway: Address) -> None:

@@ -29,7 +29,7 @@ from dataplane.driver import (
     TunnelStats,
 )
 from dataplane.guests import GuestLink, GuestStatus, GuestTarget
-from dataplane.plan import VXLAN_PORT, NodePlan, Protocol
+from dataplane.plan import ETHERNET_MTU, VXLAN_PORT, NodePlan, Protocol
 from dataplane.state import NodeState, desired_state
 from tests.fakes.round_robin import RoundRobin
 
@@ -91,7 +91,12 @@ class MemoryDriver:
     async def probe_tunnels(self) -> None:
         """See `Driver.probe_tunnels`."""
 
-    async def measure_paths(self) -> PathMtus | None:
+    @property
+    def link_mtu(self) -> int:
+        """See `Driver.link_mtu`."""
+        return ETHERNET_MTU
+
+    async def measure_paths(self, across_nat: Collection[int]) -> PathMtus | None:
         """See `Driver.measure_paths`. There is no network to measure."""
 
     async def probe_paths(

@@ -325,6 +325,7 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
             pool,
             info.is_ingress_encrypted,
             ingress_mtu=info.ingress_mtu,
+            is_behind_nat=own.is_behind_nat,
         ),
         addresses=_node_addresses(info).union({*reached.values()} - {*tunnels.values()}),
     )

@@ -17,7 +17,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.local_node import LocalTunnels, TunnelState
 from cluster.dispatch.client import ClientStats
 from cluster.dispatch.messages import ManagerAddress
-from cluster.model.assignment import NodeInfo
+from cluster.model.assignment import ClusterInfo, NodeInfo
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId
 from cluster.model.nat import may_nat_separate
@@ -29,6 +29,8 @@ from cluster.node.member.cluster_member import ClusterMember
 from cluster.node.member.gossip_peer import is_dialable
 from cluster.node.member.host_system import HostSystem
 from dataplane.driver import PathMtus
+from dataplane.kernel.pmtu import SIZES
+from dataplane.plan import NAT_LINK_MTU
 from gossip.peer import MemberState, MemberView
 
 CheckResult = tuple[str, Severity, str]
@@ -69,7 +71,9 @@ async def check_cluster(member: ClusterMember, system: HostSystem) -> list[Findi
     async with TaskGroup() as group:
         clocks = group.create_task(_check_managers(agent, others, system.now))
         streams = group.create_task(_try_streams(dialable))
-        measuring = group.create_task(agent.driver.measure_paths())
+        measuring = group.create_task(
+            agent.driver.measure_paths(_across_nat(agent.info, member.record.node, views))
+        )
         handshakes = group.create_task(_wait_for_tunnels(agent, alive.keys()))
     # Tailscale's rule also drops the replies to the path probes.
     paths, tunnels = None if blocked else measuring.result(), handshakes.result()
@@ -85,6 +89,20 @@ async def check_cluster(member: ClusterMember, system: HostSystem) -> list[Findi
             results += diagnose_tunnel(node, tunnels, agent.info.encrypted_path_port)
         found += summarize(node.hostname, results)
     return found
+
+
+def _across_nat(info: ClusterInfo, own: NodeId, views: Mapping[str, MemberView]) -> set[int]:
+    """Return the indexes of the nodes whose path can only be measured inside its tunnel."""
+    if not info.is_ingress_encrypted:
+        return set()
+    is_behind_nat = any(it.id == own and it.is_behind_nat for it in info.nodes)
+    return {
+        it.index
+        for it in info.nodes
+        if is_behind_nat
+        or it.is_behind_nat
+        or (it.id in views and views[it.id].address != it.address)
+    }
 
 
 def summarize(hostname: str, results: Iterable[CheckResult]) -> list[Finding]:
@@ -178,13 +196,16 @@ def diagnose_path(
     if paths is None or node.index not in paths.measured:
         return []
     longest = paths.measured[node.index]
-    if longest >= paths.required:
+    # TCP uses the smaller MTU of the two nodes. The peer's may lie between two probe sizes.
+    peer_mtu = max((size for size in SIZES if size <= node.link_mtu), default=min(SIZES))
+    required = min(paths.required, peer_mtu, NAT_LINK_MTU if node.is_behind_nat else peer_mtu)
+    if longest >= required:
         # `hivewire machine add` of release 0.4.0 waits for the words "bytes pass".
         return [("data", Severity.OK, f"packets of {longest} bytes pass")]
     if longest:
         remedy = f"ip link set {device or 'DEVICE'} mtu {longest}"
         text = (
-            f"path MTU is {longest} instead of {paths.required}, so large packets are "
+            f"path MTU is {longest} instead of {required}, so large packets are "
             f"fragmented or lost. On both hosts, lower the interface's MTU as root: `{remedy}`"
         )
     else:

@@ -162,7 +162,6 @@ class Agent:
         self.managers = ManagerConnections(peers, record, self._gossip_member, system.rng)
         self._needs_registration = asyncio.Event()
         """Set when the node's description has changed since it last registered."""
-        self._describer = Describer(describe, system)
         self._address_error = ""
         """The reason why other nodes cannot reach this node, or "" if they can."""
         self._on_cluster_info = on_cluster_info
@@ -180,6 +179,7 @@ class Agent:
             guest_key=lambda task: self.tasks.tunnel_key(task),  # noqa: PLW0108  (not created yet)
         )
         self.driver = self._data_plane.driver
+        self._describer = Describer(describe, system, self.driver)
         self._proxy = self._data_plane.proxy
         keys = gossip_keys.load(keystore)
         self.peer = create_peer(record, config.profile, keys, contexts, system.rng)

@@ -19,6 +19,7 @@ from cluster.model.version import VERSION
 from cluster.node.member.addresses import is_ipv6
 from cluster.node.member.host_system import HostSystem
 from cluster.node.storage.config import NodeConfig
+from dataplane.driver import Driver
 from dataplane.haproxy.program import find_haproxy
 from dataplane.kernel import ipv6
 from dataplane.kernel.host.uplink import node_addresses, own_networks
@@ -126,10 +127,13 @@ def _operating_system() -> str:
 
 
 class Describer:
-    """Describes the node for registrations, and detects changes of its routes and of HAProxy."""
+    """Describes the node for registrations, and detects changes of its routes, MTU and HAProxy."""
 
-    def __init__(self, describe: Callable[[], NodeDescription], system: HostSystem) -> None:
+    def __init__(
+        self, describe: Callable[[], NodeDescription], system: HostSystem, driver: Driver
+    ) -> None:
         self._describe, self._system = describe, system
+        self._driver = driver
         self._reported: NodeDescription | None = None
         self._listening: tuple[ListeningPort, ...] = ()
         self._listing = asyncio.Lock()
@@ -141,7 +145,7 @@ class Describer:
 
     def describe(self) -> NodeDescription:
         """Return the node's description for a registration."""
-        description = self._describe()
+        description = replace(self._describe(), link_mtu=self._driver.link_mtu)
         self._reported = description
         return replace(description, listening=self._listening)
 
@@ -154,6 +158,8 @@ class Describer:
                 on_change()
 
     def _is_outdated(self, reported: NodeDescription) -> bool:
+        if self._driver.link_mtu != reported.link_mtu:
+            return True
         try:
             networks = set(_widest(self._system.networks()))
         except OSError:

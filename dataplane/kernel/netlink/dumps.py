@@ -88,6 +88,7 @@ class Route:
     destination: Prefix
     index: int
     via: Address | None
+    mtu: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,12 +186,14 @@ def read_routes(dump: Iterable[Received]) -> list[Route]:
         destination = _address(attributes.get(rt.RTA_DST)) or anywhere
         prefix_length = min(prefix_length, destination.max_prefixlen)
         table = number(attributes[rt.RTA_TABLE]) if rt.RTA_TABLE in attributes else short_table
+        metrics = unpack_attributes(attributes.get(rt.RTA_METRICS, b""))
         found.append(
             Route(
                 table,
                 ip_network((destination.packed, prefix_length), strict=False),
                 number(attributes.get(rt.RTA_OIF, b"")),
                 _address(attributes.get(rt.RTA_GATEWAY)),
+                number(metrics.get(rt.RTAX_MTU, b"")),
             )
         )
     return found

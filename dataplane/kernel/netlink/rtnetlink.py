@@ -55,7 +55,8 @@ RT_TABLE_MAIN, RT_TABLE_LOCAL = 254, 255
 _RT_TABLE_COMPAT = 252
 _RTPROT_STATIC = 4
 _RTN_UNICAST, _RTN_LOCAL, _RTN_THROW = 1, 2, 9
-_RTA_PREFSRC = 7
+_RTA_PRIORITY, _RTA_PREFSRC = 6, 7
+RTA_METRICS, RTAX_MTU = 8, 2
 _RT_SCOPE_LINK, _RT_SCOPE_HOST, _RT_SCOPE_NOWHERE = 253, 254, 255
 _RTNH_F_ONLINK = 4
 NDA_DST, NDA_LLADDR = 1, 2
@@ -296,6 +297,8 @@ def set_route(
     via: Address | None = None,
     source: Address | None = None,
     table: int = RT_TABLE_MAIN,
+    mtu: int = 0,
+    priority: int = 0,
 ) -> Message:
     """Build a request that adds or replaces a route.
 
@@ -306,10 +309,16 @@ def set_route(
             link-local in IPv6.
         source: Preferred source address for locally generated packets.
         table: Routing table ID.
+        mtu: Path MTU in bytes, or 0 for that of the interface.
+        priority: The route's metric, or 0 for the family's default.
     """
     body = _route(destination, index, via, table)
     if source is not None:
         body += attribute(_RTA_PREFSRC, source.packed)
+    if mtu:
+        body += nested(RTA_METRICS, attribute_u32(RTAX_MTU, mtu))
+    if priority:
+        body += attribute_u32(_RTA_PRIORITY, priority)
     return Message(RTM_NEWROUTE, _SET, body)
 
 

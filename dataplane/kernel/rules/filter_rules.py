@@ -66,6 +66,7 @@ SNAT_PORTS = range(32768, 61000)
 
 _TO_CLUSTER_PORT = f"{FROM_SANDBOX} meta l4proto . th dport @cluster_ports"
 _CLAMP_MSS = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
+_TCP_HEADERS_BYTES = {4: 40, 6: 60}
 _BRIDGES_MAX = 65_535
 # Reset connections to a sandbox that no longer exists, so that they do not hang.
 _REFUSE_UNASSIGNED = f'oifname "{GATEWAY_DEVICE}" goto refuse'
@@ -205,6 +206,24 @@ def blocks(rules: IngressRules, family: Family, proxy_matches: Iterable[str]) ->
         *nft.chain_block("input", _input(base, family), "type filter hook input priority 0"),
         *nft.chain_block("output", _output(family), "type filter hook output priority 0"),
         *misrouted_block(),
+        *_mss_blocks(base, family),
+    ]
+
+
+def _mss_blocks(base: Base, family: Family) -> list[str]:
+    """Return the chains that apply `Base.route_mtu` to TCP on the ingress network.
+
+    A route would depend on ICMP errors reaching the clients. The kernel never raises an MSS.
+    """
+    if not (mtu := base.route_mtu(base.ingress_mtu, is_encrypted=base.is_encrypted)):
+        return []
+    mss = mtu - _TCP_HEADERS_BYTES[family.version]
+    clamp = f"{TUNNEL} tcp flags & (syn | rst) == syn tcp option maxseg size set {mss}"
+    return [
+        *nft.chain_block("mss_in", [f"iifname {clamp}"], "type filter hook prerouting priority 0"),
+        *nft.chain_block(
+            "mss_out", [f"oifname {clamp}"], "type filter hook postrouting priority 0"
+        ),
     ]
 
 

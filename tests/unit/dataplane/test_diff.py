@@ -187,6 +187,7 @@ class ModelNode:
         self,
         operation: diff.CreateSandbox
         | diff.Attach
+        | diff.SetRouteMtu
         | diff.Detach
         | diff.RemoveSandboxes
         | diff.SetServices,
@@ -196,7 +197,7 @@ class ModelNode:
                 self.egress[operation.sandbox] = None
                 self.policies[operation.sandbox] = None
                 self.sandboxes[operation.sandbox], self.services[operation.sandbox] = {}, None
-            case diff.Attach():
+            case diff.Attach() | diff.SetRouteMtu():
                 interface = operation.interface
                 if isinstance(operation.interface, Uplink):
                     desired = self.desired.sandboxes[operation.sandbox]

@@ -89,6 +89,20 @@ def test_reduced_path_mtu_is_reported_with_remedy(longest: int, words: str) -> N
     assert diagnose_path(NODE, PathMtus(1500), 4789, "eth1") == []
 
 
+@pytest.mark.parametrize(
+    ("peer", "enough", "too_small"),
+    [
+        (replace(NODE, is_behind_nat=True), 1404, 1400),
+        (replace(NODE, link_mtu=1300), 1280, 1200),
+        (replace(NODE, link_mtu=-1), 128, 0),
+    ],
+)
+def test_path_is_compared_with_the_smaller_mtu(peer: NodeInfo, enough: int, too_small: int) -> None:
+    for longest, expected in ((enough, Severity.OK), (too_small, Severity.ERROR)):
+        ((_, severity, _),) = diagnose_path(peer, PathMtus(1500, {2: longest}), 4789, "eth1")
+        assert severity is expected
+
+
 def test_clock_skew_determines_severity() -> None:
     found = [diagnose_clock(ahead_s)[1:] for ahead_s in (0.4, 5.0, -3600.0)]
     assert [severity for severity, _ in found] == [Severity.OK, Severity.WARNING, Severity.ERROR]
