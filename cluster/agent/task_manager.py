@@ -366,6 +366,7 @@ class TaskManager:
             info=self.node.info,
             sandboxes=self._tasks.sandboxes(),
             phases=self._tasks.phases(),
+            open_ports=self._tasks.open_ports(),
             files=frozenset(self.contents),
             is_leaving=self._is_leaving,
             checked_hosts=self._tasks.checked_hosts(),

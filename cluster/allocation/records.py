@@ -134,6 +134,8 @@ class EndpointRecord:
 
     Like `phase`, it is set by the task's node and is not signed.
     """
+    open_ports: bytes = b""
+    """A bitmap that refines `phase`, and is not signed (`cluster.agent.endpoints.open_ports`)."""
 
     @property
     def is_standalone(self) -> bool:
@@ -149,6 +151,7 @@ class SignedRecord:
     body: bytes
     token: bytes
     serves_ipv6: bool = False
+    open_ports: bytes = b""
 
 
 _Text = Annotated[str, Meta(max_length=191)]
@@ -167,6 +170,7 @@ class _Wire(msgspec.Struct, array_like=True):
     body: bytes
     token: Annotated[bytes, Meta(max_length=64)]
     serves_ipv6: bool = False
+    open_ports: Annotated[bytes, Meta(max_length=PORTS_MAX // 8)] = b""
 
 
 class _Body(msgspec.Struct, array_like=True):
@@ -194,7 +198,9 @@ _decoder = msgspec.msgpack.Decoder(_Wire)
 _body_decoder = msgspec.msgpack.Decoder(_Body)
 
 
-def encode(phase: Phase, body: bytes, token: bytes, *, serves_ipv6: bool = False) -> bytes:
+def encode(
+    phase: Phase, body: bytes, token: bytes, *, serves_ipv6: bool = False, open_ports: bytes = b""
+) -> bytes:
     """Encode an endpoint record for publication in gossip.
 
     Args:
@@ -202,8 +208,9 @@ def encode(phase: Phase, body: bytes, token: bytes, *, serves_ipv6: bool = False
         body: The record's body, from `encode_body`.
         token: The managers' signature of the body.
         serves_ipv6: See `EndpointRecord.serves_ipv6`.
+        open_ports: See `EndpointRecord.open_ports`.
     """
-    return _pack(_Wire(_KIND, phase, body, token, serves_ipv6))
+    return _pack(_Wire(_KIND, phase, body, token, serves_ipv6, open_ports))
 
 
 def decode_untrusted(data: bytes) -> SignedRecord:
@@ -219,7 +226,7 @@ def decode_untrusted(data: bytes) -> SignedRecord:
         raise MalformedRecordError(
             f"invalid endpoint record from another node: type is {wire.kind}, expected {_KIND}"
         )
-    return SignedRecord(wire.phase, wire.body, wire.token, wire.serves_ipv6)
+    return SignedRecord(wire.phase, wire.body, wire.token, wire.serves_ipv6, wire.open_ports)
 
 
 def unpack_untrusted(data: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:

@@ -136,7 +136,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     ),
     FaultKind.NOT_LISTENING: (
         ERROR,
-        "runs replica {subject}, which does not listen and is avoided if another one does",
+        "runs replica {subject}, which does not listen on a port that it should serve",
         (
             "Find the port with `hivewire service ps --no-trunc {service}`, and the cause with "
             "`hivewire service logs {service}`. `hivewire service update --force {service}` "

@@ -81,6 +81,8 @@ class ProcessHistory(Struct, frozen=True, omit_defaults=True):
     """The delay before the last of these restarts."""
     opened: tuple[tuple[str, int], ...] = ()
     """The watched (protocol, port) pairs on which a replica has listened since its last start."""
+    listening: tuple[tuple[str, int], ...] = ()
+    """The watched pairs that count as open now, unless these are all that the service declares."""
 
 
 class GuestKind(StrEnum):

@@ -441,7 +441,9 @@ class RecordReader:
             record = decode_body_untrusted(signed.body, signed.phase)
             if not self.verifier.is_allocated_untrusted(raw.owner, scope, raw.key, *proof):
                 return _Read(raw.value, RejectReason.UNSIGNED, proof)
-        record = replace(record, phase=signed.phase, serves_ipv6=signed.serves_ipv6)
+        record = replace(
+            record, phase=signed.phase, serves_ipv6=signed.serves_ipv6, open_ports=signed.open_ports
+        )
         return _Read(raw.value, Endpoint(raw.owner, record), proof)
 
     def _of_others(self, gossip_view: GossipView, scope: str) -> list[RawRecord]:

@@ -19,6 +19,10 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from cluster.agent.endpoints.dual_stack import PortsByTask, serves_ipv6
+from cluster.agent.endpoints.open_ports import (
+    OpenPorts,
+    announced,
+)
 from cluster.allocation.records import (
     INGRESS_SCOPE,
     EndpointRecord,
@@ -33,6 +37,7 @@ from cluster.model.ids import TaskId
 RECORDS_CACHED_MAX = 2048
 """Number of built records that are kept. A task has one for each network, and one for its ports."""
 _NO_PORTS: PortsByTask = MappingProxyType({})
+_NO_OPEN_PORTS: OpenPorts = MappingProxyType({})
 
 
 class _BuiltRecord(NamedTuple):
@@ -44,7 +49,10 @@ class _BuiltRecord(NamedTuple):
 
 
 def endpoint_values(
-    assignment: Assignment, phases: Mapping[TaskId, Phase], ports: PortsByTask = _NO_PORTS
+    assignment: Assignment,
+    phases: Mapping[TaskId, Phase],
+    ports: PortsByTask = _NO_PORTS,
+    open_ports: OpenPorts = _NO_OPEN_PORTS,
 ) -> dict[RecordKey, bytes]:
     """Return the encoded records that announce this node's tasks to other nodes through gossip.
 
@@ -52,12 +60,16 @@ def endpoint_values(
         assignment: This node's tasks, with the records that the managers signed for them.
         phases: The tasks to announce, and whether each is starting, serving or draining.
         ports: The ports on which the tasks of dual-stack networks listen.
+        open_ports: The open ports of the tasks whose phase does not tell them.
     """
-    return {it.key: it.value for it in _build_records(assignment, phases, ports)}
+    return {it.key: it.value for it in _build_records(assignment, phases, ports, open_ports)}
 
 
 def endpoint_records(
-    assignment: Assignment, phases: Mapping[TaskId, Phase], ports: PortsByTask = _NO_PORTS
+    assignment: Assignment,
+    phases: Mapping[TaskId, Phase],
+    ports: PortsByTask = _NO_PORTS,
+    open_ports: OpenPorts = _NO_OPEN_PORTS,
 ) -> dict[RecordKey, EndpointRecord]:
     """Return the decoded records (addresses, names and ports) that announce this node's tasks.
 
@@ -67,28 +79,34 @@ def endpoint_records(
         assignment: This node's tasks, with the records that the managers signed for them.
         phases: The tasks to include, and whether each is starting, serving or draining.
         ports: The ports on which the tasks of dual-stack networks listen.
+        open_ports: The open ports of the tasks whose phase does not tell them.
     """
-    return {it.key: it.record for it in _build_records(assignment, phases, ports)}
+    return {it.key: it.record for it in _build_records(assignment, phases, ports, open_ports)}
 
 
 def _build_records(
-    assignment: Assignment, phases: Mapping[TaskId, Phase], ports: PortsByTask
+    assignment: Assignment,
+    phases: Mapping[TaskId, Phase],
+    ports: PortsByTask,
+    open_ports: OpenPorts,
 ) -> Iterator[_BuiltRecord]:
     for task, phase in sorted(phases.items()):
         for allocation in assignment.allocations.get(task, ()):
             # A starting task must receive replies, but no traffic from published ports.
             if phase is Phase.STARTING and allocation.scope == INGRESS_SCOPE:
                 continue
-            built = _build_record(allocation, phase, is_ipv6=False)
-            if task in ports and serves_ipv6(built.record, allocation.scope, assignment, ports):
-                built = _build_record(allocation, phase, is_ipv6=True)
-            yield built
+            record = _build_record(allocation, phase, b"", is_ipv6=False).record
+            is_ipv6 = task in ports and serves_ipv6(record, allocation.scope, assignment, ports)
+            state = announced(record, open_ports[task]) if task in open_ports else (phase, b"")
+            yield _build_record(allocation, *state, is_ipv6=is_ipv6)
 
 
 @lru_cache(maxsize=RECORDS_CACHED_MAX)
-def _build_record(allocation: Allocation, phase: Phase, *, is_ipv6: bool) -> _BuiltRecord:
+def _build_record(
+    allocation: Allocation, phase: Phase, bitmap: bytes, *, is_ipv6: bool
+) -> _BuiltRecord:
     return _BuiltRecord(
         RecordKey(allocation.scope, allocation.key),
-        encode(phase, allocation.body, allocation.token, serves_ipv6=is_ipv6),
-        replace(decode_body(allocation.body, phase), serves_ipv6=is_ipv6),
+        encode(phase, allocation.body, allocation.token, serves_ipv6=is_ipv6, open_ports=bitmap),
+        replace(decode_body(allocation.body, phase), serves_ipv6=is_ipv6, open_ports=bitmap),
     )

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
+from cluster.agent.endpoints.gossip_view import DecodedRecords
+from cluster.agent.endpoints.open_ports import (
+    OpenPorts,
+    listening_services,
+)
 from cluster.allocation.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import FileId, TaskId
@@ -26,3 +31,18 @@ class LocalState:
         default_factory=dict[TaskId, frozenset[str]]
     )
     """The hostnames that the health check of each starting task may use."""
+    open_ports: OpenPorts = field(default_factory=dict[TaskId, tuple[tuple[str, int], ...]])
+
+    def tasks_without_listener(self, reading: DecodedRecords) -> Iterator[TaskId]:
+        """Yield the tasks that do not listen although they should.
+
+        If a service declares no port, only a replica that listens shows that it is a server.
+        """
+        tasks = self.assignment.tasks
+        closed = [tasks[key] for key, it in self.phases.items() if it is Phase.NOT_LISTENING]
+        if closed:
+            services = self.assignment.services.values()
+            servers = {it.id for it in services if it.endpoint.ports or it.https_port}
+            servers |= {tasks[key].service for key in self.open_ports}
+            servers |= listening_services(reading.endpoints.values())
+            yield from (it.id for it in closed if it.service in servers)

@@ -41,11 +41,8 @@ def _publication(local: LocalState, ports: PortsByTask, *, has_plan: bool) -> Pu
     tasks = (local.assignment.tasks.get(task) for task in local.sandboxes)
     attachments = (a.network for task in tasks if task is not None for a in task.attachments)
     scopes = frozenset({INGRESS_SCOPE, *attachments})
-    records = {
-        key: value
-        for key, value in endpoint_values(local.assignment, local.phases, ports).items()
-        if key.scope in scopes
-    }
+    values = endpoint_values(local.assignment, local.phases, ports, local.open_ports)
+    records = {key: value for key, value in values.items() if key.scope in scopes}
     if has_plan:
         for scope in scopes:
             records[RecordKey(scope, APPLIED_KEY)] = b""

@@ -47,7 +47,6 @@ from cluster.agent.plan.stats import PlanStats
 from cluster.aio.reconcile import reconcile
 from cluster.aio.task_group import TaskGroup
 from cluster.allocation.build import gateway_address
-from cluster.allocation.records import Phase
 from cluster.model.assignment import ClusterInfo
 from cluster.model.faults import Fault, FaultKind
 from cluster.model.ids import NodeId, TaskId
@@ -202,6 +201,7 @@ class PlanLoop:
             info=local.info,
             sandboxes=local.sandboxes,
             phases=local.phases,
+            open_ports=local.open_ports,
             checked_hosts=local.checked_hosts,
             reading=self._watcher.reading,
             taken=without_reservations(self._host_ports.ports, local.assignment),
@@ -438,9 +438,8 @@ class PlanLoop:
                 is_cut = path.node in self.reading.relay_only
                 yield Fault(FaultKind.LINK_BROKEN if is_cut else kind, path.node)
         if self._local is not None:
-            for task, phase in self._local.phases.items():
-                if phase is Phase.NOT_LISTENING:
-                    yield Fault(FaultKind.NOT_LISTENING, task)
+            for task in self._local.tasks_without_listener(self.reading):
+                yield Fault(FaultKind.NOT_LISTENING, task)
 
     def stats(self) -> PlanStats:
         """Return the reconciliation counters and current state."""

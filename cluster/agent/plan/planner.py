@@ -28,6 +28,9 @@ from cluster.agent.endpoints.dual_stack import (
 )
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.endpoints.local_records import endpoint_records
+from cluster.agent.endpoints.open_ports import (
+    OpenPorts,
+)
 from cluster.agent.endpoints.start_delays import starting_tasks
 from cluster.agent.plan import access_plan
 from cluster.agent.plan.guest_plan import plan_guest
@@ -115,6 +118,7 @@ class PlanInputs:
         default_factory=dict[TaskId, frozenset[str]]
     )
     """The hostnames that the health check of each starting task may use."""
+    open_ports: OpenPorts = field(default_factory=dict[TaskId, tuple[tuple[str, int], ...]])
 
 
 @dataclass(frozen=True, slots=True)
@@ -377,7 +381,8 @@ def _local_records(view: PlanInputs) -> dict[str, list[EndpointRecord]]:
     local = defaultdict[str, list[EndpointRecord]](list)
     # A task's names are in the same plan as its sandbox, so that it resolves itself from the start.
     phases = {**dict.fromkeys(view.sandboxes, Phase.STARTING), **view.phases}
-    for place, record in endpoint_records(view.assignment, phases, view.listening).items():
+    records = endpoint_records(view.assignment, phases, view.listening, view.open_ports)
+    for place, record in records.items():
         local[place.scope].append(record)
     return dict(local)
 

@@ -16,6 +16,9 @@ from ipaddress import IPv4Address
 
 from cluster.agent.endpoints.conflicts import ResolvedEndpoints, resolve_conflicts, supersede
 from cluster.agent.endpoints.gossip_view import Endpoint
+from cluster.agent.endpoints.open_ports import (
+    split_by_port,
+)
 from cluster.agent.plan.traffic import mark_avoided, prefer_nodes
 from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, Phase
 from cluster.model.assignment import DirectoryEntry
@@ -116,7 +119,7 @@ def _by_service(endpoints: Iterable[Endpoint]) -> defaultdict[ServiceId, list[En
 
 def _group(members: _Members, preferred: PreferredNodes, network: str) -> Group:
     received, stranded, avoided, directory = members
-    endpoints = mark_avoided(supersede(received), avoided)
+    endpoints = mark_avoided(split_by_port(supersede(received)), avoided)
     for balance, nodes in preferred.items():
         endpoints = prefer_nodes(endpoints, balance, nodes)
     return Group(

@@ -4,7 +4,7 @@ Only a service's target ports are watched. Without any, a replica must keep some
 has had one for two rounds. Sockets on loopback do not count, because no client reaches them.
 
 A round looks up only the sockets that were found before. It lists all sockets of a task if one is
-missing, while a new task has none, and once a minute.
+missing or a target port is closed, while a new task has none, and once a minute.
 
 Invariants: no task is restarted. The ports that a task has opened and the result are saved, so both
 survive a restart of the daemon.
@@ -43,6 +43,8 @@ _FIRST_ROUNDS, _LIST_EVERY = 10, 20
 class _Watch:
     rounds: int = 0
     misses: int = 0
+    is_partial: bool = False
+    """Whether only some of the declared ports are open."""
     sockets: Collection[Listener] = ()
     """The result of `watched_sockets` in the last listing."""
 
@@ -72,6 +74,20 @@ def closed_ports(local: LocalTask, declared: AbstractSet[Port], found: AbstractS
     )
 
 
+def _listening(
+    local: LocalTask, declared: AbstractSet[Port], found: AbstractSet[Port]
+) -> tuple[Port, ...]:
+    """Return `ProcessHistory.listening` for a task whose status is up to date."""
+    opened = set(local.history.opened)
+    is_reported = is_not_listening(local.status)
+    if not declared:
+        return () if is_reported else local.history.opened
+    ports = set(found) if is_reported else opened & declared
+    if ports and NET_ADMIN in granted_capabilities(local.task.spec.options):
+        ports |= declared - opened
+    return () if ports == declared else tuple(sorted(ports))
+
+
 class ListenerWatch:
     """Keeps the status of each replica on this node up to date with its listening sockets."""
 
@@ -99,7 +115,7 @@ class ListenerWatch:
         expected: dict[str, Collection[Listener]] = {}
         for key, watch in self._watches.items():
             watch.rounds += 1
-            may_open = watch.rounds <= _FIRST_ROUNDS and not watch.sockets
+            may_open = watch.is_partial or (watch.rounds <= _FIRST_ROUNDS and not watch.sockets)
             is_unconfirmed = watch.sockets and not tasks[key].history.opened
             if watch.misses or may_open or is_unconfirmed or not watch.rounds % _LIST_EVERY:
                 expected[key] = ()
@@ -127,6 +143,9 @@ class ListenerWatch:
             local.status = replace(status, message=NOT_LISTENING + closed)
         elif is_not_listening(status) and not closed:
             local.status = replace(status, message="started")
+        listening = _listening(local, declared, sockets.keys())
+        local.history = structs.replace(local.history, listening=listening)
+        watch.is_partial = bool(declared and listening)
         if local.status != status:
             logger.info("task listeners changed: task=%s closed=%s", key, closed or "none")
         if (local.status, local.history) != (status, history):

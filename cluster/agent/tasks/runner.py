@@ -417,7 +417,9 @@ class TaskRunner:
         local.is_started, local.exit = True, None
         local.status = replace(local.status, pid=pid)
         now = max(self._context.now(), local.history.finished_at)  # the clock can be set back
-        local.history = structs.replace(local.history, started_at=now, exit_code=0, opened=())
+        local.history = structs.replace(
+            local.history, started_at=now, exit_code=0, opened=(), listening=()
+        )
         self._emit_exit()
         self._context.emit(local.task, "start", {})
         self._begin_checks(probe)

@@ -9,6 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
+from cluster.agent.endpoints.open_ports import (
+    OpenPorts,
+)
 from cluster.agent.tasks.guest_runner import GuestRunner
 from cluster.agent.tasks.local_task import LocalTask
 from cluster.agent.tasks.runner import TaskRunner
@@ -118,7 +121,8 @@ class TaskTable:
 
     def movable_services(self) -> set[ServiceId]:
         """Return the services with a serving replica here that could run on another node."""
-        tasks = (it.local.task for it in self.runners.values() if it.local.phase is Phase.SERVING)
+        serving = {key for key, it in self.phases().items() if it is Phase.SERVING}
+        tasks = (self.runners[key].local.task for key in serving.union(self.open_ports()))
         return {
             task.service
             for task in tasks
@@ -135,6 +139,14 @@ class TaskTable:
         """Return the endpoint phase (starting, serving or draining) of each reachable task."""
         found = ((task, runner.local.phase) for task, runner in sorted(self.runners.items()))
         return {task: phase for task, phase in found if phase is not None}
+
+    def open_ports(self) -> OpenPorts:
+        """Return the open ports of the serving tasks whose phase does not tell them."""
+        return {
+            it.task.id: it.history.listening
+            for it in self.local_tasks()
+            if it.history.listening and it.phase is not None and it.phase.is_serving
+        }
 
     def checked_hosts(self) -> dict[TaskId, frozenset[str]]:
         """Return the hostnames that the health check of each starting task may use."""

@@ -15,17 +15,19 @@ import pytest
 from cluster.agent.task_manager import TaskManager
 from cluster.agent.tasks.listener_watch import watched_sockets
 from cluster.agent.tasks.local_task import Port
-from cluster.allocation.records import Phase
+from cluster.allocation.records import INGRESS_SCOPE, Phase, RecordPort, encode
 from cluster.model.assignment import Assignment
 from cluster.model.container import ContainerOptions
 from cluster.model.faults import Fault, FaultKind
 from cluster.model.service import EndpointMode
 from cluster.model.task import Task, TaskState
 from dataplane.driver import Listener
+from dataplane.plan import Protocol
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import (
     NET,
     B,
+    allocation,
     assignment,
     desire,
     info,
@@ -105,7 +107,64 @@ async def test_only_declared_ports_or_else_any_port_are_watched(
         bench.driver.listening = after
         await asyncio.sleep(33)
         assert bench.status(ONE.id).message.partition("not listening on ")[2] == closed
-        assert phase_of(bench) is (Phase.NOT_LISTENING if closed else Phase.SERVING)
+        has_port = any(("tcp", it) in after for it in targets)
+        keeps_vip = has_port or not closed
+        assert phase_of(bench) is (Phase.SERVING if keeps_vip else Phase.NOT_LISTENING)
+
+
+def nodes_by_port(bench: Bench) -> list[list[int]]:
+    return [[it.node_index for it in port.backends] for port in bench.driver.plan.ports]
+
+
+@pytest.mark.parametrize("before", [{HTTP, ADMIN}, {HTTP}], ids=["closed", "never opened"])
+@virtual
+async def test_replica_is_passed_over_only_for_its_closed_port(
+    tmp_path: Path, before: set[Port]
+) -> None:
+    bench, told = Bench(tmp_path, B), publishing(80, 9000)
+    bench.driver.listening = before
+    ports = tuple(RecordPort(Protocol.TCP, 8000 + it, it) for it in (80, 9000))
+    gateway = ip_address("100.64.2.12")
+    ingress = replace(record(2), address=None, vip=None, gateway_address=gateway, ports=ports)
+    bench.ether.say(B, NET, task(2).id, signed(B, record(2)))
+    bench.ether.say(B, INGRESS_SCOPE, task(2).id, signed(B, ingress))
+    async with running(bench, told):
+        bench.driver.listening = {HTTP}
+        await asyncio.sleep(6.1)
+        assert nodes_by_port(bench) == [[1, 2], [2]]
+        assert backends(bench) == {"10.0.1.11", "10.0.1.12"}
+    async with running(bench, told):
+        assert nodes_by_port(bench) == [[1, 2], [2]]
+        bench.driver.listening = {HTTP, ADMIN}
+        await asyncio.sleep(3.1)
+        assert nodes_by_port(bench) == [[1, 2], [1, 2]]
+
+        proof = allocation(B, INGRESS_SCOPE, ingress)
+        for bitmap, expected in (
+            (b"\x02", [[1], [1, 2]]),
+            (b"", [[1], [1]]),  # as from release 0.4.0
+            (b"\xff" * 6, [[1, 2], [1, 2]]),
+        ):
+            value = encode(Phase.NOT_LISTENING, proof.body, proof.token, open_ports=bitmap)
+            bench.ether.say(B, INGRESS_SCOPE, task(2).id, value)
+            await asyncio.sleep(1)
+            assert nodes_by_port(bench) == expected
+
+
+@virtual
+async def test_replica_without_ports_is_a_fault_only_while_another_listens(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, B)
+    bench.driver.listening = {ADMIN}
+    bench.ether.say(B, NET, task(2).id, signed(B, record(2)))
+    async with running(bench, publishing()) as task_manager:
+        bench.driver.listening = NONE
+        await asyncio.sleep(10)
+        assert not list(task_manager.network.faults())
+        proof = allocation(B, NET, record(2))
+        value = encode(Phase.SERVING, proof.body, proof.token, open_ports=b"\x01")
+        bench.ether.say(B, NET, task(2).id, value)
+        await asyncio.sleep(1)
+        assert list(task_manager.network.faults()) == [Fault(FaultKind.NOT_LISTENING, ONE.id)]
 
 
 @virtual
