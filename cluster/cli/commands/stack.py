@@ -166,12 +166,12 @@ def deploy(
     builds = None
     if build is False:
         images.built = dict.fromkeys(images_to_keep(daemon, desired), "")
-        recorder.reject_rolled_back_images()
     elif desired.builds:
         builds = StackBuild(daemon, desired, project, builder, may_replace_pulled=bool(build))
         images.built = {it.image: "" for it in desired.builds}
     plan = _planner(daemon, desired, project, images, prune=prune, detach=detach, quiet=quiet)
     deployment = plan()
+    recorder.reject_rolled_back_images()
     if dry_run:
         echo("\n".join([*(builds.lines() if builds else ()), *deployment.lines()]))
         deployment.report.print_warnings(is_dry_run=True)

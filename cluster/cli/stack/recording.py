@@ -23,6 +23,14 @@ from cluster.compose.stack import Stack
 from cluster.model.syntax.text import short_image
 
 GIT_TIMEOUT_S = 10.0
+_MOVE_TAG = (
+    "Deploy without --no-build, or move the tag to another build, as in "
+    "`hivewire image tag {running} {tag}`"
+)
+_CHOOSE = (
+    "Move the tag to a fixed image, or keep the running one with `--resolve-image changed`. To "
+    "deploy it anyway, set `image: {image}`"
+)
 
 
 class Recorder:
@@ -35,6 +43,9 @@ class Recorder:
     def reject_rolled_back_images(self) -> None:
         """Check that no service's unchanged tag resolves to an image that was rolled back.
 
+        Call it after planning and before building, when built images and completed services still
+        resolve to the image that they run.
+
         Raises:
             CliError: If one does.
         """
@@ -45,11 +56,13 @@ class Recorder:
         for spec in map(JsonObject, self._stack.services):
             name, tag = spec.text("Name"), image_of(spec)
             running = image_of(history.state.specs.get(name, spec))
-            if selected[name] in rejected - {running} and running.startswith(f"{tag}@"):
+            image = selected[name]
+            has_same_tag = "@" not in tag and running.startswith(f"{image.partition('@')[0]}@")
+            if has_same_tag and image in rejected - {running}:
+                remedy = _MOVE_TAG if tag in {it.image for it in self._stack.builds} else _CHOOSE
                 raise CliError(
-                    f"failed to deploy {name}: {short_image(selected[name])} was rolled back. "
-                    "Deploy without --no-build, or move the tag to another build, as in "
-                    f"`hivewire image tag {running} {tag}`\nNothing was changed."
+                    f"failed to deploy {name}: {short_image(image)} was rolled back. "
+                    f"{remedy.format(tag=tag, running=running, image=image)}\nNothing was changed."
                 )
 
     def _selected(self, history: History) -> dict[str, str]:

@@ -26,7 +26,9 @@ from cluster.images.store import ImageStore
 from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus
 from cluster.model.task import TaskState, TaskStatus
 from cluster.state.changes import Change, PutService, ReportStatus, RollBackService
+from deploy.demo.registry.images import image_of
 from deploy.demo.registry.packing import archive
+from deploy.demo.registry.server import Registry
 from tests.support.image_archives import docker_entries, text_layer
 from tests.support.prerequisites import IMAGES, program, requires
 from tests.unit.cli.conftest import Shell
@@ -408,6 +410,27 @@ async def test_shipped_file_of_a_concurrent_deployment_is_kept(shop: Shop) -> No
         await shop.deploy("--detach", web=app(version))
         await shop.run(f"config inspect theirs{version}")
     assert "theirs0" not in await shop.run("config ls")
+
+
+@requires(IMAGES)
+async def test_deployment_refuses_the_registry_image_that_was_rolled_back(
+    shop: Shop, image_store: ImageStore, registry: Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.shell.backend.images = image_store
+    web = {"image": "docker.io/shop/moving:latest"}
+    images = list[str]()
+    for version in "12":
+        monkeypatch.setitem(registry.images, "shop/moving:latest", image_of("nginx", version))
+        await shop.deploy(web=web)
+        images.append(shop.spec("web").task.image)
+    await shop.run("stack rollback --detach shop")
+
+    web["command"] = "changed"
+    _, option, _, setting, _ = (await shop.deploy(code=1, web=web)).split("`")
+    await shop.deploy(f"--detach {option}", web=web)
+    assert (shop.spec("web").task.image, shop.versions("web")) == (images[0], "changed")
+    await shop.deploy(web={"image": setting.removeprefix("image: ")})
+    assert shop.spec("web").task.image == images[1]
 
 
 @requires(IMAGES)
