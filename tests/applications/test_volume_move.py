@@ -59,7 +59,8 @@ def test_move_is_durable_and_keeps_the_source(lab: Lab, database: Database) -> N
     assert in_volumes(target, "cat log/_data/log").startswith(log)
     assert target.docker("volume inspect -f {{.Labels.a}} data") == "b"
     assert manager.hivewire("volume ls").count("stale copy") == 2
-    assert "volume rm --node w1 data log" in manager.hivewire("volume move data w1", status=1)
+    old = manager.hivewire("node inspect --format {{.ID}} w1")
+    assert f"volume rm --node {old} data log" in manager.hivewire("volume move data w1", status=1)
     move_back(database)
 
 

@@ -148,7 +148,7 @@ class MoveLease:
         if availability is not Availability.ACTIVE and not move.is_restore:
             raise ConflictError(
                 f"target node {move.target_name} has availability {availability}. Activate "
-                f"it first with `hivewire node update --availability active {move.target_name}`"
+                f"it first with `hivewire node update --availability active {move.target}`"
             )
 
     async def begin(self) -> None:
@@ -288,7 +288,7 @@ class _Mover:
             raise ConflictError(
                 f"node {target.name} already has {'a stale copy of' if is_stale else 'a volume'} "
                 f"{', '.join(names)}. If you no longer need it, run "
-                f"`hivewire volume rm --node {target.name} {' '.join(names)}`"
+                f"`hivewire volume rm --node {target.id} {' '.join(names)}`"
             )
 
     async def _pull_images(self) -> None:
@@ -360,7 +360,7 @@ class _Mover:
         users, source, names = self._users, self._source.name, self._lease.move.volumes
         result = (
             f"Moved {', '.join(names)} to node {self._target.name}. To delete the stale copy on "
-            f"node {source}, run `hivewire volume rm --node {source} {' '.join(names)}`. "
+            f"node {source}, run `hivewire volume rm --node {self._source.id} {' '.join(names)}`. "
             f"Run `hivewire swarm backup`: an older backup would bind the tasks to node {source}"
         )
         if users:

@@ -171,7 +171,9 @@ def _only_holder(daemon: Client, name: str) -> str:
     if not holders:
         raise CliError(f"no such volume: {name}. See `hivewire volume ls`")
     if len(holders) > 1:
-        choices = ", ".join(f"{row['Node']} ({row['Owner'] or row['Status']})" for row in holders)
+        choices = ", ".join(
+            f"{row['Node']} ({row['NodeID']}, {row['Owner'] or row['Status']})" for row in holders
+        )
         raise CliError(f"several nodes have a volume {name}: {choices}. Choose one with --from")
     if holders[0]["Binding"] == "lost":
         raise CliError(

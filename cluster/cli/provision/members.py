@@ -176,7 +176,8 @@ def summarize(remote: RemoteShell, node: JsonObject) -> None:
     if availability != "active":
         print_step(
             remote,
-            f"run `hivewire node update --availability active {name}` to let it accept tasks",
+            f"run `hivewire node update --availability active {node.text('ID')}` to let it "
+            "accept tasks",
         )
 
 

@@ -30,7 +30,7 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId, is_id, is_same_name
 from cluster.model.network import Network
-from cluster.model.node import Availability, node_name
+from cluster.model.node import Availability
 from cluster.model.service import NetworkAttachmentSpec, TaskSpec
 from cluster.model.standalone import ContainerRestart, ContainerSettings, RestartMode
 from cluster.model.task import Task, TaskState, TaskStatus, container_id, is_ended, is_standalone
@@ -246,7 +246,7 @@ def _check_available(snapshot: Snapshot, node_id: NodeId) -> None:
     if node is not None and node.spec.availability is not Availability.ACTIVE:
         raise FailedPreconditionError(
             "this node is paused or drained, so it accepts no new containers: run `docker node "
-            f"update --availability active {node_name(node)}` on a manager"
+            f"update --availability active {node.id}` on a manager"
         )
 
 

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
-from cluster.model.node import node_name
 from cluster.state.changes import Change, ForgetStaleCopy
 from cluster.state.snapshot import Snapshot
 from cluster.state.volume_moves import locked_nodes
@@ -65,7 +64,7 @@ def decide_removal(
         raise ConflictError(
             f"remove {name}: volume is in use - it holds the data of service {', '.join(users)}. "
             "Remove the service, or scale it to 0 and run "
-            f"`hivewire volume release --node {node_name(snapshot.nodes[node])} {name}`"
+            f"`hivewire volume release --node {node} {name}`"
         )
     is_stale = node in snapshot.stale_copies.get(name, {})
     changes: list[Change] = [ForgetStaleCopy(name, node)] if is_stale and removal.is_done else []
