@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import deque
 from contextlib import suppress
 
 import click
@@ -29,7 +30,8 @@ def connect(name: str, *, avoid: str = "") -> Client:
     """Return a client for the first manager of a context that has a leader.
 
     If none has, return the first that responds, so that the user can still diagnose the cluster.
-    Managers are tried one at a time, because ssh may prompt.
+    Managers are tried one at a time, because ssh may prompt. A daemon holds requests while it
+    starts, so one that was silent gets a second, longer attempt after the others.
 
     Args:
         name: Name of the context.
@@ -39,30 +41,36 @@ def connect(name: str, *, avoid: str = "") -> Client:
         DaemonUnreachableError: If no manager responds with its saved node ID.
     """
     managers = [it for it in contexts.find(name).managers if it.node != avoid or not avoid]
-    failures: list[str] = [] if managers else [_EMPTY]
+    failures: dict[str, str] = {}
     degraded: list[Client] = []
-    for manager in managers:
-        is_last_resort = manager is managers[-1] and not degraded
+    attempts = deque((it, False) for it in managers)
+    while attempts:
+        manager, is_retry = attempts.popleft()
+        is_last_resort = is_retry or (manager is managers[-1] and not degraded)
         timeout_s = LOGIN_TIMEOUT_S if is_last_resort else QUICK_TIMEOUT_S
         daemon = Client(manager.url, ssh_options=manager.ssh_options, login_timeout_s=timeout_s)
         try:
             swarm = daemon.with_timeout(timeout_s).get("/info").at("Swarm")
         except CliError as error:
-            failures.append(f"{manager.url}: {error}")
+            failures[manager.url] = str(error)
+            if isinstance(error.__cause__, TimeoutError) and not is_last_resort:
+                attempts.append((manager, True))
             continue
+        failures.pop(manager.url, None)
         if not manager.node or swarm.text("NodeID") != manager.node:
-            failures.append(f"{manager.url}: the host is not in this context's cluster")
+            failures[manager.url] = "the host is not in this context's cluster"
         elif not swarm.flag("ControlAvailable") or swarm.text("Error"):
             degraded.append(daemon)
         else:
-            for failure in failures:
-                click.echo(f"WARNING: skipped {printable(failure)}", err=True)
+            for url, failure in failures.items():
+                click.echo(printable(f"WARNING: skipped {url}: {failure}"), err=True)
             if manager is not managers[0]:
                 with suppress(CliError):  # only saves the next command some time
                     contexts.remember(name, manager, is_first=True)
             return daemon
     if not degraded:
+        causes = [f"{url}: {failure}" for url, failure in failures.items()] or [_EMPTY]
         raise DaemonUnreachableError(
-            "\n".join([f"failed to connect to a manager of context {name}", *failures])
+            "\n".join([f"failed to connect to a manager of context {name}", *causes])
         )
     return degraded[0]

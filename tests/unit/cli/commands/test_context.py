@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 
+from cluster.api.http import access
 from cluster.cli.main import main
 from cluster.client import contexts, fallback
 from cluster.client.api import Client
@@ -159,6 +160,18 @@ async def test_client_falls_back_and_remembers_the_manager(
         contexts.remember("prod", broken, is_first=True)
     assert (await run("node ls")).count("WARNING: skipped") == 2
     assert contexts.find("prod").managers == [manager, silent, DOWN]
+
+
+async def test_starting_manager_is_awaited_if_no_other_has_a_leader(
+    manager: Manager, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def start_slowly(_backend: object) -> None:
+        await asyncio.sleep(4 * fallback.QUICK_TIMEOUT_S)
+
+    contexts.remember("prod", DOWN)
+    monkeypatch.setattr(fallback, "QUICK_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(access, "wait_while_starting", start_slowly)
+    assert (await asyncio.to_thread(fallback.connect, "prod")).host == manager.url
 
 
 async def test_host_in_another_cluster_receives_no_request(shell: Shell, manager: Manager) -> None:
