@@ -2,7 +2,7 @@
 
 Invariants:
 - A node may fetch an image only for a task of a service, including one that a volume move is about
-  to bring to it, or as an assigned copy.
+  to bring to it, or as an assigned copy. A manager may also fetch the granted images.
 - No copy is released before `COPIES` preferred nodes have confirmed theirs, or the image is unused.
 """
 
@@ -15,7 +15,7 @@ from cluster.model.local_image import COPIES, ImageCopies, digest_of
 from cluster.model.node import Availability, Condition, Feature, Node, NodeState, Role
 from cluster.model.task import TaskState
 from cluster.state.changes import Change, SetImageCopies, SetImageTag
-from cluster.state.local_images import images_in_use, is_up, needs_image
+from cluster.state.local_images import has_grant, images_in_use, is_up, needs_image
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
@@ -120,10 +120,21 @@ def is_assigned(snapshot: Snapshot, node: NodeId, digest: str) -> bool:
     copies = snapshot.image_copies.get(digest)
     if copies is not None and node in (*copies.assigned, *copies.granted):
         return True
+    if is_granted(snapshot, node, digest):
+        return True
     tasks = snapshot.tasks.by_node.get(node, NO_TASKS).values()
     return bool(digest) and any(
         needs_image(task) and digest_of(task.spec.image) == digest for task in tasks
     )
+
+
+def is_granted(snapshot: Snapshot, node: NodeId, digest: str) -> bool:
+    """Return whether `node` may fetch an image even if its registry denies access."""
+    owners = {it.id for it in snapshot.services.values() if has_grant(it, digest)}
+    if node in snapshot.nodes and snapshot.nodes[node].spec.role is Role.MANAGER:
+        return bool(owners)
+    tasks = filter(needs_image, snapshot.tasks.by_node.get(node, NO_TASKS).values())
+    return any(it.service in owners and digest_of(it.spec.image) == digest for it in tasks)
 
 
 def sources(snapshot: Snapshot, node: NodeId, digest: str) -> list[NodeId]:

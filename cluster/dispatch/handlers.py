@@ -346,8 +346,9 @@ class Handlers:
 
     async def _image_sources(self, request: web.Request) -> web.Response:
         node = await self._image_assignee(request)
-        found = image_copies.sources(self.replica.snapshot(), node, request.match_info["image"])
-        return _response(ImageSources(tuple(found)))
+        snapshot, image = self.replica.snapshot(), request.match_info["image"]
+        found = image_copies.sources(snapshot, node, image)
+        return _response(ImageSources(tuple(found), image_copies.is_granted(snapshot, node, image)))
 
     async def _image_blob(self, request: web.Request) -> web.StreamResponse:
         # The digest becomes part of a request to another node's API.

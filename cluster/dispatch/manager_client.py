@@ -246,9 +246,7 @@ class ManagerClient:
         manager, answer = await self._call_any(managers, VOLUME_REMOVAL_PATH, removal)
         return _decoded(manager, answer, RemovalPermit)
 
-    async def image_sources(
-        self, managers: Sequence[ManagerAddress], image: str
-    ) -> tuple[NodeId, ...]:
+    async def image_sources(self, managers: Sequence[ManagerAddress], image: str) -> ImageSources:
         """Return the nodes that may have the image with this digest, best first.
 
         Raises:
@@ -256,7 +254,7 @@ class ManagerClient:
         """
         path = IMAGE_SOURCES_PATH.format(image=image)
         manager, answer = await self._call_any(managers, path, None)
-        return _decoded(manager, answer, ImageSources).nodes
+        return _decoded(manager, answer, ImageSources)
 
     @asynccontextmanager
     async def read_blob(

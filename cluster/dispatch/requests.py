@@ -114,6 +114,8 @@ class ImageSources:
     """The nodes from which the caller may try to fetch an image, in that order."""
 
     nodes: tuple[NodeId, ...]
+    is_granted: bool = False
+    """Whether the caller may do so even if the registry denies access."""
 
 
 @dataclass(frozen=True, slots=True)

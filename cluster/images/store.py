@@ -32,7 +32,14 @@ import msgspec
 
 from cluster.images.catalog import Catalog, Entry
 from cluster.images.download import Download, supervise
-from cluster.images.image import Image, ImageError, OnProgress, Progress
+from cluster.images.image import (
+    AccessDeniedError,
+    Image,
+    ImageError,
+    LoginRequiredError,
+    OnProgress,
+    Progress,
+)
 from cluster.images.inventory import Layer, StoredImage, find, is_id_prefix, is_image_id
 from cluster.images.layers import Layers, LayerSource
 from cluster.images.leases import CopyLeases, ImageLeases
@@ -277,7 +284,9 @@ class ImageStore:
                 raise _damaged(requested)
         elif found is None or not (requested.digest or is_restart):
             try:
-                found = await self.pull(requested, auth, on_progress, is_stored=found is not None)
+                found = await self._pull_for_task(
+                    requested, auth, on_progress, is_stored=found is not None
+                )
             except ImageError as error:
                 if found is None:
                     raise
@@ -286,6 +295,18 @@ class ImageStore:
                 )
         self.catalog.touch(requested)
         return found
+
+    async def _pull_for_task(
+        self, name: Reference, auth: str, on_progress: OnProgress, *, is_stored: bool
+    ) -> Image:
+        """Pull with a stored login. Registries reject an expired one even for a public image."""
+        try:
+            return await self.pull(name, auth, on_progress, is_stored=is_stored)
+        except (LoginRequiredError, AccessDeniedError):
+            if auth:
+                with contextlib.suppress(ImageError):
+                    return await self.pull(name, "", on_progress, is_stored=is_stored)
+            raise
 
     async def hold(self, task: str, image: Image, record: Path) -> None:
         """Protect an image from removal while a task needs it.

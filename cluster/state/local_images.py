@@ -1,4 +1,4 @@
-"""The local images that services use, and the records of their copies (pure)."""
+"""The local and private images that services use, and the records of their copies (pure)."""
 
 from __future__ import annotations
 
@@ -53,6 +53,26 @@ def images_in_use(snapshot: Snapshot) -> dict[str, str]:
     kept = {digest: it.image for digest, it in snapshot.image_copies.items() if digest in digests}
     specs = (spec for _, it in sorted(snapshot.services.items()) for spec in local_specs(it))
     return kept | {digest_of(spec.image): spec.image for spec in specs}
+
+
+def spec_digests(service: Service) -> set[str]:
+    """Return the image digests of a service's current spec and its rollback version."""
+    return {digest_of(it.task.image) for it in (service.spec, service.previous_spec) if it}
+
+
+def has_grant(service: Service, digest: str) -> bool:
+    """Return whether a registry has granted the private image with this digest to a service."""
+    return digest in map(digest_of, service.granted_images)
+
+
+def grants_in_use(snapshot: Snapshot, service: Service) -> tuple[str, ...]:
+    """Return the granted images that a service, its rollback version or a release uses."""
+    return tuple(
+        image
+        for image in service.granted_images
+        if digest_of(image) in spec_digests(service)
+        or digest_of(image) in kept_by_releases(snapshot.files)
+    )
 
 
 def is_up(node: Node | None) -> bool:

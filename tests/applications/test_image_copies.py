@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import sys
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from pathlib import Path
 import docker
 import pytest
 
+from deploy.demo.registry import server
 from deploy.demo.registry.images import base
 from deploy.demo.registry.packing import Layer, archive
 from tests.applications.lab import Lab, Node, running_lab
@@ -95,6 +97,47 @@ def test_task_starts_on_new_node_after_uploading_manager_died() -> None:
         m2.docker("service update --image web:1 web")
         assert m1.wait_running("web", 1) == tasks
         assert lab.registry.requests == []
+
+
+def test_private_image_outlives_its_login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    with running_lab() as lab:
+        m1, w1, w2 = lab.nodes
+        login = base64.b64encode(f"{server.USER}:{server.PASSWORD}".encode()).decode()
+        logins = {"auths": {lab.registry.address: {"auth": login}}}
+        (tmp_path / "config.json").write_text(json.dumps(logins))
+        private = f"{lab.registry.address}/private"
+        deploy = f"{CREATE} --with-registry-auth --constraint node.role==worker --name"
+        with lab.scheduling_only_on("w1"):
+            m1.hivewire(f"{deploy} api {private}/api:1")
+            m1.hivewire(f"{deploy} db --mount source=data,target=/data {private}/db:2")
+            m1.hivewire(f"{deploy} idle --replicas 0 {private}/idle:3")
+            m1.hivewire(
+                f"service update --detach --with-registry-auth --image {private}/idle:4 idle"
+            )
+            m1.hivewire(f"{deploy} public --replicas 0 {lab.registry.address}/shop/public:5")
+            m1.wait_running("api", 1)
+            m1.wait_running("db", 1)
+        wait_until("m1 has copies", lambda: len(m1.docker("images -q").split()) == 4)
+        monkeypatch.setattr(server, "PASSWORD", "changed")
+        m1.docker("image prune --all --force")
+
+        digest = digest_of(m1, "api")
+        assert "not assigned" in steal(w2, m1, digest, digest)
+        for name in (f"{private}/api", "127.0.0.1:1/unreachable"):
+            assert "private image" in m1.hivewire(f"{CREATE} {name}@{digest}", status=1)
+
+        m1.hivewire("volume move data w2")
+        assert m1.wait_running("db", 1)[0].node == "w2"
+        w1.power_off()
+        m1.hivewire("node update --availability drain w1")
+        wait_until("api moves", lambda: m1.wait_running("api", 1)[0].node == "w2")
+        assert "4" in m1.hivewire("service run idle -- cat /srv/www/tag").split()
+        m1.hivewire("service rollback --detach idle")
+        m1.hivewire("service scale idle=1 public=1")
+
+        m1.hivewire("service rm api")
+        wait_until("m1 releases it", lambda: "api@" in m1.docker("image prune --all --force"))
 
 
 @pytest.fixture(scope="module")

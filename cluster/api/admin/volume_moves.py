@@ -27,7 +27,7 @@ from aiohttp import web
 from cluster.aio.task_group import TaskGroup, causes
 from cluster.aio.waiting import wait_until
 from cluster.api.admin.volume_transfers import EXPORT_PATH, IMAGE_PATH, STAGING_PATH, ImageRequest
-from cluster.api.backend.interfaces import StoreAndRemote
+from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.http.lookup import find_node
 from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import fresh_snapshot
@@ -36,6 +36,7 @@ from cluster.api.http.streaming import Write, stream_written
 from cluster.api.swarm.existing_volumes import report_departure, volume_names
 from cluster.control.slots import is_live, should_run
 from cluster.control.volumes.moves import LEASE_S, check_move, volume_group
+from cluster.images.peers.holdings import complete_images
 from cluster.linux.file_tree import TreeUsage
 from cluster.model.container import is_container_image
 from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError, UnavailableError
@@ -45,6 +46,7 @@ from cluster.model.node import Availability, Node, NodeState, node_name
 from cluster.model.task import Task, TaskState, slot_name
 from cluster.model.volume import VolumeMove, slot_key
 from cluster.state.changes import AdvanceMove, BeginMove, GrantImage, MoveStep
+from cluster.state.local_images import has_grant
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volume_moves import running_users
@@ -79,7 +81,7 @@ class MoveProgress(msgspec.Struct, rename="pascal", omit_defaults=True):
 
 
 @routes.post("/hivewire/volume-moves")
-async def move_volume(backend: StoreAndRemote, request: web.Request) -> web.StreamResponse:
+async def move_volume(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
     """Move a volume to another node.
 
     The query parameters are `volume`, `from` and `to`.
@@ -108,7 +110,7 @@ async def move_volume(backend: StoreAndRemote, request: web.Request) -> web.Stre
 class MoveLease:
     """Commits the steps of a move or restore to the cluster state, and keeps it from expiring."""
 
-    def __init__(self, backend: StoreAndRemote, move: VolumeMove) -> None:
+    def __init__(self, backend: StoreLocalAndRemote, move: VolumeMove) -> None:
         self.move = move
         """The planned move, which may be replaced until `begin`."""
         self._backend = backend
@@ -217,7 +219,7 @@ class _Mover:
     """Runs one volume move, from the initial checks to the restart of the volume's tasks."""
 
     def __init__(
-        self, backend: StoreAndRemote, name: str, source: Node, target: Node, write: Write
+        self, backend: StoreLocalAndRemote, name: str, source: Node, target: Node, write: Write
     ) -> None:
         self._backend = backend
         self._name = name
@@ -294,17 +296,20 @@ class _Mover:
     async def _pull_images(self) -> None:
         """Pull the images of the volume's tasks on the target before the tasks are stopped."""
         snapshot = self._backend.snapshot()
-        specs = {
-            service.spec.task.image: service.spec.task
+        services = {
+            service.spec.task.image: service
             for user in filter(is_live, running_users(snapshot, self._lease.move))
             if (service := snapshot.services.get(user.service))
         }
-        for image in filter(is_container_image, sorted(specs)):
+        granted = {digest_of(key) for key, it in services.items() if has_grant(it, digest_of(key))}
+        kept = await asyncio.to_thread(complete_images, self._backend.images, granted)
+        for image in filter(is_container_image, sorted(services)):
             await self._report(MoveProgress(f"Pulling {image.partition('@')[0]}"))
-            auth, is_local = specs[image].registry_auth, specs[image].is_image_local
-            if is_local:
-                await self._backend.propose([GrantImage(digest_of(image), self._target.id)])
-            await self._target.post(IMAGE_PATH, ImageRequest(image, auth, is_local))
+            spec, digest = services[image].spec.task, digest_of(image)
+            if spec.is_image_local:
+                await self._backend.propose([GrantImage(digest, self._target.id)])
+            wanted = ImageRequest(image, spec.registry_auth, spec.is_image_local, digest in kept)
+            await self._target.post(IMAGE_PATH, wanted)
 
     async def _stop_users(self) -> None:
         users = running_users(self._backend.snapshot(), self._lease.move)
@@ -377,7 +382,7 @@ class _Mover:
 
 
 async def _wait(
-    backend: StoreAndRemote, condition: Callable[[Snapshot], bool], timeout_s: float
+    backend: StoreLocalAndRemote, condition: Callable[[Snapshot], bool], timeout_s: float
 ) -> bool:
     with backend.watch() as changed:
         return await wait_until(lambda: condition(backend.snapshot()), changed, timeout_s)

@@ -18,7 +18,7 @@ from aiohttp import web
 
 from cluster.api.admin.volume_moves import MoveLease
 from cluster.api.admin.volume_transfers import EXPORT_PATH, STAGING_PATH
-from cluster.api.backend.interfaces import StoreAndRemote
+from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.http.lookup import find_node
 from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import fresh_snapshot, json_response
@@ -44,7 +44,7 @@ routes = RouteTable()
 
 @routes.get("/hivewire/volume-restores")
 @routes.post("/hivewire/volume-restores")
-async def restore_volume(backend: StoreAndRemote, request: web.Request) -> web.Response:
+async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
     """Restore a volume from the archive in the body of a POST request. GET only runs the checks.
 
     The query parameters are `volume`, `to` and optionally `from`. The response has `KeptAs`, the

@@ -32,7 +32,7 @@ from cluster.api.http.streaming import (
     stream_written,
     while_connected,
 )
-from cluster.images.image import ImageError
+from cluster.images.image import AccessDeniedError, ImageError, LoginRequiredError
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import TreeUsage
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
@@ -65,6 +65,8 @@ class ImageRequest(msgspec.Struct):
     auth: str
     is_local: bool = False
     """Whether the image is in no registry, so that it must come from another node."""
+    is_granted: bool = False
+    """Whether a manager supplies the image to the tasks if the registry denies access."""
 
 
 def _reporting_disk_errors(handler: BackendHandler) -> BackendHandler:
@@ -172,7 +174,11 @@ async def ensure_image(backend: LocalNode, request: web.Request) -> web.Response
 
 async def _obtain(backend: LocalNode, wanted: ImageRequest) -> None:
     if not wanted.is_local:
-        await backend.images.ensure(wanted.image, wanted.auth, is_restart=True)
+        try:
+            await backend.images.ensure(wanted.image, wanted.auth, is_restart=True)
+        except (LoginRequiredError, AccessDeniedError):
+            if not wanted.is_granted:
+                raise
         return
     agent = backend.agent()
     if agent is None or (images := agent.local_tasks().images) is None:

@@ -16,6 +16,7 @@ from cluster.api.docker_json.service_spec import (
     with_network_ids,
 )
 from cluster.api.http.lookup import find_network
+from cluster.api.local_images.grants import unpinned_warnings
 from cluster.api.local_images.pinning import local_image_warnings, with_local_image
 from cluster.api.swarm.egress_checks import check_egress, check_running_tasks
 from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
@@ -171,6 +172,7 @@ def spec_warnings(
         *capability_warnings(spec, snapshot, facts),
         *certificate_warnings(spec, snapshot),
         *routing_warnings(spec, snapshot),
+        *unpinned_warnings(spec, current),
         *local_image_warnings(spec, current),
         *admission_warnings([spec], snapshot),
         *port_warnings(spec, current, snapshot),

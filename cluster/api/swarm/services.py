@@ -15,6 +15,8 @@ The response does not wait for tasks. The leader creates them later (`cluster.co
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
@@ -40,6 +42,7 @@ from cluster.api.http.request import (
     read_body_untrusted,
 )
 from cluster.api.http.routes import PerServer, RouteTable
+from cluster.api.local_images.grants import with_grants
 from cluster.api.swarm.egress_checks import running_task_warnings
 from cluster.api.swarm.existing_volumes import find_existing_volumes
 from cluster.api.swarm.https_commit import commit_service
@@ -78,7 +81,7 @@ async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if is_dry_run:
         return _dry_run_response(spec, snapshot, warnings)
-    warnings += await _commit(backend, snapshot, change)
+    warnings += await _commit(backend, request, snapshot, change)
     return json_response({"ID": change.service.id, "Warnings": warnings or None}, 201)
 
 
@@ -119,7 +122,7 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if is_dry_run:
         return _dry_run_response(spec, snapshot, warnings)
-    warnings += await _commit(backend, snapshot, change)
+    warnings += await _commit(backend, request, snapshot, change)
     return json_response({"Warnings": warnings or None})
 
 
@@ -161,14 +164,17 @@ async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
 
 
 async def _commit(
-    backend: StoreLocalAndRemote, snapshot: Snapshot, change: PutService
+    backend: StoreLocalAndRemote, request: web.Request, snapshot: Snapshot, change: PutService
 ) -> list[str]:
-    """Store a service after binding its existing volumes, and return the warnings about those."""
+    """Store a service with its image grants and existing volumes, and return their warnings."""
+    service, login_warnings = await with_grants(
+        backend.images.registry, snapshot, change.service, has_login=bool(registry_auth(request))
+    )
     bindings, warnings = await find_existing_volumes(backend, change.service.spec, snapshot)
     if bindings:
         await backend.propose(bindings)
-    await commit_service(backend, snapshot, change)
-    return warnings
+    await commit_service(backend, snapshot, replace(change, service=service))
+    return warnings + login_warnings
 
 
 def _dry_run_response(spec: ServiceSpec, snapshot: Snapshot, warnings: list[str]) -> web.Response:

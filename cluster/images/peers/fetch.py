@@ -50,6 +50,10 @@ class Peers(Protocol):
         """Return the nodes that may have the image with this digest, best first."""
         ...
 
+    async def is_image_granted(self, image: str) -> bool:
+        """Return whether this node may fetch an image even if its registry denies access."""
+        ...
+
     def read_blob(self, source: NodeId, image: str, blob: str) -> Download:
         """Return the download of a blob of the image `image` from the node `source`."""
         ...
@@ -64,6 +68,13 @@ class PeerFetcher:
         self._peers = peers
         self._architecture = architecture
         self._fetches = asyncio.Semaphore(PULLS_MAX)
+
+    async def is_granted(self, reference: Reference) -> bool:
+        """Return whether a manager confirms that the registry has granted an image before."""
+        try:
+            return await self._peers.is_image_granted(reference.digest)
+        except ClusterError:
+            return False
 
     async def fetch(
         self,

@@ -3,7 +3,8 @@
 Invariants:
 - A local image is never requested from a registry.
 - Other nodes are tried after `SILENT_S` without progress, while the pull continues.
-- Other nodes provide an image only by digest, and not if its registry denies access.
+- Other nodes provide an image only by digest. If its registry denies access, they do so only if it
+  has granted that image to the task's service before.
 """
 
 from __future__ import annotations
@@ -88,6 +89,14 @@ class ClusterImages:
                 "deploy it"
             ) from error
 
+    async def _pull(self, name: Reference, auth: str, on_progress: OnProgress) -> Image:
+        try:
+            return await self._store.ensure(str(name), auth, on_progress)
+        except (LoginRequiredError, AccessDeniedError) as denial:
+            if await self._fetcher.is_granted(name):
+                raise ImageError(str(denial)) from denial  # unlike a denial, this is not final
+            raise
+
     async def _pull_or_fetch(self, name: Reference, auth: str, on_progress: OnProgress) -> _Outcome:
         clock = asyncio.get_running_loop().time
         heard_at = clock()
@@ -98,9 +107,7 @@ class ClusterImages:
             on_progress(progress)
 
         async with TaskGroup() as group:
-            pull = group.create_task(
-                _outcome(self._store.ensure(str(name), auth, on_pull_progress))
-            )
+            pull = group.create_task(_outcome(self._pull(name, auth, on_pull_progress)))
             while not pull.done() and clock() < heard_at + SILENT_S:
                 await asyncio.wait((pull,), timeout=heard_at + SILENT_S - clock())
             if _is_final(pull):

@@ -42,6 +42,7 @@ from cluster.node.manager.acme_certificates import AcmeCertificates
 from cluster.node.manager.image_copies import ImageCopyMonitor
 from cluster.node.manager.leader import Leader
 from cluster.node.manager.leader_health import LeaderHealthCheck
+from cluster.node.manager.private_images import keep_private_images
 from cluster.node.manager.voter_cleanup import remove_stale_voters
 from cluster.node.process import open_files
 from cluster.node.process.fd_limits import FdBudget
@@ -242,6 +243,11 @@ class Manager:
                 group.create_task(self.nodes.run())
                 group.create_task(self._events.run())
                 group.create_task(self._lead())
+                group.create_task(
+                    keep_private_images(
+                        self._backend, self.replica.snapshot, self._record.node, self._data_root
+                    )
+                )
                 await self._become_member()
                 self.ready.set()
                 group.create_task(keep_tags_current(self._backend))

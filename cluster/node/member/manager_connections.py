@@ -137,7 +137,11 @@ class ManagerConnections:
 
     async def image_sources(self, image: str) -> Sequence[NodeId]:
         """Return the nodes that may have the image with this digest, best first."""
-        return await self._client.image_sources(self.by_preference(), image)
+        return (await self._client.image_sources(self.by_preference(), image)).nodes
+
+    async def is_image_granted(self, image: str) -> bool:
+        """Return whether this node may fetch an image even if its registry denies access."""
+        return (await self._client.image_sources(self.by_preference(), image)).is_granted
 
     def read_blob(
         self, source: NodeId, image: str, blob: str

@@ -18,7 +18,7 @@ VERSION_FILE = "version.json"
 """Holds the version of the files in a data root or run root that have none of their own."""
 VERSIONED_FILES = (
     VERSION_FILE, "node.json", "volumes.json", "lock", "bootstrap", "raft/*",
-    "worker/state", "worker/image-copies.json",
+    "worker/state", "worker/image-copies.json", "worker/private-images.json",
     "tasks/*/image", "tasks/*/ended-image", "tasks/*/mounts.json", "tasks/*/user.json",
 )  # fmt: skip
 """Patterns of the files in a data root that have their own version."""

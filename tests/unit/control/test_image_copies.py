@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.control.image_copies import decide, is_assigned, sources
+from cluster.control.image_copies import decide, is_assigned, is_granted, sources
 from cluster.model.ids import FileId, NodeId
 from cluster.model.local_image import ImageTag
 from cluster.model.secret_config import FileKind, SecretOrConfig
@@ -80,6 +80,23 @@ def test_rollback_version_is_kept_until_the_next_update() -> None:
     assert cluster.place({"m1", "m2"}) == "m1 m2"
     cluster.deploy(NEW)
     assert cluster.place({"m1", "m2"}) == ""
+
+
+def test_grant_covers_only_managers_and_the_nodes_of_its_service() -> None:
+    cluster = Cluster()
+    cluster.handle(f"service web image=web@{NEW} constraints=node.hostname==w1")
+    (web,) = cluster.snapshot.services.values()
+    cluster.handle(f"service thief image=web@{NEW} constraints=node.hostname==w2\ndecide")
+
+    def granted() -> set[str]:
+        return {it for it in cluster.snapshot.nodes if is_granted(cluster.snapshot, it, NEW)}
+
+    assert not granted()
+    web = replace(web, granted_images=(f"web@{NEW}",))
+    cluster.snapshot = replace(
+        cluster.snapshot, services={**cluster.snapshot.services, web.id: web}
+    )
+    assert granted() == {"m1", "m2", "w1"}
 
 
 def test_node_may_fetch_an_image_only_while_it_has_a_task_with_it() -> None:

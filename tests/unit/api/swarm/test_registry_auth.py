@@ -9,11 +9,15 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 
 from cluster.api.swarm.registries import registry_auth
+from cluster.images.reference import parse_reference
 from cluster.images.registry import AUTH_CHARS_MAX
+from cluster.images.store import ImageStore
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import ServiceId
+from deploy.demo.registry import server
 from deploy.demo.registry.server import PASSWORD, USER
 from tests.fakes.backend import MemoryBackend
+from tests.support.prerequisites import IMAGES, requires
 from tests.unit.api.caller import ALICE, Caller, auth, call_with, container, service_spec
 
 
@@ -82,9 +86,51 @@ async def test_login_is_dropped_when_image_moves_to_another_registry(
     assert not await login_after("other.example/b", {})
 
 
+async def test_tag_with_a_login_gets_a_warning(api: Caller) -> None:
+    body = container(Image="one.example/a")
+    _, answer = await call_with(api, "POST", "/services/create", ALICE, body)
+    assert "has no digest" in str(answer["Warnings"])
+
+
 def test_only_headers_with_credentials_must_be_short() -> None:
     """Without a login, dockerode sends a service's whole spec in the header."""
     spec = {"Name": "web", "Env": "x" * AUTH_CHARS_MAX}
     assert registry_auth(make_mocked_request("POST", "/", auth(**spec))) == ""
     with pytest.raises(InvalidArgumentError, match="too long"):
         registry_auth(make_mocked_request("POST", "/", auth(username=USER, **spec)))
+
+
+@requires(IMAGES)
+async def test_private_image_is_granted_only_with_an_accepted_login(
+    api: Caller,
+    backend: MemoryBackend,
+    image_store: ImageStore,
+    registry: server.Registry,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def deploy(name: str, image: str, headers: dict[str, str]) -> int:
+        body = {**container(Image=image), "Name": name}
+        return (await call_with(api, "POST", "/services/create", headers, body))[0]
+
+    async def pinned(path: str) -> str:
+        name = parse_reference(f"{registry.address}/{path}")
+        digest = await image_store.registry.digest(name, ALICE["X-Registry-Auth"])
+        return f"{name.repository}@{digest}"
+
+    backend.images = image_store
+    private, public = await pinned("private/api:1"), await pinned("shop/web:2")
+    wrong = auth(username="bob", password=USER)
+    assert await deploy("early", private, wrong) == 201
+    assert await deploy("web", private, ALICE) == 201
+    assert await deploy("public", public, ALICE) == 201
+    monkeypatch.setattr(server, "PASSWORD", "changed")
+
+    assert await deploy("thief", private, {}) == 403
+    assert await deploy("thief", private, wrong) == 403
+    assert await deploy("thief", private.replace(registry.address, "127.0.0.1:1"), ALICE) == 403
+    assert await deploy("job", private, ALICE) == 201
+    services = {it.spec.name: it for it in backend.snapshot().services.values()}
+    assert {name for name, it in services.items() if it.granted_images} == {"web", "job"}
+
+    assert (await update(api, services["web"].id, {}))[0] == 200
+    assert backend.snapshot().services[services["web"].id].granted_images == (private,)

@@ -53,6 +53,10 @@ class Neighbors:
         self.requests: list[tuple[str, str]] = []
         self.stalled = set[str]()
         self.errors: list[Exception] = []
+        self.granted = set[str]()
+
+    async def is_image_granted(self, image: str) -> bool:
+        return image in self.granted
 
     async def image_sources(self, image: str) -> Sequence[NodeId]:  # noqa: ARG002
         return list(map(NodeId, self._nodes))
@@ -188,6 +192,16 @@ async def test_nodes_are_not_asked_if_the_registry_denies_access(
     with pytest.raises(ImageError, match="pull access denied"):
         await Receiver(tmp_path, peers, error).ensure(f"app@sha256:{'0' * 64}", is_local=False)
     assert peers.requests == []
+
+
+async def test_nodes_supply_a_granted_image_after_a_denial(
+    image_store: ImageStore, tmp_path: Path
+) -> None:
+    entry = await add(image_store, text_layer("mine"))
+    peers = Neighbors(image_store)
+    peers.granted.add(entry.digest)
+    image = await Receiver(tmp_path, peers, "unauthorized").ensure(entry.name, is_local=False)
+    assert image.id == entry.config
 
 
 async def test_nodes_are_not_asked_for_a_tag(image_store: ImageStore, tmp_path: Path) -> None:
