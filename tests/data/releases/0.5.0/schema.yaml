@@ -57,6 +57,7 @@ cluster.allocation.records._Body:
 cluster.allocation.records._Wire:
   body: [bytes at 2, false, null]
   kind: [int at 0, false, null]
+  open_ports: [bytes(max_length=6) at 5 = b'', true, null]
   phase: [Phase at 1, false, null]
   serves_ipv6: [bool at 4 = False, true, null]
   token: [bytes(max_length=64) at 3, false, null]
@@ -71,6 +72,7 @@ cluster.api.admin.volume_transfers:
 cluster.api.admin.volume_transfers.ImageRequest:
   auth: [str, false, null]
   image: [str, false, null]
+  is_granted: [bool, true, null]
   is_local: [bool, true, null]
 cluster.api.dashboard.overview:
   REPORT_PATH: [/hivewire/report, true, null]
@@ -536,6 +538,7 @@ cluster.dispatch.requests.ErrorBody:
   kind: [str, false, null]
   message: [str, false, null]
 cluster.dispatch.requests.ImageSources:
+  is_granted: [bool, true, null]
   nodes: [vartuple(str), false, null]
 cluster.dispatch.requests.JoinRequest:
   availability: [Availability, true, null]
@@ -1235,6 +1238,7 @@ cluster.model.service.RunResult:
   error: [str, true, 0]
 cluster.model.service.Service:
   endpoint: [Endpoint | none, true, 0]
+  granted_images: [vartuple(str), true, 2]
   id: [str, false, 0]
   meta: [Meta, true, 0]
   previous_spec: [ServiceSpec | none, true, 0]
@@ -1351,6 +1355,7 @@ cluster.model.standalone.ProcessHistory:
   backoff_s: [float = 0.0, true, null]
   exit_code: [int = 0, true, null]
   finished_at: [float = 0.0, true, null]
+  listening: [vartuple(tuple(str int)) = (), true, null]
   opened: [vartuple(tuple(str int)) = (), true, null]
   retries: [int = 0, true, null]
   started_at: [float = 0.0, true, null]
@@ -1964,7 +1969,9 @@ dataplane.kernel.names:
   RESOLVER_LISTENER: [127.0.0.11 61053, true, null]
   RETURN_MAC: ['02:fe:00:00:ff:fe', true, null]
   ROUTE_TABLE: ['18519', true, null]
+  RULE_PROTOCOL: ['72', true, null]
   SHARES_TABLE: [inet hivewire_shares, true, null]
+  SOURCE_MARK: ['1213673472', true, null]
   TABLE: [hivewire, true, null]
   TEMPORARY_TUNNEL_PREFIX: [hw-vx, true, null]
   UPLINK_MAC: ['02:fe:01:00:00:01', true, null]
