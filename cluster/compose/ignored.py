@@ -33,7 +33,7 @@ TRANSLATED: Mapping[str, str] = {
         "init labels logging mem_limit mem_reservation networks oom_score_adj pids_limit ports "
         "pre_start profiles read_only restart scale secrets security_opt shm_size stdin_open "
         "stop_grace_period stop_signal sysctls tmpfs tty ulimits user volumes working_dir "
-        "container_name links network_mode volumes_from"
+        "container_name devices links network_mode volumes_from"
     ),
     "services.*.build": (
         "additional_contexts args cache_from cache_to context dockerfile dockerfile_inline "
@@ -60,6 +60,7 @@ TRANSLATED: Mapping[str, str] = {
     "services.*.deploy.restart_policy": "condition delay max_attempts window",
     "services.*.deploy.rollback_config": _UPDATE,
     "services.*.deploy.update_config": _UPDATE,
+    "services.*.devices": "permissions source target",
     "services.*.env_file": "format path required",
     "services.*.extends": "file service",
     "services.*.healthcheck": "disable interval retries start_interval start_period test timeout",
@@ -94,8 +95,8 @@ Sections that are not listed, such as `labels`, may contain any key.
 ADVICE: Mapping[str, str] = {
     "services.*.external_links": "attach both services to the same network instead",
     "services.*.expose": "services on the same network can reach all of each other's ports",
-    "services.*.privileged": "add the required capabilities with `cap_add`",
-    "services.*.devices": "mount the device with `volumes`",
+    "services.*.privileged": "add the required capabilities with `cap_add`, and list the `devices`",
+    "services.*.device_cgroup_rules": "list each device in `devices`",
     "services.*.ipc": "each container has its own IPC namespace",
     "services.*.pid": "each container has its own PID namespace",
     "services.*.mac_address": "the cluster assigns MAC addresses",

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import cast
 
+from cluster.compose.devices import device_labels
 from cluster.compose.fields import (
     IMAGE_LABEL,
     Json,
@@ -75,6 +76,8 @@ def read_service(
     if not image:
         problems.add(node.problem("missing required key image or build"))
     own = {**labels(deploy.at("labels")), STACK_LABEL: stack, IMAGE_LABEL: image}
+    with problems.collect():
+        own |= device_labels(node)
     for part, read in (
         (container, lambda: _container(node, environment)),
         (container, lambda: non_empty(Healthcheck=_health(node.at("healthcheck")))),

@@ -9,8 +9,11 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
+from typing import TypeVar
 
 Scalar = str | int | float | bool | None
+
+_Parsed = TypeVar("_Parsed")
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +181,7 @@ class YamlNode:
             return default
         return self.read(lambda text: int(text, 0 if text.lower().startswith("0x") else 10))
 
-    def read(self, reader: Callable[[str], int]) -> int:
+    def read(self, reader: Callable[[str], _Parsed]) -> _Parsed:
         """Parse the value's string form with `reader`, such as a duration or size parser.
 
         Raises:

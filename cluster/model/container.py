@@ -13,10 +13,13 @@ from __future__ import annotations
 import re
 import signal
 from enum import StrEnum
+from typing import Annotated
 
 from msgspec import Struct
 
 from cluster.model.ids import FileId
+from cluster.model.protocol_level import Since
+from cluster.model.syntax.devices import Device
 from cluster.model.syntax.units import parse_size_bytes
 
 NO_ENTRY_POINT = ("",)
@@ -249,3 +252,4 @@ class ContainerOptions(Struct, frozen=True, omit_defaults=True):
     is_stdin_open: bool = False
     has_no_new_privileges: bool = False
     oom_score_adjustment: int = 0
+    devices: Annotated[tuple[Device, ...], Since(2, "label hivewire.devices")] = ()

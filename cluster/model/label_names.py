@@ -5,7 +5,10 @@ They are apart from `cluster.model.labels`, whose import would slow down `servic
 
 from __future__ import annotations
 
+DEVICES_LABEL = "hivewire.devices"
 HTTPS_LABEL = "hivewire.https"
 SCHEDULE_LABEL = "hivewire.schedule"
 STACK_LABEL = "com.docker.stack.namespace"
 """The label by which both Docker's client and hivewire identify the objects of a stack."""
+ZONE_LABEL = "zone"
+"""Node label that names the node's site. Engine labels do not count, because a worker sets them."""

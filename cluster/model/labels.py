@@ -5,7 +5,7 @@ The class that declares a label determines how far its value travels. Each class
 Invariants:
     The labels are the only source of the settings. The API parses them for every new spec, and a
     spec stores both, so a rollback restores both.
-    A change of these labels replaces no task.
+    A change of these labels replaces no task, except for `hivewire.devices`.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ import msgspec
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import ID_LENGTH, NodeId
-from cluster.model.label_names import HTTPS_LABEL, SCHEDULE_LABEL
+from cluster.model.label_names import DEVICES_LABEL, HTTPS_LABEL, SCHEDULE_LABEL, ZONE_LABEL
 from cluster.model.port_labels import ADDRESS, FROM, PORT_LABEL, port_label, split_port_label
 from cluster.model.protocol_level import Since
+from cluster.model.syntax.devices import DEVICES_MAX, Device, parse_devices
 from cluster.model.syntax.label_values import (
     BOOLEAN,
     DURATION,
@@ -65,8 +66,6 @@ UNCHECKED_LABEL = "hivewire.unchecked"
 
 The command activates only nodes with this label, so a node that an operator paused stays paused.
 """
-ZONE_LABEL = "zone"
-"""Node label that names the node's site. Engine labels do not count, because a worker sets them."""
 PUBLISH_LABEL = "hivewire.attach.publish"
 """Node label that lets a worker's guests publish ports on every node."""
 ATTACH_CONSTRAINT_LABEL = "hivewire.attach.constraint"
@@ -552,7 +551,19 @@ _SETTINGS_LABELS = (
     *declared_labels(TrafficSettings).values(),
     *declared_labels(ServiceSettings).values(),
 )
-SERVICE_LABELS = (*_COMPOUND_LABELS, *declared_labels(RequestOptions).values(), *_SETTINGS_LABELS)
+_DEVICES = Label(
+    DEVICES_LABEL,
+    Syntax(f"Up to {DEVICES_MAX} of `SOURCE[:TARGET][:PERMISSIONS]`, separated by commas"),
+    "Lets the tasks open these character devices of their node. A change replaces the tasks. "
+    "`hivewire stack deploy` sets it from Compose's `devices`.",
+    default="None",
+)
+SERVICE_LABELS = (
+    *_COMPOUND_LABELS,
+    _DEVICES,
+    *declared_labels(RequestOptions).values(),
+    *_SETTINGS_LABELS,
+)
 """All service labels. Any other with the prefix `hivewire.` is rejected as a likely misspelling."""
 NETWORK_LABELS = (
     Label(
@@ -608,6 +619,18 @@ def read_settings(labels: Mapping[str, str]) -> ServiceSettings:
     return msgspec.structs.replace(read_labels(ServiceSettings, labels), traffic=traffic)
 
 
+def read_devices(labels: Mapping[str, str]) -> tuple[Device, ...]:
+    """Parse a service's devices, which belong to its task spec instead of its settings.
+
+    Raises:
+        InvalidArgumentError: If the label is malformed.
+    """
+    try:
+        return parse_devices(labels.get(DEVICES_LABEL, ""))
+    except ValueError as error:
+        raise InvalidArgumentError(f"label {DEVICES_LABEL}: {error}") from None
+
+
 def check_requirements(settings: ServiceSettings, unmet: Container[Requirement]) -> None:
     """Reject the settings that would have no effect on a service that lacks `unmet`.
 
@@ -628,7 +651,7 @@ def reject_service_labels(kind: str, labels: Mapping[str, str]) -> None:
     Raises:
         InvalidArgumentError: If `labels` contains a service setting or an access restriction.
     """
-    names = [label.name for label in _SETTINGS_LABELS]
+    names = [label.name for label in (*_SETTINGS_LABELS, _DEVICES)]
     for label in sorted(labels):
         if label in (*names, f"{HTTPS_LABEL}.{FROM}") or split_port_label(label):
             raise InvalidArgumentError(

@@ -19,7 +19,7 @@ from typing import Annotated
 from cluster.model.faults import Fault, bounded_faults
 from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import Meta, NodeId, ServiceId
-from cluster.model.labels import ZONE_LABEL
+from cluster.model.label_names import ZONE_LABEL
 from cluster.model.protocol_level import Since
 from cluster.model.service import PortSpec
 from cluster.model.syntax.text import printable

@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Literal, assert_never
 
 from cluster.runtime import devices
+from cluster.volumes.plan import DeviceGrant
 
 logger = logging.getLogger(__name__)
 
@@ -98,7 +99,13 @@ class Cgroups:
         return cls(0, device_parent=device_parent)
 
     def create(
-        self, name: str, *, memory_bytes_max: int, nano_cpus_max: int, pids_max: int
+        self,
+        name: str,
+        *,
+        memory_bytes_max: int,
+        nano_cpus_max: int,
+        pids_max: int,
+        granted: Sequence[DeviceGrant] = (),
     ) -> None:
         """Create the cgroups of a task and set their limits.
 
@@ -107,6 +114,7 @@ class Cgroups:
             memory_bytes_max: Memory limit, or 0 for none.
             nano_cpus_max: CPU limit in billionths of a CPU, or 0 for none.
             pids_max: Limit on processes and threads, or 0 for `default_pids_max`.
+            granted: The devices that the task may open besides the default ones.
 
         Raises:
             OSError: If the kernel rejects a limit or the device policy. Cgroups may be left behind.
@@ -121,7 +129,7 @@ class Cgroups:
             if (all_tasks := group.parent / "pids.max").exists():
                 all_tasks.write_text(str(int(_host_pids_max() * TASKS_PIDS_RATIO)))
         if self.device_parent:
-            devices.restrict(self.device_parent / name)
+            devices.restrict(self.device_parent / name, granted)
 
     def is_out_of_memory(self, name: str) -> bool:
         """Return whether the OOM killer has killed a process of task `name`."""

@@ -94,6 +94,8 @@ def configuration(
     """
     network = {"type": "network", "path": str(sandbox)}
     options = run_spec.options
+    groups = [*user.groups, *prepare.device_groups(run_spec, directory)]
+    user = User(user.uid, user.gid, groups, user.home)
     all_mounts = [
         *_without(mounts, _mounts(directory)),
         *(_own_mount(directory, number, mount) for number, mount in enumerate(mounts)),
@@ -263,7 +265,7 @@ def _own_mount(directory: Path, number: int, mount: MountPoint) -> Json:
     # crun resets the flags of this mount. Its submounts keep the flags that the shim set.
     if not mount.source:
         options += ("nosuid", "nodev") if "exec" in mount.options else _RESTRICTED_OPTIONS
-    elif mount.source not in SAFE_DEVICES:
+    elif mount.source not in SAFE_DEVICES and mount.device is None:
         options.append("nodev")
     if "ro" in mount.options or mount.source in SAFE_DEVICES:
         options.append("ro")

@@ -265,6 +265,15 @@ def load_mounts(directory: Path) -> Sequence[MountPoint]:
         return ()
 
 
+def device_groups(run_spec: RunSpec, directory: Path) -> list[int]:
+    """Return the supplementary groups that a prepared task gets for its devices."""
+    if run_spec.options.devices:
+        with contextlib.suppress(DamagedFileError):  # health checks must still run
+            mounts = read_json(directory / _MOUNTS, _MountsFile).mounts
+            return sorted({it.device.group for it in mounts if it.device and it.device.group})
+    return []
+
+
 def shim_mounts(mounts: Sequence[MountPoint]) -> Mounts:
     """Convert mounts to the plain tuples that are sent to the task's supervisor process (shim)."""
     return tuple((it.target, it.source, ",".join(it.options), *it.hidden) for it in mounts)

@@ -65,6 +65,7 @@ from cluster.runtime.capabilities import granted_capabilities, needs_user_namesp
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.console_client import attach
 from cluster.runtime.container import ENDED_IMAGE, IMAGE, ContainerDriver, ImageProvider, image_of
+from cluster.runtime.device_mounts import with_devices
 from cluster.runtime.host_task import HostTaskDriver
 from cluster.runtime.launcher import Launcher, wait_for_exit
 from cluster.runtime.logs import read_logs
@@ -77,6 +78,7 @@ from cluster.runtime.shim.layers import is_in_user_namespace
 from cluster.runtime.start_errors import error_reason
 from cluster.runtime.stats import UsageReader, command_pid, processes_of, repair_command_pid
 from cluster.volumes.mounts import ImageFiles, TaskMounts
+from cluster.volumes.plan import MountPoint
 
 logger = logging.getLogger(__name__)
 
@@ -376,6 +378,8 @@ class SupervisedRuntime:
             request, launch = self._last_execs.get(run_spec.task_id, (None, None))
             if launch is None or request != (run_spec, spec):
                 launch = self._driver_for(run_spec).exec_config(run_spec, directory, spec)
+                if spec.user:
+                    launch.groups += tuple(map(str, prepare.device_groups(run_spec, directory)))
                 launch.directory = str(directory)
                 launch.cgroups = self._cgroups.members_files(run_spec.task_id)
                 launch.has_user_namespace = needs_user_namespace(run_spec.options)
@@ -537,14 +541,21 @@ class SupervisedRuntime:
         if self._mounts is None:
             return
         task_id, files = run_spec.task_id, self._driver_for(run_spec).files(run_spec, directory)
-        if run_spec.is_standby:  # a missing bind source should still reject it
+        if run_spec.is_standby:  # a missing bind source or device should still reject it
             others = [it for it in run_spec.mounts if it.kind is not MountKind.VOLUME]
-            await self._mounts.prepare(task_id, others, ImageFiles())
+            self._with_devices(run_spec, await self._mounts.prepare(task_id, others, ImageFiles()))
             self._standbys.add(task_id)
             return
         mounts = await self._mounts.prepare(task_id, _with_tun(run_spec), files, run_spec.slot)
-        prepare.save_mounts(directory, mounts)  # even if empty, so that a missing file is a loss
+        # They are saved even if there are none, so that a missing file is a loss.
+        prepare.save_mounts(directory, self._with_devices(run_spec, mounts))
         self._standbys.discard(task_id)
+
+    def _with_devices(
+        self, run_spec: RunSpec, mounts: Sequence[MountPoint]
+    ) -> Sequence[MountPoint]:
+        has_cgroup = self._cgroups.device_parent is not None
+        return with_devices(mounts, run_spec.options.devices, has_cgroup=has_cgroup)
 
     async def _release_mounts(self, task_id: str) -> None:
         if self._mounts is not None:
@@ -558,7 +569,8 @@ class SupervisedRuntime:
         }
         make = partial(self._cgroups.create, run_spec.task_id, **limits)
         try:
-            await self._in_thread(make)
+            granted = [it.device for it in prepare.load_mounts(directory) if it.device]
+            await self._in_thread(partial(make, granted=granted))
             describe = partial(self._driver_for(run_spec).shim_config, run_spec, directory, sandbox)
             launch = await self._in_thread(describe)
             launch.cgroups = self._cgroups.members_files(run_spec.task_id)

@@ -20,6 +20,17 @@ _TMPFS_MODE = 0o1777
 
 
 @dataclass(frozen=True, slots=True)
+class DeviceGrant:
+    """A task's access to one character device of its node."""
+
+    major: int
+    minor: int
+    permissions: str
+    group: int = 0
+    """The supplementary group that the task's user needs. Root's group is never added."""
+
+
+@dataclass(frozen=True, slots=True)
 class MountPoint:
     """A resolved mount in a task's file system."""
 
@@ -31,6 +42,8 @@ class MountPoint:
     hidden: tuple[str, ...] = ()
     """Paths inside the mount to hide from the task, relative to `source` but with a leading slash.
     """
+    device: DeviceGrant | None = None
+    """Set if the source is a device that the task may open."""
 
 
 def plan(

@@ -603,6 +603,10 @@ ROWS = [
         "--mode replicated-job --label hivewire.attached=true",
         "deploy: {mode: replicated-job, labels: {hivewire.attached: 'true'}}",
     ),
+    labeled(
+        {"hivewire.devices": "/dev/a:/dev/b:r"},
+        under("task.options.devices", source="/dev/a", target="/dev/b", permissions="r"),
+    ),
     labeled({"hivewire.allow-socketcall": "true"}, under("settings", allows_socketcall=True)),
     labeled(
         _HTTPS | {"hivewire.balance": "local"},

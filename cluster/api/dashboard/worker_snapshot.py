@@ -16,7 +16,8 @@ from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, EndpointRecord, Ph
 from cluster.model.assignment import Assignment, ClusterInfo, HttpsInfo
 from cluster.model.https.settings import HttpRouting, Https, Location
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.labels import ZONE_LABEL, ServiceSettings, TrafficSettings
+from cluster.model.label_names import ZONE_LABEL
+from cluster.model.labels import ServiceSettings, TrafficSettings
 from cluster.model.node import Node, NodeDescription, NodeSpec
 from cluster.model.service import (
     Endpoint,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
@@ -17,6 +18,8 @@ from cluster.runtime.capabilities import ALL, NET_ADMIN, granted_capabilities, h
 
 _HARMLESS = frozenset({"CAP_IPC_LOCK", "CAP_MKNOD", "CAP_SYS_NICE", "CAP_SYS_RESOURCE"})
 """The capabilities of the node's user namespace that give no access to its network."""
+_OFFLINE_DEVICES = re.compile(r"/dev/((dri|snd)(/.+)?|video\d+|fuse|kvm|net/tun|null|u?random)")
+"""The devices that are known to lead to no network outside the task's own namespace."""
 
 
 def check_egress(spec: ServiceSpec) -> None:
@@ -75,6 +78,9 @@ def bypasses(spec: ServiceSpec) -> Iterator[str]:
             yield f"the capability {name.removeprefix('CAP_')}, which gives access to the node"
     if any(map(is_engine_socket, spec.task.mounts)):
         yield "a mount of the Docker socket, through which tasks could remove the label"
+    for device in options.devices:
+        if not _OFFLINE_DEVICES.fullmatch(device.source):
+            yield f"the device {device.source}, which may be a modem or a network adapter"
     if spec.settings.anti_spoofing is False:
         yield f"{ANTI_SPOOFING_LABEL}=false, which lets tasks relay packets through their peers"
     if spec.settings.allows_socketcall:

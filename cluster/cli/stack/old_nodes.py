@@ -1,4 +1,4 @@
-"""Limits Compose's defaults while a node runs release 0.4 (pure).
+"""Limits Compose's defaults and devices while a node runs release 0.4 (pure).
 
 Such a node cannot tell a completion from a server that exits with status 0 when it is stopped. With
 the condition `on-failure`, that server would stay down. With `any`, a seed would run forever.
@@ -14,6 +14,7 @@ from cluster.cli.stack.derived_jobs import is_job_spec
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
 from cluster.compose.tree import YamlNode
+from cluster.model.label_names import DEVICES_LABEL
 from cluster.model.stack.compose_defaults import has_compose_defaults
 
 _CONDITION = "TaskTemplate.RestartPolicy.Condition"
@@ -22,6 +23,14 @@ _CONDITION = "TaskTemplate.RestartPolicy.Condition"
 def is_old(node: JsonObject) -> bool:
     """Return whether a node may have protocol level 1. A manager of that level reports none."""
     return node.number("Description.Engine.ProtocolLevel") <= 1
+
+
+def omit_devices(spec: Json, definition: YamlNode) -> Iterator[str]:
+    """Ignore `devices` as release 0.4 does, in place, and yield a warning."""
+    if definition.at("devices").items():
+        labels = JsonObject(spec).fields("Labels")
+        spec["Labels"] = {key: it for key, it in labels.items() if key != DEVICES_LABEL}
+        yield f"{spec['Name']} gets no `devices` until you upgrade all nodes and deploy again"
 
 
 def limit_defaults(spec: Json, definition: YamlNode, deployed: JsonObject | None) -> Iterator[str]:

@@ -31,6 +31,7 @@ from cluster.compose.dependencies import awaited_jobs
 from cluster.compose.fields import IMAGE_LABEL, Json
 from cluster.compose.plan import StackAction, StackChange, differences
 from cluster.compose.stack import Stack
+from cluster.model.label_names import DEVICES_LABEL
 from cluster.model.stack.release import PEERS_HEADER
 
 _REPLICAS = "Mode.Replicated.Replicas"
@@ -114,7 +115,7 @@ class ServicePlanner:
             desired = self._objects.with_ids(result.fields("Spec"))
             contents = self._objects.new_contents(desired)
             lines = [*differences(stored, desired), *contents]
-            if contents or differences(stored, {**stored, "TaskTemplate": desired["TaskTemplate"]}):
+            if contents or _replaces_tasks(stored, desired):
                 self.restarted.add(name)
         lines += draft.change.differences
         if name in self.restarted and name in completed:
@@ -173,3 +174,10 @@ class ServicePlanner:
         is_single = "Replicated" in parent.fields("Mode") and parent.number(_REPLICAS) <= 1
         if not is_single or parent.text("TaskTemplate.RestartPolicy.Condition") == "none":
             self._report.reject("service", job, _NOT_INTERRUPTIBLE)
+
+
+def _replaces_tasks(stored: Json, desired: Json) -> bool:
+    """Return whether two service specs differ in their task template or their devices."""
+    old, new = (JsonObject(it).fields("Labels").get(DEVICES_LABEL) for it in (stored, desired))
+    with_new_task = {**stored, "TaskTemplate": desired["TaskTemplate"]}
+    return old != new or bool(differences(stored, with_new_task))

@@ -16,7 +16,7 @@ from posixpath import normpath
 
 from cluster.cli.stack.image_volumes import AnonymousVolume, ServiceVolumes
 from cluster.cli.stack.images import NODE_TIMEOUT_S, ImageResolver
-from cluster.cli.stack.old_nodes import is_old, limit_defaults
+from cluster.cli.stack.old_nodes import is_old, limit_defaults, omit_devices
 from cluster.cli.stack.relative_mounts import Deployed
 from cluster.cli.stack.releases import image_of
 from cluster.client.api import Client, segment
@@ -84,6 +84,7 @@ class VolumeSurvey:
                 service = ServiceVolumes(stack, spec, deployed)
                 if self._old:
                     warnings += limit_defaults(spec, service.definition, deployed)
+                    warnings += omit_devices(spec, service.definition)
                 if service.name not in self._images.frozen:
                     warnings += self._resolve(service)
                 notes += service.notes()

@@ -10,13 +10,14 @@ tasks.
 Invariants:
 - A source is exactly the path that the daemon checked. If a symlink has been inserted into that
   path since, the start fails.
-- The host's devices cannot be opened, except for `SAFE_DEVICES`.
+- The host's devices cannot be opened, except for `SAFE_DEVICES` and mounts with the option `DEV`.
 """
 # ruff: noqa: PTH102, PTH103, PTH112, PTH114, PTH120, PTH208, PTH211
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
 
@@ -27,6 +28,8 @@ from cluster.runtime.shim.layers import RESTRICTED_FLAGS, bind_device, hide
 
 RSLAVE = "rslave"
 """Mount option that propagates later mounts on the host into the task."""
+DEV = "dev"
+"""Mount option for a character device that the task may open."""
 _PLACEHOLDER = "placeholder="
 _DEVICES = "/dev"
 DEFAULT_DEVICES = tuple(
@@ -43,9 +46,9 @@ def stage(mounts: Mounts, files: TaskFiles, directory: str) -> list[str]:
 
     Args:
         mounts: The task's mounts, with comma-separated options. `ro` makes a mount read-only. A
-            bind mount also accepts `rbind`, `RSLAVE`, and `placeholder=PATH` for a mount point
-            that the host lacks. A mount without a source is a tmpfs, and accepts `size`, `mode`
-            and `exec`.
+            bind mount also accepts `rbind`, `RSLAVE`, `DEV`, and `placeholder=PATH` for a mount
+            point that the host lacks. A mount without a source is a tmpfs, and accepts `size`,
+            `mode` and `exec`.
         files: The task's secrets and configs, which may need mount points in a read-only tmpfs.
         directory: Parent directory of the staging paths.
 
@@ -94,7 +97,10 @@ def _make_inner_mount_points(place: str, target: str, targets: dict[str, bool]) 
 def _bind(source: str, place: str, options: list[str], hidden: list[str]) -> None:
     opened = syscalls.open_without_links(source)
     try:
-        make_mount_point(place, is_directory=stat.S_ISDIR(os.fstat(opened).st_mode))
+        mode = os.fstat(opened).st_mode
+        if DEV in options and not stat.S_ISCHR(mode):
+            raise OSError(errno.ENODEV, "no longer a character device", source)
+        make_mount_point(place, is_directory=stat.S_ISDIR(mode))
         syscalls.mount_copy(opened, place, is_recursive="rbind" in options)
     finally:
         os.close(opened)
@@ -105,7 +111,7 @@ def _bind(source: str, place: str, options: list[str], hidden: list[str]) -> Non
     for option in options:
         if option.startswith(_PLACEHOLDER):
             _add_placeholder(place + option.removeprefix(_PLACEHOLDER), f"{place}.placeholder")
-    if source not in SAFE_DEVICES:
+    if source not in SAFE_DEVICES and DEV not in options:
         syscalls.make_nodev(place)
     if source == _DEVICES:
         for device in filter(os.path.exists, SAFE_DEVICES):

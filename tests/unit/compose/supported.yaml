@@ -27,6 +27,7 @@ services:
       ulimits: {nofile: {soft: 1, hard: 2}}
     cap_add: [NET_ADMIN]
     cap_drop: [CHOWN]
+    devices: [{source: /dev/ttyUSB0, target: /dev/zigbee, permissions: r}]
     command: [serve]
     entrypoint: [/init]
     configs: [&file {source: first, target: /f, uid: "1", gid: "2", mode: "0400"}, outer]

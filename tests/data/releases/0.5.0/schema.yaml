@@ -808,6 +808,7 @@ cluster.model.cluster.UserRole:
 cluster.model.container.ContainerOptions:
   capabilities_added: [vartuple(str) = (), true, 0]
   capabilities_dropped: [vartuple(str) = (), true, 0]
+  devices: [vartuple(Device) = (), true, 2]
   dns: [DnsOptions, true, 0]
   groups: [vartuple(str) = (), true, 0]
   has_init: [bool = False, true, 0]
@@ -978,9 +979,11 @@ cluster.model.ids.Meta:
   updated_at: [float, true, 0]
   version: [int, true, 0]
 cluster.model.label_names:
+  DEVICES_LABEL: [hivewire.devices, true, null]
   HTTPS_LABEL: [hivewire.https, true, null]
   SCHEDULE_LABEL: [hivewire.schedule, true, null]
   STACK_LABEL: [com.docker.stack.namespace, true, null]
+  ZONE_LABEL: [zone, true, null]
 cluster.model.labels:
   ALLOW_LABEL: [hivewire.allow, true, null]
   ANTI_SPOOFING_LABEL: [hivewire.anti-spoofing, true, null]
@@ -1000,7 +1003,6 @@ cluster.model.labels:
   TIMEZONE_LABEL: [hivewire.schedule.timezone, true, null]
   UNCHECKED_LABEL: [hivewire.unchecked, true, null]
   VOLUMES_MISSING_LABEL: [hivewire.volumes-missing, true, null]
-  ZONE_LABEL: [zone, true, null]
 cluster.model.labels.Balance:
   CLIENT_IP: ['''client-ip''', false, null]
   LOCAL: ['''local''', false, null]
@@ -1364,6 +1366,10 @@ cluster.model.standalone.RestartMode:
   'NO': ['''no''', false, null]
   ON_FAILURE: ['''on-failure''', false, null]
   UNLESS_STOPPED: ['''unless-stopped''', false, null]
+cluster.model.syntax.devices.Device:
+  permissions: [str, true, 0]
+  source: [str, false, 0]
+  target: [str, false, 0]
 cluster.model.task.Attachment:
   address: [str, false, 0]
   aliases: [vartuple(str), true, 0]
@@ -1776,7 +1782,13 @@ cluster.volumes.catalog._File:
   volumes: [list(Volume), false, null]
 cluster.volumes.catalog._TaskMounts:
   mounts: [list(MountPoint), false, null]
+cluster.volumes.plan.DeviceGrant:
+  group: [int, true, null]
+  major: [int, false, null]
+  minor: [int, false, null]
+  permissions: [str, false, null]
 cluster.volumes.plan.MountPoint:
+  device: [DeviceGrant | none, true, null]
   hidden: [vartuple(str), true, null]
   options: [vartuple(str), false, null]
   source: [str, false, null]

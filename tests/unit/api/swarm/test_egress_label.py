@@ -26,6 +26,7 @@ def restricted(**fields: object) -> dict[str, object]:
         (restricted(CapabilityAdd=["ALL"]), "capability ALL"),
         (restricted(CapabilityAdd=["NET_ADMIN", "MKNOD"]), "capability MKNOD"),
         (restricted(Mounts=[SOCKET]), "Docker socket"),
+        (service_spec(Labels=LABEL | {"hivewire.devices": "/dev/dri/../ttyS0:/dev/kvm"}), "modem"),
         (service_spec(Labels=LABEL | {"hivewire.allow-socketcall": "true"}), "hypervisor"),
         (
             service_spec(
@@ -59,6 +60,7 @@ async def test_removing_the_policy_causes_a_warning(api: Caller) -> None:
     ("before", "message"),
     [
         (service_spec(Labels={"hivewire.allow-socketcall": "true"}), "hypervisor"),
+        (service_spec(Labels={"hivewire.devices": "/dev/dri,/dev/ttyS0"}), "device /dev/ttyS0"),
         (service_spec(Networks=[{"Target": "host"}]), "the host network"),
     ],
 )

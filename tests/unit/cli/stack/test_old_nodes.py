@@ -42,6 +42,26 @@ async def test_deployed_server_always_restarts_until_the_upgrade_ends(shell: She
     assert condition(shell) == "on-failure"
 
 
+async def test_devices_wait_for_the_end_of_the_upgrade(shell: Shell) -> None:
+    keys = "restart: always, devices: [/dev/fuse]"
+    assert "x_app gets no `devices` until" in await deploy(shell, FILE, keys)
+    assert not specs(shell)["x_app"].task.options.devices
+    label = "--label-add=hivewire.devices=/dev/fuse"
+    assert "finish the upgrade" in await shell.run(
+        "service", "update", "-d", label, "x_app", code=1
+    )
+    (node,) = shell.backend.snapshot().nodes.values()
+    upgraded = replace(node.description, protocol_level=LEVEL)
+    await shell.backend.commit([PutNode(replace(node, description=upgraded))])
+    assert "warning" not in await deploy(shell, FILE, keys)
+    assert specs(shell)["x_app"].task.options.devices
+
+
+async def test_zones_are_rejected_until_the_upgrade_ends(shell: Shell) -> None:
+    keys = "ports: ['80:80'], deploy: {labels: [hivewire.balance=zone]}"
+    assert "hivewire.balance=zone: finish the upgrade" in await deploy(shell, FILE, keys, code=1)
+
+
 async def test_new_server_with_a_port_always_restarts(shell: Shell) -> None:
     await deploy(shell, FILE, "ports: ['80:80']")
     assert condition(shell) == "any"

@@ -219,3 +219,11 @@ async def test_concurrent_clients_neither_repeat_nor_stop_a_job(shell: Shell) ->
     await end(shell, "job")
     await write("v2", is_planned_now=True)
     assert running(shell, "job") not in ([], first)
+
+
+async def test_plan_says_that_a_new_device_replaces_tasks(shell: Shell) -> None:
+    file = "services: {app: {image: host, command: a, devices: [VERSION]}}"
+    await deploy(shell, file, "")
+    await end(shell, "x_app")
+    assert "runs again" in await deploy(shell, file, "/dev/fuse")
+    assert running(shell, "x_app")

@@ -1,0 +1,182 @@
+"""A task opens the devices that it lists, with their permissions, and no others.
+
+The tests' devices have no driver, so an open that passes all checks fails with ENXIO.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster.model.container import ContainerOptions, Mount, MountKind
+from cluster.model.syntax.devices import Device
+from cluster.runtime import device_mounts
+from cluster.runtime.base import RunSpec, TaskRuntimeError
+from cluster.runtime.cgroups import Cgroups
+from tests.support.prerequisites import DEVICE_CGROUPS, LOOP_DEVICES, requires
+from tests.unit.runtime.harness import KINDS, Harness
+from tests.unit.runtime.test_devices import cgroups
+
+__all__ = ["cgroups"]
+pytestmark = requires(LOOP_DEVICES, DEVICE_CGROUPS)
+MAJOR, GROUP = 60, 4242
+"""The major number is reserved for local use."""
+OPENED, NO_RULE, DENIED = (
+    "No such device or address",
+    "Operation not permitted",
+    "Permission denied",
+)
+
+
+@pytest.fixture
+def dev() -> Iterator[Path]:
+    """Yield a directory like a host's /dev. It is not in /tmp, which is often `nodev`."""
+    dev = Path(tempfile.mkdtemp(dir="/var/tmp"))
+    (dev / "bus/1").mkdir(parents=True)
+    (dev / "empty").mkdir()
+    for minor, name in enumerate(("a", "b", "c", "other", "bus/1/usb")):
+        os.mknod(dev / name, stat.S_IFCHR, os.makedev(MAJOR, minor))
+        (dev / name).chmod(0o660)
+    os.mknod(dev / "bus/disk", stat.S_IFBLK, os.makedev(MAJOR, 0))
+    (dev / "bus/link").symlink_to("../other")
+    (dev / "by-id").symlink_to("a")
+    yield dev
+    shutil.rmtree(dev)
+
+
+def listing(source: Path, permissions: str = "rwm") -> ContainerOptions:
+    return ContainerOptions(devices=(Device(str(source), "/dev/own", permissions),))
+
+
+def errors(output: str) -> list[str]:
+    return [line.rpartition(": ")[2] for line in output.splitlines()]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_only_listed_devices_open(
+    harness: Harness, cgroups: Cgroups, dev: Path, kind: str
+) -> None:
+    harness.cgroups = cgroups
+    listed = {"by-id": "r", "b": "wm", "c": "m", "bus": "rwm"}
+    devices = tuple(Device(str(dev / name), f"/dev/{name}", it) for name, it in listed.items())
+    options = ContainerOptions(devices=devices, capabilities_added=("CAP_MKNOD",))
+    mounts = (Mount(MountKind.BIND, "/mnt", str(dev), is_read_only=True),)
+    expected = {
+        "true < by-id": OPENED,
+        "true > by-id": NO_RULE,
+        "true <> by-id": NO_RULE,
+        "true > b": OPENED,
+        "true < b": NO_RULE,
+        "true < c": NO_RULE,
+        "true <> bus/1/usb": OPENED,
+        "echo bus/*": "bus/1",
+        "true < /mnt/other": DENIED,
+        f"mknod other c {MAJOR} 3; true < other": NO_RULE,
+        f"mknod disk b {MAJOR} 0; true < disk": NO_RULE,
+    }
+    script = "; ".join(["cd /dev", *expected])
+    task = await harness.start(kind, options=options, mounts=mounts)
+    for output in (
+        await harness.run(kind, script, options=options, mounts=mounts),
+        await harness.execute(task, script),
+    ):
+        assert errors(output) == list(expected.values())
+
+
+@pytest.mark.parametrize("kind", ["container", "host"])
+async def test_user_gets_the_group_of_a_device_unless_it_is_roots(
+    harness: Harness, dev: Path, kind: str
+) -> None:
+    script, options = "true <> /dev/own", listing(dev / "a")
+    assert errors(await harness.run(kind, script, options=options, user="7:7")) == [DENIED]
+    os.chown(dev / "a", 0, GROUP)
+    assert errors(await harness.run(kind, script, options=options, user="7:7")) == [OPENED]
+    task = await harness.start(kind, options=options, user="7:7")
+    for user in ("", "8:8"):
+        assert errors(await harness.execute(task, script, user=user)) == [OPENED]
+
+
+async def test_task_cannot_change_the_mode_of_a_device(harness: Harness, dev: Path) -> None:
+    output = await harness.run("host", "chmod 666 /dev/own", options=listing(dev / "a"))
+    assert errors(output) == ["Read-only file system"]
+
+
+async def test_link_is_resolved_again_for_a_restart(
+    harness: Harness, cgroups: Cgroups, dev: Path
+) -> None:
+    harness.cgroups = cgroups
+    devices = listing(dev / "by-id").devices
+    options = ContainerOptions(devices=devices, capabilities_added=("CAP_MKNOD",))
+    task = await harness.start("container", options=options)
+    await harness.runtime.stop(task.task_id, signal="SIGKILL", grace_s=60)
+    (dev / "by-id").unlink()
+    (dev / "by-id").symlink_to("b")
+    await harness.runtime.reset(task)
+    await harness.runtime.start(task, None)
+    script = f"cd /dev; true < own; mknod old c {MAJOR} 0; true < old"
+    assert errors(await harness.execute(task, script)) == [OPENED, NO_RULE]
+
+
+@pytest.mark.parametrize(
+    ("name", "error"),
+    [
+        ("missing", "this node lacks it"),
+        ("bus/disk", "expected a character device"),
+        ("empty", "expected a character device"),
+        ("/dev/zero", "every task may use it"),
+    ],
+)
+async def test_task_is_rejected_with_the_name_of_its_device(
+    harness: Harness, dev: Path, name: str, error: str
+) -> None:
+    with pytest.raises(TaskRuntimeError, match=f"{name}: {error}"):
+        await harness.start("container", options=listing(dev / name, "r"))
+    assert not await harness.runtime.adopt()
+
+
+@pytest.mark.parametrize("directory", ["", "bus", "bus/1"])
+async def test_task_that_could_replace_its_device_is_rejected(
+    harness: Harness, dev: Path, directory: str
+) -> None:
+    mounts = (Mount(MountKind.BIND, "/mnt", str(dev / directory)),)
+    with pytest.raises(TaskRuntimeError, match="read-only"):
+        await harness.start("container", options=listing(dev / "bus"), mounts=mounts)
+
+
+async def test_start_fails_if_the_device_has_become_a_directory(
+    harness: Harness, dev: Path
+) -> None:
+    task = RunSpec(f"d{os.getpid()}", "web.1", "host", ("true",), options=listing(dev / "a"))
+    await harness.runtime.prepare(task)
+    (dev / "a").unlink()
+    (dev / "bus").rename(dev / "a")
+    with pytest.raises(TaskRuntimeError, match="no longer a character device"):
+        await harness.runtime.start(task, None)
+
+
+async def test_permissions_need_a_device_cgroup(harness: Harness, dev: Path) -> None:
+    harness.cgroups = Cgroups(0)
+    with pytest.raises(TaskRuntimeError, match="Use rw"):
+        await harness.start("container", options=listing(dev / "a", "r"))
+    output = await harness.run("container", "true <> /dev/own", options=listing(dev / "a", "rw"))
+    assert errors(output) == [OPENED]
+
+
+def test_rootless_node_must_own_a_private_device(
+    dev: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(device_mounts, "is_in_user_namespace", lambda: True)
+    devices = listing(dev / "a").devices
+    os.chown(dev / "a", 7, GROUP)
+    with pytest.raises(TaskRuntimeError, match="owner"):
+        device_mounts.with_devices((), devices, has_cgroup=False)
+    os.chown(dev / "a", 0, GROUP)
+    (mount,) = device_mounts.with_devices((), devices, has_cgroup=False)
+    assert mount.device is not None
+    assert not mount.device.group
