@@ -20,7 +20,7 @@ from dataplane.addressing import PORT_MAX, Address
 DESTINATIONS_MAX = 64
 GRANT_TIMEOUT_S = 3600
 """Time for which an address stays open after a DNS answer, if the task does not use it."""
-_NAME_LENGTH_MAX = 253
+NAME_LENGTH_MAX = 253
 _LABELS = r"(?:[a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}"
 _NAME = re.compile(_LABELS)
 _DESTINATION = re.compile(
@@ -75,7 +75,7 @@ def parse_destination(text: str) -> Destination:
         raise ValueError(f"invalid destination {text!r}")
     if (name := match["name"]) is None:
         return Destination(ip_network(match["ipv4"] or match["ipv6"]), port)
-    if not port or len(name) > _NAME_LENGTH_MAX:
+    if not port or len(name) > NAME_LENGTH_MAX:
         raise ValueError(f"invalid destination {text!r}: expected a DNS name with a port")
     return Destination(name, port)
 

@@ -21,6 +21,7 @@ TIMEOUT_S = 8 * 24 * 3600
 RECORDS_MAX = 32_768
 """Limit on the records of all sandboxes in one report."""
 NAMES_MAX = 16
+OTHER_RECORDS_PORT = 53
 _CHARS_PER_RECORD = 64
 COUNT_MAX = 1 << 40
 HOST_PATTERN = r"\A[a-z0-9_.:?-]{0,253}\Z"
@@ -43,7 +44,10 @@ class Event(IntEnum):
     UNRESOLVED = 4
     """They were DNS queries for a name that the egress policy does not list."""
     RESOLVED = 5
-    """They were DNS queries for a name that no `OPENED` record has. Their number is not known."""
+    """They were DNS queries for a name that no `OPENED` record has. Their number is not known.
+
+    The port is `OTHER_RECORDS_PORT` if the task has asked for records such as SRV or TXT.
+    """
 
 
 class Record(Struct, frozen=True, array_like=True):

@@ -11,9 +11,10 @@ from __future__ import annotations
 import contextlib
 import socket
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from functools import cache
 from ipaddress import ip_address
-from itertools import product
+from itertools import islice, product
 
 from dataplane.addressing import Address
 from dataplane.dns.codec import (
@@ -21,16 +22,20 @@ from dataplane.dns.codec import (
     MalformedQueryError,
     Query,
     Rcode,
+    Type,
     decode_addresses_untrusted,
     encode_response,
+    rcode_of_untrusted,
     without_extras,
 )
-from dataplane.dns.history import History, Lookups
+from dataplane.dns.history import NO_ADDRESS, History, Lookups
 from dataplane.egress import GRANT_TIMEOUT_S, EgressPolicy, is_public
 
 GRANT_ADDRESS = "127.72.87.2"
 TTL_S_MAX = GRANT_TIMEOUT_S // 2
 """Limit on the TTL that a restricted task sees, so that it asks again before a grant expires."""
+REPEATED_GRANTS_MAX = 10_000
+"""Limit on the grants from the history. It leaves room in the kernel's set for new answers."""
 
 
 class EgressGuard:
@@ -73,6 +78,10 @@ class EgressGuard:
 
     def inbound(self, query: Query, response: bytes, bytes_max: int) -> bytes:
         """Record and grant the addresses in an upstream's response, and return the one to send."""
+        # A server looks up the PTR records of its clients, which no policy can list.
+        is_other = query.type not in (Type.A, Type.AAAA, Type.PTR)
+        if is_other and rcode_of_untrusted(response) == Rcode.NOERROR:
+            self.history.add_resolved(query.name, [NO_ADDRESS])
         try:
             addresses, ttl_s = decode_addresses_untrusted(response, query)
         except MalformedQueryError:
@@ -80,21 +89,28 @@ class EgressGuard:
         self.history.add_resolved(query.name, map(str, addresses))
         if self.policy is None or not addresses:
             return response
-        self._grant(query.name, addresses)
+        self.grant(product(filter(is_public, addresses), self.policy.ports_of(query.name)))
         answer = AnswerRecords(addresses, min(ttl_s, TTL_S_MAX))
         return encode_response(query, Rcode.NOERROR, answer, bytes_max=bytes_max)
 
     def _grant_history(self) -> None:
         """Open the addresses that the task may have cached, as far as the policy lists them."""
-        for address, name in self.history.resolved:
-            with contextlib.suppress(ValueError):  # from the history of another process
-                self._grant(name, [ip_address(address)])
+        if self.policy is not None:
+            self.grant(islice(self._earlier_grants(self.policy), REPEATED_GRANTS_MAX))
 
-    def _grant(self, name: str, addresses: Iterable[Address]) -> None:
+    def _earlier_grants(self, policy: EgressPolicy) -> Iterator[tuple[Address, int]]:
+        ports_of = cache(policy.ports_of)
+        for text, name in self.history.resolved.ranked():
+            with contextlib.suppress(ValueError):  # `NO_ADDRESS`, or from another process's history
+                if ports_of(name) and is_public(address := ip_address(text)):
+                    yield from product([address], ports_of(name))
+
+    def grant(self, destinations: Iterable[tuple[Address, int]]) -> None:
+        """Open each address and port for the sandbox."""
         if self.policy is None or self._socket is None:
             return
         key = self.policy.grant_key(self._sandbox_id)
-        for port, address in product(self.policy.ports_of(name), filter(is_public, addresses)):
+        for address, port in destinations:
             # The rule drops a datagram that it has recorded, which makes `sendto` fail.
             with contextlib.suppress(OSError):
                 self._socket.sendto(key + address.packed, (GRANT_ADDRESS, port))

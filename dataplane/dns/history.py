@@ -2,6 +2,7 @@
 
 The history names the destinations in `hivewire network flows`. It also lets a new egress policy
 grant the addresses that a running task has cached, so entries end only when newer ones need room.
+The name with the most addresses then loses its oldest, because a storage provider has thousands.
 """
 
 from __future__ import annotations
@@ -13,9 +14,13 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from dataplane.egress import NAME_LENGTH_MAX
 from dataplane.sidecar.replies import Count, Seconds, Text
+from dataplane.sidecar.shares import Shares
 
-RESOLVED_MAX = 1024
+RESOLVED_MAX = 12_000
+NO_ADDRESS = ""
+"""Stands for the answer to a query for other records, such as SRV or TXT."""
 DENIED_MAX = 256
 _UNUSUAL = re.compile(r"[^a-z0-9_.-]")
 
@@ -36,7 +41,7 @@ class History:
     """The most recent lookups of one sandbox. Times are in monotonic seconds."""
 
     def __init__(self) -> None:
-        self.resolved: dict[tuple[str, str], None] = {}
+        self.resolved = Shares[tuple[str, str]]()
         """(address, name) pairs, oldest first."""
         self._denied: dict[str, tuple[int, float]] = {}
         self.is_full = False
@@ -45,10 +50,9 @@ class History:
         """Record the addresses in an answer."""
         name = _printable(name)
         for address in addresses:
-            self.resolved.pop((address, name), None)
-            self.resolved[address, name] = None
+            self.resolved.add((address, name), name)
             if len(self.resolved) > RESOLVED_MAX:
-                del self.resolved[next(iter(self.resolved))]
+                self.resolved.discard(self.resolved.victim())
 
     def add_denied(self, name: str, now: float, count: int = 1) -> None:
         """Record queries that the egress policy has refused."""
@@ -59,10 +63,10 @@ class History:
             del self._denied[next(iter(self._denied))]
             self.is_full = True
 
-    def copy(self, now: float) -> Lookups:
-        """Return the current contents."""
+    def copy(self, now: float, resolved_max: int = RESOLVED_MAX) -> Lookups:
+        """Return the current contents, with the newest `resolved_max` pairs."""
         denied = tuple((name, count, now - at) for name, (count, at) in self._denied.items())
-        return Lookups(tuple(self.resolved), denied, self.is_full)
+        return Lookups(tuple(self.resolved)[-resolved_max:], denied, self.is_full)
 
     def restore(self, lookups: Lookups, now: float) -> None:
         """Add the contents of another process's history."""
@@ -75,4 +79,4 @@ class History:
 
 def _printable(name: str) -> str:
     """Replace the characters that no listed name has, so that the result matches no policy."""
-    return _UNUSUAL.sub("?", name)
+    return _UNUSUAL.sub("?", name) if len(name) <= NAME_LENGTH_MAX else "?"

@@ -15,12 +15,13 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from dataplane.addressing import Address
-from dataplane.dns.history import Lookups
+from dataplane.dns.history import NO_ADDRESS, Lookups
 from dataplane.dual_stack import SubnetPair
 from dataplane.flows import (
     COUNT_MAX,
     HOST_PATTERN,
     NAMES_MAX,
+    OTHER_RECORDS_PORT,
     TIMEOUT_S,
     Event,
     Record,
@@ -85,8 +86,10 @@ class FlowReader:
                 Record(Event.UNRESOLVED, _safe(name), 0, 0, min(count, COUNT_MAX), at)
             )
         used = (it.names for it in self.records if it.event is Event.OPENED)
+        others = set(self._names.get(NO_ADDRESS, ()))
         for name in sorted(set[str]().union(*self._names.values()).difference(*used)):
-            self.records.append(Record(Event.RESOLVED, name, 0, 0, 1, started_at))
+            port = OTHER_RECORDS_PORT if name in others else 0
+            self.records.append(Record(Event.RESOLVED, name, 0, port, 1, started_at))
         return SandboxFlows(started_at, tuple(self.records), self._is_full)
 
     def add_elements(

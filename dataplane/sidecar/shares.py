@@ -3,7 +3,7 @@
 When the resource runs out, the oldest item of the address with the most items is evicted. A client
 that floods the proxy therefore loses its own connections, and other clients keep theirs.
 `gossip.connections` applies the same policy to far fewer connections; here every operation takes
-constant time. The DNS sidecar uses sandboxes as holders instead of addresses.
+constant time. The DNS sidecar uses sandboxes and names as holders instead of addresses.
 """
 
 from __future__ import annotations
@@ -80,6 +80,12 @@ class Shares(Generic[_Item]):
         """
         holder = next(iter(self._by_count[self._largest_count]))
         return next(iter(self._items[holder]))
+
+    def ranked(self) -> list[_Item]:
+        """Return the newest item of each holder, then the second newest of each, and so on."""
+        ranks = {it: n for items in self._items.values() for n, it in enumerate(reversed(items))}
+        newest_first = reversed(self._holders)
+        return sorted(newest_first, key=ranks.__getitem__)
 
     def _recount(self, holder: str, before: int, after: int) -> None:
         if before:

@@ -97,8 +97,8 @@ class Site:
         """Grant addresses as the DNS sidecar does, and return whether all were recorded."""
         with contextlib.closing(EgressGuard(task.name)) as guard:
             guard.policy = policy
-            guard.history.resolved = dict.fromkeys((str(it), NAME) for it in addresses)
             guard.start_grants(netns.run_in_namespace(self.node, egress.open_grant_socket))
+            guard.grant((it, PORT) for it in addresses)
             return not guard.history.is_full
 
     def client(self, address: Address, task: Replica = TASK) -> socket.socket:

@@ -20,7 +20,7 @@ from cluster.model.task import TaskState, is_ended
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from dataplane.egress import DESTINATIONS_MAX, Destination, is_public, parse_destination
-from dataplane.flows import TIMEOUT_S, Event, Record
+from dataplane.flows import OTHER_RECORDS_PORT, TIMEOUT_S, Event, Record
 
 _TCP_AND_UDP, _ICMP = (6, 17), (1, 58)
 _DISCARD_PORT = 9
@@ -137,10 +137,22 @@ def _egress(spec: ServiceSpec, records: Sequence[Record]) -> tuple[list[str] | N
     fixed = {address for address, _ in spec.task.hosts}
     admitted = [(it, entries) for it in opened if (entries := _destinations(it, fixed))]
     warnings = {text for it, entries in admitted for text in _doubts(it, entries)}
-    resolved = {it.peer for it in records if it.event is Event.RESOLVED}
-    if unused := ", ".join(sorted(resolved.difference(*(it.names for it in opened)))):
+    connected = {name for it in opened for name in it.names}
+    lookups = [it for it in records if it.event is Event.RESOLVED and it.peer not in connected]
+    needed = {it.peer: entry for it in lookups if (entry := _lookup_entry(it))}
+    if unused := ", ".join(sorted({it.peer for it in lookups} - needed.keys())):
         warnings.add(f"these names had lookups but no connection, and would not resolve: {unused}")
-    return sorted({str(it) for _, entries in admitted for it in entries}), sorted(warnings)
+    listed = {it for _, entries in admitted for it in entries}.union(needed.values())
+    return sorted(map(str, listed)), sorted(warnings)
+
+
+def _lookup_entry(record: Record) -> Destination | None:
+    """Return the entry for a name whose SRV, TXT or similar records a task has looked up."""
+    with suppress(ValueError):
+        entry = parse_destination(f"{record.peer}:{_DISCARD_PORT}")
+        if record.port == OTHER_RECORDS_PORT and entry.has_name(record.peer):
+            return entry
+    return None
 
 
 def _destinations(record: Record, fixed: Container[str]) -> list[Destination]:

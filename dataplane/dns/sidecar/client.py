@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from dataplane.dns.dhcp.codec import Lease
-from dataplane.dns.history import Lookups
+from dataplane.dns.history import RESOLVED_MAX, Lookups
 from dataplane.dns.resolv_conf import ResolvConf
 from dataplane.dns.sidecar.messages import (
     Command,
@@ -92,7 +92,14 @@ class DnsClient(SidecarClient[DnsStatus]):
     ) -> tuple[DnsStatus, list[socket.socket]]:
         host = self._resolv_conf
         request = DnsRequest(
-            command, sandbox_id, host.read(), lease, names, host.read_search(), lookups
+            command,
+            sandbox_id,
+            host.read(),
+            lease,
+            names,
+            host.read_search(),
+            lookups,
+            RESOLVED_MAX,
         )
         return self._exchange(
             msgspec.json.encode(request),

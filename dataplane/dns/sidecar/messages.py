@@ -71,6 +71,8 @@ class DnsRequest:
     """The host's search domains, which every request carries too."""
     lookups: Lookups = Lookups()
     """For RESTORE."""
+    resolved_max: int = 1024
+    """For LOOKUPS, the number of pairs that the daemon accepts. The default is that of 0.4.0."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,7 @@ from dataplane.sidecar.privileges import DNS, drop_privileges
 from dataplane.sidecar.server import ORPHAN_CHECK_S, ControlServer, log, prepare_process
 from dataplane.sidecar.sync import Receiver
 
-FILE_BYTES_MAX = 1024 * 1024
+FILE_BYTES_MAX = 4 * 1024 * 1024
 """Size limit for the log file and for each reply to the daemon."""
 DRAIN_TIMEOUT_S = 5.0
 """Time to finish in-flight queries after a stop request. It exceeds the upstream timeout."""
@@ -117,7 +117,7 @@ class DnsSidecar:
                 (marked,) = sockets
                 egress.start_grants(marked)
             case Command.LOOKUPS if egress is not None:
-                lookups = egress.history.copy(time.monotonic())
+                lookups = egress.history.copy(time.monotonic(), request.resolved_max)
             case Command.RESTORE if egress is not None:
                 egress.restore(request.lookups)
             case Command.STOP:

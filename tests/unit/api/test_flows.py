@@ -30,6 +30,7 @@ from cluster.state.tasks import tasks_of
 from dataplane.dns.history import Lookups
 from dataplane.flows import (
     NAMES_MAX,
+    OTHER_RECORDS_PORT,
     RECORDS_MAX,
     Event,
     NodeFlows,
@@ -220,6 +221,16 @@ def test_address_in_extra_hosts_is_listed_although_a_name_has_it_too() -> None:
     caller = replace(API, spec=replace(SPEC, hosts=(("1.1.1.1", "b.example"),)))
     found = suggestion(caller, opened("1.1.1.1", "a.example"))
     assert found.egress == ["1.1.1.1:443", "a.example:443"]
+
+
+def test_names_of_srv_and_txt_lookups_are_suggested() -> None:
+    names = ("_mongodb._tcp.db.example", "db.example", "shard.example", "10.0.0.1", "?")
+    lookups = [Record(Event.RESOLVED, it, 0, OTHER_RECORDS_PORT, 1, NOW) for it in names]
+    found = suggestion(API, opened("1.1.1.1", "shard.example"), *lookups)
+    assert found.egress == ["_mongodb._tcp.db.example:9", "db.example:9", "shard.example:443"]
+    assert found.warnings == [
+        "these names had lookups but no connection, and would not resolve: 10.0.0.1, ?"
+    ]
 
 
 def test_name_that_was_only_resolved_has_a_warning_but_no_row() -> None:

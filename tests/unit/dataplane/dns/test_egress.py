@@ -17,9 +17,10 @@ import pytest
 from dataplane.dns import history
 from dataplane.dns.codec import Query, decode_query_untrusted
 from dataplane.dns.egress import TTL_S_MAX, EgressGuard
-from dataplane.dns.sidecar.messages import DnsStatus, decode_status
+from dataplane.dns.sidecar.messages import DnsStatus, decode_request, decode_status
 from dataplane.dns.sidecar.process import FILE_BYTES_MAX
 from dataplane.egress import EgressPolicy
+from dataplane.kernel.rules.egress_rules import GRANTS_MAX
 
 NAME, PUBLIC = "api.example.com", "93.184.216.34"
 POLICY = EgressPolicy((f"{NAME}:443",))
@@ -117,6 +118,27 @@ def test_new_policy_grants_earlier_answers_also_after_an_upgrade() -> None:
     assert Kernel(new).granted == {(PUBLIC, 443)}
 
 
+def test_name_with_many_addresses_displaces_no_other_grant(guard: EgressGuard) -> None:
+    guard.policy = EgressPolicy(("*.example.com:443", "s3.example.com:80"))
+    many = [str(ip_address(PUBLIC) + 1 + it) for it in range(history.RESOLVED_MAX + 1)]
+    guard.history.add_resolved(NAME, [PUBLIC])
+    guard.history.add_resolved("s3.example.com", many)
+    granted = Kernel(guard).granted
+    assert granted >= {(PUBLIC, 443), (many[-1], 80), (many[-4000], 443)}
+    assert len(granted) < GRANTS_MAX * 0.9  # new answers need room
+
+
+def test_daemon_of_0_4_gets_no_more_lookups_than_it_accepts(guard: EgressGuard) -> None:
+    guard.history.add_resolved(NAME, map(str, range(2000)))
+    request = decode_request(b'{"command": "lookups"}')
+    assert len(guard.history.copy(0, request.resolved_max).resolved) == 1024
+
+
+def test_earlier_answer_opens_no_private_address(guard: EgressGuard) -> None:
+    guard.history.add_resolved(NAME, ["10.0.0.5", history.NO_ADDRESS, PUBLIC])
+    assert Kernel(guard).granted == {(PUBLIC, 443)}
+
+
 def test_restricted_task_cannot_send_data_in_options(guard: EgressGuard) -> None:
     options = [dns.edns.option_from_wire(dns.edns.OptionType.PADDING, b"secret", 0, 6)]
     data = dns.message.make_query(NAME, "A", payload=1232, options=options).to_wire() + b"secret"
@@ -135,11 +157,11 @@ def test_denied_names_are_counted_and_bounded(guard: EgressGuard) -> None:
     assert (len(lookups.denied), lookups.is_full) == (history.DENIED_MAX, True)
 
 
-@pytest.mark.parametrize("character", ["a", "\x1b", "\xff"])
-def test_largest_history_fits_a_reply(character: str) -> None:
+@pytest.mark.parametrize(("start", "length"), [("", 253), ("\x1b\xff" * 6, 253), ("", 506)])
+def test_largest_history_fits_a_reply(start: str, length: int) -> None:
     full = history.History()
     for number in range(history.RESOLVED_MAX + 1):
-        name = str(number).ljust(506, character)  # every byte of a name may need an escape
+        name = f"{start}{number}".ljust(length, "a")
         full.add_resolved(name, [":".join(["ffff"] * 8)])
         full.add_denied(name, 0)
     reply = msgspec.json.encode(DnsStatus(lookups=full.copy(1)))
