@@ -75,6 +75,11 @@ RELEASE_SUITES = {
         "setup-test",
         f"HIVEWIRE_CONDITIONS=${{CONDITIONS:-100}} {_PYTEST} tests/netns/test_host_comparison.py",
     ),
+    "dns-comparison": Suite(
+        "A task's lookups against its host's, with faulty resolvers (root; SEEDS=60)",
+        "setup-test",
+        f"HIVEWIRE_SEEDS=${{SEEDS-60}} {_PYTEST} tests/dns_comparison -n 4 --dist worksteal",
+    ),
     # The netavark plugin needs a newer podman than Debian 12's.
     "guests": Suite(
         "podman, a VM and a WireGuard client on a network (root, micromamba)",

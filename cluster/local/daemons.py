@@ -32,6 +32,8 @@ from cluster.local.layout import (
 )
 from cluster.model.errors import ClusterError
 from dataplane.kernel.netns import create_namespace, run_in_namespace, write_sysctl
+from dataplane.kernel.rules.nft import chain_block, replace_table
+from dataplane.kernel.rules.nftables import NftError, find_nft
 
 logger = logging.getLogger(__name__)
 
@@ -137,6 +139,7 @@ def create_underlay(cluster: LocalCluster) -> None:
     # The bridge has no outbound route. With forwarding on, outbound connections fail immediately
     # with an ICMP error instead of timing out.
     write_sysctl("net/ipv4/ip_forward", "1")
+    refuse_outbound_dns()
     known = dict.fromkeys((UNDERLAY_GATEWAY, *UNDERLAY_CLIENTS), UNDERLAY_MAC)
     known |= {node.address: node.mac for node in cluster.layout.nodes}
     for node in cluster.layout.nodes:
@@ -153,6 +156,19 @@ def create_underlay(cluster: LocalCluster) -> None:
             ),
         ]
         run_in_namespace(cluster.namespace(node), partial(_ip, inside))
+
+
+def refuse_outbound_dns() -> None:
+    """Make a gateway without an outbound route refuse every DNS query that it cannot forward.
+
+    The kernel reports a missing route only once a second, and the other lookups would time out.
+    """
+    rule = "udp dport 53 fib daddr type != local fib daddr oif missing reject"
+    chain = chain_block("prerouting", [rule], "type filter hook prerouting priority 10")
+    if (nft := find_nft()) is not None:
+        with contextlib.suppress(NftError):  # the daemons report what the kernel lacks
+            nft.run(replace_table("ip gateway", chain))
+    write_sysctl("net/ipv4/icmp_ratemask", "0")
 
 
 def _ip(lines: list[str]) -> None:

@@ -33,6 +33,7 @@ ANSWERS_MAX = 64
 """Limit on the records that are read from an upstream's response."""
 
 QR = 0x8000
+AA = 0x0400
 TC = 0x0200
 RD = 0x0100
 RA = 0x0080
@@ -283,6 +284,24 @@ def rcode_of_untrusted(response: bytes) -> int | None:
     if len(response) < HEADER_BYTES or not response[2] & 0x80:
         return None
     return response[3] & _RCODE
+
+
+def is_refusal(response: bytes) -> bool:
+    """Return whether the C library would ask its next resolver after this response."""
+    _, flags, _, answers, _, additional = HEADER.unpack_from(response)
+    is_referral = not (flags & (_RCODE | AA | RA | TC) or answers or additional)
+    return is_referral or flags & _RCODE in (Rcode.SERVFAIL, Rcode.NOTIMP, Rcode.REFUSED)
+
+
+def is_negative(response: bytes, query: Query) -> bool:
+    """Return whether a response makes a lookup fail. The mere lack of AAAA records does not."""
+    _, flags, _, answers, _, _ = HEADER.unpack_from(response)
+    return bool(flags & _RCODE) or not (answers or flags & TC or query.type == Type.AAAA)
+
+
+def encode_truncated(query: Query) -> bytes:
+    """Encode a response that makes the client repeat its query over TCP."""
+    return HEADER.pack(query.id, QR | TC | RA | query.flags & RD, 1, 0, 0, 0) + query.question
 
 
 def reverse_address(name: str) -> Address | None:

@@ -6,6 +6,7 @@ by a plain callback instead of an asyncio protocol.
 
 Invariants: no query raises an exception out of this module; malformed ones are counted and dropped.
 A sandbox has at most `TCP_CLIENTS_MAX` TCP connections, each idle for at most `TCP_IDLE_S`.
+Further ones wait in the kernel's backlog, because the C library does not retry over TCP.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from dataplane.dns.codec import (
     Rcode,
     decode_query_untrusted,
     encode_response,
+    encode_truncated,
 )
 from dataplane.dns.egress import EgressGuard
 from dataplane.dns.forwarder import Forwarder
@@ -30,6 +32,8 @@ from dataplane.dns.zone import Reply, SearchGuard, Zone, reply_without_upstream
 
 TCP_CLIENTS_MAX = 32
 TCP_IDLE_S = 10.0
+TCP_BACKLOG = 256
+_ACCEPT_RETRY_S = 1.0
 _BATCH_MAX = 64
 """Maximum number of datagrams read per callback, so that one sandbox cannot starve the others."""
 
@@ -68,8 +72,8 @@ class Listener:
         self._rng = rng
         self._counters = counters
         self._udp: socket.socket | None = None
-        self._server: asyncio.Server | None = None
-        self._writers: set[asyncio.StreamWriter] = set()
+        self._tcp: socket.socket | None = None
+        self._clients: set[asyncio.Task[None]] = set()
 
     async def open(self, udp: socket.socket, tcp: socket.socket) -> None:
         """Take ownership of the sockets and start serving them."""
@@ -77,12 +81,14 @@ class Listener:
         tcp.setblocking(False)
         self._udp = udp
         asyncio.get_running_loop().add_reader(udp, self._read_datagrams, udp)
-        self._server = await asyncio.start_server(self._serve_client, sock=tcp)
+        tcp.listen(TCP_BACKLOG)
+        self._tcp = tcp
+        self._resume_accepting()
 
     @property
     def is_idle(self) -> bool:
         """Whether no TCP client is connected."""
-        return not self._writers
+        return not self._clients
 
     def sockets(self) -> tuple[int, int]:
         """Return the descriptors of the UDP and the TCP socket. The listener still owns them.
@@ -90,17 +96,18 @@ class Listener:
         Raises:
             ValueError: If the listener is retired or closed.
         """
-        if self._udp is None or self._server is None:
+        if self._udp is None or self._tcp is None:
             raise ValueError("DNS listener is closed")
-        return self._udp.fileno(), self._server.sockets[0].fileno()
+        return self._udp.fileno(), self._tcp.fileno()
 
     def retire(self) -> None:
         """Stop accepting queries and connections, but keep answering the queries in flight."""
         if self._udp is not None:
             asyncio.get_running_loop().remove_reader(self._udp)
-        if self._server is not None:
-            self._server.close()
-            self._server = None
+        if self._tcp is not None:
+            asyncio.get_running_loop().remove_reader(self._tcp)
+            self._tcp.close()
+            self._tcp = None
 
     def close(self) -> None:
         """Close the sockets and disconnect all TCP clients."""
@@ -108,8 +115,8 @@ class Listener:
         if self._udp is not None:
             self._udp.close()
             self._udp = None
-        for writer in self._writers:
-            writer.close()
+        for client in self._clients:
+            client.cancel()
 
     def _read_datagrams(self, udp: socket.socket) -> None:
         with contextlib.suppress(OSError):  # no more data, or an error from an earlier reply
@@ -124,12 +131,15 @@ class Listener:
         query, reply = decided
 
         def send(response: bytes) -> None:
+            if len(response) > query.udp_bytes_max and self.forwarder.read_options().uses_tcp:
+                response = encode_truncated(query)
             if self._udp is not None:
                 with contextlib.suppress(OSError):
                     self._udp.sendto(response, client)
 
         if reply is None:
             self.forwarder.forward(
+                query,
                 self._egress.outbound(query, data),
                 lambda result: send(self._response(query, result, query.udp_bytes_max)),
             )
@@ -156,13 +166,30 @@ class Listener:
         counters.forwarded += 1
         return query, None
 
-    async def _serve_client(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        if len(self._writers) >= TCP_CLIENTS_MAX:
-            writer.close()
+    def _resume_accepting(self) -> None:
+        if self._tcp is not None and len(self._clients) < TCP_CLIENTS_MAX:
+            asyncio.get_running_loop().add_reader(self._tcp, self._accept, self._tcp)
+
+    def _accept(self, tcp: socket.socket) -> None:
+        def release(client: asyncio.Task[None]) -> None:
+            connection.close()
+            self._clients.discard(client)
+            self._resume_accepting()
+
+        loop = asyncio.get_running_loop()
+        loop.remove_reader(tcp)
+        try:
+            connection, _ = tcp.accept()
+        except OSError:  # no free descriptor, or another process has taken the connection
+            loop.call_later(_ACCEPT_RETRY_S, self._resume_accepting)
             return
-        self._writers.add(writer)
+        client = loop.create_task(self._serve_client(connection))
+        client.add_done_callback(release)
+        self._clients.add(client)
+        self._resume_accepting()
+
+    async def _serve_client(self, connection: socket.socket) -> None:
+        reader, writer = await asyncio.open_connection(sock=connection)
         writer.transport.set_write_buffer_limits(0)  # `drain` then waits for the whole response
         try:
             while await self._serve_query(reader, writer):
@@ -170,7 +197,6 @@ class Listener:
         except (OSError, TimeoutError, asyncio.IncompleteReadError):
             pass
         finally:
-            self._writers.discard(writer)
             writer.transport.abort()  # `close` would wait forever for a client that does not read
 
     async def _serve_query(
@@ -183,8 +209,10 @@ class Listener:
             return False
         query, reply = decided
         if reply is None:
-            result = await self.forwarder.forward_stream(self._egress.outbound(query, data))
-            response = self._response(query, result, TCP_BYTES_MAX)
+            results = asyncio.Queue[bytes | Rcode](1)
+            outbound = self._egress.outbound(query, data)
+            self.forwarder.forward(query, outbound, results.put_nowait, is_tcp=True)
+            response = self._response(query, await results.get(), TCP_BYTES_MAX)
         else:
             response = encode_response(query, reply.rcode, reply.answer, bytes_max=TCP_BYTES_MAX)
         async with asyncio.timeout(TCP_IDLE_S):

@@ -1,4 +1,4 @@
-"""Reads the host's resolvers and search domains from resolv.conf, and detects changes to it."""
+"""Reads the host's resolvers, search domains and options from resolv.conf, and detects changes."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ PATH = Path("/etc/resolv.conf")
 PORT = 53
 UPSTREAMS_MAX = 3
 """Maximum number of resolvers: MAXNS in resolv.conf(5), which is also Swarm's limit."""
+_DEFAULT = (("127.0.0.1", PORT),)
+"""The resolver that the C library uses if the file lists none, or is unreadable."""
 
 
 class ResolvConf:
@@ -24,9 +26,10 @@ class ResolvConf:
         self._version: tuple[int, int, int] | None = None
         self._upstreams: tuple[Upstream, ...] = ()
         self._search: tuple[str, ...] = ()
+        self._options: tuple[str, ...] = ()
 
     def read(self) -> tuple[Upstream, ...]:
-        """Return each resolver's address and port, or nothing if the file is unreadable.
+        """Return each resolver's address and port.
 
         While the file is unchanged, this costs one system call.
         """
@@ -37,15 +40,22 @@ class ResolvConf:
                 text = self._path.read_text(errors="replace")
                 addresses, self._search = parse_upstreams(text), parse_search(text)
                 self._upstreams = tuple((_with_index(address), PORT) for address in addresses)
+                self._options = parse_options(text)
                 self._version = version
         except OSError:
-            self._version, self._upstreams, self._search = None, (), ()
-        return self._upstreams
+            self._version = None
+            self._upstreams = self._search = self._options = ()
+        return self._upstreams or _DEFAULT
 
     def read_search(self) -> tuple[str, ...]:
-        """Return the search domains, or nothing if the file is unreadable."""
+        """Return the search domains. The default is the domain in the host's name."""
         self.read()
-        return self._search
+        return self._search or tuple(socket.gethostname().partition(".")[2].split())
+
+    def read_options(self) -> tuple[str, ...]:
+        """Return the options, such as `timeout:2`."""
+        self.read()
+        return self._options
 
 
 def parse_upstreams(text: str) -> tuple[str, ...]:
@@ -65,6 +75,12 @@ def parse_search(text: str) -> tuple[str, ...]:
     """Return the domains of the last `search` or `domain` line, as the C library does."""
     lines = (re.split("[#;]", line)[0].split() for line in reversed(text.splitlines()))
     return next((tuple(it[1:]) for it in lines if it[1:] and it[0] in ("search", "domain")), ())
+
+
+def parse_options(text: str) -> tuple[str, ...]:
+    """Return the words of all `options` lines."""
+    lines = map(str.split, text.splitlines())
+    return tuple(word for it in lines if it[:1] == ["options"] for word in it[1:])
 
 
 def _with_index(address: str) -> str:

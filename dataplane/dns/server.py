@@ -18,11 +18,12 @@ from typing import Annotated
 
 from dataplane.dns.egress import EgressGuard
 from dataplane.dns.forwarder import Exchanges, Forwarder
-from dataplane.dns.listener import Counters, Listener
-from dataplane.dns.upstreams import Upstream
+from dataplane.dns.listener import TCP_BACKLOG, Counters, Listener
+from dataplane.dns.upstreams import Upstream, UpstreamOptions
 from dataplane.dns.zone import Names, SearchGuard
 
-_BACKLOG = 16
+_RECEIVE_BYTES = 1 << 20
+"""Room for a burst of about 2,500 queries, as far as `net.core.rmem_max` allows."""
 
 Sockets = tuple[socket.socket, socket.socket]
 
@@ -88,6 +89,7 @@ class DnsServer:
         """The records being served; see `set_names`."""
         self.host_search: tuple[str, ...] = ()
         """The host's search domains."""
+        self.host_options = UpstreamOptions()
 
     def set_names(self, names: Names) -> None:
         """Replace all DNS records, and stop answering tasks that `names.views` omits."""
@@ -183,7 +185,17 @@ class DnsServer:
             view = self.names.views.get(sandbox_id)
             return view.upstreams if view and view.upstreams else self._read_upstreams()
 
-        return Forwarder(read_upstreams, self._rng, sandbox_id=sandbox_id, shared=self._exchanges)
+        def read_options() -> UpstreamOptions:
+            view = self.names.views.get(sandbox_id)
+            return UpstreamOptions() if view and view.upstreams else self.host_options
+
+        return Forwarder(
+            read_upstreams,
+            self._rng,
+            sandbox_id=sandbox_id,
+            shared=self._exchanges,
+            read_options=read_options,
+        )
 
 
 def open_listening_sockets(address: tuple[str, int]) -> Sockets:
@@ -199,7 +211,8 @@ def open_listening_sockets(address: tuple[str, int]) -> Sockets:
     try:
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         tcp.bind(address)
-        tcp.listen(_BACKLOG)
+        tcp.listen(TCP_BACKLOG)
+        udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BYTES)
         udp.bind(tcp.getsockname())
     except OSError:
         tcp.close()

@@ -27,7 +27,7 @@ Deliberate differences from Swarm:
 - A sandbox with only internal networks has no upstream, because DNS would be an egress channel.
 
 As in Swarm, unknown single-label names are forwarded too, because the host's resolvers may know
-them through a search domain or the LAN. `forwarder` keeps this fast when they are unreachable.
+them through a search domain or the LAN.
 
 Invariant: a sandbox never receives records of a network that it is not attached to.
 """

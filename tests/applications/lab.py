@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from cluster.linux import syscalls
+from cluster.local.daemons import refuse_outbound_dns
 from cluster.model.syntax.host_port import host_port
 from cluster.runtime.cgroups import Cgroups
 from dataplane.kernel.netns import run_in_namespace
@@ -467,6 +468,7 @@ def _private_lan() -> Generator[None]:
             Path("/proc/sys/net/ipv4/conf/all/arp_ignore").write_text("1")
             _ip("link add lan address 02:00:00:00:77:01 up type bridge")
             _ip(f"address add {GATEWAY}/24 dev lan")
+            refuse_outbound_dns()
             yield
         finally:
             syscalls.setns(original.fileno(), syscalls.CLONE_NEWNET)

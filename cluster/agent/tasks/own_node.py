@@ -50,6 +50,7 @@ class OwnNode:
             gateway=str(gateway_address(entry.index, IPv4Network(self.info.gateway_pool))),
             resolvers=tuple(address for address, _ in self._resolv_conf.read()),
             search=self._resolv_conf.read_search(),
+            dns_options=self._resolv_conf.read_options(),
         )
 
     def _entry(self) -> NodeInfo | None:

@@ -7,18 +7,21 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
-from cluster.model.container import HOST_GATEWAY, NodeNetwork
+from cluster.model.container import HOST_GATEWAY, DnsOptions, NodeNetwork
 from cluster.model.generic_resources import environment
 from cluster.model.service import TaskSpec
 from cluster.model.task import SlotHistory, Task, hostname, is_standalone, task_name
 from cluster.model.templates import Value, expand, values_of
 from cluster.model.volume import slot_key
 from cluster.runtime.base import RunSpec
+from dataplane.dns.upstreams import TIMEOUT_S_MAX, UpstreamOptions, upstream_options
 
 CLUSTER_DNS = "127.0.0.11"
 """The address of the embedded DNS server in each task's network namespace, as in Docker."""
 _OWN_ADDRESS = "127.0.1.1"
 """The /etc/hosts address for the hostname of a task without networks, as in Debian."""
+_HOST_DNS_OPTIONS = ("attempts", "edns0", "single-request", "single-request-reopen", "trust-ad")
+"""The options that a task gets from its host unchanged. None of them affects cluster names."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +37,8 @@ class NodeFacts:
     """The host's DNS servers."""
     search: tuple[str, ...] = ()
     """The host's DNS search domains."""
+    dns_options: tuple[str, ...] = ()
+    """The options in the host's resolv.conf."""
 
 
 def identity(task: Task) -> tuple[tuple[str, str], ...]:
@@ -57,10 +62,10 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
     if task.container is None:  # only services have templates
         spec = _filled(spec, values_of(task, node.hostname, node.architecture))
     dns = spec.options.dns
-    dns_options = _dns_options(dns.options)
+    is_on_host = spec.options.network is NodeNetwork.HOST
+    dns_options = _dns_options(dns, node, is_on_host=is_on_host)
     # With any other `ndots`, a host on the LAN could shadow the service that has its name.
     search = dns.search or (node.search if "ndots:0" in dns_options else ())
-    is_on_host = spec.options.network is NodeNetwork.HOST
     name = spec.hostname or (node.hostname if is_on_host else "") or hostname(task)
     addresses = [attachment.address for attachment in task.attachments] or [_OWN_ADDRESS]
     hosts = ((node.gateway if a == HOST_GATEWAY else a, n) for a, n in spec.hosts)
@@ -124,7 +129,16 @@ def _filled(spec: TaskSpec, values: Mapping[str, Value]) -> TaskSpec:
     )
 
 
-def _dns_options(requested: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the resolv.conf(5) options, adding `ndots:0` unless `ndots` is already set."""
-    has_ndots = any(option.startswith("ndots:") for option in requested)
-    return requested if has_ndots else ("ndots:0", *requested)
+def _dns_options(dns: DnsOptions, node: NodeFacts, *, is_on_host: bool) -> tuple[str, ...]:
+    """Return the resolv.conf(5) options: the host's, `ndots:0`, and those of the service."""
+    of_host = () if dns.servers else node.dns_options
+    inherited = [it for it in of_host if is_on_host or it.partition(":")[0] in _HOST_DNS_OPTIONS]
+    if not is_on_host:
+        # The task's only server stands for all upstreams. Over TCP, the host has no timeout.
+        upstream = upstream_options(of_host)
+        total_s = upstream.timeout_s * max(len(dns.servers or node.resolvers), 1)
+        timeout_s = TIMEOUT_S_MAX if upstream.uses_tcp else min(total_s, TIMEOUT_S_MAX)
+        if timeout_s != UpstreamOptions().timeout_s:
+            inherited.append(f"timeout:{timeout_s}")
+    by_name = {it.partition(":")[0]: it for it in (*inherited, "ndots:0", *dns.options)}
+    return tuple(by_name.values())

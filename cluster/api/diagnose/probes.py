@@ -24,6 +24,7 @@ from cluster.api.diagnose.messages import (
     ProbeResult,
 )
 from dataplane.dns import codec
+from dataplane.dns.zone import SEARCH_DOMAIN
 from dataplane.kernel import pmtu
 from dataplane.kernel.listeners import own_listeners
 from dataplane.kernel.names import RESOLVER
@@ -79,6 +80,8 @@ def run_probes(request: ProbeRequest) -> ProbeResult:
 def _resolve(name: str) -> DnsResult | None:
     """Query the task's resolver for A and AAAA records. Return None if it does not respond."""
     ipv4 = _query(name, codec.Type.A)
+    if ipv4 is None and _query(f"probe.{SEARCH_DOMAIN}", codec.Type.A) is not None:
+        return DnsResult(codec.Rcode.SERVFAIL)  # it is still waiting for the upstream resolvers
     if ipv4 is None or ipv4.rcode != codec.Rcode.NOERROR:
         return ipv4
     ipv6 = _query(name, codec.Type.AAAA) or DnsResult(ipv4.rcode)

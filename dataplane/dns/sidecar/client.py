@@ -100,6 +100,7 @@ class DnsClient(SidecarClient[DnsStatus]):
             host.read_search(),
             lookups,
             RESOLVED_MAX,
+            host.read_options(),
         )
         return self._exchange(
             msgspec.json.encode(request),

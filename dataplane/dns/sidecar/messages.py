@@ -73,6 +73,8 @@ class DnsRequest:
     """For RESTORE."""
     resolved_max: int = 1024
     """For LOOKUPS, the number of pairs that the daemon accepts. The default is that of 0.4.0."""
+    options: tuple[str, ...] = ()
+    """The options in the host's resolv.conf, which every request carries."""
 
 
 @dataclass(frozen=True, slots=True)

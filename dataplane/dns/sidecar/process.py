@@ -24,7 +24,7 @@ from dataplane.dns.sidecar.messages import (
     decode_names,
     decode_request,
 )
-from dataplane.dns.upstreams import Upstream
+from dataplane.dns.upstreams import Upstream, upstream_options
 from dataplane.sidecar.privileges import DNS, drop_privileges
 from dataplane.sidecar.server import ORPHAN_CHECK_S, ControlServer, log, prepare_process
 from dataplane.sidecar.sync import Receiver
@@ -32,7 +32,7 @@ from dataplane.sidecar.sync import Receiver
 FILE_BYTES_MAX = 4 * 1024 * 1024
 """Size limit for the log file and for each reply to the daemon."""
 DRAIN_TIMEOUT_S = 5.0
-"""Time to finish in-flight queries after a stop request. It exceeds the upstream timeout."""
+"""Time to finish in-flight queries after a stop request. Clients have repeated them by then."""
 _DRAIN_POLL_S = 0.05
 
 
@@ -97,6 +97,7 @@ class DnsSidecar:
     ) -> tuple[bytes, Sequence[int]]:
         request = decode_request(message)
         self._upstreams, self._dns.host_search = request.upstreams, request.search
+        self._dns.host_options = upstream_options(request.options)
         attached: Sequence[int] = ()
         is_in_sync, lookups = True, Lookups()
         egress = self._dns.egress.get(request.sandbox)

@@ -27,10 +27,7 @@ from tests.support.prerequisites import LOCAL_CLUSTER, requires
 pytestmark = requires(LOCAL_CLUSTER)
 NETWORKS = ("red", "blue")
 FIRST_NAME_S_MAX = 4.0
-"""Limit for the first lookup of an unknown name, before the node detects that no upstream resolver
-responds. The C library queries twice, which takes `dataplane.dns.forwarder.TIMEOUT_S` and then
-`DOWN_TIMEOUT_S`.
-"""
+"""Limit for the first lookup of an unknown name. The cluster's gateway refuses the query."""
 NAMES_S_MAX = 1.5
 """Limit for each later lookup."""
 

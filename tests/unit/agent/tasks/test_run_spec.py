@@ -24,21 +24,32 @@ def test_host_gateway_resolves_to_the_node() -> None:
 
 def test_dns_options_default_to_ndots_zero() -> None:
     made = build_run_spec(task(1), NODE)
-    assert (made.dns_servers, made.dns_options) == (("127.0.0.11",), ("ndots:0",))
+    assert (made.dns_servers, made.dns_options) == (("127.0.0.11",), ("timeout:10", "ndots:0"))
     dns = DnsOptions(("192.0.2.1",), ("example.org",), ("timeout:1",))
     made = build_run_spec(task(options=ContainerOptions(dns=dns)), NODE)
     assert made.dns_servers == ("127.0.0.11",)  # forwards to 192.0.2.1
     assert (made.dns_search, made.dns_options) == (("example.org",), ("ndots:0", "timeout:1"))
     dns = DnsOptions((), (".",), ("ndots:2",))
     made = build_run_spec(task(options=ContainerOptions(dns=dns)), NODE)
-    assert (made.dns_search, made.dns_options) == ((), ("ndots:2",))
+    assert (made.dns_search, made.dns_options) == ((), ("timeout:10", "ndots:2"))
+
+
+def test_hosts_dns_options_apply_only_with_its_resolvers() -> None:
+    node = replace(NODE, dns_options=("ndots:5", "timeout:2", "trust-ad", "no-aaaa"))
+    for options, expected in (
+        (ContainerOptions(), "trust-ad timeout:4 ndots:0"),
+        (ContainerOptions(dns=DnsOptions(options=("timeout:1",))), "trust-ad timeout:1 ndots:0"),
+        (ContainerOptions(dns=DnsOptions(("192.0.2.1",))), "ndots:0"),
+        (ContainerOptions(network=NodeNetwork.HOST), "ndots:0 timeout:2 trust-ad no-aaaa"),
+    ):
+        assert " ".join(build_run_spec(task(options=options), node).dns_options) == expected
 
 
 def test_search_domains_are_the_hosts_unless_the_service_has_its_own() -> None:
     node = replace(NODE, search=("corp.test", "."))
     for own, expected in (((), ("corp.test",)), (("own.test",), ("own.test",)), ((".",), ())):
         made = build_run_spec(task(options=ContainerOptions(dns=DnsOptions(search=own))), node)
-        assert (made.dns_search, made.dns_options) == (expected, ("ndots:0",))
+        assert (made.dns_search, made.dns_options) == (expected, ("timeout:10", "ndots:0"))
 
 
 def test_hosts_search_domains_are_never_tried_before_a_service_name() -> None:

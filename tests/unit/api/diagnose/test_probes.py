@@ -5,7 +5,17 @@ from __future__ import annotations
 import pytest
 
 from cluster.api.diagnose import probes
-from cluster.api.diagnose.messages import ProbeRequest
+from cluster.api.diagnose.messages import DnsResult, ProbeRequest
+from dataplane.dns.codec import Rcode
+from dataplane.dns.zone import SEARCH_DOMAIN
+
+
+def test_silent_upstream_is_not_blamed_on_the_sidecar(monkeypatch: pytest.MonkeyPatch) -> None:
+    def answer_cluster_names(name: str, _: object) -> DnsResult | None:
+        return DnsResult(Rcode.NXDOMAIN) if name.endswith(SEARCH_DOMAIN) else None
+
+    monkeypatch.setattr(probes, "_query", answer_cluster_names)
+    assert probes.run_probes(ProbeRequest(name="example.com")).dns == DnsResult(Rcode.SERVFAIL)
 
 
 def test_mtu_is_not_that_of_loopback_if_the_source_is_the_first_replica(

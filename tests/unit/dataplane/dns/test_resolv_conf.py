@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from dataplane.dns.resolv_conf import ResolvConf, parse_upstreams
 
 
@@ -26,7 +28,7 @@ nameserver 10.0.0.3
 def test_changes_to_the_file_are_detected(tmp_path: Path) -> None:
     path = tmp_path / "resolv.conf"
     machine = ResolvConf(path)
-    assert machine.read() == ()
+    assert machine.read() == (("127.0.0.1", 53),)
     path.write_text("nameserver 10.0.0.1\n")
     assert machine.read() == machine.read() == (("10.0.0.1", 53),)
     other = tmp_path / "next"  # DHCP clients rename, others write in place
@@ -34,10 +36,13 @@ def test_changes_to_the_file_are_detected(tmp_path: Path) -> None:
     other.replace(path)
     assert machine.read() == (("10.0.0.2", 53),)
     path.unlink()
-    assert machine.read() == ()
+    assert machine.read() == (("127.0.0.1", 53),)
 
 
-def test_search_domains_come_from_the_last_line_and_follow_the_file(tmp_path: Path) -> None:
+def test_search_domains_come_from_the_last_line_and_follow_the_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("socket.gethostname", lambda: "host")
     path = tmp_path / "resolv.conf"
     machine = ResolvConf(path)
     for text, expected in (
@@ -50,3 +55,5 @@ def test_search_domains_come_from_the_last_line_and_follow_the_file(tmp_path: Pa
         assert machine.read_search() == expected
     path.unlink()
     assert machine.read_search() == ()
+    monkeypatch.setattr("socket.gethostname", lambda: "host.site.test")
+    assert machine.read_search() == ("site.test",)

@@ -16,8 +16,8 @@ import dns.message
 import dns.rcode
 import pytest
 
-from dataplane.dns.codec import Rcode
-from dataplane.dns.forwarder import Forwarder, Timeouts
+from dataplane.dns.codec import Rcode, decode_query_untrusted
+from dataplane.dns.forwarder import QUERY_BYTES_MAX, STAGGER_S, TIMEOUT_S, Forwarder
 from dataplane.dns.server import DnsServer, open_listening_sockets
 from dataplane.plan import Name, NodePlan
 from tests.unit.dataplane.dns.names import names_of, received
@@ -25,6 +25,8 @@ from tests.unit.dataplane.dns.test_zone import PLAN, RED, address
 from tests.unit.virtual_time import virtual
 
 LOOPBACK = ("127.0.0.1", 0)
+WIRE = dns.message.make_query("example.com", "AAAA").to_wire()
+QUERY = decode_query_untrusted(WIRE)
 MANY = replace(
     PLAN,
     networks=(
@@ -58,7 +60,7 @@ class Upstream(asyncio.DatagramProtocol):
 
 def with_rcode(rcode: dns.rcode.Rcode) -> Callable[[dns.message.Message], bytes]:
     def answer(message: dns.message.Message) -> bytes:
-        response = dns.message.make_response(message)
+        response = dns.message.make_response(message, recursion_available=True)
         response.set_rcode(rcode)
         return response.to_wire()
 
@@ -249,68 +251,60 @@ async def test_last_error_is_returned_when_every_upstream_refuses(
     server.close()
 
 
-async def test_unresponsive_and_unreachable_upstreams_are_skipped(upstreams: Upstreams) -> None:
-    mute, silent = await upstreams.start(silence)
-    _, knowing = await upstreams.start(with_rcode(dns.rcode.NOERROR))
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as unused:
-        unused.bind(LOOPBACK)
-        nobody: tuple[str, int] = unused.getsockname()
-    answers: asyncio.Queue[object] = asyncio.Queue()
-    query = dns.message.make_query("example.com", "A").to_wire()
-    timeouts = Timeouts(stagger_s=0.02)
-    forwarder = Forwarder(fixed(nobody, silent, knowing), Random(1), timeouts=timeouts)
-    forwarder.forward(query, answers.put_nowait)
-    response = await answers.get()
-    assert isinstance(response, bytes)
-    assert response[:2] == query[:2]
-    assert forwarder.failures == 2
-    assert forwarder.in_flight == 0
-    asked = len(mute.questions)
-    for _ in range(3):  # the unresponsive upstream is now skipped
-        forwarder.forward(query, answers.put_nowait)
-        assert isinstance(await answers.get(), bytes)
-    assert len(mute.questions) == asked == 1
-    hopeless = Forwarder(fixed(nobody), Random(1))
-    hopeless.forward(query, answers.put_nowait)
-    assert await answers.get() is Rcode.SERVFAIL
+async def forward(
+    forwarder: Forwarder, data: bytes = WIRE, *, is_tcp: bool = False
+) -> tuple[bytes | Rcode, float]:
+    """Return the result of a query, and its duration in seconds."""
+    clock = asyncio.get_running_loop().time
+    answers, begun = asyncio.Queue[bytes | Rcode](), clock()
+    forwarder.forward(QUERY, data, answers.put_nowait, is_tcp=is_tcp)
+    return await answers.get(), round(clock() - begun, 3)
+
+
+@pytest.mark.parametrize(("rcode", "held_s"), [(dns.rcode.NOERROR, 0), (dns.rcode.NXDOMAIN, 10)])
+@virtual
+async def test_unresponsive_and_unreachable_upstreams_are_skipped(
+    rcode: dns.rcode.Rcode, held_s: int
+) -> None:
+    with contextlib.closing(Upstreams()) as upstreams:
+        _, silent = await upstreams.start(silence)
+        _, knowing = await upstreams.start(with_rcode(rcode))
+        nobody = ("127.0.0.1", 1)
+        forwarder = Forwarder(fixed(nobody, silent, knowing), Random(1))
+        expected = with_rcode(rcode)(dns.message.from_wire(WIRE))
+        assert await forward(forwarder) == (expected, STAGGER_S + held_s)
+        assert (forwarder.failures, forwarder.in_flight) == (2, 0)
+        assert await forward(Forwarder(fixed(nobody), Random(1))) == (Rcode.SERVFAIL, 0)
+    await asyncio.sleep(0)
 
 
 @virtual
-async def test_timeout_is_shorter_once_all_upstreams_are_down() -> None:
-    clock = asyncio.get_running_loop().time
-    answers: asyncio.Queue[object] = asyncio.Queue()
-    query = dns.message.make_query("example.com", "A").to_wire()
-    timeouts = Timeouts(timeout_s=0.5, stagger_s=0.1, down_timeout_s=0.02)
-    with contextlib.ExitStack() as stack:
-        silent = [stack.enter_context(socket.create_server(LOOPBACK)) for _ in range(3)]
-        for listener in silent:  # also accepts UDP queries, and never responds
-            udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-            stack.enter_context(udp).bind(listener.getsockname())
-        forwarder = Forwarder(
-            fixed(*(s.getsockname() for s in silent)), Random(1), timeouts=timeouts
-        )
-        for limit_s in (0.5, 0.02, 0.02):
-            begun = clock()
-            forwarder.forward(query, answers.put_nowait)
-            assert await answers.get() is Rcode.SERVFAIL
-            assert clock() - begun == pytest.approx(limit_s)
-        begun = clock()
-        assert await forwarder.forward_stream(query) is Rcode.SERVFAIL
-        assert clock() - begun == pytest.approx(0.02)
+async def test_every_query_gets_the_whole_timeout_unless_it_is_oversized() -> None:
+    datagrams, connections = open_listening_sockets(LOOPBACK)
+    with datagrams, connections:
+        forwarder = Forwarder(fixed(datagrams.getsockname()), Random(1))
+        for is_tcp in (False, False, True):
+            assert await forward(forwarder, is_tcp=is_tcp) == (Rcode.SERVFAIL, TIMEOUT_S)
+        assert await forward(forwarder, WIRE + bytes(QUERY_BYTES_MAX)) == (Rcode.REFUSED, 0)
     assert forwarder.in_flight == 0
 
 
-async def test_recovered_upstream_is_used_immediately(upstreams: Upstreams) -> None:
-    first, where = await upstreams.start(silence)
-    answers: asyncio.Queue[object] = asyncio.Queue()
-    query = dns.message.make_query("example.com", "A").to_wire()
-    timeouts = Timeouts(timeout_s=0.05, stagger_s=0.01, down_timeout_s=5.0)
-    forwarder = Forwarder(fixed(where), Random(1), timeouts=timeouts)
-    forwarder.forward(query, answers.put_nowait)
-    assert await answers.get() is Rcode.SERVFAIL
-    first.answer = with_rcode(dns.rcode.NOERROR)
-    forwarder.forward(query, answers.put_nowait)
-    assert isinstance(await answers.get(), bytes)
+@pytest.mark.parametrize("extra", [-1, 0, 1])
+@virtual
+async def test_tcp_response_may_arrive_in_pieces_but_must_have_its_length(extra: int) -> None:
+    with socket.create_server(LOOPBACK) as resolver:
+        answers: list[bytes | Rcode] = []
+        forwarder = Forwarder(fixed(resolver.getsockname()), Random(1))
+        forwarder.forward(QUERY, WIRE, answers.append, is_tcp=True)
+        await asyncio.sleep(1)
+        with resolver.accept()[0] as connection:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            data = with_rcode(dns.rcode.NOERROR)(dns.message.from_wire(connection.recv(512)[2:]))
+            for piece in (b"\0", bytes([len(data) + extra]), data[:15], data[15:]):
+                connection.send(piece)
+                await asyncio.sleep(1)
+        await asyncio.sleep(1)
+    assert answers == [Rcode.SERVFAIL if extra else WIRE[:2] + data[2:]]
 
 
 async def test_oldest_query_fails_when_too_many_are_in_flight(upstreams: Upstreams) -> None:
@@ -319,7 +313,7 @@ async def test_oldest_query_fails_when_too_many_are_in_flight(upstreams: Upstrea
 
     def ask(number: int) -> None:
         query = bytes([0, number]) + b"\1" + b"\0" * 20
-        forwarder.forward(query, lambda answer: answers.append((number, answer)))
+        forwarder.forward(QUERY, query, lambda answer: answers.append((number, answer)))
 
     forwarder = Forwarder(fixed(silent), Random(1), exchanges_max=2)
     for number in range(4):

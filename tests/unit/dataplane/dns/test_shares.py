@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import resource
 import socket
 from collections.abc import AsyncGenerator
 from random import Random
@@ -74,28 +75,29 @@ def pipelined(count: int) -> bytes:
 async def test_slow_answers_arrive_during_a_flood_from_another_sandbox() -> None:
     async with running() as node:
         greedy, honest = node.connect(GREEDY), node.connect(HONEST)
-        for step in range(70):  # 5,000 queries per second
-            for _ in range(50):
+        for step in range(70):  # 6,000 queries per second
+            for _ in range(60):
                 greedy.send(UNANSWERED)
             if step < 20:
                 honest.send(SLOW)
             await asyncio.sleep(0.01)
-        assert node.server.stats().in_flight == EXCHANGES_MAX
+        descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        assert node.server.stats().in_flight == min(EXCHANGES_MAX, descriptors // 6)
         assert [rcode(honest) for _ in range(20)] == [dns.rcode.NOERROR] * 20
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, socket.SOCK_STREAM], ids=["udp", "tcp"])
 @virtual
-async def test_failed_query_marks_the_upstream_down_only_for_its_sandbox(kind: int) -> None:
+async def test_failed_query_does_not_affect_later_ones(kind: int) -> None:
     async with running() as node:
         length = len(UNANSWERED).to_bytes(2) if kind == socket.SOCK_STREAM else b""
         node.connect(GREEDY, kind).send(length + UNANSWERED)
         await asyncio.sleep(TIMEOUT_S + 0.1)
         assert node.server.stats().upstream_failures == 1
-        honest = node.connect(HONEST)
-        honest.send(SLOW)
-        await asyncio.sleep(SLOW_S + 0.1)
-        assert rcode(honest) is dns.rcode.NOERROR
+        for client in map(node.connect, (GREEDY, HONEST)):
+            client.send(SLOW)
+            await asyncio.sleep(SLOW_S + 0.1)
+            assert rcode(client) is dns.rcode.NOERROR
 
 
 @virtual
@@ -112,16 +114,20 @@ async def test_pipelined_tcp_queries_take_turns_with_other_sandboxes() -> None:
 @virtual
 async def test_tcp_connections_are_limited_per_sandbox() -> None:
     async with running() as node:
-        *_, kept, refused = (
+        *_, kept, waiting = (
             node.connect(GREEDY, socket.SOCK_STREAM) for _ in range(TCP_CLIENTS_MAX + 1)
         )
         honest = node.connect(HONEST, socket.SOCK_STREAM)
-        for client in (kept, honest):
+        for client in (kept, waiting, honest):
             client.send(pipelined(1))
         await asyncio.sleep(0.1)
         assert kept.recv(1)
         assert honest.recv(1)
-        assert not refused.recv(1)
+        with pytest.raises(BlockingIOError):
+            waiting.recv(1)
+        kept.close()
+        await asyncio.sleep(0.1)
+        assert waiting.recv(1)
 
 
 @virtual

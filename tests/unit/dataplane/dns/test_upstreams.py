@@ -1,25 +1,20 @@
-"""Ordering of upstream resolvers by their health."""
+"""The options for querying upstream resolvers."""
 
 from __future__ import annotations
 
-from dataplane.dns.upstreams import DOWN_S, UpstreamOrder, Upstreams
+from hypothesis import given
+from hypothesis import strategies as st
 
-A, B = ("192.0.2.1", 53), ("192.0.2.2", 53)
-
-
-def test_failed_upstream_is_tried_last_until_its_mark_expires() -> None:
-    upstreams = Upstreams()
-    upstreams.configure((A, B, A))
-    assert upstreams.query_order(0.0) == UpstreamOrder((A, B), ())
-    upstreams.failed(A, 1.0)
-    assert upstreams.query_order(1.0) == UpstreamOrder((B,), (A,))
-    assert upstreams.query_order(1.0 + DOWN_S) == UpstreamOrder((A, B), ())
+from dataplane.dns.resolv_conf import parse_options
+from dataplane.dns.upstreams import TIMEOUT_S_MAX, UpstreamOptions, upstream_options
 
 
-def test_response_marks_failed_upstream_healthy() -> None:
-    upstreams = Upstreams()
-    upstreams.configure((A, B))
-    upstreams.failed(B, 1.0)
-    upstreams.answered(B)
-    upstreams.answered(A)
-    assert upstreams.query_order(1.0) == UpstreamOrder((A, B), ())
+def test_options_of_all_lines_apply_in_order() -> None:
+    text = "options timeout:1 use-vc\noptions timeout:7\n#options timeout:9\n"
+    assert upstream_options(parse_options(text)) == UpstreamOptions(7, uses_tcp=True)
+
+
+@given(st.text() | st.integers().map(str))
+def test_any_timeout_is_within_the_limits(value: str) -> None:
+    options = upstream_options(parse_options(f"options timeout:{value}"))
+    assert 1 <= options.timeout_s <= TIMEOUT_S_MAX
