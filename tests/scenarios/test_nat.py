@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from cluster.api.dashboard.sampling import Totals, read_links
 from cluster.model.node import GOSSIP_PORT
 from deploy.demo.traffic import PORT
 from tests.clusters.simulated import SimulatedCluster, SimulatedNode
@@ -59,6 +60,12 @@ def assert_healthy(cluster: SimulatedCluster, within_s: float = MOVE_S) -> None:
 def address_in_use(node: SimulatedNode, peer: str) -> str:
     rows = node.hivewire("gossip members --format '{{.Node}} {{.Address}}'").splitlines()
     return next(row.split()[-1] for row in rows if row.startswith(peer)).partition(":")[0]
+
+
+def broken_links(machine: Machine) -> list[tuple[str, str]]:
+    assert machine.node is not None
+    links = read_links(machine.node, Totals()).values()
+    return [(it.state, it.address) for it in links if it.state != "alive"]
 
 
 def tunnel_hosts(machine: Machine) -> set[str]:
@@ -156,7 +163,11 @@ def test_nodes_that_nat_separates_are_named_and_never_use_their_relay(world: Wor
         assert all(saying in text for _, text in findings(cluster["h1"]))
         assert "address=203.0.113.11" not in cluster["h1"].read_log()
         assert address_in_use(cluster["h1"], "h2") == OTHER_HOME
-        router.forwarded = dict.fromkeys((7946, 7947), h1.address)
+        assert broken_links(h1) == [("relayed", f"{OTHER_HOME}:7946")]
+        router.forwarded[7946] = h1.address
+        wait_for_remedy(cluster["h1"], "wireguard-broken")
+        assert [state for state, _ in broken_links(h1)] == ["no-tunnel"]
+        router.forwarded[7947] = h1.address
     assert_healthy(cluster)
 
 

@@ -96,7 +96,9 @@ async def report_node(backend: LocalNode, send: Callable[[NodeReport], Awaitable
         after, at = await _totals(backend), clock()
         found = rates(before, after, at - before_at)
         traffic = traffic_by_service(found, _owners(*_local(backend)))
-        report = NodeReport(_load(found, traffic, _held(backend)), traffic, _links(backend, found))
+        report = NodeReport(
+            _load(found, traffic, _held(backend)), traffic, read_links(backend, found)
+        )
         before, before_at, pause_s = after, at, _pause_s(PERIOD_S, clock() - began)
         await send(report)
 
@@ -382,7 +384,8 @@ def _load(found: Totals, traffic: Mapping[str, Traffic], held: list[str]) -> Loa
     )
 
 
-def _links(backend: LocalNode, found: Totals) -> dict[str, Link]:
+def read_links(backend: LocalNode, found: Totals) -> dict[str, Link]:
+    """Return this node's link to each peer by node ID, with the rates in `found`."""
     if (agent := backend.agent()) is None:
         return {}
     unreachable = agent.view().unreachable

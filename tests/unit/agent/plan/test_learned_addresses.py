@@ -1,0 +1,27 @@
+"""In an encrypted cluster, gossip may reach a node at an address that it does not advertise."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from ipaddress import IPv4Address
+
+from tests.unit.agent.objects import B, endpoint
+from tests.unit.agent.plan.test_planner import overlay, planned, view
+
+LEARNED = IPv4Address("198.51.100.2")
+
+
+def test_only_wireguard_uses_a_learned_address() -> None:
+    seen = view(endpoint(B, 2))
+    nodes = tuple(replace(it, tunnel_key=bytes([it.index]) * 32) for it in seen.info.nodes)
+    seen = replace(
+        seen,
+        info=replace(seen.info, nodes=nodes, is_ingress_encrypted=True, encrypted_path_port=7947),
+        reading=replace(seen.reading, live={B: str(LEARNED)}),
+    )
+    made = planned(seen)
+    assert made.encryption is not None
+    assert [it.address for it in made.encryption.peers] == [LEARNED]
+    assert [str(it.address) for it in made.peers] == ["192.0.2.2"]
+    assert [str(it.tunnel) for it in overlay(seen).remotes] == ["192.0.2.2"]
+    assert LEARNED in made.node_addresses  # tasks cannot reach the cluster's ports there
