@@ -106,6 +106,8 @@ class Tunnel:
     """Unix time of the latest handshake, or None if the peer has never responded."""
     received_bytes: int
     sent_bytes: int
+    host: str = ""
+    """The IP address of the peer's current endpoint, if it has one."""
 
 
 @dataclass(frozen=True, slots=True)

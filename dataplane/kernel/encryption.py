@@ -20,8 +20,9 @@ import os
 import secrets
 import socket
 import tempfile
+import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import IPv4Network
 from pathlib import Path
@@ -75,6 +76,8 @@ _KEY_BYTES = 32
 _QUEUE_LENGTH = 2000
 """Transmit queue length in packets. With the TUN default of 500, the sidecar causes heavy TCP loss.
 """
+_DRAIN_S = 0.2
+"""Time for the packets on a tunnel's previous path to arrive."""
 _DISCARD_PORT = 9
 """The discard port (RFC 863). The peer's firewall drops packets sent to it."""
 UNKNOWN_KIND = (errno.EOPNOTSUPP, errno.ENODEV)
@@ -162,11 +165,31 @@ def set_encryption(
     kind = link_kind(path)
     if not kind:
         kind = _create_device(directory, after, underlay_config)
-    if kind == "wireguard":
-        _configure_kernel(path, operation, underlay_config.keepalive_s)
-    else:
-        _configure_sidecar(directory, after, underlay_config.keepalive_s)
+
+    def configure(change: SetEncryption) -> None:
+        if kind == "wireguard":
+            _configure_kernel(path, change, underlay_config.keepalive_s)
+        else:
+            _configure_sidecar(directory, change.after, underlay_config.keepalive_s)
+
+    # WireGuard follows the latest packet, so those on the slower path would undo the move.
+    if moving := _moving_to_lan(directory, operation):
+        paused = replace(after, peers=after.peers - moving)
+        configure(SetEncryption(operation.before, paused))
+        time.sleep(_DRAIN_S)
+        operation = SetEncryption(paused, after)
+    configure(operation)
     run_in_namespace(path, lambda: _set_default_route(after))
+
+
+def _moving_to_lan(directory: Path, operation: SetEncryption) -> set[EncryptedPeer]:
+    """Return the peers that get a private address while their tunnel uses another one."""
+    known = operation.before.peers if operation.before else ()
+    private = [it for it in operation.after.peers.difference(known) if not it.address.is_global]
+    if not private or (found := read_tunnels(directory, now=0.0)) is None:
+        return set()
+    hosts = {it.key: it.host for it in found.tunnels if it.handshake_at is not None}
+    return {it for it in private if it.key in hosts and hosts[it.key] != str(it.address)}
 
 
 def remove_encryption(directory: Path) -> None:
@@ -239,7 +262,8 @@ def tunnel_of(peer: PeerState, now: float) -> Tunnel:
     """Convert the status of a sidecar's peer. `now` is the Unix time in seconds."""
     ago_s = peer.last_handshake_s_ago
     handshake_at = None if ago_s is None else now - ago_s
-    return Tunnel(peer.key, handshake_at, peer.received_bytes, peer.sent_bytes)
+    host = peer.endpoint[0] if peer.endpoint else ""
+    return Tunnel(peer.key, handshake_at, peer.received_bytes, peer.sent_bytes, host)
 
 
 def link_kind(path: Path, name: str = WIREGUARD_DEVICE) -> str:

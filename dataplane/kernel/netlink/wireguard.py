@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator
-from ipaddress import IPv6Address
+from ipaddress import IPv6Address, ip_address
 
 from dataplane.addressing import Address, wireguard_address
 from dataplane.driver import Tunnel
@@ -147,6 +147,7 @@ def read_tunnels(dump: Iterable[Received]) -> Iterator[Tunnel]:
                 handshake_at=seconds + nanoseconds / 1e9 if seconds else None,
                 received_bytes=number(peer[_PEER_RECEIVED]),
                 sent_bytes=number(peer[_PEER_SENT]),
+                host=_host_of(peer[_PEER_ENDPOINT]) if _PEER_ENDPOINT in peer else "",
             )
 
 
@@ -163,6 +164,11 @@ def _socket_address(address: Address, port: int) -> bytes:
     if isinstance(address, IPv6Address):
         return struct.pack("=H", _AF_INET6) + struct.pack("!H4x16s4x", port, address.packed)
     return struct.pack("=H", _AF_INET) + struct.pack("!H4s8x", port, address.packed)
+
+
+def _host_of(socket_address: bytes) -> str:
+    (family,) = struct.unpack_from("=H", socket_address)
+    return str(ip_address(socket_address[8:24] if family == _AF_INET6 else socket_address[4:8]))
 
 
 def _peer(peer: EncryptedPeer, port: int, keepalive_s: int) -> bytes:

@@ -11,7 +11,7 @@ from dataplane.kernel.netlink.wireguard import read_public_key, read_tunnels
 OWN, FIRST, SECOND = b"o" * 32, b"a" * 32, b"b" * 32
 
 
-def peer(key: bytes, seconds: int, received: int, sent: int) -> bytes:
+def peer(key: bytes, seconds: int, received: int, sent: int, *others: bytes) -> bytes:
     """Encode a peer as `get_peer` does in the kernel's WireGuard netlink.c."""
     return nested(
         0,
@@ -20,6 +20,7 @@ def peer(key: bytes, seconds: int, received: int, sent: int) -> bytes:
         attribute(8, struct.pack("=Q", sent)),
         attribute(7, struct.pack("=Q", received)),
         nested(9),
+        *others,
     )
 
 
@@ -42,3 +43,10 @@ def test_peers_are_parsed_across_several_messages() -> None:
 
 def test_read_tunnels_is_empty_without_peers() -> None:
     assert list(read_tunnels([answer(attribute(4, OWN))])) == []
+
+
+def test_endpoints_of_both_families_are_parsed() -> None:
+    ipv4 = struct.pack("=H2x4B8x", 2, 192, 0, 2, 7)
+    ipv6 = struct.pack("=H6xB14xB4x", 10, 0xFD, 7)
+    dump = [answer(nested(8, peer(FIRST, 0, 0, 0, attribute(4, it)))) for it in (ipv4, ipv6)]
+    assert [it.host for it in read_tunnels(dump)] == ["192.0.2.7", "fd00::7"]
