@@ -68,6 +68,7 @@ class NodeRow(Struct, frozen=True):
     cpus: float | None
     """None if it is unknown, as on a worker. The same applies to `memory_bytes`."""
     memory_bytes: int | None
+    zone: str = ""
 
 
 class TaskRow(Struct, frozen=True):

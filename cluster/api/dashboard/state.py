@@ -84,6 +84,7 @@ def node_row(
         level=level,
         problem=problem,
         address=node.address,
+        zone=node.spec.zone,
         version=node.description.engine_version,
         cpus=node.description.nano_cpus / 1e9 or None,
         memory_bytes=node.description.memory_bytes or None,

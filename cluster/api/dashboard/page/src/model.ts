@@ -22,6 +22,7 @@ export interface Node extends StatusRow {
   role: string;
   state: string;
   availability: string;
+  zone: string;
   address: string;
   version: string;
   cpus: number | null;
@@ -122,7 +123,12 @@ export interface Load {
   sent_bytes: number;
   tunnels: Rates;
 }
-export type Link = [state: string, roundTripMs: number | null, encryptedBytes: number | null];
+export type Link = [
+  state: string,
+  roundTripMs: number | null,
+  encryptedBytes: number | null,
+  address: string,
+];
 export interface Source {
   name: string;
   is_manager: boolean;

@@ -1,5 +1,5 @@
 // Each node with its tasks, and the connectivity between nodes.
-import { useComputed } from "@preact/signals";
+import { computed, useComputed } from "@preact/signals";
 import { useMemo } from "preact/hooks";
 import { ActionButton } from "./actions";
 import { byteRate, count, plural } from "./format";
@@ -8,23 +8,34 @@ import { Badge, Bar, Panel, Problems, Table, mostSevereFirst } from "./parts";
 import { byLevel, cluster, floating, nodes, problems, tasksOfNode } from "./store";
 
 const LEVELS: Record<string, Level> = { alive: "ok", relayed: "warning", suspect: "warning" };
+const PATH_STATES = new Map([
+  ["relayed", "answers only through other nodes"],
+  ["no-tunnel", "answers gossip, but not in the tunnel"],
+  ["suspect", "has stopped answering"],
+  ["dead", "does not answer"],
+]);
+const PATHS_MAX = 50;
+
+/** The nodes, sorted by zone. Those without a zone come last. */
+const byZone = computed(() =>
+  [...nodes.value].sort(
+    (a, b) => Number(!a.zone) - Number(!b.zone) || a.zone.localeCompare(b.zone),
+  ),
+);
 
 export const NodesView = () => (
   <>
     <h1>Nodes</h1>
     <Unscheduled />
-    <div class="grid">
-      {[...nodes.value].sort(byLevel).map((node) => (
-        <NodeCard key={node.id} node={node} />
-      ))}
-    </div>
+    <BrokenPaths />
+    <Zones />
     <Panel
       title="Connectivity"
       hint="Each row shows one node's gossip view of its peers: the round-trip time in milliseconds, and the traffic sent through encrypted tunnels."
     >
       <div class="matrix">
-        <Table label="Connectivity" head={["From", ...nodes.value.map(({ name }) => name)]}>
-          {nodes.value.map((node) => (
+        <Table label="Connectivity" head={["From", ...byZone.value.map(({ name }) => name)]}>
+          {byZone.value.map((node) => (
             <LinkRow key={node.id} node={node} />
           ))}
         </Table>
@@ -32,6 +43,63 @@ export const NodesView = () => (
     </Panel>
   </>
 );
+
+const nameWithZone = ({ name, zone }: Node) => (zone ? `${name} (${zone})` : name);
+
+function Zones() {
+  const zones = [...new Set(byZone.value.map(({ zone }) => zone))];
+  return (
+    <>
+      {zones.map((zone) => (
+        <section key={zone} class="zone">
+          {zones.some(Boolean) && <h2>{zone ? `Zone ${zone}` : "No zone"}</h2>}
+          <div class="grid">
+            {nodes.value
+              .filter((node) => node.zone === zone)
+              .sort(byLevel)
+              .map((node) => (
+                <NodeCard key={node.id} node={node} />
+              ))}
+          </div>
+        </section>
+      ))}
+    </>
+  );
+}
+
+function BrokenPaths() {
+  const paths = byZone.value.flatMap((from) =>
+    byZone.value.flatMap((to) => {
+      const link = cluster.links.value.get(`${from.id} ${to.id}`);
+      return link && link[0] !== "alive" ? [{ from, to, link }] : [];
+    }),
+  );
+  if (!paths.length) return null;
+  // All paths to a node that is down are broken, and must not displace the others.
+  paths.sort((a, b) => Number(a.to.state === "down") - Number(b.to.state === "down"));
+  return (
+    <Panel
+      title="Broken paths"
+      hint="Each address is the one that the first node uses for the second."
+    >
+      <Table label="Broken paths" head={["From", "To", "Address", "State"]}>
+        {paths.slice(0, PATHS_MAX).map(({ from, to, link: [state, , , address] }) => (
+          <tr key={`${from.id} ${to.id}`}>
+            <td>{nameWithZone(from)}</td>
+            <td>{nameWithZone(to)}</td>
+            <td>{address || "unknown"}</td>
+            <td>
+              <Badge level={LEVELS[state] ?? "critical"}>{state}</Badge> {PATH_STATES.get(state)}
+            </td>
+          </tr>
+        ))}
+      </Table>
+      {paths.length > PATHS_MAX && (
+        <p class="hint">{paths.length - PATHS_MAX} more are in the table Connectivity.</p>
+      )}
+    </Panel>
+  );
+}
 
 function Unscheduled() {
   const tasks = tasksOfNode.value.get("");
@@ -123,9 +191,9 @@ function LinkRow({ node }: { node: Node }) {
   const links = cluster.links.value;
   return (
     <tr>
-      <th scope="row">{node.name}</th>
+      <th scope="row">{nameWithZone(node)}</th>
       {cluster.loads.value.has(node.id) ? (
-        nodes.value.map((peer) => linkCell(links.get(`${node.id} ${peer.id}`)))
+        byZone.value.map((peer) => linkCell(links.get(`${node.id} ${peer.id}`)))
       ) : (
         <td colSpan={nodes.value.length}>no report</td>
       )}

@@ -308,11 +308,25 @@ test("guests and floating addresses are shown", ROOT_ONLY, async () => {
   assert.match(await hivewire("top"), /\n198.18.0.200 +w2\n.*\nlegacy +host +w2 +connected/s);
 });
 
+test("nodes are grouped by zone", async () => {
+  await follow("nav a", "Nodes");
+  await see(".node", "w2");
+  assert.equal(await page.locator(".zone > h2").count(), 0);
+  for (const node of ["w1", "w2"]) await hivewire(`node update --label-add zone=home ${node}`);
+  await see(".zone", /^Zone home(?=.*w1ready)(?=.*w2ready)/);
+  await see(".zone", /^No zonem1/);
+  await hivewire("node update --label-add zone=cloud m1");
+  await see(".zone", /^Zone cloudm1/);
+  assert.deepEqual(await page.locator(".zone > h2").allTextContents(), ["Zone cloud", "Zone home"]);
+  await find("h2", "Broken paths").waitFor({ state: "detached" });
+});
+
 test("a killed node is shown as down", async (t) => {
   await follow("nav a", "Nodes");
   const kill = () => hivewire(`local kill w2 --tasks --dir ${directory}`);
   await shows(t, kill, '"down"', ".node.critical", "w2 is down");
   await see(".matrix tr", /^w1.*dead/);
+  await see("[aria-label='Broken paths'] tr", /^w1 \(home\)w2 \(home\)[\d.]+:7946dead/);
   await see(".node.critical .remedy", /hivewire node rm --force [0-9a-z]{25}/);
   await inspect("nodes");
   await follow("nav a", "Stacks");
