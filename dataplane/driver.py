@@ -268,6 +268,11 @@ class Driver(Protocol):
         ...
 
     @property
+    def is_firewall_blocking(self) -> bool:
+        """Whether another program's firewall drops the tasks' traffic by default."""
+        ...
+
+    @property
     def is_wireguard_failing(self) -> bool:
         """Whether the WireGuard sidecar keeps exiting, even if each restart succeeds."""
         ...

@@ -73,6 +73,7 @@ SLOW_START_S = 300.0
 """The same for a task that starts without an error, while other replicas of its service serve."""
 _STOPPING_DAMAGE = (FaultKind.IDENTITY_DAMAGED, FaultKind.RAFT_DAMAGED)
 _OF_SERVICES = (FaultKind.SERVER_ERRORS, FaultKind.NO_RESPONSES, FaultKind.TLS_SECRET_EXPIRED)
+_OF_ALL_TASKS = (FaultKind.DATA_PLANE_FAILED, FaultKind.FIREWALL_BLOCKS)
 _NO_DATA_PLANE = Fault(FaultKind.DATA_PLANE_FAILED)
 _Slots = list[tuple[Task, Task | None]]
 _UPDATES = {
@@ -210,7 +211,7 @@ def _reported(
         peer = snapshot.nodes.get(NodeId(fault.subject))
         if peer and (peer.id in lost or _NO_DATA_PLANE in peer.description.faults):
             continue  # that node's own problem is the cause, and not the link to it
-        affected = about[0] if fault == _NO_DATA_PLANE else fault.subject
+        affected = about[0] if fault.kind in _OF_ALL_TASKS else fault.subject
         subject, services = _resolve(affected, snapshot)
         if fault.kind is FaultKind.PORT_TAKEN:
             services = [it.id for it in snapshot.services.values() if subject in _ports(it)]

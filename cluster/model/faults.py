@@ -33,6 +33,7 @@ class FaultKind(StrEnum):
     DATA_PLANE_FAILED = "data-plane-failed"
     TASK_NETWORK_FAILED = "task-network-failed"
     SIDECAR_FAILED = "sidecar-failed"
+    FIREWALL_BLOCKS = "firewall-blocks"
     PORT_TAKEN = "port-taken"
     ADDRESS_HOOK_FAILED = "address-hook-failed"
     ADDRESS_HELD = "address-held"
@@ -76,6 +77,8 @@ class FaultKind(StrEnum):
     @property
     def since(self) -> Since | None:
         """The protocol level that the managers need to understand this kind."""
+        if self is FaultKind.FIREWALL_BLOCKS:
+            return Since(2, "reports of blocking firewalls")
         if self is FaultKind.BACKUP_FAILED:
             return Since(2, "reports of failed backups")
         return RETAINED_VOLUMES if self is FaultKind.ANONYMOUS_VOLUME else None

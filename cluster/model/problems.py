@@ -96,6 +96,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "cannot start or configure its {subject} sidecar, or the sidecar keeps exiting",
         "Read the error in the daemon's log on {node}. Until it is fixed, drain the node",
     ),
+    FaultKind.FIREWALL_BLOCKS: (
+        WARNING,
+        "has a firewall that drops task traffic, so published ports and egress may fail",
+        "Run `hivewire doctor` on {node}, and then the command that it prints for the firewall",
+    ),
     FaultKind.PORT_TAKEN: (
         WARNING,
         "does not serve published port {subject}, because it cannot bind the port on the host",

@@ -81,6 +81,10 @@ REREAD_S = 60.0
 
 Notifications do not cover most sysctls, nor some routing changes while a plan is being applied.
 """
+FIREWALL_POLL_S = 3.0
+"""Interval for reading other programs' firewalls. Legacy iptables sends no notifications."""
+_FIREWALL_PAUSE_FACTOR = 200
+"""Extends that interval on a host with many rules, to this multiple of the CPU time of a check."""
 _PENDING_POLL_S = 1.0
 _RETRY_S = 60 / REPAIRS_PER_MINUTE_MAX
 """Delay after a failed repair."""
@@ -162,13 +166,15 @@ class KernelDriver:
 
         One task flushes stale conntrack entries at a limited rate. Another repairs changes that
         other programs make to the node's network configuration. A third looks for those that the
-        kernel does not report, and a fourth keeps room in the conntrack table.
+        kernel does not report, a fourth keeps room in the conntrack table, and a fifth follows the
+        host's other firewalls.
         """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._flush_deferred())
             group.create_task(self._watch_for_drift())
             group.create_task(self._reread_periodically())
             group.create_task(self._share_conntrack())
+            group.create_task(self._follow_firewalls())
 
     async def close(self) -> None:
         """Discard the cached state and the flush guard, leaving the node's networking in place.
@@ -403,6 +409,18 @@ class KernelDriver:
             await asyncio.sleep(REREAD_S)
             await self.invalidate(is_partial=True)
 
+    async def _follow_firewalls(self) -> None:
+        def check() -> float:
+            started_s = time.thread_time()
+            self._enforcer.check_firewalls()
+            return time.thread_time() - started_s
+
+        took_s = 0.0
+        while True:
+            await asyncio.sleep(max(FIREWALL_POLL_S, took_s * _FIREWALL_PAUSE_FACTOR))
+            with contextlib.suppress(OSError):  # a plan reports that the namespace is unusable
+                took_s = await asyncio.to_thread(self._on_node, check)
+
     async def _watch_for_drift(self) -> None:
         """Repair external changes to the network as soon as the kernel reports them."""
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -494,6 +512,11 @@ class KernelDriver:
         A key created by a previous daemon is reported until a plan removes the device.
         """
         return self._key.public
+
+    @property
+    def is_firewall_blocking(self) -> bool:
+        """See `Driver.is_firewall_blocking`."""
+        return self._enforcer.is_firewall_blocking
 
     @property
     def is_wireguard_failing(self) -> bool:

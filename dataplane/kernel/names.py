@@ -2,7 +2,7 @@
 
 Every object that the driver creates carries one of these identifiers, and the driver removes no
 others. Devices, nftables tables, routing tables, rules and firewall marks of other programs are
-never modified.
+never modified, except for the addition of `IPTABLES_CHAIN`.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ GUEST_TABLE = f"{TABLE}_guest"
 """Name of the nftables table in a guest's sandbox, and prefix of such tables on the node."""
 GUEST_TABLE_PATTERN = f"{GUEST_TABLE}(_[A-Za-z0-9_-]+)?"
 """Regular expression that matches the names of those tables."""
+IPTABLES_CHAIN = "HIVEWIRE-FORWARD"
+"""Name of the iptables chain that exempts the node's traffic from Docker's drop policy."""
 GUEST_DEVICE = "guest"
 """Name of the interface that leads from a sandbox to its guest."""
 NETNS_DIRECTORY = "netns"

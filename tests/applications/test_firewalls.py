@@ -13,8 +13,10 @@ import pytest
 
 from tests.applications.images import Image
 from tests.applications.lab import Lab, running_lab
+from tests.support.docker_engine import DOCKER_ENGINE, DockerEngine
+from tests.support.prerequisites import requires
 from tests.support.recovery import assert_recovered
-from tests.support.remedies import remedied
+from tests.support.remedies import remedied, wait_for_remedy, wait_until_ended
 
 FIREWALLS = Image("firewalls", ("ufw", "firewalld", "procps"), {})
 ROOT = "/run/firewalls"
@@ -37,19 +39,31 @@ def administer(lab: Lab, script: str) -> None:
     lab["w1"].run(f"chroot {ROOT} sh -ec {shlex.quote(script)}")
 
 
-@pytest.mark.remedy("doctor/firewall", "doctor/data")
+@pytest.mark.remedy("doctor/firewall", "doctor/data", "firewall-blocks")
 def test_ufw_admits_the_cluster(lab: Lab) -> None:
     m1, w1 = lab.nodes
     administer(lab, "ufw logging off; ufw allow 7946; ufw --force enable")
-    with remedied(m1, "data") as remedy:
-        administer(lab, remedy.command("ufw allow"))
+    administer(lab, wait_for_remedy(m1, "data").command("ufw allow"))
+    wait_until_ended(m1, "data")
     assert not lab.answers(w1, 8080)
     with (
+        remedied(m1, "firewall-blocks", "Run `hivewire doctor` on w1"),
         remedied(w1, "firewall", "ufw drops forwarded packets") as forwarding,
         remedied(w1, "firewall", "the firewall denies 8080/tcp") as bypass,
     ):
         administer(lab, forwarding.text.partition("As root: ")[2])
         administer(lab, bypass.command("ufw allow"))
+    assert_recovered(lab)
+
+
+@pytest.mark.remedy("doctor/firewall")
+@requires(DOCKER_ENGINE)
+def test_rejecting_ufw_admits_the_cluster_beside_docker(lab: Lab) -> None:
+    DockerEngine(lab["w1"].run).start()
+    administer(lab, "ufw logging off; ufw default allow; ufw default reject routed")
+    administer(lab, "ufw --force enable")
+    with remedied(lab["w1"], "firewall", "ufw-reject-forward") as remedy:
+        administer(lab, remedy.text.partition("As root: ")[2])
     assert_recovered(lab)
 
 

@@ -55,6 +55,7 @@ class MemoryDriver:
         """Ports that other programs on the host listen on."""
         self.has_reachable_ports = True
         """See `Driver.has_reachable_ports`."""
+        self.is_firewall_blocking = False
         self.is_wireguard_failing = False
         self.tunnel_key = b""
         """See `Driver.tunnel_key`; a dummy key while the plan uses encryption."""

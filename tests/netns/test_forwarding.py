@@ -575,9 +575,13 @@ async def test_host_bridges_switch_frames_but_do_not_route(site: Lab) -> None:
             "iptables -P FORWARD DROP", marks=requires(program("iptables")), id="iptables"
         ),
         pytest.param(
-            "iptables -P FORWARD DROP; iptables -N DOCKER-USER; iptables -A FORWARD -j DOCKER-USER",
-            marks=requires(program("iptables")),
-            id="Docker",
+            "iptables -A FORWARD -j REJECT", marks=requires(program("iptables")), id="final reject"
+        ),
+        pytest.param(
+            "nft 'table inet filter { chain deny { counter reject; }; chain FORWARD "
+            "{ type filter hook forward priority 0; jump deny; }; }'",
+            marks=requires(program("nft")),
+            id="nftables with a final jump",
         ),
     ],
 )

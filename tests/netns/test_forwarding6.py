@@ -38,7 +38,7 @@ from tests.netns.test_forwarding import (
 )
 from tests.netns.test_hostile import PORT
 from tests.netns.world import CLIENT, POOL6, PUBLISHED, SUBNET6, lan6, underlay
-from tests.support.prerequisites import program, requires
+from tests.support.prerequisites import LEGACY_IPTABLES, program, requires
 
 site = ipv4.site
 PRIVATE_HOST = IPv6Address("2001:db8:1::2")
@@ -198,9 +198,14 @@ async def test_ipv6_transit_opens_when_another_program_enables_forwarding(site6:
 
 @pytest.mark.remedy("doctor/firewall")
 @requires(program("ip6tables"))
-async def test_ipv6_firewall_is_reported_only_with_a_dual_stack_network(site6: Lab) -> None:
+@pytest.mark.parametrize(
+    "backend", ["nft", pytest.param("legacy", marks=requires(LEGACY_IPTABLES))]
+)
+async def test_ipv6_firewall_is_reported_only_with_a_dual_stack_network(
+    site6: Lab, backend: str
+) -> None:
     node = site6.nodes[1].namespace
-    shell(node, "ip6tables -P FORWARD DROP")
+    shell(node, f"ip6tables-{backend} -w -P FORWARD DROP")
     assert netns.run_in_namespace(node, firewalls.find_conflicts) == []
 
     await join(site6)

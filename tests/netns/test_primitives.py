@@ -156,7 +156,11 @@ def test_preflight_blames_no_kernel_module_when_nft_cannot_run(
 
 FORWARD = "chain {name} {{ type filter hook forward priority 0; policy {policy}; }}"
 OTHERS = {
-    "Docker": ("ip filter", FORWARD.format(name="FORWARD", policy="drop"), "DOCKER-USER"),
+    "the FORWARD chain of iptables-nft": (
+        "ip filter",
+        FORWARD.format(name="FORWARD", policy="drop"),
+        "mine",
+    ),
     "ufw": ("ip filter", FORWARD.format(name="FORWARD", policy="drop"), "ufw-user-forward"),
     "firewalld": ("inet firewalld", FORWARD.format(name="any", policy="accept"), "trusted"),
     "the nftables chain inet mine fw": (
@@ -186,6 +190,16 @@ def test_blocking_firewall_is_reported_until_ingress_is_allowed(place: Path, fir
     assert [line.partition(" drops ")[0] for line in findings] == [firewall]
     accept_rule = f'add rule {table} {chain} iifname "vx-ing" accept'
     assert netns.run_in_namespace(place, lambda: run(accept_rule)) == []
+
+
+@pytest.mark.parametrize(
+    "rules", ["ip saddr 192.0.2.1 drop", "meta mark set 1", "accept; drop", "return; reject"]
+)
+def test_firewall_that_accepts_by_default_is_not_reported(place: Path, rules: str) -> None:
+    forward = "chain fw { type filter hook forward priority 0; jump user; }"
+    table = f"table inet mine {{ chain unused {{ drop; }}; chain user {{ {rules}; }}; {forward}; }}"
+    netns.run_in_namespace(place, lambda: LibraryNft().run(table))
+    assert netns.run_in_namespace(place, firewalls.find_conflicts) == []
 
 
 def test_suggested_nft_command_resolves_the_conflict(place: Path) -> None:

@@ -134,6 +134,12 @@ KERNEL_NETWORKING = Prerequisite(
     (NAMESPACES, LIBNFTABLES, *map(program, ("nft", "ip", "bridge"))),
 )
 """The test process itself can run the kernel driver."""
+LEGACY_IPTABLES = Prerequisite(
+    "the legacy backend of iptables",
+    "run as root on a kernel with CONFIG_IP_NF_FILTER and CONFIG_IP6_NF_FILTER",
+    succeeds("unshare --net sh -ec 'iptables-legacy -w -N probe; ip6tables-legacy -w -N probe'"),
+    (program("iptables-legacy"),),
+)
 SOCKET_DESTROY = Prerequisite(
     "permission and kernel support to abort sockets",
     "run as root on a kernel with CONFIG_INET_DIAG_DESTROY",

@@ -368,6 +368,8 @@ class Agent:
             faults.append(Fault(FaultKind.SIDECAR_FAILED, "DNS"))
         if self._data_plane.guest_tunnels.is_failing or self.driver.is_wireguard_failing:
             faults.append(Fault(FaultKind.SIDECAR_FAILED, "WireGuard"))
+        if self.driver.is_firewall_blocking:
+            faults.append(Fault(FaultKind.FIREWALL_BLOCKS))
         if not os.access(self._config.data_root, os.W_OK):
             faults.append(Fault(FaultKind.DISK_READ_ONLY))
         now = asyncio.get_running_loop().time()

@@ -10,7 +10,8 @@ from dataplane.diff import Operation, forbidden_flows
 from dataplane.driver import DriverError, T
 from dataplane.kernel.apply.known_state import FoundState
 from dataplane.kernel.executor import Executor, OperationFailures
-from dataplane.kernel.host import forwarding, forwarding6, policy_routing
+from dataplane.kernel.host import firewalls, forwarding, forwarding6, policy_routing, tailscale
+from dataplane.kernel.host.docker_rules import DockerRules
 from dataplane.kernel.rules.flush_guard import FlushGuard
 from dataplane.state import IngressRules, NodeState
 
@@ -26,6 +27,9 @@ class Enforcer:
     def __init__(self, run_directory: Path) -> None:
         self._run_directory = run_directory
         self._guard = FlushGuard()
+        self._docker = DockerRules()
+        self.is_firewall_blocking = False
+        """The result of the last `check_firewalls`."""
         self.enforced: IngressRules | None = None
         """The rules whose restrictions all established connections are known to meet."""
 
@@ -44,8 +48,10 @@ class Enforcer:
             self.enforced = None
             self._configure(forwarding.restore)
             self._guard.remove()
+            self._docker.set_versions(set())
         else:
             self._guard.prepare(desired)
+            self._docker.set_versions({4, 6} if has_ipv6 else {4})
 
         failures = executor.execute(todo)
         self._guard.update()
@@ -66,8 +72,22 @@ class Enforcer:
             found.corrected.extend(self._configure(forwarding6.enable))
         return failures
 
+    def check_firewalls(self) -> None:
+        """Repair the exception to Docker's policy, and look for firewalls that still drop traffic.
+
+        This may run concurrently with `execute`.
+        """
+        self._docker.repair()
+        conflicts: list[str] = []
+        if (rules := self.enforced) is not None:
+            conflicts += firewalls.find_conflicts()
+            if tailscale.is_running():
+                conflicts += tailscale.find_conflicts(rules.base.pool)
+        self.is_firewall_blocking = bool(conflicts)
+
     def close(self) -> None:
         """Remove the flush guard, and leave the rules in place."""
+        self._docker.set_versions(None)
         self._guard.remove()
 
     def _configure(self, action: Callable[[Path], T]) -> T:

@@ -1,8 +1,9 @@
 """Detects host firewalls that drop forwarded packets, and suggests a command to allow them.
 
 A packet must be accepted by every base chain of a netfilter hook, so hivewire's rules cannot
-override another firewall. hivewire does not modify other programs' tables; it reports a command for
-the operator to run. A table with a rule that mentions the ingress VXLAN device counts as fixed.
+override another firewall. Except for Docker's policy (`docker_rules`), hivewire leaves that to the
+operator. A firewall counts as blocking if it drops by default: by its policy, or by a rule without
+conditions. A table with a rule that mentions the ingress VXLAN device counts as fixed.
 From outside, the suggested rules accept only published ports (DNAT) and replies, so the other
 firewall remains a second barrier behind `filter_rules`.
 
@@ -11,16 +12,16 @@ Source: iptables(8) with its variants -nft and -legacy, ufw(8), firewall-cmd(1).
 
 from __future__ import annotations
 
-import shutil
-import subprocess
-from collections.abc import Collection
-from pathlib import Path
+import re
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
 
-from dataplane.kernel.names import INGRESS_DEVICE, INSIDE_GROUP, PORT_PREFIX, TABLE
+from dataplane.kernel.host import iptables
+from dataplane.kernel.names import INGRESS_DEVICE, INSIDE_GROUP, IPTABLES_CHAIN, PORT_PREFIX, TABLE
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netlink.dumps import Chain
-from dataplane.kernel.netlink.rtnetlink import AF_INET6
+from dataplane.kernel.netlink.rtnetlink import AF_INET, AF_INET6
 
 _DEVICES = (INGRESS_DEVICE, f"{PORT_PREFIX}+")
 _IPTABLES_MATCHES = (
@@ -39,13 +40,41 @@ _NFT_MATCHES = (
 TAILSCALE_CHAIN = "ts-input"
 """Tailscale's input chain. Its rules do not affect forwarding; see the `tailscale` module."""
 _FIREWALLD_TABLE = "firewalld"
-_CHAINS = {"DOCKER-USER": "Docker", "ufw-user-forward": "ufw", "ufw6-user-forward": "ufw"}
-"""The program that owns a table, by a chain that identifies it. Docker is listed first because its
-chain is evaluated first.
-"""
-_LEGACY = "iptables-legacy"
-_LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
-_LEGACY_TIMEOUT_S = 5.0
+_IGNORED_CHAINS = (TAILSCALE_CHAIN, IPTABLES_CHAIN)
+"""The chains that mention the ingress device without showing that the operator has allowed it."""
+_UFW_CHAINS = {"ufw-user-forward", "ufw6-user-forward"}
+_VERSIONS = {AF_INET: 4, AF_INET6: 6}
+_UNCONDITIONAL = r'(\S+)( -m comment --comment (".*"|\S+))? -j '
+"""Matches a rule of `iptables -S` from its chain up to its target, in Python and in `sed -E`."""
+_DROPS = ("DROP", "REJECT")
+_POLICY = ""
+
+
+@dataclass(frozen=True, slots=True)
+class _Firewall:
+    """Another program's base chain on the forward hook."""
+
+    chain: Chain
+    siblings: Collection[str]
+    """The names of the chains of its table."""
+    unconditional: Sequence[tuple[str, str]]
+    """The chain and the target of each rule in its table that matches all packets."""
+
+    def dropping_chain(self) -> str | None:
+        """Return the chain that drops by default, or `_POLICY`, or None if packets pass."""
+        policy = (_POLICY, "DROP" if self.chain.is_drop else "ACCEPT")
+        name, target = next(self._verdicts(self.chain.name, set()), policy)
+        return name if target in _DROPS else None
+
+    def _verdicts(self, name: str, visited: set[str]) -> Iterator[tuple[str, str]]:
+        visited.add(name)
+        for target in (target for chain, target in self.unconditional if chain == name):
+            if target == "RETURN":
+                return
+            if target in (*_DROPS, "ACCEPT", IPTABLES_CHAIN):
+                yield name, target
+            elif target not in visited:
+                yield from self._verdicts(target, visited)
 
 
 def find_conflicts() -> list[str]:
@@ -57,94 +86,109 @@ def find_conflicts() -> list[str]:
     try:
         with Channel(NETLINK_NETFILTER) as channel:
             chains = dumps.read_all_chains(channel.dump(dumps.list_chains()))
-            has_ipv6 = any((it.family, it.table) == (AF_INET6, TABLE) for it in chains)
-            chains = [chain for chain in chains if has_ipv6 or chain.family != AF_INET6]
-            blocking = [chain for chain in chains if _is_blocking(chain)]
-            # A host may have thousands of rules, so read them only if a chain could block traffic.
-            rules = channel.dump(dumps.list_rules()) if blocking else []
+            own_families = {it.family for it in chains if it.table == TABLE}
+            unused = {AF_INET6} - own_families
+            firewalls = list(_read(channel, [it for it in chains if it.family not in unused]))
     except OSError:
         return []
-    allowed = dumps.tables_mentioning(rules, INGRESS_DEVICE, ignored_chain=TAILSCALE_CHAIN)
-    found = [
-        _describe_chain(
-            chain,
-            {it.name for it in chains if (it.family, it.table) == (chain.family, chain.table)},
-        )
-        for chain in blocking
-        if (chain.family, chain.table) not in allowed
-    ]
-    return [*dict.fromkeys(found), *legacy_conflicts(legacy_rules())]
+    is_member = AF_INET in own_families
+    found = [text for it in firewalls for text in _nft_conflicts(it, is_member=is_member)]
+    for family in sorted(_VERSIONS.keys() - unused):
+        rules = iptables.legacy_rules(_VERSIONS[family])
+        found += legacy_conflicts(rules, family, is_member=is_member)
+    return list(dict.fromkeys(found))
 
 
-def legacy_conflicts(rules: str) -> list[str]:
+def legacy_conflicts(rules: str, family: int = AF_INET, *, is_member: bool = False) -> list[str]:
     """Return a message with a fix if the legacy iptables rules drop forwarded packets.
 
     Args:
-        rules: Output of `iptables-legacy -S`.
+        rules: Output of `iptables-legacy -S` or `ip6tables-legacy -S`.
+        family: The address family of those rules.
+        is_member: Whether the node is in a cluster, so that `docker_rules` should have acted.
     """
-    others = (line for line in rules.splitlines() if TAILSCALE_CHAIN not in line)
-    if "-P FORWARD DROP" not in rules or any(INGRESS_DEVICE in line for line in others):
+    if set(re.findall(rf"(?m)^-A (\S+) .*{INGRESS_DEVICE}", rules)).difference(_IGNORED_CHAINS):
         return []
-    chains = {line.split()[1] for line in rules.splitlines() if line.startswith("-N ")}
-    return [_describe_iptables(_LEGACY, chains)]
+    firewall = _Firewall(
+        Chain(family, "filter", "FORWARD", is_drop="-P FORWARD DROP" in rules),
+        re.findall(r"(?m)^-N (\S+)", rules),
+        [(it[0], it[-1]) for it in re.findall(rf"(?m)^-A {_UNCONDITIONAL}(\S+)", rules)],
+    )
+    return _iptables_conflicts(firewall, iptables.LEGACY[_VERSIONS[family]], is_member=is_member)
 
 
-def _is_blocking(chain: Chain) -> bool:
-    # firewalld's chain has an accept policy, but its last rule rejects.
-    is_dropping = chain.is_drop or chain.table == _FIREWALLD_TABLE
-    return chain.is_forward and is_dropping and chain.table != TABLE
+def _read(channel: Channel, chains: Sequence[Chain]) -> Iterator[_Firewall]:
+    """Yield the firewalls among `chains` in which the operator has not allowed the node."""
+    for chain in chains:
+        if not chain.is_forward or chain.table == TABLE:
+            continue
+        table = (chain.family, chain.table)
+        rules = channel.dump(dumps.list_table_rules(chain.table, chain.family))
+        allowed = dumps.tables_mentioning(rules, INGRESS_DEVICE, ignored_chains=_IGNORED_CHAINS)
+        if table not in allowed:
+            siblings = {it.name for it in chains if (it.family, it.table) == table}
+            yield _Firewall(chain, siblings, dumps.read_unconditional_rules(rules))
 
 
-def _describe_chain(chain: Chain, siblings: Collection[str]) -> str:
+def _nft_conflicts(firewall: _Firewall, *, is_member: bool) -> list[str]:
+    chain = firewall.chain
     if chain.table == _FIREWALLD_TABLE:
         devices = " ".join(f"--add-interface={device}" for device in _DEVICES)
         remedy = f"firewall-cmd --permanent --zone=trusted {devices} && firewall-cmd --reload"
-        return _finding("firewalld", remedy)
-    if chain.name == "FORWARD":
-        return _describe_iptables("ip6tables" if chain.family == AF_INET6 else "iptables", siblings)
+        return [_finding("firewalld", remedy)]
+    if (chain.table, chain.name) == ("filter", "FORWARD") and chain.family in _VERSIONS:
+        program = iptables.NFT[_VERSIONS[chain.family]]
+        return _iptables_conflicts(firewall, program, is_member=is_member)
+    if firewall.dropping_chain() is None:
+        return []
     location = f"{chain.family_name} {chain.table} {chain.name}"
     remedy = " && ".join(f"nft 'insert rule {location} {match} accept'" for match in _NFT_MATCHES)
-    return _finding(f"the nftables chain {location}", remedy)
+    return [_finding(f"the nftables chain {location}", remedy)]
 
 
-def _describe_iptables(command: str, chains: Collection[str]) -> str:
-    chain, owner = next(
-        ((c, owner) for c, owner in _CHAINS.items() if c in chains), ("FORWARD", "")
-    )
-    if owner == "ufw":
-        # `ufw route` cannot match the state of a connection.
-        six = "6" if command == "ip6tables" else ""
-        rule = f"-A ufw{six}-before-forward $m -j ACCEPT"
-        do = f'sed -i "/^# End required lines/a {rule}" /etc/ufw/before{six}.rules'
-    else:
-        do = f"{command} -I {chain} $m -j ACCEPT"
-    reload = "; ufw reload" if owner == "ufw" else ""
+def _iptables_conflicts(firewall: _Firewall, program: str, *, is_member: bool) -> list[str]:
+    if (dropping := firewall.dropping_chain()) is None:
+        return []
+    owner = f"the {dropping or 'FORWARD'} chain of {program}"
+    if any(chain == "FORWARD" and to.startswith("DOCKER") for chain, to in firewall.unconditional):
+        if dropping != _POLICY:
+            return [_finding(owner, _remedy_beside_docker(program, dropping))]
+        missing = (
+            "Docker drops forwarded packets, and the daemon has not added its exception. If this "
+            f"lasts, read the error in the daemon's log. It needs {program} and a kernel module. "
+            "As root: apt install iptables && modprobe xt_devgroup"
+        )
+        return [missing] if is_member else []
+    if _UFW_CHAINS.isdisjoint(firewall.siblings):
+        return [_finding(owner, _for_each_match(f"{program} -w -I FORWARD $m -j ACCEPT"))]
+    # `ufw route` cannot match the state of a connection.
+    six = "6" if firewall.chain.family == AF_INET6 else ""
+    rule = f"-A ufw{six}-before-forward $m -j ACCEPT"
+    edit = f'sed -i "/^# End required lines/a {rule}" /etc/ufw/before{six}.rules'
+    return [_finding("ufw", f"{_for_each_match(edit)}; ufw reload")]
+
+
+def _remedy_beside_docker(program: str, dropping: str) -> str:
+    """Return a command that leads to `docker_rules`. An ACCEPT would open Docker's containers."""
+    if dropping.startswith("ufw"):
+        return "ufw default deny routed && ufw reload"
+    if dropping != "FORWARD":
+        return _for_each_match(f"{program} -w -I {dropping} $m -j RETURN")
+    as_deletion = f"sed -nE 's/^-A ({_UNCONDITIONAL}(DROP|REJECT))/-D \\1/p'"
+    delete = f"{program} -w -S FORWARD | {as_deletion} | xargs -L1 {program} -w"
+    return f"{program} -w -P FORWARD DROP && {delete}"
+
+
+def _for_each_match(command: str) -> str:
     # Use `sh` explicitly, because zsh would not split $m into words.
     matches = " ".join(f'"{match}"' for match in _IPTABLES_MATCHES)
-    remedy = f"sh -c 'for m in {matches}; do {do}; done{reload}'"
-    return _finding(owner or f"the FORWARD policy of {command}", remedy)
+    return f"sh -c 'for m in {matches}; do {command}; done'"
 
 
 def _finding(owner: str, remedy: str) -> str:
     return (
         f"{owner} drops forwarded packets, so published ports and outbound connections from "
         "tasks may fail. This command opens all published ports, whatever the firewall's input "
-        f"rules say; the label hivewire.port.PORT.from restricts one. As root: {remedy}"
+        "rules say; the label hivewire.port.PORT.from restricts one. Unless you use ufw or "
+        f"firewalld, make the same change in your saved rules. As root: {remedy}"
     )
-
-
-def legacy_rules() -> str:
-    """Return the output of `iptables-legacy -S`, or "" if the legacy filter table is not in use.
-
-    The command is skipped in that case, because running it would load the table.
-    """
-    try:
-        if "filter" not in _LEGACY_TABLES.read_text().split() or shutil.which(_LEGACY) is None:
-            return ""
-        command = [_LEGACY, "-w", "-S"]
-        listed = subprocess.run(
-            command, capture_output=True, text=True, timeout=_LEGACY_TIMEOUT_S, check=False
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return ""
-    return listed.stdout

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Network
+from pathlib import Path
 
 from dataplane.addressing import SHARED_SPACE
-from dataplane.kernel.host import firewalls
+from dataplane.kernel.host import iptables
 from dataplane.kernel.host.firewalls import TAILSCALE_CHAIN
 from dataplane.kernel.names import INGRESS_DEVICE, PORT_PREFIX
 from dataplane.kernel.netlink import dumps
@@ -23,6 +24,11 @@ from dataplane.kernel.netlink.dumps import Chain, FilterRule
 _DEVICE = "tailscale0"
 _IPTABLES_RULE = f"-A {TAILSCALE_CHAIN} -s {SHARED_SPACE} ! -i {_DEVICE} -j DROP"
 _OUR_DEVICES = (INGRESS_DEVICE, f"{PORT_PREFIX}+", "lo")
+
+
+def is_running() -> bool:
+    """Return whether Tailscale's interface exists in the calling thread's network namespace."""
+    return Path("/proc/sys/net/ipv4/conf", _DEVICE).exists()
 
 
 def find_conflicts(pool: IPv4Network) -> list[str]:
@@ -39,7 +45,7 @@ def find_conflicts(pool: IPv4Network) -> list[str]:
     except OSError:
         rules = []
     found = [_explain(chain, pool) for chain in _blocking_chains(rules)]
-    return [*found, *legacy_conflicts(firewalls.legacy_rules(), pool)]
+    return [*found, *legacy_conflicts(iptables.legacy_rules(), pool)]
 
 
 def legacy_conflicts(rules: str, pool: IPv4Network) -> list[str]:

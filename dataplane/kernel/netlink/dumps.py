@@ -6,7 +6,7 @@ Source: rtnetlink(7), linux/rtnetlink.h, linux/netfilter/nf_tables.h.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 
@@ -34,11 +34,13 @@ _NFTA_LOOKUP_SET, _NFTA_IMMEDIATE_DATA, _NFTA_COUNTER_PACKETS, _NFTA_DATA_VALUE 
 _NFTA_SET_ELEM_KEY, _NFTA_SET_ELEM_DATA, _NFTA_SET_ELEM_EXPR = 1, 2, 7
 _NFTA_SET_ELEM_EXPIRATION = 5
 _NFTA_CMP_OP, _NFTA_CMP_DATA, _NFT_CMP_EQ, _NFT_CMP_NEQ = 2, 3, 0, 1
-_NFTA_DATA_VERDICT, _NFTA_VERDICT_CODE = 2, 1
+_NFTA_DATA_VERDICT, _NFTA_VERDICT_CODE, _NFTA_VERDICT_CHAIN = 2, 1, 2
+_NFTA_EXTENSION_NAME = 1
 _NFT_GETSETELEM = (10 << 8) | 13
 _NFTA_SET_ELEM_LIST_TABLE, _NFTA_SET_ELEM_LIST_SET, _NFTA_SET_ELEM_LIST_ELEMENTS = 1, 2, 3
 _NF_INET_FORWARD = 2
 _NF_DROP = 0
+_VERDICTS = {_NF_DROP: "DROP", 1: "ACCEPT", -5: "RETURN"}
 FAMILY_NAMES = {1: "inet", 2: "ip"}
 """Names of the nftables families that process IPv4 packets (NFPROTO_INET and NFPROTO_IPV4)."""
 _ADDRESS_BYTES, _IPV6_ADDRESS_BYTES = 4, 16
@@ -322,9 +324,13 @@ def list_rules() -> Message:
     return Message(_NFT_GETRULE, 0, bytes(4))
 
 
-def list_table_rules(table: str) -> Message:
-    """Build a dump request for the rules of the nftables tables named `table`, in any family."""
-    return Message(_NFT_GETRULE, 0, bytes(4) + attribute_text(_NFTA_RULE_TABLE, table))
+def list_table_rules(table: str, family: int = 0) -> Message:
+    """Build a dump request for the rules of one nftables table.
+
+    Without `family`, the kernel selects the first table with that name.
+    """
+    named = attribute_text(_NFTA_RULE_TABLE, table)
+    return Message(_NFT_GETRULE, 0, bytes([family, 0, 0, 0]) + named)
 
 
 def count_packets(dump: Iterable[Received]) -> int:
@@ -337,22 +343,56 @@ def count_packets(dump: Iterable[Received]) -> int:
 
 
 def tables_mentioning(
-    dump: Iterable[Received], word: str, *, ignored_chain: str = ""
+    dump: Iterable[Received], word: str, *, ignored_chains: Container[str] = ()
 ) -> set[tuple[int, str]]:
     """Return (address family, table name) for each table with a rule that contains `word`.
 
     Args:
         dump: The response to `list_rules`.
         word: Text to search for in the encoded rules, such as an interface name.
-        ignored_chain: Name of a chain whose rules are skipped.
+        ignored_chains: Names of the chains whose rules are skipped.
     """
     found: set[tuple[int, str]] = set()
     for received in dump:
         if word.encode() in received.body:
             (family, _), attributes = _split(_NFGENMSG, received.body)
-            if text(attributes.get(_NFTA_RULE_CHAIN, b"")) != ignored_chain:
+            if text(attributes.get(_NFTA_RULE_CHAIN, b"")) not in ignored_chains:
                 found.add((family, text(attributes.get(_NFTA_RULE_TABLE, b""))))
     return found
+
+
+def read_unconditional_rules(dump: Iterable[Received]) -> list[tuple[str, str]]:
+    """Return (chain, target) for each dumped nftables rule that matches all packets.
+
+    A target is the name of a chain, or a verdict as iptables spells it, such as `DROP`.
+    """
+    found: list[tuple[str, str]] = []
+    for received in dump:
+        _, attributes = _split(_NFGENMSG, received.body)
+        expressions = attributes.get(_NFTA_RULE_EXPRESSIONS, b"")
+        if target := _unconditional_target(expressions):
+            found.append((text(attributes.get(_NFTA_RULE_CHAIN, b"")), target))
+    return found
+
+
+def _unconditional_target(expressions: bytes) -> str:
+    for expression in unpack_list(expressions):
+        data = _inner(expression, _NFTA_EXPR_DATA)
+        match text(_inner(expression, _NFTA_EXPR_NAME)):
+            case "counter" | "log":
+                continue
+            case "match" if text(_inner(data, _NFTA_EXTENSION_NAME)) == "comment":
+                continue
+            case "target":
+                return text(_inner(data, _NFTA_EXTENSION_NAME))
+            case "reject":
+                return "REJECT"
+            case "immediate" if verdict := _inner(data, _NFTA_IMMEDIATE_DATA, _NFTA_DATA_VERDICT):
+                code = int.from_bytes(_inner(verdict, _NFTA_VERDICT_CODE), signed=True)
+                return _VERDICTS.get(code) or text(_inner(verdict, _NFTA_VERDICT_CHAIN))
+            case _:
+                break
+    return ""
 
 
 def read_filter_rules(dump: Iterable[Received]) -> list[FilterRule]:

@@ -456,7 +456,7 @@ cluster.dispatch.messages.FullAssignment:
 cluster.dispatch.messages.Heartbeat:
   allowance_s: [float(ge=0 le=30.0), true, null]
   conditions: [frozenset(Condition), true, null]
-  faults: [vartuple(Fault max_length=432), true, null]
+  faults: [vartuple(Fault max_length=448), true, null]
   is_restarting: [bool, true, null]
   number: [int, false, null]
 cluster.dispatch.messages.HeartbeatAck:
@@ -891,6 +891,7 @@ cluster.model.faults.FaultKind:
   DATA_PLANE_FAILED: ['''data-plane-failed''', false, null]
   DISK_NOT_MOUNTED: ['''disk-not-mounted''', false, null]
   DISK_READ_ONLY: ['''disk-read-only''', false, null]
+  FIREWALL_BLOCKS: ['''firewall-blocks''', false, null]
   GOSSIP_KEY_DAMAGED: ['''gossip-key-damaged''', false, null]
   HOST_CHANGED: ['''host-changed''', false, null]
   HOST_IS_COPY: ['''host-is-copy''', false, null]
@@ -1961,6 +1962,7 @@ dataplane.kernel.names:
   GUEST_TABLE_PATTERN: ['hivewire_guest(_[A-Za-z0-9_-]+)?', true, null]
   INGRESS_DEVICE: [vx-ing, true, null]
   INSIDE_GROUP: ['18519', true, null]
+  IPTABLES_CHAIN: [HIVEWIRE-FORWARD, true, null]
   MARK: ['1213661184', true, null]
   MARK_MASK: ['4294963200', true, null]
   NEEDS_EGRESS_BIT: ['536870912', true, null]

@@ -30,12 +30,12 @@ def test_unshare_error_names_the_blocking_sysctl(tmp_path: Path, name: str, valu
 
 
 def test_legacy_drop_policy_is_reported_until_ingress_is_allowed() -> None:
-    docker = "-P INPUT ACCEPT\n-P FORWARD DROP\n-N DOCKER-USER\n-A FORWARD -j DOCKER-USER\n"
-    (finding,) = legacy_conflicts(docker)
+    rules = "-P INPUT ACCEPT\n-P FORWARD DROP\n"
+    (finding,) = legacy_conflicts(rules)
 
-    assert finding.startswith("Docker drops")
-    assert "iptables-legacy -I DOCKER-USER" in finding
-    assert legacy_conflicts(docker + "-A DOCKER-USER -i vx-ing -j ACCEPT\n") == []
+    assert finding.startswith("the FORWARD chain of iptables-legacy drops")
+    assert "iptables-legacy -w -I FORWARD" in finding
+    assert legacy_conflicts(rules + "-A FORWARD -i vx-ing -j ACCEPT\n") == []
     assert legacy_conflicts("-P FORWARD ACCEPT\n") == []
 
 

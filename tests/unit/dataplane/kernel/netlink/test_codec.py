@@ -72,6 +72,7 @@ def test_parsers_raise_only_malformed_error_on_arbitrary_body(body: bytes, kind:
         lambda found: dumps.read_chains(found, "hivewire"),
         dumps.read_all_chains,
         dumps.read_filter_rules,
+        dumps.read_unconditional_rules,
         lambda dump: dumps.tables_mentioning(dump, "vx-ing"),
     )
     for read in readers:

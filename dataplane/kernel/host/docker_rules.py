@@ -1,0 +1,122 @@
+"""Exempts the node's traffic from the drop policy that a Docker Engine gives the FORWARD chain.
+
+The exception is a chain of its own, to which the last rule of FORWARD jumps. It thus overrides only
+the policy, and no rule of Docker or of the operator. It accepts nothing from or to Docker's
+bridges. Like the node's other rules, it outlasts the daemon.
+
+Source: Docker's "Packet filtering and firewalls"; iptables-extensions(8); decision 0081.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import socket
+import threading
+from collections.abc import Set as AbstractSet
+
+from dataplane.kernel.host import iptables
+from dataplane.kernel.names import INGRESS_DEVICE, INSIDE_GROUP, IPTABLES_CHAIN
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
+
+logger = logging.getLogger(__name__)
+
+_JUMP = f"FORWARD -j {IPTABLES_CHAIN}"
+_ISOLATION_CHAIN = "DOCKER-ISOLATION-STAGE-2"
+"""Drops the packets to each of Docker's bridges, from the moment that Docker creates it.
+
+Docker leaves those to the policy before version 28, and drops them itself since.
+"""
+_BRIDGE = re.compile(
+    rf"^-A (?:DOCKER-(?:ISOLATION|BRIDGE|INTERNAL)|{IPTABLES_CHAIN}).* -o (\S+)", re.MULTILINE
+)
+_ACCEPTED = (
+    f"! -i {INGRESS_DEVICE} -m devgroup --src-group {INSIDE_GROUP:#x}",
+    f"-i {INGRESS_DEVICE} -m devgroup --dst-group {INSIDE_GROUP:#x}",
+    f"-i {INGRESS_DEVICE} -m conntrack --ctstate RELATED,ESTABLISHED",
+    f"-m devgroup --dst-group {INSIDE_GROUP:#x} -m conntrack --ctstate RELATED,ESTABLISHED,DNAT",
+)
+"""Spelled as `iptables -S` prints them. From outside, only published ports and replies pass."""
+
+
+def changes(listing: str, interfaces: AbstractSet[str], *, is_forwarding: bool) -> list[str]:
+    """Return the iptables-restore commands that add, correct or remove the exception (pure).
+
+    Args:
+        listing: Output of `iptables -S`.
+        interfaces: Names of the host's network interfaces.
+        is_forwarding: Whether the node forwards packets of this table's IP version.
+    """
+    lines = listing.splitlines()
+    forward = [it for it in lines if it.startswith("-A FORWARD ")]
+    clear = [f":{IPTABLES_CHAIN} - [0:0]", *[f"-D {_JUMP}"] * forward.count(f"-A {_JUMP}")]
+    has_docker = any(" -j DOCKER" in it for it in forward)
+    if not (is_forwarding and has_docker and "-P FORWARD DROP" in lines):
+        return [*clear, f"-X {IPTABLES_CHAIN}"] if f"-N {IPTABLES_CHAIN}" in lines else []
+
+    # A restarting Docker empties its chains, so this one remembers each bridge while it exists.
+    bridges = sorted(interfaces & set(_BRIDGE.findall(listing)))
+    rules = [f"{side} {bridge} -j RETURN" for bridge in bridges for side in ("-i", "-o")]
+    if f"-N {_ISOLATION_CHAIN}" in lines:
+        rules.append(f"-j {_ISOLATION_CHAIN}")
+    rules += [f"{match} -j ACCEPT" for match in _ACCEPTED]
+    desired = [f"-A {_JUMP}", *(f"-A {IPTABLES_CHAIN} {rule}" for rule in rules)]
+    found = [it for it in lines if it.startswith((f"-A {_JUMP}", f"-A {IPTABLES_CHAIN} "))]
+    return [] if found == desired and forward[-1] == desired[0] else [*clear, *desired]
+
+
+class DockerRules:
+    """Maintains the exception in the calling thread's network namespace. It is thread-safe.
+
+    Failures are only logged. `firewalls.find_conflicts` reports a missing exception.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._versions: AbstractSet[int] | None = None
+        self._failing: set[str] = set()
+        """The programs whose failure has been logged."""
+
+    def set_versions(self, versions: AbstractSet[int] | None) -> None:
+        """Keep the exception for exactly these IP versions. None leaves the rules as they are."""
+        if versions != self._versions:
+            self._versions = versions
+            self.repair()
+
+    def repair(self) -> None:
+        """Bring the exception up to date in each table that Docker uses."""
+        with self._lock:
+            if (versions := self._versions) is None:
+                return
+            for version, program in (*iptables.NFT.items(), *iptables.LEGACY.items()):
+                try:
+                    _update(program, version, is_forwarding=version in versions)
+                    self._failing.discard(program)
+                except OSError as error:
+                    if program not in self._failing:
+                        logger.warning("failed to update iptables, will retry: error=%s", error)
+                    self._failing.add(program)
+
+
+def _update(program: str, version: int, *, is_forwarding: bool) -> None:
+    is_legacy = program == iptables.LEGACY[version]
+    listing = iptables.legacy_rules(version) if is_legacy else _nft_rules(version)
+    if not listing:
+        return
+    interfaces = {name for _, name in socket.if_nameindex()}
+    if commands := changes(listing, interfaces, is_forwarding=is_forwarding):
+        transaction = "\n".join(["*filter", *commands, "COMMIT\n"])
+        iptables.run(f"{program}-restore", "--noflush", transaction)
+        logger.info("exception to Docker's forward policy updated: program=%s", program)
+
+
+def _nft_rules(version: int) -> str:
+    """Return the output of `iptables-nft -S`, or "" if Docker has not used that table."""
+    with Channel(NETLINK_NETFILTER) as channel:
+        chains = dumps.read_chains(channel.dump(dumps.list_chains()), "filter")
+    family = {4: socket.AF_INET, 6: socket.AF_INET6}[version]
+    is_used = any(
+        it == family and name.startswith(("DOCKER", IPTABLES_CHAIN)) for it, name in chains
+    )
+    return iptables.run(iptables.NFT[version], "-S") if is_used else ""
