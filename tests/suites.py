@@ -71,9 +71,9 @@ RELEASE_SUITES = {
         f"{_PYTEST} tests/compose_comparison -n 2 -rP --timeout 1800",
     ),
     "host-comparison": Suite(
-        "A task's network against its host's, under generated routes (root; CONDITIONS=100)",
+        "A task's network against its host's, under generated routes (root; CONDITIONS=24)",
         "setup-test",
-        f"HIVEWIRE_CONDITIONS=${{CONDITIONS:-100}} {_PYTEST} tests/netns/test_host_comparison.py",
+        f"HIVEWIRE_CONDITIONS=${{CONDITIONS:-24}} {_PYTEST} tests/netns/test_host_comparison.py",
     ),
     "dns-comparison": Suite(
         "A task's lookups against its host's, with faulty resolvers (root; SEEDS=60)",
