@@ -40,6 +40,7 @@ from cluster.agent.state_file import AgentState
 from cluster.agent.state_saver import StateSaver
 from cluster.agent.tasks import local_restart
 from cluster.agent.tasks.container_runner import ContainerRunner, LocalContainers
+from cluster.agent.tasks.dns_watch import follow_host_dns
 from cluster.agent.tasks.files import Contents
 from cluster.agent.tasks.guest_runner import GuestRunner
 from cluster.agent.tasks.inherited import InheritedTasks
@@ -213,6 +214,7 @@ class TaskManager:
                     self._reconcile(self._received)
                 group.create_task(self.network.run())
                 group.create_task(self._listeners.run())
+                group.create_task(follow_host_dns(self.node, self._tasks, self.runtime))
                 group.create_task(self._save_changes())
                 group.create_task(self.saver.record_uptime(self.now))
         finally:

@@ -7,8 +7,10 @@ directory.
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import socket
+import zlib
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -44,6 +46,7 @@ _MOUNTS = "mounts.json"
 _USER = "user.json"
 _HOSTNAME_LENGTH = 12
 """Length of the task ID prefix that is the default hostname, as in Docker."""
+_RESOLV_CONF_BYTES_MAX = 1 << 16
 _LOCALHOST = """\
 127.0.0.1\tlocalhost
 ::1\tlocalhost ip6-localhost ip6-loopback
@@ -248,8 +251,29 @@ def etc_files(run_spec: RunSpec) -> dict[str, str]:
             lines.append(" ".join(["search", *run_spec.dns_search]))
         if run_spec.dns_options:
             lines.append(" ".join(["options", *run_spec.dns_options]))
-        files["resolv.conf"] = "\n".join(lines) + "\n"
+        files["resolv.conf"] = _with_checksum("\n".join(lines) + "\n")
     return files
+
+
+def _with_checksum(settings: str) -> str:
+    checksum = zlib.crc32(settings.encode())
+    return f"# hivewire updates this file until it is edited ({checksum:08x}).\n{settings}"
+
+
+def update_resolv_conf(directory: Path, run_spec: RunSpec) -> None:
+    """Rewrite a task's resolv.conf in place, because it is mounted. An edited one is kept."""
+    wanted = etc_files(run_spec).get("resolv.conf")
+    flags = os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK  # the task may hold a lease on the file
+    with (
+        contextlib.suppress(OSError),
+        os.fdopen(os.open(directory / "resolv.conf", flags), "r+b") as file,
+    ):
+        found = file.read(_RESOLV_CONF_BYTES_MAX).decode(errors="replace")
+        is_unedited = found == _with_checksum(found.partition("\n")[2])
+        if wanted and wanted != found and is_unedited:
+            file.seek(0)
+            file.write(wanted.encode())
+            file.truncate()
 
 
 def save_mounts(directory: Path, mounts: Sequence[MountPoint]) -> None:

@@ -392,6 +392,11 @@ class SupervisedRuntime:
         command.on_exit = self._usage.exec_io(run_spec.task_id).add
         return command
 
+    async def update_dns(self, run_spec: RunSpec) -> None:
+        """See `Runtime.update_dns`."""
+        directory = self._task_directory(run_spec.task_id)
+        await self._in_thread(partial(prepare.update_resolv_conf, directory, run_spec))
+
     def announce_client(self, task_id: str) -> None:
         """Declare that a client will attach to a task that has not started yet.
 

@@ -100,6 +100,11 @@ def test_tasks_follow_the_hosts_resolv_conf(lab: Lab) -> None:
     (task,) = m1.wait_running("nas", 1)
     assert "search corp.test\n" in m1.hivewire(f"exec {task.id} cat /etc/resolv.conf")
     m1.hivewire(f"exec {task.id} sh -c 'until wget -qO- http://nas; do sleep 1; done'")
+    w1.run("echo search vpn.test >/run/resolv.conf")
+    wait_until(
+        "the running task has the new domain",
+        lambda: "search vpn.test\n" in m1.hivewire(f"exec {task.id} cat /etc/resolv.conf"),
+    )
 
 
 def test_terminal_logs_and_executable_tmpfs_work_with_both_clients(lab: Lab) -> None:

@@ -135,6 +135,9 @@ class MemoryRuntime:
     async def resume(self, run_spec: RunSpec) -> None:
         """Do nothing, because simulated tasks have no mounts."""
 
+    async def update_dns(self, run_spec: RunSpec) -> None:
+        """Do nothing, because simulated tasks have no files."""
+
     def announce_client(self, task_id: str) -> None:
         """Do nothing, because `attach` is not supported."""
 
