@@ -1835,7 +1835,7 @@ dataplane.affinity:
 dataplane.dns.history.Lookups:
   denied: ['vartuple(tuple(str(max_length=512 pattern=\A[ -~]*\Z) int(ge=0 le=9223372036854775807) float(ge=-4294967296 le=4294967296)) max_length=256)', true, null]
   is_full: [bool, true, null]
-  resolved: ['vartuple(tuple(str(max_length=512 pattern=\A[ -~]*\Z) str(max_length=512 pattern=\A[ -~]*\Z)) max_length=1024)', true, null]
+  resolved: ['vartuple(tuple(str(max_length=512 pattern=\A[ -~]*\Z) str(max_length=512 pattern=\A[ -~]*\Z)) max_length=12000)', true, null]
 dataplane.dns.sidecar.messages.Command:
   GRANT: ['''grant''', false, null]
   LOOKUPS: ['''lookups''', false, null]
@@ -1851,6 +1851,8 @@ dataplane.dns.sidecar.messages.DnsRequest:
   lease: [bytes, true, null]
   lookups: [Lookups, true, null]
   names: [Update, true, null]
+  options: [vartuple(str), true, null]
+  resolved_max: [int, true, null]
   sandbox: [str, true, null]
   search: [vartuple(str), true, null]
   upstreams: [vartuple(tuple(str int)), true, null]
