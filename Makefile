@@ -12,7 +12,7 @@ AUDIT_VENV := $(VENV)/audit
 NAME ?=
 SECONDS ?= 600
 SEED ?= 1
-PYTHONS ?= 3.11 3.12 3.13
+PYTHONS ?= 3.11 3.12 3.13 3.14
 STAGES ?=
 MARKERS ?= not slow
 # Paths of unit tests and simulations that `test` and `test-host` leave out.
@@ -42,7 +42,7 @@ help:
 	@echo
 	@echo "Release"
 	@echo "  bench          Run the benchmarks and save the results (some: NAME='idle cli')"
-	@echo "  package        Build a deb and an rpm for each of PYTHONS (3.11 3.12 3.13) in dist/"
+	@echo "  package        Build a deb and an rpm for each of PYTHONS (3.11 to 3.14) in dist/"
 	@echo "  release-check  Run every suite and record the results (root; some: STAGES='fuzz guests')"
 	@echo "  release        Build the wheel, packages, SBOM and checksums of a commit (SIGNING_KEY=FILE)"
 
@@ -162,7 +162,7 @@ $(PAGE)/node_modules: $(PAGE)/package-lock.json
 	cd $(PAGE) && npm ci --loglevel error --engine-strict --no-audit --no-fund --ignore-scripts
 	@touch $@
 
-# One package for each Python: Debian 12 has 3.11, Ubuntu 24.04 has 3.12, Debian 13 has 3.13.
+# One package for each Python. docs/guides/install.md names the distributions that have them.
 package: setup
 	@$(BIN)/pip install -q --disable-pip-version-check --require-hashes -r deploy/requirements-package.txt
 	@deploy/package/build $(PYTHONS)

@@ -14,9 +14,10 @@ import pytest
 
 from tests.simulator.launcher import BRIEF
 from tests.support.conda import MICROMAMBA, conda_install
-from tests.support.prerequisites import LOCAL_CLUSTER, requires
+from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 
 CHECKOUT = Path(__file__).parents[2]
+VERSIONS = ("3.11", "3.12", "3.13", "3.14")
 IMPORT_ALL = """
 import importlib, pkgutil
 for package in ("cluster", "dataplane", "gossip"):
@@ -27,7 +28,7 @@ for package in ("cluster", "dataplane", "gossip"):
 
 
 @requires(MICROMAMBA, LOCAL_CLUSTER)
-@pytest.mark.parametrize("version", ["3.11", "3.12", "3.13", "3.14"])
+@pytest.mark.parametrize("version", VERSIONS)
 def test_demo_passes_and_every_module_imports(version: str) -> None:
     with tempfile.TemporaryDirectory(prefix="hivewire-python-", dir="/var/tmp") as name:
         directory = Path(name)
@@ -43,3 +44,17 @@ def test_demo_passes_and_every_module_imports(version: str) -> None:
         simulate = [f"{clone}/.venv/bin/python", "-m", "tests.simulator", "1", BRIEF]
         first, second = (subprocess.check_output(simulate, cwd=clone) for _ in range(2))
         assert first == second
+
+
+@requires(MICROMAMBA, program("dpkg"))
+@pytest.mark.parametrize("version", VERSIONS)
+def test_every_module_of_the_deb_imports(version: str, tmp_path: Path) -> None:
+    conda_install(tmp_path / "python", f"python={version}")
+    variables = [f"PYTHONS={version}", "FORMATS=deb", f"DIST={tmp_path}"]
+    subprocess.run(["make", "package", *variables], cwd=CHECKOUT, check=True)
+    (package,) = tmp_path.glob("*.deb")
+    subprocess.run(["dpkg", "--extract", package, tmp_path / "root"], check=True)
+
+    modules = tmp_path / f"root/usr/lib/hivewire/lib/python{version}/site-packages"
+    python = tmp_path / "python/bin/python"
+    subprocess.run([python, "-S", "-c", IMPORT_ALL], cwd=modules, check=True)
