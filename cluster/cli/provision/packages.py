@@ -83,7 +83,7 @@ def choose(source: str, python: str, arch: str) -> Package:
         raise CliError(
             f"the host needs hivewire_VERSION+py{python}_{arch}.deb, but --package provides "
             f"{', '.join(sorted(names.values())) or 'no package'}. "
-            f"Build it with `make package PYTHONS={python}` on an {arch} host"
+            f"Build it with `make package PYTHONS={python} PACKAGE_ARCH={arch}`"
         )
     return max(fitting, key=lambda package: _numbers(package.version))
 

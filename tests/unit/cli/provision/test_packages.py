@@ -14,7 +14,7 @@ def test_newest_matching_package_is_chosen(tmp_path: Path) -> None:
     for name in ("0.9.0+py3.12_amd64", "0.10.0+py3.12_amd64", "1+py3.11_amd64", "1+py3.12_arm64"):
         (tmp_path / f"hivewire_{name}.deb").touch()
     assert choose(str(tmp_path), "3.12", "amd64").version == "0.10.0+py3.12"
-    with pytest.raises(CliError, match=r"make package PYTHONS=3\.13"):
+    with pytest.raises(CliError, match=r"make package PYTHONS=3\.13 PACKAGE_ARCH=amd64"):
         choose(str(tmp_path), "3.13", "amd64")
     with pytest.raises(CliError, match=r"3\.11 or newer"):
         choose(str(tmp_path), "3.9", "amd64")
