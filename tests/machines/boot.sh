@@ -1,10 +1,10 @@
-# Process 1 of a test host, in new namespaces: boot.sh DIRECTORY NAME
-# Its root is an overlay of DIRECTORY/layer on the real host's root, and writes stay in memory.
+# Process 1 of a test host, in new namespaces: boot.sh DIRECTORY NAME LAYERS
+# Its root is an overlay of LAYERS, which are separated by colons, and writes stay in memory.
 # Its systemd starts only sshd.
 set -eu
 root=$1/$2/root
 mkdir -p "$root" "$1/$2/upper" "$1/$2/work"
-mount -t overlay -o "lowerdir=$1/layer:/,upperdir=$1/$2/upper,workdir=$1/$2/work" root "$root"
+mount -t overlay -o "lowerdir=$3,upperdir=$1/$2/upper,workdir=$1/$2/work" root "$root"
 cd "$root"
 for each in dev run tmp root home etc/systemd/system var/lib/apt/lists etc/apt/sources.list.d; do
     mount -t tmpfs -o mode=755 none $each

@@ -42,6 +42,8 @@ _FILES = {
 }
 _ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin", "HOME": "/root", "LC_ALL": "C.UTF-8"}
 _PIP = (sys.executable, "-m", "pip", "-qq", "--disable-pip-version-check")
+_LOCKS = ("requirements.txt", "requirements-package.txt", "requirements-editable.txt")
+"""The Python packages that building the package and `make demo` install."""
 _WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
 
 
@@ -54,7 +56,9 @@ class Host:
     pid: int
     """PID of the host's systemd."""
 
-    def run(self, script: str, *, stdin: str = "", status: int = 0) -> str:
+    def run(
+        self, script: str, *, stdin: str = "", status: int = 0, timeout_s: float = COMMAND_S
+    ) -> str:
         """Run a shell script as root, check its exit status, and return its combined output."""
         done = subprocess.run(
             ["nsenter", f"--target={self.pid}", "--all", "sh", "-ec", f"exec 2>&1; {script}"],
@@ -62,7 +66,7 @@ class Host:
             capture_output=True,
             text=True,
             env=_ENVIRONMENT,
-            timeout=COMMAND_S,
+            timeout=timeout_s,
             check=False,
         )
         assert done.returncode == status, f"{self.name}: {script}\n{done.stdout}{done.stderr}"
@@ -98,8 +102,14 @@ class Site:
                 syscalls.setns(original.fileno(), syscalls.CLONE_NEWNET)
 
     @contextmanager
-    def host(self, name: str) -> Generator[Host]:
-        """Run a new host during the block. A name cannot be reused."""
+    def host(self, name: str, system: Path | None = None) -> Generator[Host]:
+        """Run a new host during the block.
+
+        Args:
+            name: The hostname, which cannot be reused.
+            system: A root file system with systemd, sshd and sudo, or None for the real host's.
+        """
+        lower = system or f"{self._directory}/tools:/"
         self._count += 1
         address = f"198.19.0.{self._count}"
         with (self._shared / "hosts").open("a") as hosts:
@@ -107,6 +117,7 @@ class Site:
         boot = (
             "unshare --mount --net --uts --ipc --cgroup --pid --kill-child"
             f" sh {Path(__file__).with_name('boot.sh')} {self._directory} {name}"
+            f" {self._directory}/layer:{lower}"
         )
         with ExitStack() as stack:
             group = stack.enter_context(_cgroup())
@@ -123,20 +134,21 @@ class Site:
             yield made
 
     @contextmanager
-    def server(self, name: str) -> Generator[Host]:
+    def server(self, name: str, system: Path | None = None) -> Generator[Host]:
         """Run a host on which `hivewire machine` can build the package, because pip has wheels."""
-        wheels = self._shared / "wheels"
+        python = _system_python(system or Path("/"))
+        wheels = self._shared / f"wheels-{python}"
         if not wheels.exists():
             tags = ("manylinux_2_28", "manylinux_2_17", "manylinux2014")  # as in the recipe
             platforms = [f"--platform={tag}_{platform.machine()}" for tag in tags]
-            for lock in ("requirements.txt", "requirements-package.txt"):
+            for lock in _LOCKS:
                 _output(
                     *_PIP, "download", "--no-deps", "--no-build-isolation", "--dest", wheels,
                     *platforms, "-r", CHECKOUT / "deploy" / lock,
-                    "--python-version", _system_python(),
+                    "--python-version", python,
                 )  # fmt: skip
-        with self.host(name) as host:
-            settings = f"[global]\nno-index = true\nfind-links = {_SHARED}/wheels\n"
+        with self.host(name, system) as host:
+            settings = f"[global]\nno-index = true\nfind-links = {_SHARED}/{wheels.name}\n"
             host.run("rm -rf /etc/xdg/pip; cat >/etc/pip.conf", stdin=settings)
             yield host
 
@@ -169,24 +181,26 @@ def running_site(directory: Path) -> Generator[Site]:
         site = Site(memory, pid)
         site.run(f"mount -t tmpfs none {memory}")
         site.run("ip link add site address 02:00:00:00:13:fe up type bridge")
-        _make_layer(directory / "layer", directory / "debs")
-        site.run(f"mv {directory}/layer {memory}/")  # an overlay's layers must not overlap
+        _make_layers(directory / "layer", directory / "tools", directory / "debs")
+        # An overlay's layers must not overlap.
+        site.run(f"mv {directory}/layer {directory}/tools {memory}/")
         with kept_on_failure(directory / "shared"):
             yield site
 
 
-def _system_python() -> str:
-    return _output("/usr/bin/python3", "-V").split()[1].rpartition(".")[0]
+def _system_python(root: Path) -> str:
+    return (root / "usr/bin/python3").resolve().name.removeprefix("python")
 
 
-def _make_layer(layer: Path, debs: Path) -> None:
-    python = _system_python()
+def _make_layers(layer: Path, tools: Path, debs: Path) -> None:
+    """Put the files of every test host in `layer`, and the packages that we lack in `tools`."""
+    python = _system_python(Path("/"))
     build = ["make", "-s", "package", f"PYTHONS={python}", "FORMATS=deb", f"DIST={layer}{PACKAGES}"]
     for directory in (debs / "partial", layer / "etc/ssh"):
         directory.mkdir(parents=True)
     for name in ("bin", "sbin", "lib"):  # a directory would hide the host's symlink
-        (layer / "usr" / name).mkdir(parents=True)
-        (layer / name).symlink_to(f"usr/{name}")
+        (tools / "usr" / name).mkdir(parents=True)
+        (tools / name).symlink_to(f"usr/{name}")
     with subprocess.Popen(build, cwd=CHECKOUT) as building:
         _output(
             "apt-get", "install", "-qq", "--download-only", "--no-install-recommends",
@@ -195,7 +209,7 @@ def _make_layer(layer: Path, debs: Path) -> None:
         )  # fmt: skip
         unpack = 'dpkg --fsys-tarfile "$0" | tar -x --keep-directory-symlink -C "$1"'
         for deb in debs.glob("*.deb"):
-            _output("sh", "-c", unpack, deb, layer)
+            _output("sh", "-c", unpack, deb, tools)
     assert building.returncode == 0
     shutil.copytree(CHECKOUT / "deploy", f"{layer}{DEPLOY}")
     for name, text in _FILES.items():

@@ -20,6 +20,7 @@ BOOT_MODULES = (
     "virtio_pci", "virtio_console", "virtio_blk", "virtio_net", "virtiofs", "overlay", "ext4",
 )  # fmt: skip
 """Kernel modules that `init.sh` needs. Others are loaded on demand."""
+_BUSYBOX = Path("/bin/busybox")
 _PACKAGE = re.compile(r"linux-image-((\d+)\.(\d+)\.\S+-cloud-amd64)", re.ASCII)
 
 
@@ -33,6 +34,11 @@ class Kernel:
     initramfs: Path
     modules: Path
     """A host directory with the layout of `/lib/modules`."""
+
+    @property
+    def architecture(self) -> str:
+        """Debian's name of the architecture, such as `amd64`."""
+        return self.release.rpartition("-")[2]
 
 
 def releases() -> list[str]:
@@ -67,6 +73,16 @@ def fetch(release: str) -> Kernel:
     return Kernel(release, place / "boot" / f"vmlinuz-{release}", initramfs, modules)
 
 
+def of_system(root: Path) -> Kernel:
+    """Return the kernel that is extracted in a root file system, which must also have busybox."""
+    (modules,) = (root / "usr/lib/modules").iterdir()
+    release = modules.name
+    subprocess.run(["depmod", "-b", root, release], check=True)
+    initramfs = root / "boot/initramfs"
+    initramfs.write_bytes(_initramfs(modules, root / "bin/busybox"))
+    return Kernel(release, root / "boot" / f"vmlinuz-{release}", initramfs, modules.parent)
+
+
 def _unpack(release: str, scratch: Path) -> None:
     package = f"linux-image-{release}"
     subprocess.run(
@@ -83,19 +99,19 @@ def _numbers(release: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", release)]
 
 
-def _initramfs(modules: Path) -> bytes:
+def _initramfs(modules: Path, busybox: Path = _BUSYBOX) -> bytes:
     """Return an initramfs with `init.sh` and everything needed to mount the host's file system."""
     here = Path(__file__).parent
     scripts = {name: (here / f"{name}.sh").read_bytes() for name in ("init", "agent")}
-    return initramfs_with(modules, scripts)
+    return initramfs_with(modules, scripts, busybox)
 
 
-def initramfs_with(modules: Path, scripts: Mapping[str, bytes]) -> bytes:
+def initramfs_with(modules: Path, scripts: Mapping[str, bytes], busybox: Path = _BUSYBOX) -> bytes:
     """Return an initramfs with busybox, the boot modules from `modules`, and scripts by name."""
     order = _load_order(modules)
     files = {
         **scripts,
-        "bin/busybox": Path("/bin/busybox").read_bytes(),
+        "bin/busybox": busybox.read_bytes(),
         "modules/from": f"{modules.parent}".encode(),
         "modules/order": "\n".join(order).encode(),
         **{f"modules/{name}": _uncompressed(modules / path) for name, path in order.items()},

@@ -7,7 +7,7 @@ host's files at `/host`.
 
 VM n has the address 10.77.0.n. Its network namespace `outside` is an external client with the
 address 10.77.0.1n, which can reach the other VMs. The LAN is a multicast group on the host's
-loopback interface.
+loopback interface, or a TAP device.
 """
 
 from __future__ import annotations
@@ -26,6 +26,12 @@ from tests.vm.kernels import Kernel
 SUBNET = "10.77.0"
 CPU = "Nehalem,+rdrand,+aes,+pclmulqdq"
 """QEMU emulates this model faster than "max"."""
+_EMULATORS = {
+    "amd64": ("qemu-system-x86_64", "-M", "q35", "-cpu", CPU),
+    # This CPU lacks pointer authentication, which is slow to emulate.
+    "arm64": ("qemu-system-aarch64", "-M", "virt", "-cpu", "cortex-a72"),
+}
+_CONSOLES = {"amd64": "ttyS0", "arm64": "ttyAMA0"}
 MEMORY = "768M"
 DISK_BYTES = 1 << 28
 SYSTEM_DISK_BYTES = 1 << 30
@@ -49,7 +55,7 @@ class Machine:
         self,
         number: int,
         directory: Path,
-        lan_port: int,
+        lan: int | str,
         kernel: Kernel,
         system: Path | None = None,
     ) -> None:
@@ -58,7 +64,8 @@ class Machine:
         Args:
             number: Determines the VM's name and addresses.
             directory: Parent of the directory for the VM's disk, sockets and logs.
-            lan_port: UDP port of the emulated LAN. VMs with the same port can reach each other.
+            lan: UDP port of the emulated LAN, on which VMs with the same port reach each other.
+                Alternatively, the name of an existing TAP device.
             kernel: The kernel to boot.
             system: A root file system with systemd and busybox, or None to use the host's.
         """
@@ -66,7 +73,7 @@ class Machine:
         self.address = f"{SUBNET}.{number}"
         self.outside = f"{SUBNET}.1{number}"
         self._number = number
-        self._lan_port = lan_port
+        self._lan = lan
         self._kernel = kernel
         self._directory = directory / self.name
         self._directory.mkdir()
@@ -184,13 +191,17 @@ class Machine:
         return ["unshare", "--mount", "sh", "-ec", script]
 
     def _qemu(self) -> list[str]:
+        console = _CONSOLES[self._kernel.architecture]
         # With ASLR, QEMU translates each process's code again, and Python starts much slower.
-        arguments = f"console=ttyS0 quiet panic=-1 mitigations=off norandmaps {self._options}"
+        arguments = f"console={console} quiet panic=-1 mitigations=off norandmaps {self._options}"
         arguments += f" machine={self._number}"
-        network = f"mcast=239.77.0.1:{self._lan_port},localaddr=127.0.0.1"
+        if isinstance(self._lan, str):
+            network = f"tap,ifname={self._lan},script=no,downscript=no"
+        else:
+            network = f"socket,mcast=239.77.0.1:{self._lan},localaddr=127.0.0.1"
         return [
-            "qemu-system-x86_64", "-accel", "tcg,thread=multi", "-cpu", CPU,
-            "-M", "q35,memory-backend=ram", "-m", MEMORY,
+            *_EMULATORS[self._kernel.architecture], "-accel", "tcg,thread=multi",
+            "-M", "memory-backend=ram", "-m", MEMORY,
             "-object", f"memory-backend-memfd,id=ram,size={MEMORY},share=on",
             "-nodefaults", "-no-user-config", "-display", "none", "-no-reboot",
             "-kernel", f"{self._kernel.image}", "-initrd", f"{self._kernel.initramfs}",
@@ -200,7 +211,7 @@ class Machine:
             "-chardev", f"socket,id=shell,path={self._directory / 'shell'}",
             "-device", "virtio-serial-pci", "-device", "virtserialport,chardev=shell",
             "-drive", f"if=virtio,format=raw,file={self._disk}",
-            "-netdev", f"socket,id=wire,{network}",
+            "-netdev", f"{network},id=wire",
             "-device", f"virtio-net-pci,netdev=wire,mac=02:00:00:00:00:{self._number:02x}",
         ]  # fmt: skip
 
