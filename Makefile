@@ -47,7 +47,7 @@ help:
 	@echo "  release        Build the wheel, packages, SBOM and checksums of a commit (SIGNING_KEY=FILE)"
 
 # setup-GROUP also installs the system packages of a group in deploy/setup.
-SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser bench docs fresh applications guests examples tutorial vm release release-files)
+SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser bench docs fresh applications guests examples tutorial vm systems release release-files)
 .PHONY: $(SETUP_GROUPS)
 .NOTPARALLEL:
 setup $(SETUP_GROUPS):

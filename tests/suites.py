@@ -116,6 +116,16 @@ RELEASE_SUITES = {
         "setup-fresh",
         "exec tests/fresh ${MODE:-root} demo test MARKERS=",
     ),
+    "debian13": Suite(
+        "Debian 13 with Docker, in the demo and in a Debian 12 cluster (root)",
+        "setup-systems",
+        f"{_PYTEST} tests/systems -k 'not arm64'",
+    ),
+    "arm64": Suite(
+        "An emulated arm64 machine in an amd64 cluster (root)",
+        "setup-systems",
+        f"{_PYTEST} tests/systems -k arm64",
+    ),
     "pythons": Suite(
         "The last commit on each supported Python (micromamba)",
         "setup-test",
