@@ -72,6 +72,15 @@ class Host:
         assert done.returncode == status, f"{self.name}: {script}\n{done.stdout}{done.stderr}"
         return done.stdout.strip()
 
+    def prepare_for_images(self, registries_conf: str) -> None:
+        """Configure the host's registry, and give it storage that can hold an overlay."""
+        self.run(
+            "for it in /var/lib/hivewire /var/lib/containers /etc/containers/registries.conf.d;"
+            " do mount --mkdir -t tmpfs -o mode=755 none $it; done;"
+            " cat >/etc/containers/registries.conf",
+            stdin=registries_conf,
+        )
+
 
 class Site:
     """A network on which test hosts can be started. Create it with `running_site`."""

@@ -161,15 +161,12 @@ def world(site: Site, tmp_path: Path) -> Generator[World]:
 
 
 def _prepare(host: Host, registries_conf: str) -> None:
-    """Give a host the site's name server and registry, and storage that can hold an overlay."""
+    """Give a host the site's name server and registry."""
     host.run(
         f"ip route add default via {GATEWAY}; rm /etc/resolv.conf;"
-        f" echo nameserver {GATEWAY} >/etc/resolv.conf;"
-        " for it in /var/lib/hivewire /var/lib/containers /etc/containers/registries.conf.d;"
-        " do mount --mkdir -t tmpfs -o mode=755 none $it; done;"
-        " cat >/etc/containers/registries.conf",
-        stdin=registries_conf,
+        f" echo nameserver {GATEWAY} >/etc/resolv.conf"
     )
+    host.prepare_for_images(registries_conf)
 
 
 def test_tutorial_works_from_fresh_servers_to_a_restored_database(world: World) -> None:
