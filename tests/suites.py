@@ -104,12 +104,18 @@ RELEASE_SUITES = {
     "machines-all": Suite(
         "Installation with SSH and Ansible, and an upgrade under load (root)",
         "setup-test",
-        f"{_PYTEST} tests/machines {_SHOW_LOGS} --ignore tests/machines/test_life_cycle.py",
+        f"{_PYTEST} tests/machines {_SHOW_LOGS} --ignore tests/machines/test_life_cycle.py "
+        "--ignore tests/machines/test_sites.py",
     ),
     "life-cycle": Suite(
         "The Django tutorial, from fresh servers to a restored database (root)",
         "setup-tutorial setup-fresh",
         f"{_PYTEST} tests/machines/test_life_cycle.py --capture no",
+    ),
+    "sites": Suite(
+        "Cloud, rented and home hosts in one cluster, and its tutorial (root)",
+        "setup-applications",
+        f"{_PYTEST} tests/sites tests/machines/test_sites.py {_SHOW_LOGS}",
     ),
     "fresh": Suite(
         "The last commit on a minimal Debian 13 (root; MODE=root|user|container)",
@@ -140,7 +146,8 @@ RELEASE_SUITES = {
         "Clusters of virtual machines with Debian's kernels (root)",
         "setup-vm",
         f"HIVEWIRE_KERNELS=all {_PYTEST} tests/vm {_SHOW_LOGS} --ignore tests/vm/test_package.py "
-        "--ignore tests/vm/test_reboot.py --ignore tests/vm/test_kernel_rules.py",
+        "--ignore tests/vm/test_reboot.py --ignore tests/vm/test_kernel_rules.py "
+        "--ignore tests/vm/test_sites.py",
     ),
     "vm-package": Suite(
         "The deb on virtual machines (root)",
@@ -157,6 +164,11 @@ RELEASE_SUITES = {
         "setup-vm",
         f"{_PYTEST} tests/vm/test_kernel_rules.py -n 2 --dist worksteal --verbose",
         shards=3,
+    ),
+    "vm-sites": Suite(
+        "The cluster of several sites, with the kernel's WireGuard (root)",
+        "setup-vm",
+        f"{_PYTEST} tests/vm/test_sites.py --capture no",
     ),
     "chaos-seeds": Suite(
         "The simulations, with many seeds (SEEDS=300)",

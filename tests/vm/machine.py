@@ -33,6 +33,7 @@ _EMULATORS = {
 }
 _CONSOLES = {"amd64": "ttyS0", "arm64": "ttyAMA0"}
 MEMORY = "768M"
+CLUSTER_MEMORY = "3G"
 DISK_BYTES = 1 << 28
 SYSTEM_DISK_BYTES = 1 << 30
 BOOT_S = 240.0
@@ -83,6 +84,11 @@ class Machine:
         contents = [] if system is None else ["-d", f"{system}"]
         subprocess.run(["mkfs.ext4", "-q", *contents, self._disk], check=True)
         self._options = "" if system is None else "system=own systemd.getty_auto=no"
+        self.hosts_cluster = False
+        """Boot with more memory, and with a clock that advances by 1 ns per instruction.
+
+        Several daemons can then keep their default timers, however slow or busy the host is.
+        """
         self._running = ExitStack()
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._channel: socket.socket
@@ -192,6 +198,8 @@ class Machine:
 
     def _qemu(self) -> list[str]:
         console = _CONSOLES[self._kernel.architecture]
+        memory = CLUSTER_MEMORY if self.hosts_cluster else MEMORY
+        accelerator = ["tcg", "-icount", "shift=0"] if self.hosts_cluster else ["tcg,thread=multi"]
         # With ASLR, QEMU translates each process's code again, and Python starts much slower.
         arguments = f"console={console} quiet panic=-1 mitigations=off norandmaps {self._options}"
         arguments += f" machine={self._number}"
@@ -200,9 +208,9 @@ class Machine:
         else:
             network = f"socket,mcast=239.77.0.1:{self._lan},localaddr=127.0.0.1"
         return [
-            *_EMULATORS[self._kernel.architecture], "-accel", "tcg,thread=multi",
-            "-M", "memory-backend=ram", "-m", MEMORY,
-            "-object", f"memory-backend-memfd,id=ram,size={MEMORY},share=on",
+            *_EMULATORS[self._kernel.architecture], "-accel", *accelerator,
+            "-M", "memory-backend=ram", "-m", memory,
+            "-object", f"memory-backend-memfd,id=ram,size={memory},share=on",
             "-nodefaults", "-no-user-config", "-display", "none", "-no-reboot",
             "-kernel", f"{self._kernel.image}", "-initrd", f"{self._kernel.initramfs}",
             "-append", arguments, "-serial", f"file:{self._directory / 'console'}",
