@@ -469,8 +469,9 @@ def _hidden_clients(
         if address is None or not has_clients:
             continue
         for network in (networks[it.network] for it in sandbox.interfaces):
-            subnets = filter(None, (*(it.prefix for it in network.subnets), network.subnet6))
-            found.update((subnet, address) for subnet in subnets)
+            found.update((it.prefix, address) for it in network.subnets)
+            if network.subnet6:
+                found.add((network.subnet6, address))
     return frozenset(found)
 
 

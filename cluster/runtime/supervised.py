@@ -567,12 +567,13 @@ class SupervisedRuntime:
             await self._mounts.release(task_id)
 
     async def _launch(self, run_spec: RunSpec, directory: Path, sandbox: Path | None) -> None:
-        limits = {
-            "memory_bytes_max": run_spec.memory_bytes_max,
-            "nano_cpus_max": run_spec.nano_cpus_max,
-            "pids_max": run_spec.pids_max,
-        }
-        make = partial(self._cgroups.create, run_spec.task_id, **limits)
+        make = partial(
+            self._cgroups.create,
+            run_spec.task_id,
+            memory_bytes_max=run_spec.memory_bytes_max,
+            nano_cpus_max=run_spec.nano_cpus_max,
+            pids_max=run_spec.pids_max,
+        )
         try:
             granted = [it.device for it in prepare.load_mounts(directory) if it.device]
             await self._in_thread(partial(make, granted=granted))

@@ -16,7 +16,7 @@ import struct
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
@@ -30,6 +30,7 @@ from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.launcher import Launcher
 from cluster.runtime.shim.config import ShimConfig, encode
 from cluster.runtime.supervised import SupervisedRuntime
+from cluster.volumes.plan import DeviceGrant
 from dataplane.dns.server import DnsServer, open_listening_sockets
 from dataplane.kernel.names import RESOLVER_LISTENER
 from dataplane.kernel.netns import create_namespace, delete_namespace, run_in_namespace
@@ -617,7 +618,13 @@ class _SlowCgroups(Cgroups):
     unblocked: threading.Event = field(default_factory=threading.Event)
 
     def create(
-        self, name: str, *, memory_bytes_max: int, nano_cpus_max: int, pids_max: int
+        self,
+        name: str,
+        *,
+        memory_bytes_max: int,
+        nano_cpus_max: int,
+        pids_max: int,
+        granted: Sequence[DeviceGrant] = (),
     ) -> None:
         assert self.unblocked.wait(10), "a cgroup operation blocked the event loop"
         Cgroups.create(
@@ -626,6 +633,7 @@ class _SlowCgroups(Cgroups):
             memory_bytes_max=memory_bytes_max,
             nano_cpus_max=nano_cpus_max,
             pids_max=pids_max,
+            granted=granted,
         )
 
     def remove(self, name: str) -> None:

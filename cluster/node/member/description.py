@@ -153,7 +153,9 @@ class Describer:
         """Call `on_change` while the last description is outdated, until canceled."""
         while True:
             await asyncio.sleep(HOST_CHECK_S)
-            if self._reported and await asyncio.to_thread(self._is_outdated, self._reported):
+            if self._reported is None:
+                continue
+            if await asyncio.to_thread(self._is_outdated, self._reported):
                 self._reported = None
                 on_change()
 

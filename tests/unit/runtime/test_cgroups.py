@@ -34,8 +34,7 @@ def test_v2_is_detected_and_limits_are_written(tmp_path: Path, own: Path) -> Non
     group.mkdir()
     for file in ("memory.max", "cpu.max", "pids.max"):
         (group / file).touch()
-    limits = {"memory_bytes_max": 4096, "nano_cpus_max": 500_000_000, "pids_max": 0}
-    cgroups.create("task", **limits)
+    cgroups.create("task", memory_bytes_max=4096, nano_cpus_max=500_000_000, pids_max=0)
     assert cgroups.members_files("task") == (str(group / "cgroup.procs"),)
     assert (group / "memory.max").read_text() == "4096"
     assert (group / "cpu.max").read_text() == "50000 100000"
