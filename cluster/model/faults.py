@@ -19,6 +19,8 @@ from itertools import groupby, islice
 from cluster.model.protocol_level import Since
 
 RETAINED_VOLUMES = Since(2, "reports of anonymous volumes")
+RECURRENCE_S = 30.0
+"""Time within which a reported fault that returns is reported again at once."""
 LASTING_S = 7.0
 SUBJECT_LENGTH_MAX = 255
 FAULTS_PER_KIND_MAX = 16
@@ -117,11 +119,20 @@ class FaultTimer:
 
     def __init__(self) -> None:
         self._since: dict[Fault, float] = {}
+        self._reported_at: dict[Fault, float] = {}
 
     def lasting(self, faults: Iterable[Fault], now: float) -> list[Fault]:
-        """Return the faults that were in every call for `LASTING_S`. `now` is monotonic time."""
+        """Return the faults that were in every call for `LASTING_S`, or have just recurred.
+
+        `now` is monotonic time.
+        """
         self._since = {fault: self._since.get(fault, now) for fault in faults}
-        return [fault for fault, since in self._since.items() if now - since >= LASTING_S]
+        recent = {it: at for it, at in self._reported_at.items() if now - at < RECURRENCE_S}
+        found = [
+            it for it, since in self._since.items() if now - since >= LASTING_S or it in recent
+        ]
+        self._reported_at = recent | dict.fromkeys(found, now)
+        return found
 
 
 class FaultBoard:

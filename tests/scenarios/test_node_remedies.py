@@ -140,6 +140,21 @@ def test_link_is_repaired(world: World) -> None:
     assert_recovered(cluster, network="safe")
 
 
+@simulated
+def test_link_stays_broken_while_the_only_task_behind_it_is_replaced(world: World) -> None:
+    cluster = SimulatedCluster.form(world, managers=1, workers=2)
+    m1 = cluster["m1"]
+    m1.hivewire("service create --name db --constraint node.hostname==w1 -p 8080:80 nginx")
+    with cluster.broken_link("w1", "w2", port=4789):
+        wait_for_remedy(m1, "vxlan-broken")
+        m1.hivewire("service scale --detach db=0")
+        world.wait_until("the link is not needed", lambda: not world.machines["m1"].problems())
+        m1.hivewire("service scale --detach db=1")
+        world.wait_until("the task runs", world.machines["w1"].runtime.running)
+        world.wait_until("w2 names the link", world.machines["w2"].problems, within_s=4)
+    assert_recovered(cluster)
+
+
 @pytest.mark.remedy("node-cloned", "host-is-copy")
 @simulated
 def test_clone_is_shut_down_or_joins_as_a_new_node(world: World) -> None:

@@ -33,6 +33,8 @@ REPLIES = 3
 """Consecutive replies after which a broken path is used again."""
 LAG_S_MAX = 0.5
 """The time by which a round may end late and still count misses."""
+MEMORY_ROUNDS = 15
+"""Rounds for which a broken path is remembered while it is unused, as during a task's restart."""
 
 ProbePaths = Callable[[Collection[PeerPath], float], Awaitable[Mapping[PeerPath, bool]]]
 """See `Driver.probe_paths`."""
@@ -55,6 +57,8 @@ class PathMonitor:
         self._turns = deque[PeerPath]()
         self._streaks: dict[PeerPath, int] = {}
         """The number of consecutive results that contradict a path's current state."""
+        self._remembered: dict[PeerPath, int] = {}
+        """The remaining rounds of each path to a live peer that was broken at its last use."""
         self.broken = frozenset[PeerPath]()
 
     def watch(self, paths: frozenset[PeerPath]) -> None:
@@ -63,7 +67,12 @@ class PathMonitor:
             kept = [it for it in self._turns if it in paths]
             self._turns, self._paths = deque(sorted(paths - self._paths) + kept), paths
             self._streaks = {it: count for it, count in self._streaks.items() if it in paths}
-            self.broken &= paths
+            live = self._reading().live
+            self._remembered |= {it: MEMORY_ROUNDS for it in self.broken - paths if it.node in live}
+            recalled = {it for it in paths if self._remembered.pop(it, 0)}
+            self.broken = (self.broken & paths) | recalled
+            if recalled:
+                self._on_change()
 
     async def run(self) -> None:
         """Probe the paths until canceled."""
@@ -72,6 +81,7 @@ class PathMonitor:
 
     async def _run_round(self) -> None:
         clock = asyncio.get_running_loop().time
+        self._remembered = {it: left - 1 for it, left in self._remembered.items() if left}
         share = math.ceil(len(self._turns) / ROUNDS_PER_CYCLE)
         count = min(max(share, PATHS_PER_ROUND_MIN), PATHS_PER_ROUND_MAX)
         due = {*islice(self._turns, count), *self._streaks, *self.broken}

@@ -16,6 +16,7 @@ from cluster.model.assignment import ClusterInfo
 from cluster.model.faults import (
     FAULTS_PER_KIND_MAX,
     LASTING_S,
+    RECURRENCE_S,
     Fault,
     FaultKind,
     FaultTimer,
@@ -229,7 +230,9 @@ def test_only_a_lasting_fault_is_reported() -> None:
     assert not timer.lasting(faults, 0)
     assert timer.lasting(faults, LASTING_S) == faults
     assert not timer.lasting([], LASTING_S + 1)
-    assert not timer.lasting(faults, LASTING_S + 2)
+    assert timer.lasting(faults, LASTING_S + 2) == faults, "an interruption must not hide it"
+    assert not timer.lasting([], LASTING_S + 3)
+    assert not timer.lasting(faults, LASTING_S + 2 + RECURRENCE_S)
 
 
 @pytest.mark.parametrize(
