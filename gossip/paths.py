@@ -8,7 +8,7 @@ reach the member. A member whose only candidate is its advertised address is not
 Invariants:
     Only the answer to a recent challenge moves a member, so a silent one keeps its address.
     An address that answers is given up only for a better one.
-    No challenge succeeds through a relay. At least the node that has asked for the relay knows its
+    No challenge moves a member to a relay. At least the node that has asked for the relay knows its
         address, and neither sends a challenge there nor answers one from there.
 
 Source: QUIC's path validation (RFC 9000, section 8.2).
@@ -94,7 +94,10 @@ class Paths:
         """Return whether `address` belongs to another member than `member`.
 
         Nodes behind one router advertise the same address. It belongs to the one that answers.
+        A member keeps a working address, which any other can claim by using it as a relay.
         """
+        if address == member.reached_at and member.path.is_working:
+            return False
         return any(
             other.path.is_working
             or (address != member.reached_at and other.path.misses < _MISSES_MAX)

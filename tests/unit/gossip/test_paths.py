@@ -68,6 +68,18 @@ def test_forwarder_does_not_replace_an_address_that_answers() -> None:
         assert bench.in_use() == HOME
 
 
+def test_member_that_claims_anothers_address_cannot_displace_it() -> None:
+    """`y` needs no forgery: its packets have the source `HOME` if it asks `z` to relay them."""
+    bench = Bench(Roaming())
+    bench.y.send(bench.a, bench.y.hello(home=HOME), source=HOME)
+    Insider("y", incarnation=51).meet(bench.a, now=1.04, source=HOME)
+
+    bench.run(6, MOVED, {HOME, MOVED})
+    assert bench.in_use() == HOME
+    bench.z.send(bench.a, Ping(CHALLENGE_MIN), now=bench.now)
+    assert (Ack(CHALLENGE_MIN), HOME) in bench.z.received(bench.a)
+
+
 def test_lan_address_is_used_while_it_answers() -> None:
     bench = Bench(Roaming(lan_hosts=("172.17.0.1", LAN[0])))
     for answering, expected in (({HOME, LAN}, LAN), ({HOME}, HOME), ({HOME, LAN}, LAN)):
