@@ -8,6 +8,7 @@ import select
 import socket
 from collections import Counter
 from collections.abc import AsyncGenerator
+from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -32,9 +33,14 @@ UDP_STREAM_S = 2.1
 
 @pytest.fixture
 async def one(tmp_path: Path) -> AsyncGenerator[Lab]:
-    """Yield a lab with one running node, whose only peer is `underlay(2)`."""
+    """Yield a lab with one running node, whose only peer is `underlay(2)`.
+
+    The nodes report an address in the client's IPv6 prefix and, falsely, that of a task.
+    """
+    plan = World(2, (GREEDY, HONEST), is_dual_stack=True).plan(1)
+    reported = frozenset({lan6(1), GREEDY.gateway_address, underlay(3)})
     async with lab(tmp_path, nodes=1, options=("small-conntrack",)) as made:
-        await made.apply(World(2, (GREEDY, HONEST), is_dual_stack=True))
+        await made.nodes[1].apply(replace(plan, node_addresses=reported))
         yield made
 
 
@@ -126,13 +132,14 @@ async def test_closed_connections_are_evicted_without_blocking_their_task(one: L
         assert await flood.is_admitted(greedy, honest)
 
 
-async def test_other_node_is_evicted_but_never_blocked(one: Lab) -> None:
-    add_address(one.client, underlay(2), 24)
+@pytest.mark.parametrize("source", [underlay(2), underlay(3)], ids=["advertised", "other"])
+async def test_other_node_is_evicted_but_never_blocked(one: Lab, source: Address) -> None:
+    add_address(one.client, source, 24)
     with Flood(one, underlay(1)) as flood:
         for _ in range(SMALL_CONNTRACK):
-            flood.connect(one.client, str(underlay(2)))
+            flood.connect(one.client, str(source))
         await flood.wait_for_eviction()
-        assert await flood.is_admitted(one.client, one.sandbox(HONEST), str(underlay(2)))
+        assert await flood.is_admitted(one.client, one.sandbox(HONEST), str(source))
 
 
 async def test_forged_datagrams_cost_their_victim_no_tcp_connection(one: Lab) -> None:

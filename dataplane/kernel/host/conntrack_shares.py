@@ -91,9 +91,7 @@ class ConntrackShares:
             (closed if conntrack.is_closed(entry) else active).append(entry)
         victims = closed + active[: max(0, excess - len(closed))]
         # Blocking another node would let one of its tasks cut it off from this one.
-        nodes = rules.node_addresses.union(peer.address for peer in rules.peers)
-        is_node = any(source == _source_of(it.packed, rules) for it in nodes)
-        if (len(closed) < excess or holder == previous) and not is_node:
+        if (len(closed) < excess or holder == previous) and not _is_node(source, rules):
             runner.run(_block(source, protocol))
         logger.warning(
             "conntrack table is nearly full, evicting: source=%s protocol=%d entries=%d evicted=%d",
@@ -104,6 +102,17 @@ class ConntrackShares:
         )
         with Channel(NETLINK_NETFILTER) as channel:
             channel.request(*map(conntrack.delete, victims), ignore=(errno.ENOENT,))
+
+
+def _is_node(source: bytes, rules: IngressRules) -> bool:
+    """Return whether the cluster's own traffic may come from a holder's address or prefix."""
+    address, base = ip_address(source), rules.base
+    # Workers report their own addresses, and could name those of tasks.
+    is_task = any(address in pool for pool in (base.pool, base.pool6) if pool is not None)
+    if is_task or address.version != base.address.version:
+        return False
+    nodes = rules.node_addresses.union(peer.address for peer in rules.peers)
+    return any(source == _source_of(it.packed, rules) for it in nodes)
 
 
 def _largest_holder(entries: list[Received], rules: IngressRules) -> tuple[_Holder, list[Received]]:
