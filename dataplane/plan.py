@@ -80,6 +80,11 @@ class Peer:
     index: int
     address: Address
     """The IP address at which the other node receives VXLAN traffic (its data-path address)."""
+    is_shared: bool = False
+    """Whether strangers can send from `address`, so that plain VXLAN from there is dropped.
+
+    It requires an encrypted ingress network.
+    """
 
 
 @dataclass(frozen=True, slots=True)

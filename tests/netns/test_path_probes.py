@@ -88,6 +88,9 @@ async def test_vxlan_is_probed_beside_encrypted_ingress_while_a_network_uses_it(
                 shell(node.namespace, "nft delete table inet t")
         await made.nodes[2].start()
         assert not await made.nodes[2].apply(plans[2]), "a restart changes nothing"
+        routers = tuple(replace(it, is_shared=True) for it in plans[2].peers)
+        await made.nodes[2].apply(replace(plans[2], peers=routers))
+        assert await answered(made, WIREGUARD, is_ingress_encrypted=True) == {WIREGUARD}
         await made.apply(world)
         assert not has_probe_network(made)
 

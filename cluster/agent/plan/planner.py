@@ -320,7 +320,10 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
         gateways={it.id: (it.index, gateway_subnet(it.index, pool)) for it in info.nodes},
         tunnels=tunnels,
         encrypted_tunnels={peer: wireguard_address(infos[peer].index) for peer in tunnels},
-        peers=tuple(Peer(infos[peer].index, tunnel) for peer, tunnel in tunnels.items()),
+        peers=tuple(
+            Peer(infos[peer].index, tunnel, info.is_ingress_encrypted and infos[peer].is_behind_nat)
+            for peer, tunnel in tunnels.items()
+        ),
         encryption=_wireguard_config(info.encrypted_path_port, reached, infos),
         underlay=Underlay(
             own.index,

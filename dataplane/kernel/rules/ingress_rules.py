@@ -191,7 +191,9 @@ def _frame(rules: IngressRules, kernel: KernelFeatures) -> str:
     some_peer = frozenset({Peer(NODE_INDEX_MAX, rules.base.address)})
     examples = dict.fromkeys(node_families(rules.base), (nft.EXAMPLE,))
     example = _tables(replace(rules, peers=some_peer), kernel, examples, (), 0)
-    return nft.digest(example, sorted(f"{peer.index} {peer.address}" for peer in rules.peers))
+    peers = sorted(f"{peer.index} {peer.address}" for peer in rules.peers)
+    shared = sorted(f"{peer.index} shared" for peer in rules.peers if peer.is_shared)
+    return nft.digest(example, peers + shared)
 
 
 def _target(port: PublishedPort, kernel: KernelFeatures, family: Family) -> nft.Target | None:
@@ -532,7 +534,7 @@ def _peer_elements(rules: IngressRules, family: Family) -> _Elements:
         ipv4 = [peer for peer in peers if isinstance(peer.address, IPv4Address)]
         found = {
             "nodes": frozenset(f"{p.address} . {gateway_subnet(p.index, pool)}" for p in ipv4),
-            "senders": frozenset(str(p.address) for p in ipv4),
+            "senders": frozenset(str(p.address) for p in ipv4 if not p.is_shared),
         }
     return {
         **found,

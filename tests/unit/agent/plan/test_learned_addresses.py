@@ -25,3 +25,10 @@ def test_only_wireguard_uses_a_learned_address() -> None:
     assert [str(it.address) for it in made.peers] == ["192.0.2.2"]
     assert [str(it.tunnel) for it in overlay(seen).remotes] == ["192.0.2.2"]
     assert LEARNED in made.node_addresses  # tasks cannot reach the cluster's ports there
+
+
+def test_address_of_a_router_is_not_trusted_with_plain_vxlan() -> None:
+    seen = view(endpoint(B, 2))
+    nodes = tuple(replace(it, is_behind_nat=it.id == B) for it in seen.info.nodes)
+    made = planned(replace(seen, info=replace(seen.info, nodes=nodes, is_ingress_encrypted=True)))
+    assert [str(it.address) for it in made.peers if it.is_shared] == ["192.0.2.2"]
