@@ -26,8 +26,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
 
-from dataplane.dns.codec import Query, Rcode, is_negative, is_refusal, rcode_of_untrusted
+from dataplane.dns.codec import HEADER, Query, Rcode, is_negative, is_refusal, rcode_of_untrusted
 from dataplane.dns.upstreams import TIMEOUT_S_MAX, Upstream, UpstreamOptions, socket_address
+from dataplane.sidecar.privileges import reset_connection
 from dataplane.sidecar.shares import Shares
 
 TIMEOUT_S = TIMEOUT_S_MAX
@@ -234,7 +235,7 @@ class _Exchange:
             return  # the response may still arrive
         response = self._data[:2] + response[2:]
         if is_refusal(response):
-            self._refusal = response
+            self._refusal = self._bounded(response)
             self._fail(pending)
             return
         self._drop(pending)
@@ -245,9 +246,16 @@ class _Exchange:
 
     def _hold(self, negative: bytes, rank: int) -> None:
         """Keep a negative answer until the host would have asked the upstream at `rank`."""
-        self._negative = negative
+        self._negative = self._bounded(negative)
         self._untried.clear()
         self._timeouts.append(self._loop.call_later(rank * self._options.timeout_s, self.give_up))
+
+    def _bounded(self, response: bytes) -> bytes:
+        """Return a failure's response to keep in memory, without its records if it is large."""
+        if len(response) <= QUERY_BYTES_MAX:
+            return response
+        id_, flags, *_ = HEADER.unpack_from(response)
+        return HEADER.pack(id_, flags, 1, 0, 0, 0) + self._query.question
 
     def _end(self, result: bytes | Rcode) -> None:
         now = self._loop.time()
@@ -264,6 +272,8 @@ class _Exchange:
         del self._pending[pending.rank]
         self._loop.remove_reader(pending.socket.fileno())
         self._loop.remove_writer(pending.socket.fileno())
+        if self._options.uses_tcp:
+            reset_connection(pending.socket)  # in TIME_WAIT, a flood would use up the host's ports
         pending.socket.close()
 
 

@@ -307,6 +307,28 @@ async def test_tcp_response_may_arrive_in_pieces_but_must_have_its_length(extra:
     assert answers == [Rcode.SERVFAIL if extra else WIRE[:2] + data[2:]]
 
 
+@virtual
+async def test_tcp_query_leaves_no_port_of_the_host_in_time_wait() -> None:
+    with socket.create_server(LOOPBACK) as resolver:
+        await forward(Forwarder(fixed(resolver.getsockname()), Random(1)), is_tcp=True)
+        connection, _ = resolver.accept()
+        with connection, connection.makefile("rb") as stream, pytest.raises(ConnectionResetError):
+            stream.read()
+
+
+@pytest.mark.parametrize("rcode", [dns.rcode.REFUSED, dns.rcode.NXDOMAIN])
+@virtual
+async def test_only_the_code_of_a_large_error_is_kept_while_waiting(rcode: dns.rcode.Rcode) -> None:
+    with contextlib.closing(Upstreams()) as upstreams:
+        _, silent = await upstreams.start(silence)
+        _, hostile = await upstreams.start(lambda it: with_rcode(rcode)(it) + bytes(60_000))
+        response, _ = await forward(Forwarder(fixed(silent, hostile), Random(1)))
+        assert isinstance(response, bytes)
+        assert len(response) == len(WIRE)
+        assert dns.message.from_wire(response).rcode() is rcode
+    await asyncio.sleep(0)
+
+
 async def test_oldest_query_fails_when_too_many_are_in_flight(upstreams: Upstreams) -> None:
     _, silent = await upstreams.start(silence)
     answers: list[tuple[int, object]] = []
