@@ -18,24 +18,18 @@ import errno
 import os
 import select
 import socket
-from collections.abc import Callable, Container
+import sys
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 
-from dataplane.kernel.names import sandbox_of
+from dataplane.kernel import socket_filter as bpf
+from dataplane.kernel.names import TABLE, sandbox_of
 from dataplane.kernel.netlink import events, port_ids
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, NETLINK_ROUTE
 from dataplane.kernel.netlink.codec import MalformedNetlinkError, unpack_messages
 from dataplane.kernel.netns import is_namespace, run_in_namespace
-from dataplane.kernel.socket_filter import (
-    ACCEPT,
-    AND,
-    DROP,
-    JUMP_IF_EQUAL,
-    LOAD_WORD,
-    attach_filter,
-)
 
 _SOL_NETLINK = 270
 _ADD_MEMBERSHIP = 1
@@ -52,6 +46,10 @@ EVENTS_MAX = 1024
 """Limit on the notifications read from one socket at a time. More than that count as drift."""
 _SENDER_OFFSET = 12
 """Byte offset of `nlmsg_pid` in a netlink message header."""
+_TABLE_OFFSET = 24
+"""Byte offset of the table's name, which is the first attribute of an nftables notification."""
+_FILTERED_MESSAGES_MAX = 80
+"""More than fit a datagram of 4 KiB. The filter must fit a `net.core.optmem_max` of 20 KiB."""
 
 
 @dataclass(slots=True)
@@ -190,6 +188,8 @@ class DriftWatcher:
         def subscribe() -> None:
             for family, groups in _GROUPS.items():
                 listener = _open(family, groups)
+                if path is None and family == NETLINK_NETFILTER:
+                    _ignore_foreign_tables(listener)
                 self._sockets[listener.fileno()] = path, listener
                 self._poller.register(listener, select.EPOLLIN)
 
@@ -245,14 +245,41 @@ def _open(family: int, groups: tuple[int, ...]) -> socket.socket:
     return sock
 
 
-def _ignore_own_changes(listener: socket.socket) -> None:
+def _ignore_own_changes(listener: socket.socket, rest: Sequence[bpf.Instruction] = ()) -> None:
     """Attach a BPF filter that drops the notifications caused by this process.
 
-    Writing a large nftables table would otherwise produce thousands of notifications.
+    Writing a large nftables table would otherwise produce thousands of notifications. The
+    instructions in `rest` can drop further ones.
     """
-    load_pid = [(LOAD_WORD, 0, 0, _SENDER_OFFSET), (AND, 0, 0, socket.htonl(port_ids.PID_MASK))]
-    is_own = (JUMP_IF_EQUAL, 0, 1, socket.htonl(os.getpid()))
-    attach_filter(listener, [*load_pid, is_own, DROP, ACCEPT])
+    mask = socket.htonl(port_ids.PID_MASK)
+    load_pid = [(bpf.LOAD_WORD, 0, 0, _SENDER_OFFSET), (bpf.AND, 0, 0, mask)]
+    is_own = (bpf.JUMP_IF_EQUAL, 0, 1, socket.htonl(os.getpid()))
+    bpf.attach_filter(listener, [*load_pid, is_own, bpf.DROP, *rest, bpf.ACCEPT])
+
+
+def _ignore_foreign_tables(listener: socket.socket) -> None:
+    """Also drop the datagrams that name none of our tables, such as those of a blocklist.
+
+    BPF has no loops, so the check is repeated for each message, whose offset is in the register X.
+    A load beyond the last message drops the datagram.
+    """
+    swap_bytes = [
+        (bpf.MULTIPLY, 0, 0, 0x10001),
+        (bpf.SHIFT_RIGHT, 0, 0, 8),
+        (bpf.AND, 0, 0, 0xFFFF),
+    ]
+    check_message = [
+        (bpf.LOAD_WORD_AT_X, 0, 0, _TABLE_OFFSET),
+        (bpf.JUMP_IF_EQUAL, 0, 1, int.from_bytes(TABLE.encode()[:4])),
+        bpf.ACCEPT,
+        (bpf.LOAD_HALF_AT_X, 0, 0, 0),  # the low half of `nlmsg_len`
+        *swap_bytes,
+        (bpf.ADD_X, 0, 0, 0),
+        (bpf.COPY_TO_X, 0, 0, 0),
+    ]
+    if sys.byteorder == "little":
+        with contextlib.suppress(OSError):  # too large for this host, so the short filter stays
+            _ignore_own_changes(listener, check_message * _FILTERED_MESSAGES_MAX)
 
 
 def _receive(listener: socket.socket) -> list[bytes] | None:

@@ -164,6 +164,35 @@ async def test_own_changes_are_not_repaired_while_another_thread_uses_netlink(
     assert driver.stats().observations == before
 
 
+def blocklist(size: int) -> str:
+    """Return the nft commands with which another program loads a set of addresses."""
+    addresses = ", ".join(f"10.9.{it // 256}.{it % 256}" for it in range(size))
+    return f"table ip ban {{ set banned {{ type ipv4_addr; elements = {{ {addresses} }}; }}; }}"
+
+
+async def test_flood_of_changes_to_a_foreign_table_is_no_drift(
+    driver: KernelDriver, node: Path
+) -> None:
+    await driver.apply(PLAN)
+    before = driver.stats().observations
+    shell(node, f"nft '{blocklist(3000)}'")
+    await driver.apply(PLAN)
+
+    assert driver.stats().observations == before
+
+
+async def test_change_amid_those_to_a_foreign_table_is_repaired(
+    driver: KernelDriver, node: Path
+) -> None:
+    long_rule = f"table ip ban {{ chain long {{ {'counter ' * 10}; }}; }}"  # over 255 bytes
+    for size in (1, 60, 3000):
+        damage = f"add rule ip {TABLE} transit tcp dport 12345 drop"
+        shell(node, f"nft '{blocklist(size)}; {long_rule}; {damage}; delete table ip ban'")
+        await driver.apply(PLAN)
+
+        assert "dport 12345" not in shell(node, f"nft list chain ip {TABLE} transit")
+
+
 async def test_policy_change_that_coincides_with_a_read_keeps_its_table(
     driver: KernelDriver, node: Path
 ) -> None:
