@@ -18,6 +18,7 @@ from cluster.model.assignment import ClusterInfo, HttpsInfo
 from cluster.model.node import Finding, ListeningPort, NodeDescription, ResourceSample
 from cluster.node.doctor.firewall_checks import check_firewall
 from cluster.node.doctor.host_checks import check_before_joining, check_host
+from cluster.node.doctor.task_network_checks import check_task_network
 from cluster.node.member import conditions, description
 from cluster.node.member.addresses import Interfaces
 from cluster.node.member.clones import read_host
@@ -98,8 +99,11 @@ class LinuxHost:
     def find_pool_conflicts(self, gateway_pool: IPv4Network) -> Sequence[str]:
         return run_in_namespace(self._namespace, lambda: tailscale.find_conflicts(gateway_pool))
 
-    def check_firewall(self, plan: NodePlan, info: ClusterInfo, device: str) -> list[Finding]:
-        return [] if self._namespace else check_firewall(self.engine.hostname, plan, info, device)
+    def check_network(self, plan: NodePlan, info: ClusterInfo, device: str) -> list[Finding]:
+        if self._namespace:
+            return []
+        name = self.engine.hostname
+        return [*check_firewall(name, plan, info, device), *check_task_network(name, plan)]
 
     def create_runtime(self, images: ClusterImages, mounts: TaskMounts) -> Runtime:
         return SupervisedRuntime(

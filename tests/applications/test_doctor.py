@@ -131,6 +131,24 @@ def test_printed_mtu_fits_the_path(lab: Lab) -> None:
         node.run("ip link set eth0 mtu 1500")
 
 
+def test_printed_option_gives_a_service_a_name_of_its_host(lab: Lab) -> None:
+    m1 = lab["m1"]
+    m1.run("(echo 192.0.2.9 nas; cat /etc/hosts) >/run/hosts; mount --bind /run/hosts /etc/hosts")
+    m1.run("ip rule add iif lo lookup 7 priority 7")
+    found = m1.api.call("GET", "/hivewire/doctor").decode()
+    m1.run("umount /etc/hosts; ip rule delete priority 7")
+    assert "do not follow rule 7" in found
+    assert "such as nas" in found
+    m1.docker("service create -d --name named --replicas 0 --constraint node.role==manager nginx")
+    values = {"NAME": "nas", "ADDRESS": "192.0.2.9", "SERVICE": "--detach --replicas 1 named"}
+    command = Remedy(found).command("hivewire service update --host-add", **values)
+    m1.hivewire(command.removeprefix("hivewire "))
+    m1.wait_running("named", 1)
+    task = m1.docker("ps --quiet --filter name=named").strip()
+    assert "192.0.2.9\tnas" in m1.docker(f"exec {task} cat /etc/hosts")
+    m1.docker("service rm named")
+
+
 @pytest.mark.remedy("doctor/images", "doctor/limits")
 def test_restart_finds_the_container_runtime_and_cgroups(lab: Lab) -> None:
     m1, w1 = lab.nodes

@@ -273,7 +273,7 @@ class SimulatedHost:
     def find_pool_conflicts(self, gateway_pool: IPv4Network) -> Sequence[str]:
         return ()
 
-    def check_firewall(self, plan: NodePlan, info: ClusterInfo, device: str) -> list[Finding]:
+    def check_network(self, plan: NodePlan, info: ClusterInfo, device: str) -> list[Finding]:
         return []
 
     def create_runtime(self, images: ClusterImages, mounts: TaskMounts) -> Runtime:

@@ -66,7 +66,7 @@ async def check_cluster(member: ClusterMember, system: HostSystem) -> list[Findi
     blocked = await asyncio.to_thread(system.find_pool_conflicts, pool)
     found += [Finding(hostname, "firewall", Severity.ERROR, text) for text in blocked]
     if (plan := agent.tasks.network.plan) is not None:
-        found += await asyncio.to_thread(system.check_firewall, plan, agent.info, device)
+        found += await asyncio.to_thread(system.check_network, plan, agent.info, device)
     await agent.driver.probe_tunnels()
     async with TaskGroup() as group:
         clocks = group.create_task(_check_managers(agent, others, system.now))

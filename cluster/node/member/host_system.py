@@ -100,8 +100,8 @@ class HostSystem(Protocol):
         """Describe the rules of other programs that drop the packets of the gateway pool."""
         ...
 
-    def check_firewall(self, plan: NodePlan, info: ClusterInfo, device: str) -> list[Finding]:
-        """Check that the firewall admits the plan's traffic on the data path's interface."""
+    def check_network(self, plan: NodePlan, info: ClusterInfo, device: str) -> list[Finding]:
+        """Check the host's firewall, routing and names. `device` is the data path's interface."""
         ...
 
     def create_runtime(self, images: ClusterImages, mounts: TaskMounts) -> Runtime:

@@ -38,7 +38,7 @@ _MAIN_PRIORITY = 32766
 _OWNER = {fib.FRA_PROTOCOL: bytes([names.RULE_PROTOCOL])}
 _RETURN_MARKS = {names.ROUTE_TABLE: names.MARK, names.PROXY_ROUTE_TABLE: names.PROXY_MARK}
 """The marks of the rules from `dataplane.kernel.node`, by priority."""
-_LOOPBACK = b"lo\0"
+LOOPBACK = b"lo\0"
 _STRICT = 1
 
 
@@ -86,7 +86,7 @@ def _read() -> list[Rule]:
 
 def _selects_by_source(rule: Rule) -> bool:
     """Return whether a rule applies to the host's unmarked packets from certain addresses."""
-    is_local = rule.attributes.get(fib.FRA_IIFNAME, _LOOPBACK) == _LOOPBACK
+    is_local = rule.attributes.get(fib.FRA_IIFNAME, LOOPBACK) == LOOPBACK
     is_unmarked = not rule.number(rt.FRA_FWMARK)
     return fib.FRA_SRC in rule.attributes and is_local and is_unmarked and not rule.is_inverted
 

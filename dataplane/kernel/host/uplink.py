@@ -92,18 +92,27 @@ def own_networks() -> tuple[IPv4Network, ...]:
     Raises:
         OSError: If the netlink query fails.
     """
+    # Shorter prefixes act as default routes; VPNs use 0.0.0.0/1 and 128.0.0.0/1.
+    found = (IPv4Network(r.destination) for r in own_routes(rt.AF_INET))
+    kept = (n for n in found if n.prefixlen >= _PREFIX_LENGTH_MIN and not n.is_multicast)
+    return tuple(collapse_addresses(kept))
+
+
+def own_routes(family: int) -> list[dumps.Route]:
+    """Return the routes of all tables, except those through loopback or hivewire's devices.
+
+    Raises:
+        OSError: If the netlink query fails.
+    """
     with Channel() as channel:
         links = dumps.read_links(channel.dump(rt.list_links()))
-        routes = dumps.read_routes(channel.dump(rt.list_routes()))
+        routes = dumps.read_routes(channel.dump(rt.list_routes(family)))
     others = {
         link.index
         for link in links
         if link.name != _LOOPBACK and not _is_own(link.name) and not is_port_name(link.name)
     }
-    # Shorter prefixes act as default routes; VPNs use 0.0.0.0/1 and 128.0.0.0/1.
-    found = (IPv4Network(r.destination) for r in routes if r.index in others)
-    kept = (n for n in found if n.prefixlen >= _PREFIX_LENGTH_MIN and not n.is_multicast)
-    return tuple(collapse_addresses(kept))
+    return [it for it in routes if it.index in others]
 
 
 async def address_changes() -> AsyncGenerator[None]:

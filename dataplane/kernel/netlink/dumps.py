@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Container, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 
 from dataplane.addressing import Address, Prefix
@@ -45,6 +45,7 @@ FAMILY_NAMES = {1: "inet", 2: "ip"}
 """Names of the nftables families that process IPv4 packets (NFPROTO_INET and NFPROTO_IPV4)."""
 _ADDRESS_BYTES, _IPV6_ADDRESS_BYTES = 4, 16
 _IFINFO = struct.Struct("=BxHiII")
+_IFA_F_DEPRECATED = 0x20
 _IFADDR = struct.Struct("=BBBBI")
 _RTMSG = struct.Struct("=BBBBBBBBI")
 _NDMSG = struct.Struct("=BxHiHBB")
@@ -80,6 +81,8 @@ class LinkAddress:
     index: int
     address: Address
     prefix_length: int
+    is_preferred: bool = field(default=True, compare=False)
+    """Whether the address has global scope and is not deprecated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +94,7 @@ class Route:
     index: int
     via: Address | None
     mtu: int = 0
+    source: Address | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,10 +176,11 @@ def read_addresses(dump: Iterable[Received]) -> list[LinkAddress]:
     """Parse the addresses in a `rtnetlink.list_addresses` dump."""
     found: list[LinkAddress] = []
     for received in dump:
-        (_, prefix_length, _, _, index), attributes = _split(_IFADDR, received.body)
+        (_, prefix_length, flags, scope, index), attributes = _split(_IFADDR, received.body)
         value = attributes.get(rt.IFA_LOCAL, attributes.get(rt.IFA_ADDRESS, b""))
         if (address := _address(value)) is not None:
-            found.append(LinkAddress(index, address, prefix_length))
+            is_preferred = not (scope or flags & _IFA_F_DEPRECATED)
+            found.append(LinkAddress(index, address, prefix_length, is_preferred))
     return found
 
 
@@ -196,6 +201,7 @@ def read_routes(dump: Iterable[Received]) -> list[Route]:
                 number(attributes.get(rt.RTA_OIF, b"")),
                 _address(attributes.get(rt.RTA_GATEWAY)),
                 number(metrics.get(rt.RTAX_MTU, b"")),
+                _address(attributes.get(rt.RTA_PREFSRC)),
             )
         )
     return found

@@ -55,7 +55,7 @@ RT_TABLE_MAIN, RT_TABLE_LOCAL = 254, 255
 _RT_TABLE_COMPAT = 252
 _RTPROT_STATIC = 4
 _RTN_UNICAST, _RTN_LOCAL, _RTN_THROW = 1, 2, 9
-_RTA_PRIORITY, _RTA_PREFSRC = 6, 7
+_RTA_PRIORITY, RTA_PREFSRC = 6, 7
 RTA_METRICS, RTAX_MTU = 8, 2
 _RT_SCOPE_LINK, _RT_SCOPE_HOST, _RT_SCOPE_NOWHERE = 253, 254, 255
 _RTNH_F_ONLINK = 4
@@ -314,7 +314,7 @@ def set_route(
     """
     body = _route(destination, index, via, table)
     if source is not None:
-        body += attribute(_RTA_PREFSRC, source.packed)
+        body += attribute(RTA_PREFSRC, source.packed)
     if mtu:
         body += nested(RTA_METRICS, attribute_u32(RTAX_MTU, mtu))
     if priority:

@@ -1,0 +1,58 @@
+"""Names the host's settings under which a task's network differs from that of a host program."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from ipaddress import ip_address
+from itertools import islice
+from pathlib import Path
+
+from cluster.model.node import Finding, Severity
+from dataplane.dns.resolv_conf import parse_upstreams
+from dataplane.kernel.host.route_differences import find_differences
+from dataplane.plan import NodePlan
+
+SHOWN_MAX = 5
+
+
+def check_task_network(hostname: str, plan: NodePlan, etc: Path = Path("/etc")) -> list[Finding]:
+    """Return warnings about routing, and notes about names, which many hosts get. This blocks."""
+    found = [Finding(hostname, "names", Severity.OK, it) for it in _name_notes(hostname, etc)]
+    with suppress(OSError):  # the driver reports that netlink is unusable
+        texts = islice(find_differences(plan.networks), SHOWN_MAX)
+        found += [Finding(hostname, "routing", Severity.WARNING, it) for it in texts]
+    return found
+
+
+def _name_notes(hostname: str, etc: Path) -> Iterator[str]:
+    remedy = "If a service needs one, run `hivewire service update --host-add NAME:ADDRESS SERVICE`"
+    if names := ", ".join(islice(_other_hosts(hostname, _read(etc / "hosts")), SHOWN_MAX)):
+        yield f"tasks do not read the host's /etc/hosts, which has names such as {names}. {remedy}"
+    if "mdns" in _read(etc / "nsswitch.conf"):
+        yield f"tasks do not use the host's mDNS module for .local names. {remedy}"
+    resolvers = parse_upstreams(_read(etc / "resolv.conf"))
+    if len({ip_address(it).is_global for it in resolvers}) > 1:
+        yield (
+            f"tasks get another resolver's answer while {resolvers[0]} is slow. If the answers "
+            "differ, list only resolvers that agree in /etc/resolv.conf"
+        )
+
+
+def _other_hosts(hostname: str, hosts: str) -> Iterator[str]:
+    """Yield the names of other machines in a hosts(5) file."""
+    for line in hosts.splitlines():
+        with suppress(ValueError):
+            text, name, *aliases = line.split()
+            address = ip_address(text)
+            is_special = address.is_multicast or address.is_reserved or address.is_unspecified
+            if not (is_special or address.is_loopback or hostname in (name, *aliases)):
+                yield name
+
+
+def _read(path: Path) -> str:
+    """Return a file's text without comments, or nothing if it is unreadable."""
+    with suppress(OSError):
+        return re.sub("#.*", "", path.read_text(errors="replace"))
+    return ""
