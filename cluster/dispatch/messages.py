@@ -354,6 +354,8 @@ def _check_description(description: NodeDescription) -> None:
         _check_listening(listening)
     if not 0 <= description.nano_cpus < 2**60 or not 0 <= description.memory_bytes < 2**60:
         raise MalformedMessageError("invalid node description: CPU or memory is out of range")
+    if description.seen_address:
+        raise MalformedMessageError("invalid node description: only a manager sets seen_address")
     if not 0 <= description.link_mtu <= 2**16:
         raise MalformedMessageError("invalid node description: MTU is out of range")
     if len(description.tunnel_key) not in (0, TUNNEL_KEY_BYTES):
