@@ -19,10 +19,12 @@ from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.devices import is_default
 from cluster.runtime.shim.binds import DEV
 from cluster.runtime.shim.layers import is_in_user_namespace
+from cluster.volumes.path_aliases import aliases_of, is_in
 from cluster.volumes.plan import DeviceGrant, MountPoint
 
 DIRECTORY_DEVICES_MAX = 256
 _OPEN_TO_ALL = stat.S_IROTH | stat.S_IWOTH
+_MOUNTINFO = Path("/proc/self/mountinfo")
 
 
 def with_devices(
@@ -44,16 +46,42 @@ def with_devices(
         for target, path in _find(device).items():
             grant = _grant(device, path.stat(), has_cgroup=has_cgroup)
             added[target] = MountPoint(target, str(path), ("bind", "ro", DEV), device=grant)
+        _check_mount_point(device, mounts)
     return [*(it for it in mounts if it.target not in added), *added.values()]
 
 
 def _check_not_replaceable(device: Device, mounts: Iterable[MountPoint]) -> None:
     """Reject a task that could put another device at the listed path, and then restart."""
     writable = [Path(it.source) for it in mounts if it.source and "ro" not in it.options]
+    mountinfo = _MOUNTINFO.read_text(errors="surrogateescape")
+    steps = [*_links_to(Path(device.source)), os.path.realpath(device.source)]
+    paths = [Path(alias) for step in steps for alias in aliases_of(str(step), mountinfo)]
     for directory in filter(Path.is_dir, writable):
-        for path in (Path(device.source), Path(os.path.realpath(device.source))):
-            if path.is_relative_to(directory) or directory.is_relative_to(path):
-                raise _error(device, f"the task could replace it. Mount {directory} read-only")
+        if any(it.is_relative_to(directory) or directory.is_relative_to(it) for it in paths):
+            raise _error(device, f"the task could replace it. Mount {directory} read-only")
+
+
+def _links_to(source: Path) -> set[Path]:
+    """Return the location of each symlink that is followed to resolve a path."""
+    links, pending = set[Path](), [source]
+    while pending:
+        path = pending.pop()
+        for step in filter(os.path.islink, (path, *path.parents)):
+            link = Path(os.path.realpath(step.parent), step.name)
+            if link not in links:
+                links.add(link)
+                pending.append(link.parent / link.readlink())
+    return links
+
+
+def _check_mount_point(device: Device, mounts: Iterable[MountPoint]) -> None:
+    """Reject a target that would have to be created in a read-only bind mount."""
+    above = [it for it in mounts if is_in(device.target, it.target)]
+    if above and (mount := above[-1]).source and "ro" in mount.options:
+        on_host = mount.source + device.target.removeprefix(mount.target)
+        if not os.path.lexists(on_host):
+            remedy = "Remove that mount, or use a target that exists in it"
+            raise _error(device, f"its target is in the read-only mount {mount.target}. {remedy}")
 
 
 def _find(device: Device) -> dict[str, Path]:
@@ -86,7 +114,8 @@ def _grant(device: Device, status: os.stat_result, *, has_cgroup: bool) -> Devic
     if status.st_mode & _OPEN_TO_ALL == _OPEN_TO_ALL:
         return DeviceGrant(major, minor, device.permissions)
     if not is_in_user_namespace():
-        return DeviceGrant(major, minor, device.permissions, group=status.st_gid)
+        group = status.st_gid if status.st_mode & stat.S_IRWXG else 0
+        return DeviceGrant(major, minor, device.permissions, group)
     if status.st_uid != os.geteuid():  # tasks do not keep the groups of the daemon's user
         raise _error(device, "this node is rootless. Make the daemon's user the device's owner")
     return DeviceGrant(major, minor, device.permissions)

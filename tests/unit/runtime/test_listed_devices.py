@@ -19,6 +19,7 @@ from cluster.model.syntax.devices import Device
 from cluster.runtime import device_mounts
 from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.cgroups import Cgroups
+from cluster.volumes.plan import MountPoint
 from tests.support.prerequisites import DEVICE_CGROUPS, LOOP_DEVICES, requires
 from tests.unit.runtime.harness import KINDS, Harness
 from tests.unit.runtime.test_devices import cgroups
@@ -46,6 +47,7 @@ def dev() -> Iterator[Path]:
     os.mknod(dev / "bus/disk", stat.S_IFBLK, os.makedev(MAJOR, 0))
     (dev / "bus/link").symlink_to("../other")
     (dev / "by-id").symlink_to("a")
+    (dev / "loop").symlink_to("loop")
     yield dev
     shutil.rmtree(dev)
 
@@ -127,6 +129,7 @@ async def test_link_is_resolved_again_for_a_restart(
     ("name", "error"),
     [
         ("missing", "this node lacks it"),
+        ("loop", "this node lacks it"),
         ("bus/disk", "expected a character device"),
         ("empty", "expected a character device"),
         ("/dev/zero", "every task may use it"),
@@ -147,6 +150,45 @@ async def test_task_that_could_replace_its_device_is_rejected(
     mounts = (Mount(MountKind.BIND, "/mnt", str(dev / directory)),)
     with pytest.raises(TaskRuntimeError, match="read-only"):
         await harness.start("container", options=listing(dev / "bus"), mounts=mounts)
+
+
+def test_task_that_could_redirect_a_link_to_its_device_is_rejected(dev: Path) -> None:
+    (dev / "first").symlink_to("empty/second/usb")
+    (dev / "empty/second").symlink_to("../bus/1")
+    mounts = [MountPoint("/mnt", str(dev / "empty"), ("rbind",))]
+    assert device_mounts.with_devices(mounts, listing(dev / "by-id").devices, has_cgroup=True)
+    with pytest.raises(TaskRuntimeError, match="could replace it"):
+        device_mounts.with_devices(mounts, listing(dev / "first").devices, has_cgroup=True)
+
+
+def test_task_that_could_replace_its_device_in_a_chroot_is_rejected(
+    dev: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    table = tmp_path / "mountinfo"
+    table.write_text(f"1 0 0:5 / {dev} rw\n2 0 0:5 / {tmp_path}/chroot/dev rw\n")
+    monkeypatch.setattr(device_mounts, "_MOUNTINFO", table)
+    mounts = [MountPoint("/mnt", str(tmp_path), ("rbind",))]
+    with pytest.raises(TaskRuntimeError, match="could replace it"):
+        device_mounts.with_devices(mounts, listing(dev / "a").devices, has_cgroup=True)
+
+
+def test_group_without_access_to_a_device_is_not_added(dev: Path) -> None:
+    os.chown(dev / "a", 0, GROUP)
+    (dev / "a").chmod(0o600)
+    (mount,) = device_mounts.with_devices((), listing(dev / "a").devices, has_cgroup=True)
+    assert mount.device is not None
+    assert not mount.device.group
+
+
+async def test_target_in_a_read_only_mount_must_exist(harness: Harness, dev: Path) -> None:
+    async def run(target: str) -> str:
+        mounts = (Mount(MountKind.BIND, "/dev/host", str(dev), is_read_only=True),)
+        options = ContainerOptions(devices=(Device(str(dev / "a"), target),))
+        return await harness.run("container", f"true < {target}", options=options, mounts=mounts)
+
+    with pytest.raises(TaskRuntimeError, match="use a target that exists"):
+        await run("/dev/host/new")
+    assert errors(await run("/dev/host/a")) == [OPENED]
 
 
 async def test_start_fails_if_the_device_has_become_a_directory(
