@@ -2,7 +2,7 @@
 
 Invariants:
 - A node may fetch an image only for a task of a service, including one that a volume move is about
-  to bring to it, or as an assigned copy. A manager may also fetch the granted images.
+  to bring to it, or as an assigned copy. A private image needs the service's grant.
 - No copy is released before `COPIES` preferred nodes have confirmed theirs, or the image is unused.
 """
 
@@ -123,28 +123,31 @@ def is_assigned(snapshot: Snapshot, node: NodeId, digest: str) -> bool:
     if is_granted(snapshot, node, digest):
         return True
     tasks = snapshot.tasks.by_node.get(node, NO_TASKS).values()
+    is_private = any(has_grant(it, digest) for it in snapshot.services.values())
     return bool(digest) and any(
-        needs_image(task) and digest_of(task.spec.image) == digest for task in tasks
+        task.spec.is_image_local or not is_private
+        for task in tasks
+        if needs_image(task) and digest_of(task.spec.image) == digest
     )
 
 
 def is_granted(snapshot: Snapshot, node: NodeId, digest: str) -> bool:
     """Return whether `node` may fetch an image even if its registry denies access."""
     owners = {it.id for it in snapshot.services.values() if has_grant(it, digest)}
-    if node in snapshot.nodes and snapshot.nodes[node].spec.role is Role.MANAGER:
-        return bool(owners)
     tasks = filter(needs_image, snapshot.tasks.by_node.get(node, NO_TASKS).values())
     return any(it.service in owners and digest_of(it.spec.image) == digest for it in tasks)
 
 
 def sources(snapshot: Snapshot, node: NodeId, digest: str) -> list[NodeId]:
-    """Return the other ready nodes that may have an image, in the order in which to try them.
+    """Return the ready nodes that may have an image, in the order in which to try them.
 
     Managers that are known to have it come first, because they are trusted and serve it directly.
+    `node` itself is included only for its spare of a private image.
     """
     copies = snapshot.image_copies.get(digest, ImageCopies(""))
     known = [*copies.confirmed, *sorted(_loaders(snapshot, digest)), *_users(snapshot, digest)]
     managers = sorted(it.id for it in snapshot.nodes.values() if it.spec.role is Role.MANAGER)
     ordered = [*(it for it in known if it in managers), *known, *copies.assigned, *managers]
     ready = {it.id for it in snapshot.nodes.values() if it.state is NodeState.READY} - {node}
-    return [it for it in dict.fromkeys(ordered) if it in ready][:SOURCES_MAX]
+    own = [node] if node in managers and is_granted(snapshot, node, digest) else []
+    return [*own, *(it for it in dict.fromkeys(ordered) if it in ready)][:SOURCES_MAX]

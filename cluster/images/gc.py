@@ -141,13 +141,11 @@ class GarbageCollector:
             layers = {path.rpartition("/")[2] for path in in_use}
             blobs = set[str]()
             has_space = self._disk_used() <= DISK_FULL_RATIO
-            copies = store.copies.current()
             for entry, _ in store.catalog.entries():
                 try:
                     layers.update(chains(store.describe(entry).diff_ids))
                     # needed to send it to other nodes, or to unpack it again
-                    is_kept = entry.is_local or entry.reference in copies
-                    with_layers = has_space or is_kept or store.image(entry) is None
+                    with_layers = has_space or entry.is_local or store.image(entry) is None
                     blobs.update(store.blobs_of(entry, with_layers=with_layers))
                     blobs.add(entry.digest)  # the index, with which other nodes verify the image
                 except (ImageError, FileNotFoundError):

@@ -7,6 +7,7 @@
     staging/...        loads, uploads and transfers in progress (`staging`)
     uses/...           the images that tasks use (`leases`)
     copies/...         the images that managers told a node to keep (`leases`)
+    spares/...         a manager's separate store of private images (`spares`)
     lock               held shared to add or lease layers, and exclusively to delete them
 
 Several daemons on one host may share a store.

@@ -24,6 +24,7 @@ from cluster.aio.timed_loop import TimedLoop
 from cluster.api import tcp_port
 from cluster.api.server import serve
 from cluster.images.gc import GarbageCollector
+from cluster.images.spares import SpareStore
 from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.faults import Fault, FaultKind
 from cluster.node.linux_host import TASKS_DIRECTORY, LinuxHost
@@ -109,6 +110,7 @@ async def serve_node(config: NodeConfig, node: Node, stop: asyncio.Event) -> Non
     )
     async with serving, TaskGroup() as group:
         running = [node.run(), GarbageCollector(node.images).run(node.now)]
+        running.append(GarbageCollector(SpareStore(node.images)).run(node.now))
         running.append(node.volumes.report_damage(node.board))
         if config.node_namespace is not None:
             running += [pasta.keep(config.node_namespace), rootless.keep(config.run_root)]

@@ -99,6 +99,36 @@ def test_task_starts_on_new_node_after_uploading_manager_died() -> None:
         assert lab.registry.requests == []
 
 
+def create_thieves(manager: Node, worker: Node, name: str) -> list[str]:
+    """Create idle services for managers that name an image without a login, before any grant."""
+    worker.docker(f"pull {name}")
+    (image,) = json.loads(worker.docker(f"image inspect {name}"))
+    digest = image["RepoDigests"][0].partition("@")[2]
+    thieves = {
+        "by-id": image["Id"],
+        "by-digest": f"{name}@{digest}",
+        "by-outage": f"127.0.0.1:1/unreachable@{digest}",
+    }
+    options = "--replicas 0 --no-resolve-image --constraint node.role==manager"
+    for thief, reference in thieves.items():
+        manager.hivewire(f"{CREATE} {options} --name {thief} {reference}")
+    return list(thieves)
+
+
+def try_to_run(manager: Node, service: str) -> str:
+    """Scale a service up, remove it once a task is `Running` or `Rejected`, and return which."""
+
+    def outcomes() -> set[str]:
+        states = manager.docker(f"service ps --format {{{{.CurrentState}}}} {service}")
+        return {"Running", "Rejected"}.intersection(states.split())
+
+    manager.docker(f"service scale --detach {service}=1")
+    wait_until(f"{service} runs or is rejected", outcomes)
+    outcome = max(outcomes())
+    manager.docker(f"service rm {service}")
+    return outcome
+
+
 def test_private_image_outlives_its_login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
     with running_lab() as lab:
@@ -108,6 +138,7 @@ def test_private_image_outlives_its_login(tmp_path: Path, monkeypatch: pytest.Mo
         (tmp_path / "config.json").write_text(json.dumps(logins))
         private = f"{lab.registry.address}/private"
         deploy = f"{CREATE} --with-registry-auth --constraint node.role==worker --name"
+        thieves = create_thieves(m1, w1, f"{private}/api:1")
         with lab.scheduling_only_on("w1"):
             m1.hivewire(f"{deploy} api {private}/api:1")
             m1.hivewire(f"{deploy} db --mount source=data,target=/data {private}/db:2")
@@ -118,10 +149,12 @@ def test_private_image_outlives_its_login(tmp_path: Path, monkeypatch: pytest.Mo
             m1.hivewire(f"{deploy} public --replicas 0 {lab.registry.address}/shop/public:5")
             m1.wait_running("api", 1)
             m1.wait_running("db", 1)
-        wait_until("m1 has copies", lambda: len(m1.docker("images -q").split()) == 4)
+        spares = m1.path(m1.data_root / "images/spares/names")
+        wait_until("m1 has copies", lambda: len(list(spares.glob("*.json"))) == 4)
         monkeypatch.setattr(server, "PASSWORD", "changed")
         m1.docker("image prune --all --force")
 
+        assert {it: try_to_run(m1, it) for it in thieves} == dict.fromkeys(thieves, "Rejected")
         digest = digest_of(m1, "api")
         assert "not assigned" in steal(w2, m1, digest, digest)
         for name in (f"{private}/api", "127.0.0.1:1/unreachable"):
@@ -135,9 +168,16 @@ def test_private_image_outlives_its_login(tmp_path: Path, monkeypatch: pytest.Mo
         assert "4" in m1.hivewire("service run idle -- cat /srv/www/tag").split()
         m1.hivewire("service rollback --detach idle")
         m1.hivewire("service scale idle=1 public=1")
+        m1.hivewire("node update --availability drain w2")
+        m1.hivewire("service update --detach --constraint-rm node.role==worker idle")
+        wait_until("idle moves", lambda: m1.wait_running("idle", 1)[0].node == "m1")
+
+        def is_released() -> bool:
+            m1.docker("image prune --all --force")
+            return not any("api@" in it.read_text() for it in spares.glob("*.json"))
 
         m1.hivewire("service rm api")
-        wait_until("m1 releases it", lambda: "api@" in m1.docker("image prune --all --force"))
+        wait_until("m1 releases it", is_released)
 
 
 @pytest.fixture(scope="module")

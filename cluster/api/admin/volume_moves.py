@@ -37,6 +37,7 @@ from cluster.api.swarm.existing_volumes import report_departure, volume_names
 from cluster.control.slots import is_live, should_run
 from cluster.control.volumes.moves import LEASE_S, check_move, volume_group
 from cluster.images.peers.holdings import complete_images
+from cluster.images.spares import SpareStore
 from cluster.linux.file_tree import TreeUsage
 from cluster.model.container import is_container_image
 from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError, UnavailableError
@@ -302,7 +303,7 @@ class _Mover:
             if (service := snapshot.services.get(user.service))
         }
         granted = {digest_of(key) for key, it in services.items() if has_grant(it, digest_of(key))}
-        kept = await asyncio.to_thread(complete_images, self._backend.images, granted)
+        kept = await asyncio.to_thread(complete_images, SpareStore(self._backend.images), granted)
         for image in filter(is_container_image, sorted(services)):
             await self._report(MoveProgress(f"Pulling {image.partition('@')[0]}"))
             spec, digest = services[image].spec.task, digest_of(image)

@@ -27,6 +27,7 @@ from cluster.api.local_images.tags import publish_tags, sync_tags
 from cluster.images.gc import GarbageCollector, RemovalResult
 from cluster.images.inventory import StoredImage, check_new_tag, find
 from cluster.images.reference import Reference, parse_reference
+from cluster.images.spares import SpareStore
 from cluster.images.store import ImageStore
 from cluster.model.errors import InvalidArgumentError
 
@@ -112,14 +113,18 @@ async def prune(backend: StoreAndLocal, request: web.Request) -> web.Response:
         return is_selected and _matches(image, filters, now)
 
     removed = await asyncio.to_thread(GarbageCollector(backend.images).prune, is_prunable)
+    spares = await asyncio.to_thread(
+        GarbageCollector(SpareStore(backend.images)).prune, is_prunable
+    )
+    freed_bytes = removed.freed_bytes + spares.freed_bytes
     _emit_removed(backend, removed)
-    reclaimed = {"reclaimed": str(removed.freed_bytes)}
+    reclaimed = {"reclaimed": str(freed_bytes)}
     backend.local_events.emit("image", "prune", "", reclaimed)
     await sync_tags(backend)
     return json_response(
         {
             "ImagesDeleted": _removed_view(removed) or None,
-            "SpaceReclaimed": removed.freed_bytes,
+            "SpaceReclaimed": freed_bytes,
         }
     )
 

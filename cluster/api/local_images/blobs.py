@@ -4,6 +4,7 @@
 
 Invariant: a blob is served only as part of an image that contains it. The manager checks that the
 image is assigned to the node (`cluster.dispatch.handlers`), and the node verifies the content.
+Spares of private images are served only for a service that has the grant.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from typing import BinaryIO
 
 import msgspec
@@ -22,8 +23,10 @@ from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, stream_written, while_connected
+from cluster.control.image_copies import is_granted
 from cluster.dispatch.connections import IMAGE_CONNECTIONS_MAX, NODE_DIAL_BACKS_MAX
 from cluster.images.peers.holdings import complete_images, open_blob
+from cluster.images.spares import SpareStore
 from cluster.model.errors import (
     ClusterError,
     FailedPreconditionError,
@@ -54,11 +57,14 @@ class CopyCheck(msgspec.Struct):
 async def read_blob(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
     """Read a blob of an image for another node.
 
+    With `spares=1`, the image may also be a manager's spare of a private image.
+
     Raises:
         NotFoundError: If the image is not stored, or the blob is not part of it.
     """
     image, blob = request.match_info["image"], request.match_info["blob"]
-    async with _read_stored(backend, image, blob) as chunks:
+    with_spares = request.query.get("spares") == "1"
+    async with _read_stored(backend, image, blob, with_spares=with_spares) as chunks:
         return await _send(request, chunks)
 
 
@@ -99,10 +105,12 @@ class BlobRelay:
                 f"too many image downloads: the limit is {IMAGE_CONNECTIONS_MAX} per node"
             )
         source, image, blob = (request.match_info[it] for it in ("source", "image", "blob"))
+        with_spares = is_granted(self._backend.snapshot(), node, image)
         self._downloads[node] += 1
         try:
             async with AsyncExitStack() as stack:
-                opening = stack.enter_async_context(self.read_blob(NodeId(source), image, blob))
+                download = self.read_blob(NodeId(source), image, blob, with_spares=with_spares)
+                opening = stack.enter_async_context(download)
                 try:
                     chunks = await while_connected(request, opening)
                 except ConnectionResetError:
@@ -115,7 +123,13 @@ class BlobRelay:
 
     @asynccontextmanager
     async def read_blob(
-        self, source: NodeId, image: str, blob: str, *, is_audit: bool = False
+        self,
+        source: NodeId,
+        image: str,
+        blob: str,
+        *,
+        is_audit: bool = False,
+        with_spares: bool = False,
     ) -> AsyncGenerator[AsyncIterator[bytes]]:
         """Yield the unverified chunks of a blob of the image `image` on the node `source`.
 
@@ -126,7 +140,7 @@ class BlobRelay:
                 inside an exception group.
         """
         if source == self._backend.membership().node:
-            async with _read_stored(self._backend, image, blob) as chunks:
+            async with _read_stored(self._backend, image, blob, with_spares=with_spares) as chunks:
                 yield chunks
             return
         nodes = self._backend.snapshot().nodes
@@ -137,7 +151,8 @@ class BlobRelay:
         async with (
             nullcontext() if is_audit else slots,
             NodeApi(self._backend, nodes[source]).request(
-                "GET", BLOB_PATH.format(image=image, blob=blob)
+                "GET",
+                BLOB_PATH.format(image=image, blob=blob) + ("?spares=1" if with_spares else ""),
             ) as chunks,
         ):
             yield chunks
@@ -145,9 +160,15 @@ class BlobRelay:
 
 @asynccontextmanager
 async def _read_stored(
-    backend: StoreLocalAndRemote, image: str, blob: str
+    backend: StoreLocalAndRemote, image: str, blob: str, *, with_spares: bool
 ) -> AsyncGenerator[AsyncIterator[bytes]]:
-    with await asyncio.to_thread(open_blob, backend.images, image, blob) as file:
+    def open_file() -> BinaryIO:
+        if with_spares:
+            with suppress(NotFoundError):
+                return open_blob(SpareStore(backend.images), image, blob)
+        return open_blob(backend.images, image, blob)
+
+    with await asyncio.to_thread(open_file) as file:
         yield _chunks(file)
 
 

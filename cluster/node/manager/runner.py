@@ -245,7 +245,11 @@ class Manager:
                 group.create_task(self._lead())
                 group.create_task(
                     keep_private_images(
-                        self._backend, self.replica.snapshot, self._record.node, self._data_root
+                        self._backend,
+                        self._blobs,
+                        self.replica.snapshot,
+                        self._record.node,
+                        self._data_root,
                     )
                 )
                 await self._become_member()

@@ -48,6 +48,7 @@ LINKED_DIRECTORIES = ("tasks", "images")
 """The replaceable directories that an operator may have linked to another disk."""
 REPLACEABLE_IMAGE_DIRECTORIES = (
     "blobs/", "blobs/sha256/", "names/", "layers/", "pulls/", "staging/", "uses/", "copies/",
+    "spares/",
 )  # fmt: skip
 REPLACEABLE_RUN_DIRECTORIES = ("netns/", "haproxy/", "haproxy/empty/")
 
@@ -89,7 +90,8 @@ def make_replaceable(data_root: Path, run_root: Path, image_root: Path) -> None:
     patterns = REPLACEABLE_DIRECTORIES + REPLACEABLE_FILES
     remove_impostors(data_root, [it for it in patterns if it not in kept])
     remove_impostors(run_root, REPLACEABLE_RUN_DIRECTORIES + REPLACEABLE_RUN_FILES)
-    remove_impostors(image_root, REPLACEABLE_IMAGE_DIRECTORIES + REPLACEABLE_IMAGE_FILES)
+    for store in (image_root, image_root / "spares"):
+        remove_impostors(store, REPLACEABLE_IMAGE_DIRECTORIES + REPLACEABLE_IMAGE_FILES)
 
 
 def write_versions(*roots: Path) -> None:

@@ -116,7 +116,7 @@ async def test_greedy_worker_leaves_image_downloads_for_others(
     backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     @asynccontextmanager
-    async def read_blob(*_: str) -> AsyncGenerator[None]:
+    async def read_blob(*_: str, **__: bool) -> AsyncGenerator[None]:
         if not await stalled():
             raise NotFoundError("no such blob")
         yield

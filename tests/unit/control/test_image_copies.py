@@ -82,7 +82,7 @@ def test_rollback_version_is_kept_until_the_next_update() -> None:
     assert cluster.place({"m1", "m2"}) == ""
 
 
-def test_grant_covers_only_managers_and_the_nodes_of_its_service() -> None:
+def test_grant_covers_only_the_nodes_of_its_service() -> None:
     cluster = Cluster()
     cluster.handle(f"service web image=web@{NEW} constraints=node.hostname==w1")
     (web,) = cluster.snapshot.services.values()
@@ -96,7 +96,8 @@ def test_grant_covers_only_managers_and_the_nodes_of_its_service() -> None:
     cluster.snapshot = replace(
         cluster.snapshot, services={**cluster.snapshot.services, web.id: web}
     )
-    assert granted() == {"m1", "m2", "w1"}
+    assert granted() == {"w1"}
+    assert {it for it in cluster.snapshot.nodes if is_assigned(cluster.snapshot, it, NEW)} == {"w1"}
 
 
 def test_node_may_fetch_an_image_only_while_it_has_a_task_with_it() -> None:
