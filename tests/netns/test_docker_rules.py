@@ -177,3 +177,50 @@ async def test_remedy_for_a_final_drop_keeps_containers_closed(
     await join(site)
     assert conflicts(site) == []
     check(site, BESIDE_CONTAINER)
+
+
+@requires(LEGACY_IPTABLES)
+async def test_dockers_unreadable_legacy_rules_are_reported(
+    site: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A Docker Engine from a snap brings its own iptables."""
+    iptables(site, DOCKER_20, "iptables-legacy")
+    shell(site, "ip link add docker0 type bridge")
+    with monkeypatch.context() as patched:
+        patched.setenv("PATH", "/nonexistent")
+        (advice,) = conflicts(site)
+    assert "apt install iptables" in advice
+    assert conflicts(site) == []
+
+
+@pytest.mark.remedy("doctor/firewall")
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize(
+    "docker",
+    [
+        DOCKER_20 + BRIDGE_20,
+        f"{DOCKER_29}{BRIDGE_29} -P FORWARD ACCEPT\n-A DOCKER-USER -j RETURN",
+    ],
+    ids=["20", "28"],
+)
+async def test_uplink_that_docker_manages_is_reported(site: Lab, docker: str, backend: str) -> None:
+    ipv4.ip(
+        site.nodes[1].namespace,
+        "address flush dev eth1",
+        "link add br0 up type bridge",
+        "link set eth1 master br0",
+        "address add 192.0.2.1/24 dev br0",
+        f"route replace default via {ipv4.PRIVATE_HOST}",
+    )
+    drops = (f"-I DOCKER-USER -p {it} --dport {ipv4.LISTED} -j DROP" for it in ipv4.PROTOCOLS)
+    iptables(site, "\n".join([docker.replace("eth1", "br0"), *drops]), f"iptables-{backend}")
+    await join(site)
+    await site.nodes[1].kill()
+    check(site, BESIDE_CONTAINER)
+
+    (advice,) = conflicts(site)
+    shell(site, advice.partition("As root: ")[2])
+    repair(site)
+    assert conflicts(site) == []
+    dropped = replace(DESTINATIONS["listed destination"], allowed=HOST)
+    check(site, {"uplink": DESTINATIONS["node's other network"], "dropped": dropped})

@@ -9,19 +9,25 @@ Source: Docker's "Packet filtering and firewalls"; iptables-extensions(8); decis
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import re
+import shlex
+import shutil
 import socket
 import threading
+from collections.abc import Iterator
 from collections.abc import Set as AbstractSet
+from pathlib import Path
 
-from dataplane.kernel.host import iptables
-from dataplane.kernel.names import INGRESS_DEVICE, INSIDE_GROUP, IPTABLES_CHAIN
+from dataplane.kernel.host import iptables, uplink
+from dataplane.kernel.names import INGRESS_DEVICE, INSIDE_GROUP, IPTABLES_CHAIN, PORT_PREFIX
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 
 logger = logging.getLogger(__name__)
 
+_DEFAULT_BRIDGE = Path("/proc/sys/net/ipv4/conf/docker0")
 _JUMP = f"FORWARD -j {IPTABLES_CHAIN}"
 _ISOLATION_CHAIN = "DOCKER-ISOLATION-STAGE-2"
 """Drops the packets to each of Docker's bridges, from the moment that Docker creates it.
@@ -99,10 +105,50 @@ class DockerRules:
                     self._failing.add(program)
 
 
-def _update(program: str, version: int, *, is_forwarding: bool) -> None:
+def find_conflicts(version: int) -> Iterator[str]:
+    """Yield a message with a remedy for each setup of Docker that the exception cannot cover."""
+    legacy = iptables.LEGACY[version]
+    is_unreadable = iptables.has_legacy_table(version) and not shutil.which(legacy)
+    if is_unreadable and _DEFAULT_BRIDGE.exists():
+        yield (
+            "Docker drops forwarded packets by default, and the daemon needs the program "
+            f"{legacy} to add its exception. As root: apt install iptables"
+        )
+    for program in (iptables.NFT[version], legacy):
+        with contextlib.suppress(OSError):
+            if bridge := uplink.default_bridge():
+                yield from _uplink_conflicts(_list_rules(program, version), program, bridge)
+
+
+def _uplink_conflicts(listing: str, program: str, bridge: str) -> Iterator[str]:
+    """Yield a message if Docker closes the bridge of the default route to tasks (pure)."""
+    lines = listing.splitlines()
+    is_left_to_policy = f"-A {IPTABLES_CHAIN} -o {bridge} -j RETURN" in lines
+    is_dropped = f"-A DOCKER ! -i {bridge} -o {bridge} -j DROP" in lines
+    from_inside = f"-m devgroup --src-group {INSIDE_GROUP:#x}"
+    conditions = "|".join(map(re.escape, (f"-i {PORT_PREFIX}+", f"-o {bridge}", from_inside)))
+    is_accepted = re.search(rf"(?m)^-A \S+( ({conditions}))+ -j ACCEPT$", listing)
+    if is_accepted or not (is_left_to_policy or is_dropped):
+        return
+    # The rule must follow the operator's drops, but precede Docker's.
+    chain = "DOCKER-USER" if is_dropped else "FORWARD"
+    remedy = f"{program} -w -A {chain} -o {shlex.quote(bridge)} {from_inside} -j ACCEPT"
+    if is_dropped and "-A DOCKER-USER -j RETURN" in lines:
+        remedy = f"{program} -w -D DOCKER-USER -j RETURN && {remedy}"
+    yield (
+        f"Docker drops forwarded packets to its bridge {bridge}, which has the host's default "
+        "route, so outbound connections from tasks fail. This command also lets tasks reach the "
+        f"containers on that bridge. Make the same change in your saved rules. As root: {remedy}"
+    )
+
+
+def _list_rules(program: str, version: int) -> str:
     is_legacy = program == iptables.LEGACY[version]
-    listing = iptables.legacy_rules(version) if is_legacy else _nft_rules(version)
-    if not listing:
+    return iptables.legacy_rules(version) if is_legacy else _nft_rules(version)
+
+
+def _update(program: str, version: int, *, is_forwarding: bool) -> None:
+    if not (listing := _list_rules(program, version)):
         return
     interfaces = {name for _, name in socket.if_nameindex()}
     if commands := changes(listing, interfaces, is_forwarding=is_forwarding):

@@ -16,7 +16,7 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
-from dataplane.kernel.host import iptables
+from dataplane.kernel.host import docker_rules, iptables
 from dataplane.kernel.names import INGRESS_DEVICE, INSIDE_GROUP, IPTABLES_CHAIN, PORT_PREFIX, TABLE
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
@@ -96,6 +96,7 @@ def find_conflicts() -> list[str]:
     for family in sorted(_VERSIONS.keys() - unused):
         rules = iptables.legacy_rules(_VERSIONS[family])
         found += legacy_conflicts(rules, family, is_member=is_member)
+        found += docker_rules.find_conflicts(_VERSIONS[family])
     return list(dict.fromkeys(found))
 
 

@@ -16,14 +16,22 @@ _LEGACY_TABLES = {4: "ip_tables_names", 6: "ip6_tables_names"}
 _TIMEOUT_S = 15.0
 
 
+def has_legacy_table(version: int) -> bool:
+    """Return whether a program has used the legacy backend's filter table."""
+    try:
+        tables = Path("/proc/thread-self/net", _LEGACY_TABLES[version]).read_text()
+    except OSError:
+        return False
+    return "filter" in tables.split()
+
+
 def legacy_rules(version: int = 4) -> str:
     """Return the output of `iptables-legacy -S`, or "" if that table is unused or unreadable.
 
     The command is skipped for an unused table, because running it would load the table.
     """
     try:
-        tables = Path("/proc/thread-self/net", _LEGACY_TABLES[version]).read_text().split()
-        return run(LEGACY[version], "-S") if "filter" in tables else ""
+        return run(LEGACY[version], "-S") if has_legacy_table(version) else ""
     except OSError:
         return ""
 

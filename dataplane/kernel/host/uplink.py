@@ -22,6 +22,7 @@ from dataplane.kernel.netlink.floating import is_floating
 _RTMGRP_IPV4_IFADDR, _RTMGRP_IPV6_IFADDR = 0x10, 0x100
 """Netlink multicast groups for address changes (see rtnetlink(7))."""
 _IPV6_ADDRESSES = Path("/proc/thread-self/net/if_inet6")
+_MAIN_ROUTES = Path("/proc/thread-self/net/route")
 _IFA_F_TEMPORARY, _IFA_F_DADFAILED, _IFA_F_DEPRECATED, _IFA_F_PERMANENT = 0x01, 0x08, 0x20, 0x80
 _NOTIFICATION_BYTES_MAX = 1 << 16
 _LOOPBACK = "lo"
@@ -181,6 +182,22 @@ def default_device() -> str:
         routes = dumps.read_routes(channel.dump(rt.list_routes()))
     indexes = {it.index for it in routes if it.via and not it.destination.prefixlen}
     return next((it.name for it in _read()[0] if it.index in indexes and not _is_own(it.name)), "")
+
+
+def default_bridge() -> str:
+    """Return the name of the bridge that has the main table's IPv4 default route, or "".
+
+    Unlike `default_device`, this costs the same with any number of tasks.
+
+    Raises:
+        OSError: If the netlink query fails.
+    """
+    with _MAIN_ROUTES.open(errors="surrogateescape") as routes, Channel() as channel:
+        for name, destination, *_ in map(str.split, routes):
+            if destination == "00000000":
+                links = dumps.read_links([channel.query(rt.get_link(socket.if_nametoindex(name)))])
+                return name if any(it.kind == "bridge" for it in links) else ""
+    return ""
 
 
 def _is_own(name: str) -> bool:

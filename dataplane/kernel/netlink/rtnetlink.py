@@ -481,6 +481,11 @@ def set_port_entry(index: int, mac: str) -> Message:
     return Message(RTM_NEWNEIGH, _SET, header + attribute(NDA_LLADDR, mac_bytes(mac)))
 
 
+def get_link(index: int) -> Message:
+    """Build a query for one network interface."""
+    return Message(RTM_GETLINK, 0, _ifinfo(index))
+
+
 def list_links() -> Message:
     """Build a dump request for all network interfaces."""
     return Message(RTM_GETLINK, 0, _ifinfo())
