@@ -98,7 +98,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     ),
     FaultKind.FIREWALL_BLOCKS: (
         WARNING,
-        "has a firewall that drops task traffic, so published ports and egress may fail",
+        "has a firewall that drops task traffic, so published ports, HTTPS or egress may fail",
         "Run `hivewire doctor` on {node}, and then the command that it prints for the firewall",
     ),
     FaultKind.PORT_TAKEN: (

@@ -15,8 +15,9 @@ from cluster.agent.endpoints.flow_history import FlowHistory
 from cluster.aio.task_group import TaskGroup
 from cluster.images.peers.provider import ClusterImages
 from cluster.model.assignment import ClusterInfo, HttpsInfo
+from cluster.model.faults import FaultBoard
 from cluster.model.node import Finding, ListeningPort, NodeDescription, ResourceSample
-from cluster.node.doctor.firewall_checks import check_firewall
+from cluster.node.doctor.firewall_checks import InputRulesMonitor, check_firewall
 from cluster.node.doctor.host_checks import check_before_joining, check_host
 from cluster.node.doctor.task_network_checks import check_task_network
 from cluster.node.member import conditions, description
@@ -104,6 +105,15 @@ class LinuxHost:
             return []
         name = self.engine.hostname
         return [*check_firewall(name, plan, info, device), *check_task_network(name, plan)]
+
+    async def watch_firewall(
+        self,
+        served: Callable[[], tuple[NodePlan | None, ClusterInfo]],
+        device: str,
+        board: FaultBoard,
+    ) -> None:
+        if self._namespace is None:
+            await InputRulesMonitor(device).run(served, board)
 
     def create_runtime(self, images: ClusterImages, mounts: TaskMounts) -> Runtime:
         return SupervisedRuntime(

@@ -14,6 +14,7 @@ from tests.clusters.base import run
 from tests.e2e.lab import wait_until
 from tests.support.deadlines import PROMPT_S
 from tests.support.recovery import assert_recovered
+from tests.support.remedies import remedied, wait_for_remedy
 
 ON_W1 = "service create -d --constraint node.hostname==w1 --stop-grace-period 0s"
 FIREWALL = """nft -f - <<END
@@ -74,6 +75,21 @@ def test_doctor_compares_the_firewall_with_what_clients_reach(lab: Lab) -> None:
     assert (answer(address6, 8012), firewall_warnings(w1)) == (b"HTTP", [])
     assert_recovered(lab)
     w1.run(f"nft delete table inet host; ip address del {address6}/64 dev eth0")
+
+
+@pytest.mark.remedy("firewall-blocks")
+def test_managers_show_input_rules_that_block_https(lab: Lab) -> None:
+    m1, w1 = lab["m1"], lab["w1"]
+    labels = "-l hivewire.https=shop.test -l hivewire.https.tls=passthrough"
+    m1.docker(f"{ON_W1} --name shop {labels} -l hivewire.https.port=80 nginx")
+    wait_until("the proxy answers", lambda: answer(w1.address, 80))
+    w1.run(FIREWALL)
+    assert not answer(w1.address, 80)
+    with remedied(m1, "firewall-blocks", "Run `hivewire doctor` on w1"):
+        wait_for_remedy(w1, "firewall", "clients of 443/tcp, 80/tcp: allow each port")
+        w1.run("nft add rule inet host input tcp dport '{ 80, 443 }' accept")
+    assert answer(w1.address, 80)
+    w1.run("nft delete table inet host")
 
 
 def test_published_port_leaves_a_loopback_listener_alone(lab: Lab) -> None:

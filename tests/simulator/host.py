@@ -30,6 +30,7 @@ from cluster.api.backend.node_context import EngineInfo
 from cluster.images.peers.provider import ClusterImages
 from cluster.model.assignment import ClusterInfo, HttpsInfo
 from cluster.model.errors import ClusterError
+from cluster.model.faults import FaultBoard
 from cluster.model.node import Feature, Finding, ListeningPort, NodeDescription, ResourceSample
 from cluster.model.protocol_level import LEVEL
 from cluster.model.task import Reason
@@ -275,6 +276,14 @@ class SimulatedHost:
 
     def check_network(self, plan: NodePlan, info: ClusterInfo, device: str) -> list[Finding]:
         return []
+
+    async def watch_firewall(
+        self,
+        served: Callable[[], tuple[NodePlan | None, ClusterInfo]],
+        device: str,
+        board: FaultBoard,
+    ) -> None:
+        pass
 
     def create_runtime(self, images: ClusterImages, mounts: TaskMounts) -> Runtime:
         self._machine.runtime.mounts = mounts

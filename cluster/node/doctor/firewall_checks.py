@@ -6,30 +6,92 @@ Those rules do apply to the clients that the proxy serves. Either can surprise a
 
 from __future__ import annotations
 
+import asyncio
 import socket
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
 from ipaddress import ip_address
 
 from cluster.model.assignment import ClusterInfo
+from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.model.https.settings import PORT, REDIRECT_PORT
 from cluster.model.node import Finding, Severity
-from cluster.node.member.addresses import device_of
+from cluster.node.member.addresses import Interfaces, device_of
 from dataplane.access import IPV4
 from dataplane.addressing import Address
-from dataplane.kernel.host.input_rules import CLIENTS, Probe, find_denied
+from dataplane.kernel.host.input_rules import CLIENTS, Probe, find_denied, rules_version
 from dataplane.kernel.host.uplink import node_addresses
 from dataplane.plan import NodePlan, Protocol
 
 PORTS_SHOWN_MAX = 20
+POLL_S = 10.0
+_PAUSE_FACTOR = 50
+"""Extends that interval by this multiple of the duration of a check, up to `_POLL_MAX_S`."""
+_POLL_MAX_S = 45.0
 
 
 def check_firewall(hostname: str, plan: NodePlan, info: ClusterInfo, device: str) -> list[Finding]:
-    """Return findings on the ports of a node that runs as root. This blocks.
-
-    Clients are assumed to arrive at the interface of the default route, or else at `device`.
-    """
+    """Return findings on the ports of a node that runs as root. This blocks."""
     interfaces = node_addresses()
+    probes, device = _plan_probes(plan, info, device, interfaces)
+    try:
+        denied = find_denied(probes, device, interfaces)
+    except OSError as error:
+        text = f"unknown whether its input rules deny published ports: {error}"
+        return [Finding(hostname, "firewall", Severity.OK, text)]
+    return [Finding(hostname, "firewall", Severity.WARNING, it) for it in surprises(probes, denied)]
+
+
+class InputRulesMonitor:
+    """Reports a fault while the firewall blocks clients that the proxy serves.
+
+    Probing takes several processes, so it is repeated only if the rules or the ports have changed.
+    """
+
+    def __init__(self, device: str) -> None:
+        self._device = device
+        self._probed: tuple[int, set[Probe], str] | None = None
+        self._is_blocking = False
+
+    async def run(
+        self, served: Callable[[], tuple[NodePlan | None, ClusterInfo]], board: FaultBoard
+    ) -> None:
+        """Keep the fault on `board` up to date until canceled."""
+        clock = asyncio.get_running_loop().time
+        took_s = 0.0
+        try:
+            while True:
+                await asyncio.sleep(min(POLL_S + took_s * _PAUSE_FACTOR, _POLL_MAX_S))
+                plan, info = served()
+                started_at = clock()
+                is_blocking = plan is not None and await asyncio.to_thread(self._check, plan, info)
+                took_s = clock() - started_at
+                board.set("input rules", [Fault(FaultKind.FIREWALL_BLOCKS)] if is_blocking else [])
+        finally:
+            board.set("input rules", ())
+
+    def _check(self, plan: NodePlan, info: ClusterInfo) -> bool:
+        try:
+            if not (plan.ports or info.https) or (version := rules_version()) is None:
+                return False
+            interfaces = node_addresses()
+            probes, device = _plan_probes(plan, info, self._device, interfaces)
+            proxied = {probe for probe, is_forwarded in probes.items() if not is_forwarded}
+            if self._probed != (version, proxied, device):
+                self._is_blocking = bool(find_denied(proxied, device, interfaces))
+                self._probed = (version, proxied, device)
+        except OSError:
+            return False  # `check_firewall` shows the error
+        return self._is_blocking
+
+
+def _plan_probes(
+    plan: NodePlan, info: ClusterInfo, device: str, interfaces: Interfaces
+) -> tuple[dict[Probe, bool], str]:
+    """Return the `served_ports` of the interface at which clients arrive, and its name.
+
+    That is assumed to be the interface of the default route, or else `device`.
+    """
     with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as route:
         route.connect((str(CLIENTS[IPV4]), PORT))  # sends nothing
         device = device_of(route.getsockname()[0], interfaces) or device
@@ -40,12 +102,7 @@ def check_firewall(hostname: str, plan: NodePlan, info: ClusterInfo, device: str
         if address.version == IPV4 or info.serves_ipv6
         for probe, is_forwarded in served_ports(plan, info, address)
     }
-    try:
-        denied = find_denied(probes, device, interfaces)
-    except OSError as error:
-        text = f"unknown whether its input rules deny published ports: {error}"
-        return [Finding(hostname, "firewall", Severity.OK, text)]
-    return [Finding(hostname, "firewall", Severity.WARNING, it) for it in surprises(probes, denied)]
+    return probes, device
 
 
 def served_ports(

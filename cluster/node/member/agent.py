@@ -11,6 +11,7 @@ import logging
 import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from cluster.agent.plan.readiness import Serving
 from cluster.agent.task_manager import TaskManager, TaskManagerStats
@@ -166,6 +167,12 @@ class Agent:
         """The reason why other nodes cannot reach this node, or "" if they can."""
         self._on_cluster_info = on_cluster_info
         self._clock = system.now
+        self._watch_firewall = partial(
+            system.watch_firewall,
+            lambda: (self.tasks.network.plan, self.info),
+            record.data_device,
+            board,
+        )
         fetcher = PeerFetcher(images, self.managers, go_architecture(system.engine.architecture))
         state_directory = config.data_root / WORKER_DIRECTORY
         self._copies = CopyKeeper(images, fetcher, record.node, state_directory / COPIES_FILE)
@@ -279,6 +286,7 @@ class Agent:
             group.create_task(self.runtime.watch_disk())
             group.create_task(self.driver.run())
             group.create_task(self.driver.watch_tables(self.runtime.evict))
+            group.create_task(self._watch_firewall())
             group.create_task(self._register_again())
             group.create_task(self._describer.run(self.announce))
             if is_restart:

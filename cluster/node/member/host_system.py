@@ -18,6 +18,7 @@ from cluster.agent.endpoints.flow_history import FlowHistory
 from cluster.api.backend.node_context import EngineInfo
 from cluster.images.peers.provider import ClusterImages
 from cluster.model.assignment import ClusterInfo, HttpsInfo
+from cluster.model.faults import FaultBoard
 from cluster.model.node import Finding, ListeningPort, NodeDescription, ResourceSample
 from cluster.node.member.addresses import Interfaces
 from cluster.node.member.https_proxy import HttpsProxy
@@ -102,6 +103,15 @@ class HostSystem(Protocol):
 
     def check_network(self, plan: NodePlan, info: ClusterInfo, device: str) -> list[Finding]:
         """Check the host's firewall, routing and names. `device` is the data path's interface."""
+        ...
+
+    async def watch_firewall(
+        self,
+        served: Callable[[], tuple[NodePlan | None, ClusterInfo]],
+        device: str,
+        board: FaultBoard,
+    ) -> None:
+        """Keep a fault on `board` while the firewall's input rules block the proxy's clients."""
         ...
 
     def create_runtime(self, images: ClusterImages, mounts: TaskMounts) -> Runtime:

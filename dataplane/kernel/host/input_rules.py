@@ -22,6 +22,7 @@ from ipaddress import ip_address, ip_network
 from dataplane.access import IPV4, IPV6
 from dataplane.addressing import Address
 from dataplane.kernel import netns, tuntap
+from dataplane.kernel.host import iptables
 from dataplane.kernel.names import TABLE
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
@@ -68,6 +69,20 @@ def find_denied(probes: Collection[Probe], device: str, others: Collection[str])
         return netns.run_in_new_namespace(lambda: _probe(rules, probes, device, others))
     except (subprocess.TimeoutExpired, NftError) as error:
         raise OSError(str(error)) from error
+
+
+def rules_version() -> int | None:
+    """Return a number that changes with the rules, or None if no other program has any.
+
+    Raises:
+        OSError: If the netlink query fails.
+    """
+    legacy = iptables.legacy_rules(IPV4) + iptables.legacy_rules(IPV6)
+    with Channel(NETLINK_NETFILTER) as channel:
+        chains = dumps.read_all_chains(channel.dump(dumps.list_chains()))
+        if not legacy and all(it.table.startswith(TABLE) for it in chains):
+            return None
+        return hash((legacy, dumps.read_ruleset_id(channel.query(dumps.get_ruleset_id()))))
 
 
 def _read_rules() -> list[tuple[Sequence[str], str]]:

@@ -27,6 +27,7 @@ _NFT_GETTABLE, _NFTA_TABLE_NAME = (10 << 8) | 1, 1
 _NFT_GETCHAIN = (10 << 8) | 4
 _NFTA_CHAIN_TABLE, _NFTA_CHAIN_NAME, _NFTA_CHAIN_HOOK, _NFTA_CHAIN_POLICY = 1, 3, 4, 5
 _NFTA_HOOK_HOOKNUM = 1
+_NFT_GETGEN, _NFTA_GEN_ID = (10 << 8) | 16, 1
 _NFT_GETRULE = (10 << 8) | 7
 _NFTA_RULE_TABLE, _NFTA_RULE_CHAIN, _NFTA_RULE_EXPRESSIONS = 1, 2, 4
 _NFTA_EXPR_NAME, _NFTA_EXPR_DATA = 1, 2
@@ -323,6 +324,17 @@ def read_all_chains(dump: Iterable[Received]) -> list[Chain]:
             )
         )
     return found
+
+
+def get_ruleset_id() -> Message:
+    """Build a query for the number that each nftables transaction increments."""
+    return Message(_NFT_GETGEN, 0, bytes(4))
+
+
+def read_ruleset_id(received: Received) -> int:
+    """Parse the response to `get_ruleset_id`."""
+    _, attributes = _split(_NFGENMSG, received.body)
+    return int.from_bytes(attributes.get(_NFTA_GEN_ID, b""))
 
 
 def list_rules() -> Message:
