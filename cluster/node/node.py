@@ -228,8 +228,15 @@ class Node:
         Args:
             move_timeout_s: Maximum wait for a service's last replica to move to another node.
         """
-        if self._member is not None and self._member.shutdown is not None:
-            await self._member.shutdown.prepare(move_timeout_s)
+        while (member := self._member) is not None and member.shutdown is not None:
+            try:
+                await member.shutdown.prepare(move_timeout_s)
+            except UnavailableError:
+                if self._member is member:
+                    raise
+            if self._member is member:
+                return
+            await self.wait_until_ready()  # a new role or root CA has restarted the member
 
     async def cancel_shutdown(self) -> None:
         """Cancel a prepared shutdown, so that this node accepts tasks again."""

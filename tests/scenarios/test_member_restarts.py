@@ -154,3 +154,20 @@ def test_stop_and_restart_of_a_container_outlast_a_change_of_role(world: World) 
     restarted = w1.get("/containers/restarted/json")
     assert restarted.text("State.Status") == "running"
     assert restarted.text("State.StartedAt") != started_at
+
+
+@simulated
+def test_shutdown_continues_when_the_role_changes(world: World) -> None:
+    cluster = SimulatedCluster.form(world, 1, 1)
+    worker = world.machines["w1"]
+    cluster["m1"].hivewire("service create --name web --mode global -p 8080:80 nginx")
+
+    async def shut_down() -> None:
+        async with connect(worker) as client:
+            await client.post("/hivewire/shutdown")
+
+    request = world.start(shut_down())
+    cluster["m1"].docker("node promote w1")
+    world.wait_until("the node is ready for shutdown", request.done)
+    assert worker.is_manager
+    assert not worker.runtime.running()
