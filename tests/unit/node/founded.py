@@ -7,9 +7,10 @@ from random import Random
 from cluster.api.backend.membership import InitRequest
 from cluster.model.node import NodeDescription
 from cluster.node.storage.bootstrap import new_cluster
+from dataplane.addressing import GATEWAY_POOL
 
 MADE = new_cluster(
-    InitRequest(),
+    InitRequest(gateway_pool=str(GATEWAY_POOL)),
     NodeDescription("m1"),
     address="192.0.2.1",
     control_port=2377,
