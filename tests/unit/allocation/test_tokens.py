@@ -50,6 +50,7 @@ OTHERS: dict[str, object] = {
     "traffic": TrafficSettings(Balance.LOCAL),
     "access": Access(sources=("192.0.2.0/24",)),
 }
+SET_BY_THE_NODE = ("phase", "serves_ipv6", "open_ports")
 TRUE = SIGNER.allocate(A, "net1", "t1", encode_body(RECORD))
 
 
@@ -71,7 +72,7 @@ def test_signed_record_is_accepted() -> None:
 
 
 @pytest.mark.parametrize(
-    "field", [f.name for f in fields(EndpointRecord) if f.name not in ("phase", "serves_ipv6")]
+    "field", [f.name for f in fields(EndpointRecord) if f.name not in SET_BY_THE_NODE]
 )
 def test_token_is_rejected_when_any_field_changes(field: str) -> None:
     other = replace(RECORD, **{field: OTHERS[field]})  # type: ignore[arg-type]
