@@ -38,7 +38,7 @@ async def one(tmp_path: Path) -> AsyncGenerator[Lab]:
     The nodes report an address in the client's IPv6 prefix and, falsely, that of a task.
     """
     plan = World(2, (GREEDY, HONEST), is_dual_stack=True).plan(1)
-    reported = frozenset({lan6(1), GREEDY.gateway_address, underlay(3)})
+    reported = frozenset[Address]({lan6(1), GREEDY.gateway_address, underlay(3)})
     async with lab(tmp_path, nodes=1, options=("small-conntrack",)) as made:
         await made.nodes[1].apply(replace(plan, node_addresses=reported))
         yield made

@@ -232,7 +232,7 @@ class Agent:
             on_event=self._emit,
         )
         saved = self.tasks.saver.saved
-        self.info = saved.info or ClusterInfo(record.cluster)
+        self.info: ClusterInfo = saved.info or ClusterInfo(record.cluster)
         """The latest cluster information received from a manager."""
         self._informed = asyncio.Event()
         if saved.info is not None:

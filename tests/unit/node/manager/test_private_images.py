@@ -95,10 +95,11 @@ class Manager(MemoryBackend):
 
 @pytest.fixture
 def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Manager:
+    manager = Manager(tmp_path)
+
     def sample_disk(_: Path) -> list[ResourceSample]:
         return [ResourceSample(Resource.DISK_BYTES, manager.disk_percent, 100)]
 
-    manager = Manager(tmp_path)
     monkeypatch.setattr(private_images, "CHECK_S", 0.01)
     monkeypatch.setattr(private_images, "sample_disk", sample_disk)
     return manager
