@@ -50,6 +50,10 @@ def parse_device(text: str) -> Device:
             f"invalid device {text!r}: expected paths below /dev, other than /dev/shm and "
             "/dev/mqueue, of letters, digits and #+-.:=@_"
         )
+    if target.split("/")[2] in ("ptmx", "pts"):
+        raise ValueError(
+            f"invalid device {text!r}: a task has its own {target}. Use a target such as /dev/ttyS0"
+        )
     letters = match[3] or DEFAULT_PERMISSIONS
     return Device(source, target, "".join(it for it in DEFAULT_PERMISSIONS if it in letters))
 

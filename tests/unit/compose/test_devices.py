@@ -54,6 +54,8 @@ def test_each_syntax_reaches_services_and_jobs(entries: list[object], device: De
         "/dev/../etc/shadow",
         "/dev/shm/link",  # noqa: S108
         "/dev/a:/proc/kcore",
+        "/dev/a:/dev/ptmx",
+        "/dev/pts/3",
         "/dev/a:ro",
         "/dev/a:/dev/b:x",
         "/dev/a,/dev/mem",
