@@ -46,25 +46,6 @@ def test_service_image_is_pinned_to_registry_digest(
     assert docker("images", "-q") == ""
 
 
-def test_private_image_runs_only_with_registry_auth(docker: Docker, registry: Registry) -> None:
-    image = f"{registry.address}/private/web:1"
-    refused = docker("login", "-u", USER, "-p", "wrong", registry.address, code=1)
-    assert "login to" in refused
-    assert "Login Succeeded" in docker("login", "-u", USER, "-p", PASSWORD, registry.address)
-    docker("service", "create", "--name", "open", "--detach", image)
-    wait_until(
-        "the pull is denied",
-        lambda: "pull access denied" in docker("service", "ps", "--no-trunc", "open"),
-    )
-    docker("service", "rm", "open")
-
-    docker("service", "create", "--name", "web", "--with-registry-auth", "--quiet", image)
-    assert image_of(docker, "web").startswith(f"{image}@sha256:")
-    docker("service", "update", "--env-add", "A=1", "--quiet", "web")
-    assert docker.replicas("web") == "1/1"
-    assert "Downloaded" in docker("pull", image) or "up to date" in docker("pull", image)
-
-
 def test_image_is_pulled_tagged_and_removed(docker: Docker) -> None:
     pulled = docker("pull", "redis:7")
     assert "Status: Downloaded newer image for redis:7" in pulled
@@ -114,3 +95,23 @@ def test_image_is_saved_loaded_run_by_id_and_pushed(
     assert registry.requests == []
     assert "1: digest: sha256:" in docker("push", name)
     docker("rmi", "--force", name)
+
+
+def test_private_image_runs_only_with_registry_auth(docker: Docker, registry: Registry) -> None:
+    """This runs last, because a later `image prune` would count the manager's spare."""
+    image = f"{registry.address}/private/web:1"
+    refused = docker("login", "-u", USER, "-p", "wrong", registry.address, code=1)
+    assert "login to" in refused
+    assert "Login Succeeded" in docker("login", "-u", USER, "-p", PASSWORD, registry.address)
+    docker("service", "create", "--name", "open", "--detach", image)
+    wait_until(
+        "the pull is denied",
+        lambda: "pull access denied" in docker("service", "ps", "--no-trunc", "open"),
+    )
+    docker("service", "rm", "open")
+
+    docker("service", "create", "--name", "web", "--with-registry-auth", "--quiet", image)
+    assert image_of(docker, "web").startswith(f"{image}@sha256:")
+    docker("service", "update", "--env-add", "A=1", "--quiet", "web")
+    assert docker.replicas("web") == "1/1"
+    assert "Downloaded" in docker("pull", image) or "up to date" in docker("pull", image)
