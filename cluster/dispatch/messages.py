@@ -358,6 +358,10 @@ def _check_description(description: NodeDescription) -> None:
         raise MalformedMessageError("invalid node description: only a manager sets seen_address")
     if not 0 <= description.link_mtu <= 2**16:
         raise MalformedMessageError("invalid node description: MTU is out of range")
+    _check_keys(description)
+
+
+def _check_keys(description: NodeDescription) -> None:
     if len(description.tunnel_key) not in (0, TUNNEL_KEY_BYTES):
         raise MalformedMessageError(
             f"invalid WireGuard key length: {len(description.tunnel_key)} bytes"
