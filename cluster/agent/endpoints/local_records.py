@@ -19,10 +19,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from cluster.agent.endpoints.dual_stack import PortsByTask, serves_ipv6
-from cluster.agent.endpoints.open_ports import (
-    OpenPorts,
-    announced,
-)
+from cluster.agent.endpoints.open_ports import OpenPorts, announced
 from cluster.allocation.records import (
     INGRESS_SCOPE,
     EndpointRecord,

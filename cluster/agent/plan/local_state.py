@@ -6,10 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords
-from cluster.agent.endpoints.open_ports import (
-    OpenPorts,
-    listening_services,
-)
+from cluster.agent.endpoints.open_ports import OpenPorts, listening_services
 from cluster.allocation.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import FileId, TaskId

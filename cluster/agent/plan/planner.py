@@ -28,9 +28,7 @@ from cluster.agent.endpoints.dual_stack import (
 )
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.endpoints.local_records import endpoint_records
-from cluster.agent.endpoints.open_ports import (
-    OpenPorts,
-)
+from cluster.agent.endpoints.open_ports import OpenPorts
 from cluster.agent.endpoints.start_delays import starting_tasks
 from cluster.agent.plan import access_plan
 from cluster.agent.plan.guest_plan import plan_guest

@@ -16,9 +16,7 @@ from ipaddress import IPv4Address
 
 from cluster.agent.endpoints.conflicts import ResolvedEndpoints, resolve_conflicts, supersede
 from cluster.agent.endpoints.gossip_view import Endpoint
-from cluster.agent.endpoints.open_ports import (
-    split_by_port,
-)
+from cluster.agent.endpoints.open_ports import split_by_port
 from cluster.agent.plan.traffic import mark_avoided, prefer_nodes
 from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, Phase
 from cluster.model.assignment import DirectoryEntry

@@ -9,9 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
-from cluster.agent.endpoints.open_ports import (
-    OpenPorts,
-)
+from cluster.agent.endpoints.open_ports import OpenPorts
 from cluster.agent.tasks.guest_runner import GuestRunner
 from cluster.agent.tasks.local_task import LocalTask
 from cluster.agent.tasks.runner import TaskRunner
