@@ -81,7 +81,7 @@ class Peer:
     address: Address
     """The IP address at which the other node receives VXLAN traffic (its data-path address)."""
     is_shared: bool = False
-    """Whether strangers can send from `address`, so that plain VXLAN from there is dropped.
+    """Whether other hosts can send from `address`, so that plain VXLAN from there is dropped.
 
     It requires an encrypted ingress network.
     """
