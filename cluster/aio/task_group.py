@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Generator
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Self
 
@@ -75,3 +77,12 @@ def causes(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
             case error:
                 found.append(error)
     return found
+
+
+@contextmanager
+def ungrouped() -> Generator[None]:
+    """Raise the first cause of an exception group, for callers that expect a plain exception."""
+    try:
+        yield
+    except ExceptionGroup as errors:
+        raise causes(errors)[0] from None

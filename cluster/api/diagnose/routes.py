@@ -14,7 +14,7 @@ from typing import TypeVar
 import msgspec
 from aiohttp import web
 
-from cluster.aio.task_group import TaskGroup, causes
+from cluster.aio.task_group import TaskGroup, ungrouped
 from cluster.api.admin.diagnostics import DOCTOR_PATH
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.diagnose import steps
@@ -172,11 +172,10 @@ async def _response(node: NodeApi, call: Awaitable[_T]) -> _T:
     """Await a call to a node with a timeout, and raise its `ClusterError` outside any group."""
     try:
         async with asyncio.timeout(NODE_TIMEOUT_S):
-            return await call
+            with ungrouped():
+                return await call
     except TimeoutError:
         raise UnavailableError(f"node {node.name} did not finish its probes in time") from None
-    except ExceptionGroup as group:
-        raise causes(group)[0] from None
 
 
 async def _read_untrusted(request: web.Request, kind: type[_T]) -> _T:

@@ -29,7 +29,7 @@ from typing import Annotated, TypeVar
 import msgspec
 from aiohttp import http_exceptions, web
 
-from cluster.aio.task_group import TaskGroup, causes
+from cluster.aio.task_group import TaskGroup, ungrouped
 from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
 from cluster.api.docker_json.fields import Fields, Json, decode_object_untrusted
 from cluster.api.engine.images import emit_image_event, image_reference
@@ -374,7 +374,7 @@ async def stream_progress(
         else:
             lines.put_nowait(None)
 
-    try:
+    with ungrouped():
         async with TaskGroup() as group:
             running = group.create_task(run())
             first = await while_connected(request, lines.get())
@@ -382,8 +382,6 @@ async def stream_progress(
                 response = await stream(request, "application/json", _encoded(first, lines))
                 running.cancel()
                 return response
-    except ExceptionGroup as errors:
-        raise causes(errors)[0] from None
     raise first
 
 

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from aiohttp import web
 
-from cluster.aio.task_group import TaskGroup, causes
+from cluster.aio.task_group import TaskGroup, ungrouped
 from cluster.model.errors import ClusterError, UnavailableError
 
 logger = logging.getLogger(__name__)
@@ -106,13 +106,11 @@ async def while_connected(request: web.Request, work: Awaitable[_T]) -> _T:
     Raises:
         ConnectionResetError: If the client disconnects first.
     """
-    try:
+    with ungrouped():
         async with TaskGroup() as group:
             watcher = group.create_task(_raise_on_disconnect(request))
             result = await work
             watcher.cancel()
-    except ExceptionGroup as errors:
-        raise causes(errors)[0] from None
     return result
 
 

@@ -11,7 +11,7 @@ import logging
 from collections.abc import AsyncIterator, Sequence
 from typing import Protocol
 
-from cluster.aio.task_group import TaskGroup, causes
+from cluster.aio.task_group import TaskGroup, ungrouped
 from cluster.images.download import PROGRESS_S
 from cluster.images.image import Image, ImageError, OnProgress, Progress
 from cluster.images.layers import LayerSource
@@ -155,7 +155,7 @@ class _ImageDownload:
         pairs = () if is_repair else zip(chains(diff_ids), manifest.layers, strict=False)
         unpacked = {blob for name, blob in pairs if self._store.layers.is_verified(name, blob)}
         staged = asyncio.Semaphore(0)
-        try:
+        with ungrouped():
             async with TaskGroup() as group:
                 if not manifest.has_zstd and len(diff_ids) == len(manifest.layers):
                     paths = map(self._staging.path, manifest.layers)
@@ -165,8 +165,6 @@ class _ImageDownload:
                     if not (blob in unpacked and self._staging.reuse(blob)):
                         await self._stage(blob, sizes[blob])
                     staged.release()
-        except ExceptionGroup as errors:
-            raise causes(errors)[0] from None
 
     async def _first_available(self, manifests: Sequence[str]) -> str:
         """Stage one of the manifests. Other nodes store only the one that they run."""

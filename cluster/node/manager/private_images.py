@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from cluster.aio.fault_barrier import FaultBarrier
-from cluster.aio.task_group import TaskGroup, causes
+from cluster.aio.task_group import TaskGroup, ungrouped
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.local_images.blobs import BlobRelay
 from cluster.control.image_copies import sources
@@ -112,7 +112,7 @@ async def _obtain(
 async def _copy_if_it_fits(spares: SpareStore, copy: _Copy) -> None:
     """Run a copy, but raise ImageError before it causes `DiskPressure`, which keeps tasks away."""
     spares.create_directories()
-    with _ungrouped():
+    with ungrouped():
         async with TaskGroup() as group:
             copying = group.create_task(copy())
             while all(it.has_recovered for it in sample_disk(spares.directory)):
@@ -142,14 +142,6 @@ class _AllNodes:
     async def read_blob(
         self, source: NodeId, image: str, blob: str
     ) -> AsyncGenerator[AsyncIterator[bytes]]:
-        with _ungrouped():
+        with ungrouped():
             async with self.blobs.read_blob(source, image, blob, with_spares=True) as chunks:
                 yield chunks
-
-
-@contextmanager
-def _ungrouped() -> Generator[None]:
-    try:
-        yield
-    except ExceptionGroup as errors:
-        raise causes(errors)[0] from None
