@@ -21,7 +21,7 @@ from cluster.local.lifecycle import stop
 from deploy.demo.registry.server import Registry, write_registries_conf
 from tests.e2e.lab import api_of, short_directory, wait_until
 from tests.support.prerequisites import CLUSTER_CONTAINERS, program, requires
-from tests.support.walkthrough import CHECKOUT, Walkthrough, walkthrough
+from tests.support.walkthrough import CHECKOUT, Walkthrough, missing_lines, walkthrough
 
 pytestmark = [
     requires(CLUSTER_CONTAINERS, program("curl")),
@@ -49,12 +49,24 @@ def following(page: str, registry: Registry, directory: Path) -> Generator[Walkt
             stop(load(CLUSTER))
 
 
+def _opening_session() -> list[str]:
+    """Return the lines of the README's terminal session, which is an excerpt of its first stack."""
+    (session,) = re.findall(r"(?s)```console\n(.*?)```", (CHECKOUT / "README.md").read_text())
+    return str(session).splitlines()
+
+
 def follow_readme(registry: Registry, directory: Path) -> None:
     """Deploy the README's first stack, and check that one of its replicas responds."""
     with following("README.md", registry, directory) as reader:
         reader.run("local up")
         reader.use_addresses_of(load(CLUSTER))
+        commands = reader.remaining[0].commands.splitlines()
         output = reader.run("stack deploy")
+        for line in _opening_session():
+            if line.startswith("$ "):
+                assert line.removeprefix("$ ") in commands
+            else:
+                assert not missing_lines(line, output), output
         assert (
             len(re.findall(r"shop_web\.\d +nginx:latest@\w+ +\w+ +Running +Running", output)) == 3
         )
