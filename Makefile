@@ -9,6 +9,9 @@ export PATH := $(CURDIR)/$(BIN):$(PATH):/usr/sbin:/sbin
 unexport PYTHONDONTWRITEBYTECODE
 PAGE := cluster/api/dashboard/page
 AUDIT_VENV := $(VENV)/audit
+BENCH_VENV := $(VENV)/bench
+# The package uses the distribution's Python, which is faster than a default build from source.
+BENCH_PYTHON ?= /usr/bin/$(notdir $(PYTHON))
 NAME ?=
 SECONDS ?= 600
 SEED ?= 1
@@ -152,7 +155,9 @@ mutations: setup-test
 	@$(BIN)/python -m tests.mutations $(NAME)
 
 bench: setup-bench
-	@$(BIN)/python -m bench $(NAME)
+	@HIVEWIRE_VENV=$(BENCH_VENV) $(BENCH_PYTHON) -u deploy/setup
+	@$(BENCH_VENV)/bin/python -m compileall -q cluster gossip dataplane
+	@PATH="$(CURDIR)/$(BENCH_VENV)/bin:$$PATH" $(BENCH_VENV)/bin/python -m bench $(NAME)
 
 # The built page is committed, so users need no Node.js.
 ui: setup-nodejs $(PAGE)/node_modules
