@@ -1,12 +1,13 @@
-"""Memory usage of a manager and a worker while services are repeatedly created and removed.
+"""Resource usage of a manager and a worker while services are repeatedly created and removed.
 
 Runs for `HIVEWIRE_MINUTES` (default 60). Each round creates a network, a secret and a service with
 a published port, updates and scales the service, and removes all three. It also replaces the tasks
-of a permanent service. Memory is sampled between rounds, when the cluster has the same contents.
+of a permanent service. Samples are taken between rounds, when the cluster has the same contents.
 
-Figures are proportional set sizes (PSS, proc(5)). Shared pages are divided among their users, so
-unrelated Python processes change the PSS. They do not change its anonymous part, from which the
-growth rate is computed.
+They cover memory, processes, threads, file descriptors, disk usage, kernel objects and the store.
+The summary shows the minimum of each in every quarter of the run: a leak raises the minimum, while
+an object that is about to be removed does not. The Raft log grows until a snapshot truncates it,
+and with it the manager's memory and disk usage.
 """
 
 from __future__ import annotations
@@ -14,26 +15,20 @@ from __future__ import annotations
 import base64
 import json
 import os
-import statistics
-import tempfile
 import time
-from collections.abc import Collection, Mapping
-from pathlib import Path
-
-import pytest
+from collections.abc import Collection, Mapping, Sequence
 
 from bench.reporting.output import print_line, value
-from bench.support.processes import ProportionalMemory, daemon_pid, node_pids, pss
-from cluster.images.skopeo import REGISTRIES_CONF
-from cluster.local.layout import Layout
-from cluster.local.lifecycle import start, stop
+from bench.support.hosts import running_hosts
+from bench.support.resources import count_cgroups, node_resources, store_resources
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
-from deploy.demo.registry.server import running_registry, write_registries_conf
+from tests.applications.lab import Node
 
 ROUND_S = 15.0
 """Minimum duration of a round, which keeps CPU use low."""
 ROUNDS_PER_SAMPLE = 4
+SETTLE_S = 5.0
 REPLICAS = 2
 TASKS_PER_ROUND = 4 * REPLICAS
 TIMEOUT_S = 180.0
@@ -42,44 +37,42 @@ _PERMANENT = "permanent"
 
 
 def main() -> None:
-    """Print periodic memory samples, the final sizes and the growth per task."""
+    """Print the figures that change between samples, and then the trend of each figure."""
     minutes = float(os.environ.get("HIVEWIRE_MINUTES") or 60)
-    with (
-        running_registry() as registry,
-        tempfile.TemporaryDirectory() as directory,
-        pytest.MonkeyPatch.context() as patch,
-    ):
-        conf = Path(directory, "registries.conf")
-        write_registries_conf(conf, registry.address)
-        patch.setenv(REGISTRIES_CONF, str(conf))
-        layout = start(Path(tempfile.mkdtemp(prefix="hw-")), 1, 1, progress=lambda _: None)
-        try:
-            _summarize(_churn(layout, minutes))
-        finally:
-            stop(layout)
+    with running_hosts(1, 1) as (manager, worker):
+        samples = _churn(manager, worker, minutes)
+        for node in (manager, worker):
+            tracebacks = node.read_log().count("Traceback")
+            print_line(f"tracebacks in the log of {node.name}: {tracebacks}")
+    _summarize(samples)
 
 
-def _churn(layout: Layout, minutes: float) -> dict[int, dict[str, ProportionalMemory]]:
-    """Run rounds, and return the samples by the number of tasks started until then."""
-    api = Api(layout.socket(layout.nodes[0]))
-    print_line("PSS in MiB (anonymous part); a node includes its sidecars, shims and tasks")
-    _sample(layout, "idle")
+def _churn(manager: Node, worker: Node, minutes: float) -> list[dict[str, float]]:
+    """Run rounds, and return the samples."""
+    api = manager.api
     api.call("POST", "/networks/create", {"Name": _PERMANENT, "Driver": "overlay"})
-    _create(api, _PERMANENT, TaskTemplate=_template([_PERMANENT]))
-    samples: dict[int, dict[str, ProportionalMemory]] = {}
+    # Its port keeps the sidecars running, so that their leaks add up too.
+    _create(api, _PERMANENT, _template([_PERMANENT]))
+    samples: list[dict[str, float]] = []
+    task_ids: set[str] = set()
     began, rounds = time.monotonic(), 0
     while time.monotonic() - began < minutes * 60:
         for _ in range(ROUNDS_PER_SAMPLE):
             next_round = time.monotonic() + ROUND_S
             rounds += 1
-            _round(api, rounds)
+            task_ids |= _round(api, rounds)
             time.sleep(max(0.0, next_round - time.monotonic()))
-        tasks, elapsed_s = rounds * TASKS_PER_ROUND, time.monotonic() - began
-        samples[tasks] = _sample(layout, f"{elapsed_s / 60:.1f} min, {tasks} tasks")
+        time.sleep(SETTLE_S)
+        sample = _sample(manager, worker, task_ids)
+        previous = samples[-1] if samples else {}
+        changes = (f"{name}={it:.0f}" for name, it in sample.items() if it != previous.get(name))
+        print_line(f"after {rounds * TASKS_PER_ROUND} tasks: {' '.join(changes)}")
+        samples.append(sample)
     return samples
 
 
-def _round(api: Api, number: int) -> None:
+def _round(api: Api, number: int) -> set[str]:
+    """Run one round, and return the IDs of the tasks that existed at its peak."""
     name = f"churn{number}"
     api.call("POST", "/networks/create", {"Name": name, "Driver": "overlay"})
     data = base64.b64encode(os.urandom(1024)).decode()
@@ -87,14 +80,16 @@ def _round(api: Api, number: int) -> None:
     file = {"Name": name, "UID": "0", "GID": "0", "Mode": 0o400}
     reference = {"SecretID": secret, "SecretName": name, "File": file}
     template = _template([name, _PERMANENT], Secrets=[reference])
-    _create(api, name, TaskTemplate=template, EndpointSpec={"Ports": [{"TargetPort": 80}]})
+    _create(api, name, template)
     _replace_tasks(api, name, template, number)
     api.scale(name, 2 * REPLICAS)
     _wait_for_tasks(api, name, 2 * REPLICAS)
+    task_ids = {task["ID"] for task in json.loads(api.call("GET", "/tasks"))}
     api.call("DELETE", f"/services/{name}")
     _replace_tasks(api, _PERMANENT, _template([_PERMANENT]), number)
     api.call("DELETE", f"/secrets/{name}")
     api.call("DELETE", f"/networks/{name}")
+    return task_ids
 
 
 def _template(networks: Collection[str], **container: object) -> dict[str, object]:
@@ -104,9 +99,14 @@ def _template(networks: Collection[str], **container: object) -> dict[str, objec
     }
 
 
-def _create(api: Api, name: str, **spec: object) -> None:
-    mode, update = {"Replicated": {"Replicas": REPLICAS}}, {"Parallelism": 0}
-    spec |= {"Name": name, "Mode": mode, "UpdateConfig": update}
+def _create(api: Api, name: str, template: Mapping[str, object]) -> None:
+    spec = {
+        "Name": name,
+        "TaskTemplate": template,
+        "Mode": {"Replicated": {"Replicas": REPLICAS}},
+        "UpdateConfig": {"Parallelism": 0},
+        "EndpointSpec": {"Ports": [{"TargetPort": 80}]},
+    }
     api.call("POST", "/services/create", spec)
     _wait_for_tasks(api, name, REPLICAS)
 
@@ -125,22 +125,27 @@ def _wait_for_tasks(api: Api, name: str, count: int, ignored: Collection[str] = 
         time.sleep(_POLL_S)
 
 
-def _sample(layout: Layout, label: str) -> dict[str, ProportionalMemory]:
-    sample: dict[str, ProportionalMemory] = {}
-    for role, node in zip(("manager", "worker"), layout.nodes, strict=True):
-        daemon = daemon_pid(layout.data_root(node))
-        sample[f"{role}_daemon"] = pss([daemon])
-        sample[f"{role}_node"] = pss(node_pids(layout.data_root(node)))
-    shown = (f"{name} {it.total_mib:.1f} ({it.anonymous_mib:.1f})" for name, it in sample.items())
-    print_line(f"{label}: {', '.join(shown)}")
-    return sample
+def _sample(manager: Node, worker: Node, task_ids: Collection[str]) -> dict[str, float]:
+    groups: dict[str, Mapping[str, float]] = {
+        "manager": node_resources(manager),
+        "worker": node_resources(worker),
+        "store": store_resources(manager),
+        "host": {"cgroups": count_cgroups(task_ids)},
+    }
+    return {f"{group}_{name}": it for group in groups for name, it in groups[group].items()}
 
 
-def _summarize(samples: Mapping[int, Mapping[str, ProportionalMemory]]) -> None:
-    """Print the final sizes, and the growth per task during the second half of the run."""
-    counts = sorted(samples)[len(samples) // 2 :]
-    for name, last in samples[counts[-1]].items():
-        value(f"churn_{name}_pss_mib", last.total_mib)
-        if len(counts) > 1:
-            sizes = [samples[count][name].anonymous_mib * 1024 for count in counts]
-            value(f"churn_{name}_kib_per_task", statistics.linear_regression(counts, sizes).slope)
+def _summarize(samples: Sequence[Mapping[str, float]]) -> None:
+    """Print each figure's minimum by quarter, and the rate of those that rose in the last two."""
+    if length := len(samples) // 4:
+        print_line("minimum in each quarter of the run:")
+        for name in samples[0]:
+            series = [sample[name] for sample in samples[-4 * length :]]
+            minima = [min(series[start : start + length]) for start in range(0, 4 * length, length)]
+            line = f"{name:32}" + "".join(f"{it:10.0f}" for it in minima)
+            if minima[1] < minima[2] < minima[3]:
+                rate = (minima[3] - minima[2]) / (length * ROUNDS_PER_SAMPLE)
+                line += f"  GROWS by {rate:.2f} per round"
+            print_line(line)
+    for name in ("manager_node_pss_mib", "worker_node_pss_mib"):
+        value(f"churn_{name}", samples[-1][name])

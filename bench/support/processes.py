@@ -68,6 +68,20 @@ def pid_namespace(pid: int) -> int:
     return Path(f"/proc/{pid}/ns/pid").stat().st_ino
 
 
+def namespace_pids(member: int) -> set[int]:
+    """Return the processes in the PID namespace of `member`, and their descendants."""
+    namespace = pid_namespace(member)
+    parents = {pid: parent_pid(pid) for pid in _all_pids()}
+    found: set[int] = set()
+    for pid in parents:
+        with contextlib.suppress(OSError):
+            if pid_namespace(pid) == namespace:
+                found.add(pid)
+    while children := {pid for pid, parent in parents.items() if parent in found} - found:
+        found |= children
+    return found
+
+
 def watch(pids: Collection[int], seconds: float) -> list[tuple[ProcessUsage, float]]:
     """Measure the CPU load of processes for `seconds`.
 
