@@ -19,6 +19,7 @@ NAMES = (
     "ipv6",
     "orchestration",
     "containers",
+    "pull",
     "image_transfer",
     "idle",
     "cli",
