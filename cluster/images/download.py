@@ -10,11 +10,12 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Callable, Collection, Coroutine
+from functools import partial
 from pathlib import Path
 
-from cluster.aio.task_group import TaskGroup, causes
+from cluster.aio.task_group import TaskGroup, ungrouped
 from cluster.images.image import ImageError, OnProgress, Progress
-from cluster.images.layer_archive import LAYER_BYTES_MAX
+from cluster.images.layer_archive import GZIP_MAGIC, LAYER_BYTES_MAX
 from cluster.images.manifest import (
     LAYERS_MAX,
     MANIFEST_BYTES_MAX,
@@ -39,14 +40,23 @@ _BLOBS = "blobs/sha256"
 class Download:
     """One attempt to add the blobs of an image to the store."""
 
-    def __init__(self, directory: Path, blobs: Path, stored: Collection[str]) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        blobs: Path,
+        stored: Collection[str],
+        on_layer: Callable[[str, Path], object],
+    ) -> None:
         """Prepare a download, blocking.
 
         Args:
             directory: Scratch directory in a private one. The caller deletes it afterward.
             blobs: The store's directory of SHA-256 blobs.
             stored: Digests of stored blobs that need not be downloaded. skopeo learns them.
+            on_layer: Called with the digest and a verified copy of each gzip layer as it arrives.
+                The manifest is not known yet, and may not list it.
         """
+        self._on_layer = on_layer
         self._staging = Staging(directory, blobs)
         self._blobs, self._stored, self._out = blobs, stored, directory / "out"
         received = self._out / _BLOBS
@@ -74,7 +84,8 @@ class Download:
             if digest not in read_listed_untrusted(index):
                 raise ImageError(f"failed to pull {pinned.familiar()}: received another image")
             await asyncio.to_thread(self._publish, self._staging.put(index))
-        manifest = read_manifest_untrusted((await self._keep(digest)).read_bytes())
+        with (await self._keep(digest)).open("rb") as file:  # skopeo may have called it a layer
+            manifest = read_manifest_untrusted(file.read(MANIFEST_BYTES_MAX + 1))
         await self._keep(manifest.config)
         for layer in set(manifest.layers).difference(self._stored):
             await self._keep(layer, LAYER_BYTES_MAX)
@@ -93,15 +104,41 @@ class Download:
 
         on_progress(Progress("Pulling"))
         copy = registry.copy(pinned, self._out, auth, begin)
+        received = partial(_received_bytes, self._out, started)
         try:
-            await supervise(
-                self._out, copy, lambda: _received_bytes(self._out, started), on_progress
-            )
-        except ImageError:
+            with ungrouped():
+                async with TaskGroup() as group:
+                    copying = group.create_task(supervise(self._out, copy, received, on_progress))
+                    while not copying.done():
+                        await asyncio.wait((copying,), timeout=WATCH_S)
+                        for layer in tuple(started):
+                            await self._stage_if_complete(layer)
+        except (ImageError, OSError):
             for layer in set(started).difference(self._stored):  # for the next attempt
                 with contextlib.suppress(ImageError, OSError):
                     await self._keep(layer, LAYER_BYTES_MAX)
             raise
+
+    async def _stage_if_complete(self, layer: str) -> None:
+        """Verify and report a layer, once skopeo has given its file the final name."""
+        path = self._staging.path(layer)
+        name = f"{_BLOBS}/{path.name}"
+        if layer in self._stored or path.exists():
+            return
+        try:
+            await self._staging.adopt(layer, self._out, name, LAYER_BYTES_MAX)
+        except FileNotFoundError:
+            return
+        await asyncio.to_thread(self._discard, name, path.stat().st_size)
+        with path.open("rb") as file:
+            if file.read(len(GZIP_MAGIC)) == GZIP_MAGIC:
+                self._on_layer(layer, path)
+
+    def _discard(self, name: str, size_bytes: int) -> None:
+        """Free the disk space of skopeo's copy. Its size still counts as progress."""
+        with contextlib.suppress(OSError), open_output(self._out, name, os.O_RDWR) as file:
+            os.ftruncate(file.fileno(), 0)
+            os.ftruncate(file.fileno(), size_bytes)
 
     async def _keep(self, digest: str, size_bytes_max: int = MANIFEST_BYTES_MAX) -> Path:
         """Verify a blob of skopeo's output, store it, and return its path."""
@@ -113,7 +150,9 @@ class Download:
         path = self._staging.path(digest)
         with path.open("rb") as file:
             os.fsync(file)  # a stored layer is never downloaded again
-        return path.replace(self._blobs / path.name)
+        link = path.with_suffix(".link")  # `on_layer` may still need the staged name
+        link.hardlink_to(path)
+        return link.replace(self._blobs / path.name)
 
 
 async def supervise(
@@ -138,14 +177,9 @@ async def supervise(
         check_space(directory)
         return written()
 
-    failures: list[BaseException] = []
-    try:
+    with ungrouped():
         async with TaskGroup() as group:
             await _watch(group.create_task(copy), measure, on_progress)
-    except* (ImageError, OSError) as failed:
-        failures += causes(failed)
-    if failures:
-        raise failures[0]
 
 
 async def _watch(

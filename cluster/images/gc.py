@@ -59,7 +59,7 @@ class GarbageCollector:
     async def run(self, clock: Callable[[], float]) -> None:
         """Collect garbage periodically until canceled. `clock` returns the Unix time in seconds."""
         with contextlib.suppress(Exception):  # the first collection repeats it, and logs errors
-            await asyncio.to_thread(self._store.staging.remove_abandoned, clock())
+            await asyncio.to_thread(self._remove_abandoned, clock())
         while True:
             await asyncio.sleep(PERIOD_S)
             try:
@@ -78,7 +78,7 @@ class GarbageCollector:
         """Remove expired images and unreferenced files. `now` is the Unix time in seconds."""
         if not self._store.directory.is_dir():
             return RemovalResult()
-        self._store.staging.remove_abandoned(now)
+        self._remove_abandoned(now)
         images = self._store.stored()
         used = self._used()
         for image in images:
@@ -105,6 +105,10 @@ class GarbageCollector:
         used = self._used()
         images = self._store.stored()
         return self._remove_all([it for it in images if it.id not in used and predicate(it)])
+
+    def _remove_abandoned(self, now: float) -> None:
+        self._store.staging.remove_abandoned(now)
+        self._store.drafts.remove_abandoned(now)
 
     def _used(self) -> set[str]:
         """Return the IDs of the images that tasks use, or that this node keeps for the cluster."""

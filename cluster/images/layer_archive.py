@@ -10,7 +10,7 @@ import hashlib
 import io
 import tarfile
 from collections.abc import Iterator
-from typing import IO
+from typing import IO, cast
 
 from cluster.linux.tar_header import StrictHeader
 
@@ -20,6 +20,8 @@ HEADER_BYTES_MAX = 256 * 1024
 """Size limit of all headers of one member: PAX records, long names and sparse maps."""
 TRAILER_BYTES_MAX = 16 * 1024**2
 """Size limit of the data after the last member. tar pads archives to its record size."""
+DRAFTS_MAX = 4
+"""Maximum number of helpers that unpack one image at once. They divide one helper's memory."""
 _PADDING_BYTES = 3 * tarfile.BLOCKSIZE
 """Zeros to append, because some tools omit the final padding and end-of-archive blocks."""
 _CHUNK_BYTES = 1024 * 1024
@@ -35,8 +37,11 @@ class LayerArchive(io.RawIOBase):
     `tarfile` propagate.
     """
 
-    def __init__(self, blob: io.BufferedReader, diff_id: str) -> None:
-        """Read `blob`, plain or gzip. This initializes OpenSSL, so do it before `confine`."""
+    def __init__(self, blob: io.BufferedReader, diff_id: str | None) -> None:
+        """Read `blob`, plain or gzip. This initializes OpenSSL, so do it before `confine`.
+
+        If `diff_id` is None because it is not known yet, the caller must compare it with `digest`.
+        """
         # Not tarfile's r|gz: it stops after the first gzip member, and eStargz has thousands.
         is_gzip = blob.peek(len(GZIP_MAGIC)).startswith(GZIP_MAGIC)
         self._stream = gzip.GzipFile(fileobj=blob) if is_gzip else blob
@@ -46,6 +51,11 @@ class LayerArchive(io.RawIOBase):
         self._read_bytes = 0
         self._limit_bytes = LAYER_BYTES_MAX
         self._part = "archive"
+
+    @property
+    def digest(self) -> str:
+        """The digest of the uncompressed data that was read so far."""
+        return f"sha256:{self._hash.hexdigest()}"
 
     def read(self, size: int = -1) -> bytes:
         """Return up to `size` bytes of the uncompressed archive.
@@ -63,7 +73,7 @@ class LayerArchive(io.RawIOBase):
             raise ValueError(f"invalid layer: the {self._part} is too large")
         return content or self._padding.read(size)
 
-    def members(self) -> Iterator[tuple[tarfile.TarInfo, IO[bytes] | None]]:
+    def members(self) -> Iterator[tuple[tarfile.TarInfo, Iterator[bytes] | None]]:
         """Yield each member, with its content if it is a regular file, then verify the archive.
 
         Raises:
@@ -80,7 +90,7 @@ class LayerArchive(io.RawIOBase):
                         f"expected 0 to {LAYER_BYTES_MAX} bytes"
                     )
                 self._allow(member.size + HEADER_BYTES_MAX, "archive")
-                yield member, archive.extractfile(member) if member.isreg() else None
+                yield member, _content(archive, member) if member.isreg() else None
                 self._allow(HEADER_BYTES_MAX, "header")
         self._allow(TRAILER_BYTES_MAX, "trailer")
         self.verify()
@@ -93,13 +103,25 @@ class LayerArchive(io.RawIOBase):
         """
         while self.read(_CHUNK_BYTES):
             pass
-        actual = f"sha256:{self._hash.hexdigest()}"
-        if actual != self._diff_id:
+        if self._diff_id not in (self.digest, None):
             raise ValueError(
                 f"invalid diff ID {self._diff_id} in the image configuration: "
-                f"the uncompressed layer has digest {actual}"
+                f"the uncompressed layer has digest {self.digest}"
             )
 
     def _allow(self, size_bytes: int, part: str) -> None:
         self._limit_bytes = min(self._read_bytes + size_bytes, LAYER_BYTES_MAX)
         self._part = part
+
+
+def _content(archive: tarfile.TarFile, member: tarfile.TarInfo) -> Iterator[bytes]:
+    """Yield the data of the current member. `extractfile` is slow, but it fills in holes."""
+    source = cast(
+        "IO[bytes]", archive.extractfile(member) if member.issparse() else archive.fileobj
+    )
+    for offset in range(0, member.size, _CHUNK_BYTES):
+        size_bytes = min(_CHUNK_BYTES, member.size - offset)
+        chunk = source.read(size_bytes)
+        if len(chunk) < size_bytes:
+            raise tarfile.ReadError("unexpected end of data")
+        yield chunk

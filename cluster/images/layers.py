@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from cluster.images.image import ImageError
@@ -30,6 +30,17 @@ UNPACK_TIMEOUT_S = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
+class Draft:
+    """A layer that was unpacked without its lower layers, and is not verified yet."""
+
+    directory: Path
+    """Contains the files in `diff`, and the file `whiteouts`, which is empty if there are none."""
+    size_bytes: int
+    diff_id: str
+    """Actual digest of the uncompressed archive."""
+
+
+@dataclass(frozen=True, slots=True)
 class LayerSource:
     """The downloaded tar archive of one image layer, with its expected digests."""
 
@@ -39,6 +50,8 @@ class LayerSource:
     """The blob's content, plain or compressed with gzip."""
     diff_id: str
     """Digest that the image claims for the uncompressed content."""
+    draft: Draft | None = None
+    """The blob's draft, which `Layers.add` may use up."""
 
 
 class Layers:
@@ -92,6 +105,10 @@ class Layers:
         verified = read_derived(self._directory / f"{chain}.blob", bytes.decode)
         return verified == blob and self.has(chain)
 
+    def has_blob(self, blob: str) -> bool:
+        """Return whether any layer is known to match the archive `blob`. This reads many files."""
+        return any(self.is_verified(chain, blob) for chain in self.names())
+
     async def add(self, chain: str, below: Sequence[str], source: LayerSource) -> None:
         """Verify a layer's archive, and unpack it unless the layer is already stored.
 
@@ -116,7 +133,7 @@ class Layers:
                 if self.has(chain):
                     await _run_unpacker("verify", source, fresh, (), lock)
                 else:
-                    size = int(await _run_unpacker("unpack", source, fresh, below, lock))
+                    size = await _unpack(source, fresh, below, lock)
                     (self._directory / f"{chain}.size").write_text(str(size))
                     # Sync first, or a power loss could leave an incomplete layer.
                     await asyncio.to_thread(syscalls.sync_file_system, str(fresh))
@@ -127,15 +144,45 @@ class Layers:
                 await asyncio.to_thread(remove_tree, fresh, ignore_errors=True)
 
 
+async def unpack_draft(archive: Path, directory: Path) -> Draft | None:
+    """Unpack a layer into the new `directory`, or return None if it needs its lower layers.
+
+    Raises:
+        ImageError: If the archive is invalid or exceeds a limit.
+    """
+    await asyncio.to_thread(_recreate, directory)
+    output = await _run_helper(archive, ("draft", str(directory)))
+    if not output:
+        return None
+    size_bytes, diff_id = output.decode().split()
+    return Draft(directory, int(size_bytes), diff_id)
+
+
+async def _unpack(source: LayerSource, fresh: Path, below: Sequence[str], lock: int) -> int:
+    """Put a layer's verified files into `fresh`/diff, and return their size in bytes."""
+    draft = source.draft
+    if draft is None or draft.diff_id != source.diff_id:
+        return int(await _run_unpacker("unpack", source, fresh, below, lock))
+    draft.directory.replace(fresh)
+    whiteouts = fresh / "whiteouts"
+    if whiteouts.stat().st_size:
+        await _run_unpacker("finish", replace(source, archive=whiteouts), fresh, below, lock)
+    return draft.size_bytes
+
+
 async def _run_unpacker(
     verb: str, source: LayerSource, fresh: Path, below: Sequence[str], lock: int
 ) -> bytes:
-    """Run `unpack.main` and return its output."""
     arguments = (verb, str(fresh), ":".join(below), source.diff_id, str(lock))
+    return await _run_helper(source.archive, arguments, (lock,))
+
+
+async def _run_helper(source: Path, arguments: Sequence[str], locks: Sequence[int] = ()) -> bytes:
+    """Run `unpack.main` with the file `source` as its input, and return its output."""
     command = helper_command("cluster.images.unpack", *arguments)
-    with source.archive.open("rb") as blob:
+    with source.open("rb") as blob:
         process = await asyncio.create_subprocess_exec(
-            *command, stdin=blob, pass_fds=(lock,), env={},
+            *command, stdin=blob, pass_fds=locks, env={},
             stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
     try:

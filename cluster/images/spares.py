@@ -43,5 +43,8 @@ class _PackedLayers(Layers):
     def is_verified(self, chain: str, blob: str) -> bool:  # noqa: ARG002
         return True
 
+    def has_blob(self, blob: str) -> bool:  # noqa: ARG002
+        return True
+
     async def add(self, chain: str, below: Sequence[str], source: LayerSource) -> None:
         pass

@@ -235,14 +235,14 @@ class StagingArea:
                             remove_tree(directory, ignore_errors=True)
 
 
-def open_output(directory: Path, name: str) -> IO[bytes]:
+def open_output(directory: Path, name: str, access: int = os.O_RDONLY) -> IO[bytes]:
     """Open a file in the output directory of a sandbox, which no link can lead out of.
 
     Raises:
         ImageError: If it is not a regular file.
         OSError: If it is missing or a symbolic link.
     """
-    flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW
+    flags = access | os.O_NONBLOCK | os.O_NOFOLLOW
     descriptor = syscalls.open_in_root(str(directory), name, flags)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)

@@ -4,6 +4,7 @@
     names/...          the mapping from references to images (`catalog`)
     layers/...         unpacked layers (`layers`)
     pulls/...          pulls in progress
+    drafts/...         layers that are being unpacked ahead of their lower layers (`drafts`)
     staging/...        loads, uploads and transfers in progress (`staging`)
     uses/...           the images that tasks use (`leases`)
     copies/...         the images that managers told a node to keep (`leases`)
@@ -33,6 +34,7 @@ import msgspec
 
 from cluster.images.catalog import Catalog, Entry
 from cluster.images.download import Download, supervise
+from cluster.images.drafts import Drafts, drafting
 from cluster.images.image import (
     AccessDeniedError,
     Image,
@@ -94,6 +96,7 @@ class ImageStore:
         self.leases = ImageLeases(directory / "uses")
         self.copies = CopyLeases(directory / "copies")
         self.staging = StagingArea(directory / "staging", directory / "blobs" / "sha256")
+        self.drafts = StagingArea(directory / "drafts", directory / "blobs" / "sha256")
         self._queues = WeakValueDictionary[str, asyncio.Lock]()
         """The callers that wait for each pull. They continue one per turn of the event loop."""
         self._pulls = asyncio.Semaphore(PULLS_MAX)
@@ -380,15 +383,18 @@ class ImageStore:
         for attempt in range(1, ATTEMPTS + 1):
             remove_tree(layout, ignore_errors=True)
             try:
-                download = await asyncio.to_thread(self._download, layout, pinned.domain)
-                manifest = await download.run(self.registry, pinned, auth, on_progress)
-                async with locked(self.directory / LOCK, is_shared=True):
-                    config = await self.unpack(manifest, layout, on_progress)
-                    # The blobs must be on disk before the reference.
-                    await asyncio.to_thread(syscalls.sync_file_system, str(self.directory))
-                    entry = Entry(str(pinned), pinned.digest, manifest, config)
-                    await self.save_name(entry)
-                    return entry
+                async with drafting(self.layers, self.drafts, on_progress) as drafts:
+                    download = await asyncio.to_thread(
+                        self._download, layout, pinned.domain, drafts
+                    )
+                    manifest = await download.run(self.registry, pinned, auth, on_progress)
+                    async with locked(self.directory / LOCK, is_shared=True):
+                        config = await self._unpack(manifest, layout, drafts, on_progress)
+                        # The blobs must be on disk before the reference.
+                        await asyncio.to_thread(syscalls.sync_file_system, str(self.directory))
+                        entry = Entry(str(pinned), pinned.digest, manifest, config)
+                        await self.save_name(entry)
+                        return entry
             except FileNotFoundError:
                 if attempt == ATTEMPTS:
                     raise
@@ -396,7 +402,7 @@ class ImageStore:
                 await asyncio.to_thread(remove_tree, layout, ignore_errors=True)
         raise AssertionError("unreachable: the last attempt returns or raises")
 
-    def _download(self, layout: Path, domain: str) -> Download:
+    def _download(self, layout: Path, domain: str, drafts: Drafts) -> Download:
         """Prepare a download that reuses stored blobs, unless only other registries' images do.
 
         Knowing a digest is enough to use a stored blob, so those must not be revealed.
@@ -410,7 +416,7 @@ class ImageStore:
                     self.blobs_of(entry, with_layers=True), [entry.digest]
                 )
         stored = {f"sha256:{it.name}" for it in blobs.iterdir()}
-        return Download(layout, blobs, stored - (foreign - own))
+        return Download(layout, blobs, stored - (foreign - own), drafts.start)
 
     async def unpack(self, digest: str, layout: Path, on_progress: OnProgress) -> str:
         """Verify and unpack the layers of a manifest, and return its configuration's digest.
@@ -421,17 +427,23 @@ class ImageStore:
             ImageError: If the image is invalid.
             FileNotFoundError: If a blob was collected, or was corrupt and has been deleted.
         """
+        async with drafting(self.layers, self.drafts, on_progress) as drafts:
+            return await self._unpack(digest, layout, drafts, on_progress)
+
+    async def _unpack(
+        self, digest: str, layout: Path, drafts: Drafts, on_progress: OnProgress
+    ) -> str:
         manifest = self.manifest(digest)
         try:
-            return await self._unpack(digest, manifest, layout, on_progress)
+            return await self._add_layers(digest, manifest, layout, drafts, on_progress)
         except ImageError as error:
             # A stored blob is never downloaded again, so a corrupt one would fail every pull.
             if await asyncio.to_thread(sum, map(self.remove_if_corrupt, manifest.layers)):
                 raise FileNotFoundError("a stored blob was corrupt") from error
             raise
 
-    async def _unpack(
-        self, digest: str, manifest: Manifest, layout: Path, on_progress: OnProgress
+    async def _add_layers(
+        self, digest: str, manifest: Manifest, layout: Path, drafts: Drafts, on_progress: OnProgress
     ) -> str:
         diff_ids = read_description_untrusted(self.read_blob(manifest.config)).diff_ids
         names = chains(diff_ids)
@@ -443,11 +455,17 @@ class ImageStore:
         archives = list(map(self.blob, manifest.layers))
         if manifest.has_zstd and not all(is_verified):
             archives = await self._decompress(digest, diff_ids, layout)
-        for number, source in enumerate(map(LayerSource, manifest.layers, archives, diff_ids)):
+        for name, blob, archive in zip(names, manifest.layers, archives, strict=True):
+            if not self.layers.has(name):
+                drafts.start(blob, archive)
+        # The helpers of `add` may use all memory and disk space, so none runs beside a draft's.
+        unused = await drafts.finished()
+        for number, blob in enumerate(manifest.layers):
+            source = LayerSource(blob, archives[number], diff_ids[number], unused.pop(blob, None))
             if not is_verified[number]:
-                on_progress(Progress("Extracting", source.blob))
+                drafts.announce(blob)
                 await self.layers.add(names[number], names[:number][::-1], source)
-            on_progress(Progress("Pull complete", source.blob))
+            on_progress(Progress("Pull complete", blob))
         return manifest.config
 
     async def _decompress(self, digest: str, diff_ids: Sequence[str], layout: Path) -> list[Path]:

@@ -5,30 +5,43 @@ overlayfs with the new layer as the writable directory, and makes that mount its
 link in the archive can therefore reach the host's files. When the archive deletes a file of a lower
 layer, the kernel creates the overlayfs whiteout.
 
+A draft is unpacked without the lower layers, with an empty directory as the root. That is given up
+at the first entry whose result could depend on them. Whiteouts are only recorded, and a further
+helper applies them on the overlayfs.
+
 `tarfile` is used only for parsing, because its extraction code can create device files, even for
 entries that are hard links.
 
 Invariants: only files, directories, links and FIFOs are created. The exit status is 0 only if the
-uncompressed archive has the expected digest (the diff ID).
+uncompressed archive has the expected digest (the diff ID). For a draft, the caller checks that.
 
 Source: OCI image-spec 1.0, "Image Layer Filesystem Changeset".
 """
-# ruff: noqa: PTH101, PTH102, PTH112, PTH114, PTH116, PTH118, PTH120, PTH123, PTH208, PTH211
+# ruff: noqa: PTH101, PTH102, PTH103, PTH112, PTH114, PTH116, PTH118, PTH120, PTH123, PTH208, PTH211
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import io
+import json
 import os
-import shutil
 import struct
 import sys
 import tarfile
+from collections.abc import Iterable
 from typing import IO
 
-from cluster.images.layer_archive import LayerArchive
+from cluster.images.layer_archive import DRAFTS_MAX, LayerArchive
 from cluster.linux.allowed_calls import file_filter
-from cluster.linux.confinement import CAP_SETFCAP, FILE_CAPABILITIES, Root, confine, image_root
+from cluster.linux.confinement import (
+    CAP_SETFCAP,
+    FILE_CAPABILITIES,
+    MEMORY_BYTES_MAX,
+    Root,
+    confine,
+    image_root,
+)
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
 from cluster.linux.image_xattrs import CAPABILITY, is_allowed
@@ -38,6 +51,7 @@ ENTRIES_MAX = 2_000_000
 
 Parent directories that the archive omits, but that must be created, also count.
 """
+_HELPER_CAPABILITIES = FILE_CAPABILITIES | CAP_SETFCAP
 _PATH_CHARS_MAX = 4095
 _ID_MAX = 2**32 - 2
 """Highest UID or GID.
@@ -56,29 +70,49 @@ _FIRST_USER_NAMESPACE = 0xEFFFFFFD
 """Inode of the initial user namespace (PROC_USER_INIT_INO in the kernel's proc_ns.h)."""
 
 
-def main(verb: str, layer: str, lower: str, diff_id: str, lock: str) -> None:
+def main(verb: str, layer: str, lower: str = "", diff_id: str = "", lock: str = "") -> None:
     """Unpack standard input into `layer`/diff and print the size of its files in bytes.
 
     Args:
-        verb: `unpack`, or `verify` to check the diff ID only.
-        layer: An empty directory next to the lower layers.
+        verb: `unpack`; `verify` to check the diff ID only; `draft`, which needs only `layer`; or
+            `finish` to apply a draft's whiteouts, whose file is then the standard input.
+        layer: An empty directory or a draft, next to the lower layers.
         lower: Names of the lower layers, topmost first, separated by colons.
         diff_id: Expected digest of the uncompressed archive.
         lock: Descriptor of the layer's lock, which is held even if the daemon dies.
     """
-    archive = LayerArchive(os.fdopen(sys.stdin.fileno(), "rb", closefd=False), diff_id)
+    source = os.fdopen(sys.stdin.fileno(), "rb", closefd=False)
     os.umask(0)
     os.chdir(layer)
-    confine(_root(lower), FILE_CAPABILITIES | CAP_SETFCAP, keep=(int(lock),), seccomp=file_filter())
+    if verb == "draft":
+        _draft(LayerArchive(source, None))
+        return
+    archive = LayerArchive(source, diff_id)
+    confine(_root(lower), _HELPER_CAPABILITIES, keep=(int(lock),), seccomp=file_filter())
     if verb == "verify":
         archive.verify()
+    elif verb == "finish":
+        _Extraction().finish_draft(*json.load(source))
     else:
         print(_Extraction().run(archive))  # noqa: T201
 
 
+def _draft(archive: LayerArchive) -> None:
+    """Unpack a draft and print its size and diff ID, or nothing if it needs the lower layers."""
+    with open("whiteouts", "xb") as whiteouts, contextlib.suppress(_NeedsLowerLayersError):
+        confine(
+            _root(""), _HELPER_CAPABILITIES, keep=(whiteouts.fileno(),), seccomp=file_filter(),
+            memory_bytes=MEMORY_BYTES_MAX // DRAFTS_MAX,
+        )  # fmt: skip
+        extraction = _DraftExtraction()
+        size_bytes = extraction.run(archive)
+        extraction.save_whiteouts(whiteouts)
+        print(size_bytes, archive.digest)  # noqa: T201
+
+
 def _root(lower: str) -> Root:
     """Create the new layer's directories and return the root that writes to it."""
-    os.mkdir("diff", 0o755)
+    os.makedirs("diff", 0o755, exist_ok=True)
     if not lower:
         return image_root("diff")
     os.mkdir("work")
@@ -104,29 +138,42 @@ class _Extraction:
         """Directories already cleared, so that repeated markers do not take quadratic time."""
         self._devices: set[str] = set()
         """Paths of skipped devices. Hard links to them are skipped too."""
+        self._times: dict[str, float] = {}
+        """Modification times of the directories that the archive lists."""
 
     def run(self, archive: LayerArchive) -> int:
         """Extract all members and return the size of the files in bytes."""
-        times: dict[str, float] = {}
         size_bytes = 0
         for member, content in archive.members():
             self._count_entry(member.size)
             path = _absolute(member.name)
             directory, name = os.path.split(path)
             self._make_directories(directory)
-            if name == _OPAQUE:
-                self._remove_lower_entries(directory)
-            elif name.startswith(_WHITEOUT):
-                _remove_below(directory, name.removeprefix(_WHITEOUT))
+            if name.startswith(_WHITEOUT):
+                self._apply_whiteout(directory, name)
             else:
                 self._extract(member, content, path)
                 size_bytes += member.size
                 if member.isdir():
-                    times[path] = member.mtime
-        for path, mtime in times.items():
-            if _is_directory(path):
-                os.utime(path, (mtime, mtime))
+                    self._times[path] = member.mtime
+        _set_directory_times(self._times)
         return size_bytes
+
+    def finish_draft(
+        self, whiteouts: list[list[str]], written: list[str], times: dict[str, float]
+    ) -> None:
+        """Apply the output of `_DraftExtraction.save_whiteouts`."""
+        self._written.update(written)
+        for directory, name in whiteouts:
+            self._count_entry(0)
+            self._apply_whiteout(directory, name)
+        _set_directory_times(times)
+
+    def _apply_whiteout(self, directory: str, name: str) -> None:
+        if name == _OPAQUE:
+            self._remove_lower_entries(directory)
+        else:
+            _remove_below(directory, name.removeprefix(_WHITEOUT))
 
     def _count_entry(self, size_bytes: int) -> None:
         self._entries += 1
@@ -134,7 +181,7 @@ class _Extraction:
             raise ValueError(f"invalid layer: expected at most {ENTRIES_MAX} entries")
         check_space("/", size_bytes)
 
-    def _extract(self, member: tarfile.TarInfo, content: IO[bytes] | None, path: str) -> None:
+    def _extract(self, member: tarfile.TarInfo, content: Iterable[bytes] | None, path: str) -> None:
         if path == "/" and not member.isdir():
             raise ValueError(
                 f"invalid layer entry {member.name!r}: expected a directory as the layer's root"
@@ -179,6 +226,51 @@ class _Extraction:
                     pending.append(path)
 
 
+class _NeedsLowerLayersError(Exception):
+    """An archive cannot be unpacked as a draft."""
+
+
+class _DraftExtraction(_Extraction):
+    """Applies an archive whose files are the same on any lower layers, except for its whiteouts.
+
+    Invariant: each path is created once, in a directory that the archive has listed before. No path
+    therefore leads through a symbolic link, and no directory keeps the metadata of a lower one.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._whiteouts: list[tuple[str, str]] = []
+
+    def save_whiteouts(self, file: IO[bytes]) -> None:
+        """Write the arguments of `finish_draft` as JSON, unless there is no whiteout."""
+        for directory, name in self._whiteouts:
+            if os.path.join(directory, name.removeprefix(_WHITEOUT)) in self._written:
+                raise _NeedsLowerLayersError  # the order of the two entries matters
+        if self._whiteouts:
+            arguments = [self._whiteouts, list(self._written), self._times]
+            _write(map(str.encode, json.JSONEncoder().iterencode(arguments)), file)
+
+    def _apply_whiteout(self, directory: str, name: str) -> None:
+        self._whiteouts.append((directory, name))
+
+    def _make_directories(self, path: str) -> None:
+        if path != "/" and path not in self._times:
+            raise _NeedsLowerLayersError
+
+    def _extract(self, member: tarfile.TarInfo, content: Iterable[bytes] | None, path: str) -> None:
+        is_repeated = path != "/" and path in self._written
+        is_link_to_lower = member.islnk() and _absolute(member.linkname) not in self._written
+        if is_repeated or is_link_to_lower or member.ischr() or member.isblk():
+            raise _NeedsLowerLayersError  # a skipped device deletes the lower file of its name
+        super()._extract(member, content, path)
+
+
+def _set_directory_times(times: dict[str, float]) -> None:
+    for path, mtime in times.items():
+        if _is_directory(path):
+            os.utime(path, (mtime, mtime))
+
+
 def _absolute(name: str) -> str:
     if len(name) > _PATH_CHARS_MAX:
         raise ValueError(
@@ -191,13 +283,15 @@ def _is_directory(path: str) -> bool:
     return os.path.isdir(path) and not os.path.islink(path)
 
 
-def _create(member: tarfile.TarInfo, content: IO[bytes] | None, path: str) -> None:
+def _create(member: tarfile.TarInfo, content: Iterable[bytes] | None, path: str) -> None:
     if content is not None:
-        with open(path, "xb") as file:
-            shutil.copyfileobj(content, file)
+        with open(path, "xb", io.DEFAULT_BUFFER_SIZE) as file:
+            _write(content, file)
     elif member.isdir():
-        with contextlib.suppress(FileExistsError):
+        try:
             os.mkdir(path)
+        except FileExistsError:
+            _remove_attributes(path)
     elif member.issym():
         os.symlink(member.linkname, path)
     elif member.islnk():
@@ -213,6 +307,20 @@ def _create(member: tarfile.TarInfo, content: IO[bytes] | None, path: str) -> No
         )
 
 
+def _write(content: Iterable[bytes], file: IO[bytes]) -> None:
+    """Copy data, and keep checking the free space, which other helpers use at the same time."""
+    for chunk in content:
+        check_space("/", len(chunk))
+        file.write(chunk)
+
+
+def _remove_attributes(directory: str) -> None:
+    """Remove the extended attributes of an existing directory, because its entry replaces them."""
+    with contextlib.suppress(OSError):  # the file system may not support them
+        for attribute in filter(is_allowed, os.listxattr(directory)):
+            os.removexattr(directory, attribute)
+
+
 def _set_metadata(member: tarfile.TarInfo, path: str) -> None:
     if not (0 <= member.uid <= _ID_MAX and 0 <= member.gid <= _ID_MAX):
         raise ValueError(
@@ -224,8 +332,10 @@ def _set_metadata(member: tarfile.TarInfo, path: str) -> None:
     except OSError as error:
         if error.errno != errno.EINVAL:  # the ID is not mapped on a rootless node
             raise
+        if member.isdir():  # it must not keep the owner that it has in a lower layer
+            os.lchown(path, os.geteuid(), os.getegid())
     os.utime(path, (member.mtime, member.mtime), follow_symlinks=False)
-    if os.path.islink(path):  # also true for a hard link to a symbolic link
+    if not member.isreg() and os.path.islink(path):  # also a hard link to a symbolic link
         return
     os.chmod(path, member.mode & 0o7777)
     for key, value in member.pax_headers.items():

@@ -86,6 +86,8 @@ def confine(
     keep: Collection[int] = (),
     memory_limit: int = resource.RLIMIT_AS,
     seccomp: bytes = b"",
+    *,
+    memory_bytes: int = MEMORY_BYTES_MAX,
 ) -> None:
     """Permanently lock this process into an untrusted root directory and drop its privileges.
 
@@ -96,14 +98,14 @@ def confine(
         root: The root to enter. It also becomes the working directory.
         capabilities: Capabilities to retain; bit n is capability n.
         keep: Descriptors to retain besides the standard streams.
-        memory_limit: The resource limit that is set to `MEMORY_BYTES_MAX`.
+        memory_limit: The resource limit that is set to `memory_bytes`.
         seccomp: A filter from `allowed_calls`, or empty for none.
 
     Raises:
         OSError: If a step fails. The process must then exit.
     """
     disable_code_loading()
-    resource.setrlimit(memory_limit, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    resource.setrlimit(memory_limit, (memory_bytes, memory_bytes))
     for descriptor in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
         if descriptor not in (*_STANDARD_STREAMS, *keep):
             with contextlib.suppress(OSError):  # the descriptor of the listing is already closed

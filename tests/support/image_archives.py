@@ -66,5 +66,5 @@ def json_entry(name: str, value: object) -> Entry:
 
 def leftovers(store: ImageStore) -> list[Path]:
     """Return all blobs, layers, names and staging directories of a store."""
-    parts = ("blobs/sha256", "layers", "names", "staging")
+    parts = ("blobs/sha256", "layers", "names", "staging", "drafts")
     return [path for part in parts for path in (store.directory / part).glob("*")]

@@ -48,7 +48,7 @@ LINKED_DIRECTORIES = ("tasks", "images")
 """The replaceable directories that an operator may have linked to another disk."""
 REPLACEABLE_IMAGE_DIRECTORIES = (
     "blobs/", "blobs/sha256/", "names/", "layers/", "pulls/", "staging/", "uses/", "copies/",
-    "spares/",
+    "drafts/", "spares/",
 )  # fmt: skip
 REPLACEABLE_RUN_DIRECTORIES = ("netns/", "haproxy/", "haproxy/empty/")
 

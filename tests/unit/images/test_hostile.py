@@ -151,6 +151,7 @@ async def test_invalid_layer_is_rejected(pull: Pull, image_store: ImageStore, re
     with pytest.raises(ImageError, match=reason):
         await pull(compressed(INVALID[reason]()))
     assert not list(filter(Path.is_dir, (image_store.directory / "layers").iterdir()))
+    assert image_store.drafts.count() == 0
 
 
 async def test_empty_and_unterminated_archives_are_accepted(pull: Pull) -> None:
@@ -233,12 +234,12 @@ async def test_hostile_descriptor_is_rejected(
     assert not [it for it in registry.requests if "foreign" in it]
 
 
-@pytest.mark.parametrize("is_layer", [True, False])
+@pytest.mark.parametrize("failing", ["drafts/*/*", "layers/*.new", "images"])
 async def test_image_is_not_used_unless_it_reaches_the_disk(
-    pull: Pull, monkeypatch: pytest.MonkeyPatch, *, is_layer: bool
+    pull: Pull, monkeypatch: pytest.MonkeyPatch, failing: str
 ) -> None:
     def sync(directory: str) -> None:
-        if directory.endswith(".new") == is_layer:
+        if Path(directory).match(failing):
             raise OSError(errno.EIO, "failed to sync")
 
     monkeypatch.setattr(syscalls, "sync_file_system", sync)

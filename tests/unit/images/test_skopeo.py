@@ -134,9 +134,14 @@ def tampering(directory: Path, change: Callable[[SkopeoCall, Path], object]) -> 
     """Return a store whose skopeo calls `change` with its output directory after each copy."""
 
     async def run(call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
-        result = await skopeo.run(call, on_line)
+        lines: list[str] = []
+        result = await skopeo.run(call, lines.append)
         if call.verb == "copy":
-            change(call, Path(call.access.output))
+            try:
+                change(call, Path(call.access.output))
+            finally:
+                for line in lines:  # the store reads a layer as soon as skopeo has named it
+                    on_line(line)
         return result
 
     return ImageStore(directory, Registry(run))

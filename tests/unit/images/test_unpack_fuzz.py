@@ -13,8 +13,8 @@ from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
 from cluster.images.image import ImageError
-from cluster.images.layers import Layers, LayerSource
-from cluster.linux.file_tree import walk
+from cluster.images.layers import Layers, LayerSource, unpack_draft
+from cluster.linux.file_tree import remove_tree, walk
 from deploy.demo.registry.packing import Blob, Entry, archive, symlink
 
 PARTS = st.sampled_from(["a", "up", "root", "canary", "file", "..", "lower"])
@@ -36,11 +36,22 @@ DAMAGE = st.lists(
 LOWER = [symlink("up", "../" * 20), symlink("root", "/"), Entry("a/file", b"x"), Entry("file")]
 
 
-def unpack(store: Path, name: str, below: list[str], content: bytes) -> None:
+def unpack(
+    store: Path, name: str, below: list[str], content: bytes, *, is_drafted: bool = True
+) -> bool:
+    """Add a layer, and return whether it had a draft."""
     digest = Blob(content).digest
     with tempfile.NamedTemporaryFile(buffering=0, dir=store.parent) as file:
         file.write(content)
-        asyncio.run(Layers(store).add(name, below, LayerSource(digest, Path(file.name), digest)))
+        path, draft = Path(file.name), None
+        try:
+            if is_drafted:
+                with suppress(ImageError):
+                    draft = asyncio.run(unpack_draft(path, store / "draft"))
+            asyncio.run(Layers(store).add(name, below, LayerSource(digest, path, digest, draft)))
+        finally:
+            remove_tree(store / "draft")
+    return draft is not None
 
 
 def changes(*tops: Path) -> list[tuple[str, int]]:
