@@ -13,6 +13,7 @@ from collections.abc import Mapping
 
 import click
 
+from cluster.cli.terminal.go_flags import translate_flags
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.model.version import VERSION
 
@@ -110,14 +111,18 @@ class _Commands(click.Group):
         command: object = getattr(importlib.import_module(entry[0]), entry[1])
         return command if isinstance(command, click.Command) else None
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, translate_flags(self, ctx, args))
+
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         _check_platform(sys.platform, args[0])  # before the command's imports can fail
         try:
-            return super().resolve_command(ctx, args)
+            name, command, rest = super().resolve_command(ctx, args)
         except click.NoSuchCommand:  # click suggests only commands that are already imported
             raise click.NoSuchCommand(args[0], possibilities=_COMMANDS, ctx=ctx) from None
+        return name, command, translate_flags(command, ctx, rest) if command else rest
 
     def invoke(self, ctx: click.Context) -> object:
         try:

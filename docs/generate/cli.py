@@ -19,6 +19,10 @@ The `hivewire` command runs a node and manages the cluster. This page lists ever
 text that `hivewire COMMAND --help` prints. The Docker CLI also works with a hivewire daemon; see
 [Engine API](engine-api.md). [Configuration](configuration.md) describes the environment variables
 and the syntax of durations and sizes.
+
+As in Docker, a boolean option also takes a value, such as `--detach=false` or `-d=0`, and its last
+mention counts. Of a pair such as `--build` and `--no-build`, `=false` turns the first into the
+second, and the second into the default.
 """
 _DEFAULT_IN_HELP = re.compile(r"\s*\[default: (.*)\]$")
 

@@ -29,8 +29,6 @@ from tests.simulator.system.sockets import INTERFACE
 from tests.simulator.world import World
 
 _DOCKER_SPELLINGS = {
-    "--autolock=true": "--autolock",
-    "--autolock=false": "--no-autolock",
     "ca --rotate --quiet": "ca --rotate",
     "stack deploy": "stack deploy --detach",
     "system prune": "image prune",

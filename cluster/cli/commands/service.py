@@ -14,7 +14,6 @@ from cluster.cli.service_options.file_reference import with_references
 from cluster.cli.service_options.publish import format_port
 from cluster.cli.service_options.spec import changed_spec, new_spec
 from cluster.cli.terminal.access_log import print_access_log
-from cluster.cli.terminal.go_flags import GoFlagsCommand
 from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.cli.terminal.logs import LogStyle, log_options, print_logs
 from cluster.cli.terminal.options import (
@@ -52,7 +51,6 @@ def service() -> None:
     """Manage services."""
 
 
-service.command_class = GoFlagsCommand
 service.add_command(run)
 
 

@@ -91,7 +91,10 @@ def _shared_options() -> list[click.Parameter]:
             metavar="KEY=VALUE",
             help="Set a logging option, such as max-size=10m.",
         ),
-        _flag("--no-healthcheck", "Disable the health check, including the image's."),
+        _flag(
+            "--no-healthcheck/--healthcheck",
+            "Disable the health check, including the image's, or return to the image's.",
+        ),
         *(option.declaration() for option in SINGLE_OPTIONS),
         _flag("--no-resolve-image", "Do not ask the registry for the image's digest."),
         _flag("--with-registry-auth", "Send your registry credentials to the nodes."),

@@ -260,11 +260,12 @@ def apply_single_options(spec: Spec, options: Options) -> None:
     """
     given = [it for it in SINGLE_OPTIONS if options.get(it.name) is not None]
     changes_check = any(it in _HEALTH_CHECK for it in given)
+    enables_check = changes_check or options.get("no_healthcheck") is False
     if options.get("no_healthcheck"):
         if changes_check:
             raise click.UsageError("--no-healthcheck conflicts with --health-* options")
         put(spec, _HEALTH, {"Test": _NO_CHECK})
-    elif changes_check and JsonObject(spec).texts(f"{_HEALTH}.Test") == _NO_CHECK:
+    elif enables_check and JsonObject(spec).texts(f"{_HEALTH}.Test") == _NO_CHECK:
         put(spec, f"{_HEALTH}.Test", [])
     for option in given:
         section = option.path.partition(".")[0]

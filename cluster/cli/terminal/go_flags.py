@@ -1,4 +1,7 @@
-"""Accepts boolean options with a value, such as `--detach=false`, as the Docker CLI does."""
+"""Accepts boolean options with a value, such as `--detach=false`, as the Docker CLI does.
+
+Source: the "Command line flag syntax" of Go's pflag.
+"""
 
 from __future__ import annotations
 
@@ -10,25 +13,57 @@ import click
 from cluster.cli.terminal.values import boolean
 
 
-class GoFlagsCommand(click.Command):
-    """A command whose boolean options also accept `=true` and `=false`."""
+def translate_flags(
+    command: click.Command, context: click.Context, arguments: list[str]
+) -> list[str]:
+    """Return the arguments of a command, and of its loaded subcommands, in click's syntax.
 
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Replace the values of boolean options, and parse the result."""
-        options = (it for it in self.get_params(ctx) if isinstance(it, click.Option))
-        by_flag = {flag: option for option in options for flag in option.opts}
-        return super().parse_args(ctx, list(self._rewrite(iter(args), by_flag)))
+    The last mention of a boolean option counts. Option values and a task's own arguments stay
+    unchanged.
 
-    def _rewrite(self, words: Iterator[str], options: Mapping[str, click.Option]) -> Iterator[str]:
-        """Yield the words, leaving option values and the task's own arguments unchanged."""
-        for word in words:
-            flag, has_value, value = word.partition("=")
-            option = options.get(flag)
-            if option is not None and option.is_flag and has_value:
-                yield from [flag] if boolean(value) else option.secondary_opts[:1]
-                continue
-            yield word
-            if word == "--" or not (word.startswith("-") or self.allow_interspersed_args):
-                yield from words
-            elif option is not None and not option.is_flag and not has_value:
-                yield from islice(words, 1)
+    Raises:
+        click.BadParameter: If a boolean option has an invalid value.
+    """
+    declared = (it for it in command.get_params(context) if isinstance(it, click.Option))
+    options = {name: it for it in declared for name in (*it.opts, *it.secondary_opts)}
+    is_interspersed = command.context_settings.get(
+        "allow_interspersed_args", command.allow_interspersed_args
+    )
+    flags: dict[click.Option, list[str]] = {}
+    others: list[str] = []
+    words = iter(arguments)
+    for word in words:
+        if isinstance(command, click.Group) and word in command.commands:
+            others += [word, *translate_flags(command.commands[word], context, list(words))]
+        elif word == "--" or not (word.startswith("-") or is_interspersed):
+            others += [word, *words]
+        else:
+            for part in _split_short_flags(word, options):
+                name, has_value, value = part.partition("=")
+                if name not in options:
+                    others.append(part)
+                elif options[name].is_flag:
+                    flags[options[name]] = _flag(options[name], name, value if has_value else "1")
+                else:
+                    others += [name, value] if has_value else [name, *islice(words, 1)]
+    return [flag for chosen in flags.values() for flag in chosen] + others
+
+
+def _split_short_flags(word: str, options: Mapping[str, click.Option]) -> Iterator[str]:
+    """Split `-it=false` into `-i` and `-t=false`."""
+    while word[:2] in options and options[word[:2]].is_flag and word[2:3].isalnum():
+        yield word[:2]
+        word = f"-{word[2:]}"
+    yield word
+
+
+def _flag(option: click.Option, name: str, value: str) -> list[str]:
+    """Return the flag, if any, that has the effect of `name=value`."""
+    try:
+        if boolean(value):
+            return [name]
+    except click.BadParameter as error:
+        error.param_hint = name
+        raise
+    # `--no-build=false` selects the default. It must not give the consent that `--build` gives.
+    return option.secondary_opts[:1] if name in option.opts else []

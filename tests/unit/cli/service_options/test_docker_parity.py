@@ -23,6 +23,7 @@ HOSTS = "--host a:192.0.2.1 --host a:192.0.2.2 --host b:192.0.2.1"
 NFS = 'src=nn,dst=/n,volume-opt=device=:/x,"volume-opt=o=addr=192.0.2.1,ro",volume-opt=type=nfs'
 CASES = [
     ("--entrypoint \"sh -c 'a b'\" --init --read-only -t", "--read-only=false --tty=false"),
+    ("--no-healthcheck=T -t -qt=0 --init=F --init -e=A=1", "--no-healthcheck=false --force=0"),
     ("--entrypoint env", "--entrypoint '' --args 'a \"b c\"' --init"),
     (HEALTH, "--health-timeout 3s --health-start-period 1m"),
     (HEALTH, "--no-healthcheck"),
