@@ -2,6 +2,8 @@
 
 It uses the standard library's `http.client`, because importing aiohttp would take longer than most
 CLI commands take to run.
+
+Invariant: only a GET request is ever sent twice. Source: decision 0087.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from urllib.parse import quote, urlencode
 from cluster.client.endpoint import Endpoint
 from cluster.client.errors import ApiError, CliError, DaemonUnreachableError
 from cluster.client.json_object import JsonObject, decode
+from cluster.client.pool import ConnectionPool
 from cluster.client.ssh_address import LOGIN_TIMEOUT_S
 from cluster.model.confirmed_stream import CONFIRM, CONTENT_TYPE
 
@@ -42,7 +45,7 @@ class Hijacked(NamedTuple):
 
 
 class Client:
-    """Engine API client that opens a new connection for each request.
+    """Engine API client that reuses its connections. Thread-safe.
 
     The request methods share these arguments:
 
@@ -84,6 +87,11 @@ class Client:
         self._endpoint = Endpoint(host, certificates, ssh_options, login_timeout_s)
         self._timeout_s = timeout_s
         self._headers: Callable[[], Mapping[str, str]] = dict
+        self._pool = ConnectionPool()
+
+    def close(self) -> None:
+        """Stop keeping connections open, also in the copies of this client."""
+        self._pool.close()
 
     def with_headers(self, headers: Callable[[], Mapping[str, str]]) -> Client:
         """Return a client that calls `headers` before each request, and sends the result too."""
@@ -144,9 +152,20 @@ class Client:
             ApiError: If the response has an error status.
             DaemonUnreachableError: If the connection fails or is interrupted.
         """
-        connection = self._connect()
+        connection = self._pool.take()
+        may_repeat = connection is not None and method == "GET"
+        connection = connection or self._connect()
+        response = None
         try:
-            yield self._send(connection, method, path, query, body=body, headers=headers)
+            try:
+                response = self._send(connection, method, path, query, body=body, headers=headers)
+            except DaemonUnreachableError as error:
+                if not may_repeat or isinstance(error.__cause__, TimeoutError):
+                    raise
+                connection.close()  # the daemon closed it while the request was on its way
+                connection = self._connect()
+                response = self._send(connection, method, path, query, body=body, headers=headers)
+            yield _successful(response)
         except (
             http.client.HTTPException,
             ConnectionResetError,
@@ -155,7 +174,10 @@ class Client:
         ) as error:
             raise self._connection_lost(error) from error
         finally:
-            connection.close()
+            if response and _is_complete(response, body):
+                self._pool.put(connection)
+            else:
+                connection.close()
 
     def request(
         self,
@@ -197,12 +219,11 @@ class Client:
         connection.response_class = _UnbufferedResponse
         with self._endpoint.connect(can_half_close=True) as detached:
             connection.sock = detached.dup()
-            connection.sock.settimeout(self._timeout_s)
             try:
                 with self._send(
                     connection, method, path, query, body=body, headers=headers
                 ) as head:
-                    is_confirmed = head.getheader("Content-Type") == CONTENT_TYPE
+                    is_confirmed = _successful(head).getheader("Content-Type") == CONTENT_TYPE
             except (http.client.HTTPException, OSError) as error:
                 raise self._connection_lost(error) from error
             finally:
@@ -232,7 +253,6 @@ class Client:
         connection = http.client.HTTPConnection("localhost")
         connection.response_class = _StrictResponse
         connection.sock = self._endpoint.connect()
-        connection.sock.settimeout(self._timeout_s)
         return connection
 
     def _send(
@@ -254,15 +274,25 @@ class Client:
         elif body is not None:
             payload = json.dumps(body).encode()
             sent["Content-Type"] = "application/json"
+        connection.sock.settimeout(self._timeout_s)
         try:
             with suppress(BrokenPipeError):  # rejected early: the response contains the error
                 connection.request(method, self._prefix + path + _encode(query), payload, sent)
+            return connection.getresponse()
         except OSError as error:
             raise self._connection_lost(error) from error
-        response = connection.getresponse()
-        if response.status > _OK_MAX:
-            raise ApiError(response.status, _message(response))
-        return response
+
+
+def _successful(response: http.client.HTTPResponse) -> http.client.HTTPResponse:
+    if response.status > _OK_MAX:
+        raise ApiError(response.status, _message(response))
+    return response
+
+
+def _is_complete(response: http.client.HTTPResponse, request_body: object) -> bool:
+    """Return whether no part of a request or its response can be left in the connection."""
+    is_request_read = request_body is None or response.status <= _OK_MAX
+    return is_request_read and response.isclosed() and response.length == 0
 
 
 class _StrictResponse(http.client.HTTPResponse):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from datetime import UTC, datetime
 from typing import Any, TypeVar, cast
 
@@ -51,7 +52,10 @@ def client(*, is_for_one_node: bool = False) -> Client:
     command = click.get_current_context()
     root = command.find_root()
     if not (name := context_name()):
-        return Client(*resolve_host(root.params.get("host", ""), root.params.get("context", "")))
+        if "client" not in root.meta:
+            host = resolve_host(root.params.get("host", ""), root.params.get("context", ""))
+            root.meta["client"] = root.with_resource(closing(Client(*host)))
+        return cast("Client", root.meta["client"])
     is_ambiguous = is_for_one_node and len(contexts.find(name).managers) > 1
     if is_ambiguous or command.command_path.endswith(_ONE_NODE):
         raise CliError(

@@ -1,0 +1,42 @@
+"""Runs independent reads at the same time, so that their round trips overlap."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import TypeVar
+
+REQUESTS_MAX = 6
+"""Limit on concurrent requests. Each may need one of the 10 sessions that sshd allows."""
+HELPER_THREAD = "concurrent read"
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+
+
+def map_concurrently(read: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+    """Return the result of `read` for each item, or raise the error of the first one that fails.
+
+    Unlike with a `ThreadPoolExecutor`, Ctrl-C does not wait for the calls that have begun. The
+    client must have sent a request before, because a helper thread cannot ask for a password.
+    """
+    from concurrent.futures import Future  # noqa: PLC0415  (slow import)
+
+    jobs = [(item, Future[_Result]()) for item in items]
+    waiting = deque(jobs)
+
+    def work() -> None:
+        with suppress(IndexError):  # no job is left
+            while True:
+                item, future = waiting.popleft()
+                try:
+                    future.set_result(read(item))
+                except Exception as error:  # noqa: BLE001  (raised in the calling thread)
+                    waiting.clear()
+                    future.set_exception(error)
+
+    for _ in jobs[1:REQUESTS_MAX]:
+        threading.Thread(target=work, name=HELPER_THREAD, daemon=True).start()
+    work()
+    return [future.result() for _, future in jobs]
