@@ -149,8 +149,9 @@ def deploy(
     after the last stage.
     """
     from cluster.cli.stack.build import StackBuild, images_to_keep, wait_for_copies  # noqa: PLC0415
+    from cluster.cli.stack.history import History  # noqa: PLC0415
     from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415
-    from cluster.cli.stack.progress import past_failures, wait_until_up  # noqa: PLC0415
+    from cluster.cli.stack.progress import wait_until_up  # noqa: PLC0415
     from cluster.cli.stack.recording import Recorder  # noqa: PLC0415
 
     project = _load(files, env_files, profiles, name)
@@ -171,7 +172,8 @@ def deploy(
         images.built = {it.image: "" for it in desired.builds}
     plan = _planner(daemon, desired, project, images, prune=prune, detach=detach, quiet=quiet)
     deployment = plan()
-    recorder.reject_rolled_back_images()
+    before = History(daemon, desired.name)
+    recorder.reject_rolled_back_images(before)
     if dry_run:
         echo("\n".join([*(builds.lines() if builds else ()), *deployment.lines()]))
         deployment.report.print_warnings(is_dry_run=True)
@@ -179,13 +181,13 @@ def deploy(
     if builds:  # plan again, with the new digests and the cluster's current state
         images.built = builds.run(quiet=quiet)
         deployment = plan()
+        before = History(daemon, desired.name)
     if not quiet:
         echo("\n".join(deployment.lines()))
-    past = past_failures(daemon, desired.name)
-    with recorder.recording(deployment, detach=detach, quiet=quiet):
-        deployment.perform(past, quiet=quiet)
+    with recorder.recording(before, deployment, detach=detach, quiet=quiet):
+        deployment.perform(before.past, quiet=quiet)
         if not detach:
-            wait_until_up(daemon, desired.name, past, quiet=quiet)
+            wait_until_up(daemon, desired.name, before.past, quiet=quiet)
     if not detach:
         wait_for_copies(daemon, desired.name, quiet=quiet)
 

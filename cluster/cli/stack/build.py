@@ -243,6 +243,6 @@ def _missing_copies(daemon: Client, stack: str) -> str:
     query = {"filters": {"label": [f"{STACK_LABEL}={stack}"]}}
     current: list[JsonObject] = []
     for service in daemon.get("/services", query).items():
-        current += daemon.get(f"/services/{service.text('ID')}").items("ImageCopies")[:1]
+        current += service.items("ImageCopies")[:1]
     short = (it for it in current if len(it.texts("Nodes")) < it.number("Wanted"))
     return ", ".join(sorted({it.text("Image").partition("@")[0] for it in short}))

@@ -124,7 +124,7 @@ class Deployment:
         message lists them.
 
         Args:
-            past: Earlier task exits and service updates, which are ignored (`past_failures`).
+            past: Earlier task exits and service updates, which are ignored (`History.past`).
             quiet: Print no progress.
 
         Raises:

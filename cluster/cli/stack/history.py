@@ -26,7 +26,7 @@ from cluster.cli.stack.releases import (
     image_of,
 )
 from cluster.cli.terminal.service_status import is_completion_expected, is_job, is_published
-from cluster.cli.terminal.service_watch import STOPPED_UPDATES
+from cluster.cli.terminal.service_watch import STOPPED_UPDATES, past_events
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode
@@ -52,6 +52,7 @@ class History:
         state: Their specs.
         releases: The kept releases, oldest first.
         current: The release that the services run, if any.
+        past: The task exits and service updates so far, for which a later change is not to blame.
     """
 
     def __init__(self, daemon: Client, stack: str) -> None:
@@ -61,9 +62,11 @@ class History:
             CliError: If the user may not read them, or a release has a newer format.
         """
         self.daemon, self.stack = daemon, stack
-        services = [it for it in self._members("/services") if not parent_of(it.at("Spec"))]
+        members = self._members("/services")
+        services = [it for it in members if not parent_of(it.at("Spec"))]
         self.services = {it.text("Spec.Name"): it for it in services}
         tasks = self._members("/tasks")
+        self.past = past_events(tasks, members)
         done = {it.text("ServiceID") for it in tasks if it.text("Status.State") == "complete"}
         finished = frozenset(
             name
@@ -139,12 +142,14 @@ class History:
         """
         releases = self._read()
         gone = expired(releases)
+        if not gone:
+            return
         specs = [spec for it in releases if it not in gone for spec in it.specs.values()]
         specs += (
             it.at(key) for it in self._members("/services") for key in ("Spec", "PreviousSpec")
         )
         needed = config_ids(*specs)
-        newest = max((it.config.number("Version.Index") for it in gone), default=0)
+        newest = max(it.config.number("Version.Index") for it in gone)
         for config in (*(it.config for it in gone), *self._members("/configs", SOURCE_LABEL)):
             if config.text("ID") not in needed and config.number("Version.Index") <= newest:
                 with suppress(ApiError):  # another client deleted it, or another stack uses it

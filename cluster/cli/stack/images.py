@@ -49,6 +49,8 @@ class ImageResolver:
     The registry is queried at most once per image. The digest and the supported platforms are
     written to the service spec in the same form as the Docker CLI writes them. Otherwise,
     redeploying an unchanged stack with the other CLI would change the spec.
+
+    Several threads may use it at once, each for another image.
     """
 
     def __init__(self, daemon: Client, resolve: str, *, has_login: bool) -> None:

@@ -9,7 +9,7 @@ from cluster.cli.stack.derived_jobs import parent_of
 from cluster.cli.terminal.output import DrawBars, echo, progress_display
 from cluster.cli.terminal.progress import MONITOR_S, POLL_PERIOD_S, fetch_tasks, node_states
 from cluster.cli.terminal.service_status import is_scheduled, is_stopping
-from cluster.cli.terminal.service_watch import Failure, ServiceWatch, Verdict, past_events
+from cluster.cli.terminal.service_watch import Failure, ServiceWatch, Verdict
 from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
@@ -36,16 +36,6 @@ class ServiceFailedError(CliError):
         self.rolled_back = frozenset(name for name in states if states[name].startswith("rollback"))
 
 
-def past_failures(daemon: Client, stack: str) -> frozenset[str]:
-    """Record the task exits and service updates that happened before a stack deployment.
-
-    Call this before deploying, and pass the result to `wait_until_up`. That function then does not
-    mistake an old failed task or an old rollback for a failure of the new deployment.
-    """
-    query = {"filters": {"label": [f"{STACK_LABEL}={stack}"]}}
-    return past_events(daemon.get("/tasks", query).items(), daemon.get("/services", query).items())
-
-
 def wait_until_up(
     daemon: Client,
     stack: str,
@@ -61,7 +51,7 @@ def wait_until_up(
     Args:
         daemon: Client for a manager.
         stack: Stack name.
-        past: Result of `past_failures` from before the deployment.
+        past: `History.past` from before the deployment.
         quiet: Print no progress.
         names: The services to wait for. Defaults to all except derived jobs.
 

@@ -40,7 +40,7 @@ class Recorder:
         """Prepare the record of a deployment whose Compose file is in the directory `source`."""
         self._daemon, self._stack, self._images, self._source = daemon, stack, images, source
 
-    def reject_rolled_back_images(self) -> None:
+    def reject_rolled_back_images(self, history: History) -> None:
         """Check that no service's unchanged tag resolves to an image that was rolled back.
 
         Call it after planning and before building, when built images and completed services still
@@ -49,7 +49,6 @@ class Recorder:
         Raises:
             CliError: If one does.
         """
-        history = History(self._daemon, self._stack.name)
         rejected = {image for it in history.releases if it.is_rolled_back for image in it.images}
         rejected -= {image for it in history.releases if it.is_good for image in it.images}
         selected = self._selected(history)
@@ -74,14 +73,15 @@ class Recorder:
         }
 
     @contextmanager
-    def recording(self, deployment: Deployment, *, detach: bool, quiet: bool) -> Generator[None]:
+    def recording(
+        self, before: History, deployment: Deployment, *, detach: bool, quiet: bool
+    ) -> Generator[None]:
         """Record the result of the block, which performs `deployment` and waits for it.
 
         Raises:
             CliError: If the block fails. If the managers rolled back a service, the other services
                 that the deployment updated are rolled back first.
         """
-        before = History(self._daemon, self._stack.name)
         result, is_rolled_back = Result.INTERRUPTED, False
         try:
             yield

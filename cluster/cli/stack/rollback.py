@@ -14,7 +14,7 @@ import click
 
 from cluster.cli.stack.history import History
 from cluster.cli.stack.images import NODE_TIMEOUT_S, login_header
-from cluster.cli.stack.progress import past_failures, wait_until_up
+from cluster.cli.stack.progress import wait_until_up
 from cluster.cli.stack.releases import CONTAINER, Release, Specs, default_target, image_of, risks
 from cluster.cli.terminal.output import echo
 from cluster.client.api import Client, segment
@@ -109,7 +109,7 @@ def perform_reverts(
     history: History, reverts: Sequence[Revert], *, detach: bool, quiet: bool
 ) -> None:
     """Print and send the updates, and wait for their services unless `detach` is true."""
-    past = past_failures(history.daemon, history.stack)
+    past = History(history.daemon, history.stack).past  # a question may have taken a long time
     for revert in reverts:
         changed = differences(revert.service.get("Spec"), revert.spec.raw())
         if not quiet:

@@ -1,6 +1,6 @@
 """Creates or updates a service of a stack, possibly long after the change was planned.
 
-Other clients may have acted in between. Every write is conditional on the version that was just
+Other clients may have acted in between. Every write is conditional on the version that was last
 read, or on the name being free, so only one of several clients with the same spec sends it.
 """
 
@@ -102,16 +102,35 @@ def write_service(
         CliError: If another client has given the service a different spec.
     """
     name = str(spec["Name"])
+    if planned is None or not (is_job(planned) or must_recreate(planned, spec)):
+        try:  # usually, nothing has changed since the trial
+            return _put(daemon, planned, spec, headers)
+        except ApiError:
+            if not _has_changed(daemon, name, planned):
+                raise
+    return _compare_and_write(daemon, spec, headers, planned, is_awaited=is_awaited)
+
+
+def _compare_and_write(
+    daemon: Client,
+    spec: Json,
+    headers: Mapping[str, str],
+    planned: JsonObject | None,
+    *,
+    is_awaited: bool,
+) -> list[str]:
+    """Implement `write_service` for a service whose current state must be read first."""
+    name = str(spec["Name"])
     current = daemon.find(f"/services/{segment(name)}")
     try:
         if current is None:
             _check_idle(daemon, planned)
-            return daemon.post("/services/create", None, spec, headers).texts("Warnings")
+            return _put(daemon, None, spec, headers)
         path = f"/services/{segment(current.text('ID'))}"
-        query = {"version": str(current.number("Version.Index"))}
+        query = {"version": str(current.number("Version.Index")), "dryRun": "true"}
         is_recreated = must_recreate(current, spec)
         if not is_recreated:
-            desired = daemon.post(f"{path}/update", {**query, "dryRun": "true"}, spec).at("Spec")
+            desired = daemon.post(f"{path}/update", query, spec).at("Spec")
             is_due = desired.number(_RUNS) > current.number(f"Spec.{_RUNS}")
             if not is_due and not differences(current.get("Spec"), desired.raw()):
                 return []
@@ -120,13 +139,28 @@ def write_service(
         if is_job(current) and (is_awaited or is_recreated):
             _check_idle(daemon, current)
         if not is_recreated:
-            return daemon.post(f"{path}/update", query, spec, headers).texts("Warnings")
+            return _put(daemon, current, spec, headers)
         daemon.delete(path)
     except ApiError:
-        latest = daemon.find(f"/services/{segment(name)}")
-        if (latest and latest.get("Version")) == (current and current.get("Version")):
+        if not _has_changed(daemon, name, current):
             raise
     raise NotYetError
+
+
+def _put(
+    daemon: Client, old: JsonObject | None, spec: Json, headers: Mapping[str, str]
+) -> list[str]:
+    """Create a service, or update it if it still has the version of `old`. Return the warnings."""
+    if old is None:
+        return daemon.post("/services/create", None, spec, headers).texts("Warnings")
+    path = f"/services/{segment(old.text('ID'))}/update"
+    query = {"version": str(old.number("Version.Index"))}
+    return daemon.post(path, query, spec, headers).texts("Warnings")
+
+
+def _has_changed(daemon: Client, name: str, old: JsonObject | None) -> bool:
+    latest = daemon.find(f"/services/{segment(name)}")
+    return (latest and latest.get("Version")) != (old and old.get("Version"))
 
 
 def _check_idle(daemon: Client, service: JsonObject | None) -> None:

@@ -10,7 +10,6 @@ otherwise a warning, because a cluster with a dead node must still be able to de
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from dataclasses import replace
 from posixpath import normpath
 
@@ -20,6 +19,7 @@ from cluster.cli.stack.old_nodes import is_old, limit_defaults, omit_devices
 from cluster.cli.stack.relative_mounts import Deployed
 from cluster.cli.stack.releases import image_of
 from cluster.client.api import Client, segment
+from cluster.client.concurrency import map_concurrently
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
@@ -66,6 +66,8 @@ class VolumeSurvey:
         query = {"filters": {"service": list(deployed.ids.values())}}
         tasks = daemon.get("/tasks", query).items() if deployed.ids else []
         self._tasks = {name: self._latest_tasks(it, tasks) for name, it in deployed.ids.items()}
+        by_image = {image_of(JsonObject(it)): it for it in stack.services}
+        map_concurrently(self._declared, by_image.values())  # the responses are cached
         self.declared = {str(it["Name"]): self._declared(it) for it in stack.services}
         """The `VOLUME` paths of each service's image, or None if they are unknown."""
 
@@ -216,12 +218,12 @@ class VolumeSurvey:
     def _ask(self, node: str, path: str) -> JsonObject | None:
         """Send a GET request to a node once, and return the response, or None for any error."""
         if (node, path) not in self._answers:
-            self._answers[node, path] = None
             prefix = "" if node == self._own else f"/hivewire/nodes/{segment(node)}"
-            with suppress(CliError):
-                self._answers[node, path] = self._daemon.with_timeout(NODE_TIMEOUT_S).get(
-                    prefix + path
-                )
+            try:
+                answer = self._daemon.with_timeout(NODE_TIMEOUT_S).get(prefix + path)
+            except CliError:
+                answer = None
+            self._answers[node, path] = answer
         return self._answers[node, path]
 
 

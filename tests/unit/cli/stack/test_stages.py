@@ -13,6 +13,7 @@ from cluster.cli.stack import progress, stages
 from cluster.cli.stack.service_writes import NotYetError, write_service
 from cluster.client.api import Client
 from cluster.client.errors import CliError
+from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
 from cluster.model.service import RestartCondition, ServiceMode, ServiceSpec
 from cluster.model.task import Task, TaskState, TaskStatus
@@ -219,6 +220,24 @@ async def test_concurrent_clients_neither_repeat_nor_stop_a_job(shell: Shell) ->
     await end(shell, "job")
     await write("v2", is_planned_now=True)
     assert running(shell, "job") not in ([], first)
+
+
+async def test_write_detects_a_change_since_the_trial(shell: Shell) -> None:
+    daemon = Client(f"unix://{shell.socket}")
+
+    async def write(command: str, planned: JsonObject | None) -> JsonObject:
+        spec = {**job_spec(command), "Name": "web", "Mode": {"Replicated": {"Replicas": 1}}}
+        await asyncio.to_thread(write_service, daemon, spec, {}, planned, is_awaited=False)
+        return await asyncio.to_thread(daemon.get, "/services/web")
+
+    first = await write("v1", None)
+    await shell.run("service", "scale", "-d", "web=1")  # changes only the version
+    second = await write("v2", first)
+    for outdated in (None, first):
+        with pytest.raises(CliError, match="changed by another client"):
+            await write("v3", outdated)
+        assert (await write("v2", outdated)).get("PreviousSpec") == second.get("PreviousSpec")
+    assert specs(shell)["web"].task.command == ("v2",)
 
 
 async def test_plan_says_that_a_new_device_replaces_tasks(shell: Shell) -> None:
