@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from copy import deepcopy
 
 import click
 
@@ -209,20 +210,22 @@ def scale(*, scales: tuple[str, ...], detach: bool, quiet: bool) -> None:
             raise click.UsageError(f"invalid scale {text!r}: expected SERVICE=REPLICAS")
         desired.append((name, int(number)))
     daemon = client()
-    ids = [_scale(daemon, name, replicas) for name, replicas in desired]
+    scaled = [(_scale(daemon, name, replicas), replicas) for name, replicas in desired]
     if not detach:
-        for service_id in ids:
-            wait_until_converged(daemon, service_id, quiet=quiet)
+        for old, replicas in scaled:
+            is_unchanged = old.number("Spec.Mode.Replicated.Replicas") == replicas
+            wait_until_converged(daemon, old.text("ID"), quiet=quiet, is_unchanged=is_unchanged)
 
 
-def _scale(daemon: Client, name: str, replicas: int) -> str:
+def _scale(daemon: Client, name: str, replicas: int) -> JsonObject:
+    """Set the replica count of a service, and return the service as it was before."""
     item = daemon.get(f"/services/{segment(name)}")
     if item.get("Spec.Mode.Replicated") is None:
         raise CliError(f"{name}: scale can only be used with replicated mode")
     spec = {**item.fields("Spec"), "Mode": {"Replicated": {"Replicas": replicas}}}
     _post_update(daemon, item, spec, {})
     echo(f"{name} scaled to {replicas}")
-    return item.text("ID")
+    return item
 
 
 @service.command(params=update_options())
@@ -234,19 +237,25 @@ def update(*, name: str, rollback: bool, detach: bool, quiet: bool, **options: o
 
     Tasks are replaced in a rolling update if the change requires it.
     """
+    from cluster.compose.plan import without_empty_values  # noqa: PLC0415  (slow import)
+
     if rollback and any(it not in (None, ()) for it in options.values()):
         raise click.UsageError("other flags may not be combined with --rollback")
     daemon = client()
     item = daemon.get(f"/services/{segment(name)}")
+    is_unchanged = False
     if rollback:
         _post_update(daemon, item, item.fields("Spec"), {"rollback": "previous"})
     else:
-        spec = changed_spec(item.fields("Spec"), _prepare(daemon, options))
+        spec = changed_spec(deepcopy(item.fields("Spec")), _prepare(daemon, options))
         spec, headers = _with_pinned_image(daemon, spec, options, is_new=bool(options["image"]))
         _post_update(daemon, item, spec, {}, headers)
+        is_unchanged = without_empty_values(spec) == without_empty_values(item.get("Spec"))
     echo(name)
     if not detach:
-        wait_until_converged(daemon, item.text("ID"), quiet=quiet, is_rollback=rollback)
+        wait_until_converged(
+            daemon, item.text("ID"), quiet=quiet, is_rollback=rollback, is_unchanged=is_unchanged
+        )
 
 
 def _prepare(daemon: Client, options: dict[str, object]) -> dict[str, object]:

@@ -187,7 +187,8 @@ def deploy(
     with recorder.recording(before, deployment, detach=detach, quiet=quiet):
         deployment.perform(before.past, quiet=quiet)
         if not detach:
-            wait_until_up(daemon, desired.name, before.past, quiet=quiet)
+            is_unchanged = not deployment.has_changes()
+            wait_until_up(daemon, desired.name, before.past, quiet=quiet, is_unchanged=is_unchanged)
     if not detach:
         wait_for_copies(daemon, desired.name, quiet=quiet)
 

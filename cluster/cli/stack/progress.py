@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from cluster.cli.stack.derived_jobs import parent_of
 from cluster.cli.terminal.output import DrawBars, echo, progress_display
-from cluster.cli.terminal.progress import MONITOR_S, POLL_PERIOD_S, fetch_tasks, node_states
+from cluster.cli.terminal.progress import (
+    MONITOR_S,
+    POLL_PERIOD_S,
+    fetch_tasks,
+    node_clocks,
+    node_states,
+)
 from cluster.cli.terminal.service_status import is_scheduled, is_stopping
 from cluster.cli.terminal.service_watch import Failure, ServiceWatch, Verdict
 from cluster.cli.terminal.task_failure import failure_lines
@@ -43,6 +49,7 @@ def wait_until_up(
     *,
     quiet: bool,
     names: Collection[str] | None = None,
+    is_unchanged: bool = False,
 ) -> None:
     """Display progress until all services of a stack have converged and are stable.
 
@@ -54,6 +61,7 @@ def wait_until_up(
         past: `History.past` from before the deployment.
         quiet: Print no progress.
         names: The services to wait for. Defaults to all except derived jobs.
+        is_unchanged: The command has changed nothing, so the time before it counts too.
 
     Raises:
         ServiceFailedError: If a service fails to start. The message gives the cause, the failed
@@ -61,8 +69,11 @@ def wait_until_up(
         SystemExit: On Ctrl-C.
     """
     try:
+        clocks = (
+            node_clocks(daemon, {"label": [f"{STACK_LABEL}={stack}"]}) if is_unchanged else None
+        )
         with progress_display(quiet=quiet) as draw:
-            watches = StackMonitor(daemon, stack, past, draw, quiet=quiet).wait(names)
+            watches = StackMonitor(daemon, stack, past, draw, quiet=quiet).wait(names, clocks)
     except KeyboardInterrupt:
         text = (
             f"\nOperation continuing in background.\nUse `hivewire stack ps {stack}` to check "
@@ -143,12 +154,15 @@ class StackMonitor:
             self._check([watch])
         return is_met
 
-    def wait(self, names: Collection[str] | None) -> dict[str, ServiceWatch]:
+    def wait(
+        self, names: Collection[str] | None, clocks: Mapping[str, str] | None
+    ) -> dict[str, ServiceWatch]:
         """Poll until the services have converged and are stable. See `wait_until_up`."""
         while True:
             self.poll(names)
             self._check(self._watches.values())
-            periods = [watch.stable_s(time.monotonic()) for watch in self._watches.values()]
+            unproven = (it for it in self._watches.values() if not it.was_stable(clocks, MONITOR_S))
+            periods = [watch.stable_s(time.monotonic()) for watch in unproven]
             if all(period is not None and period >= MONITOR_S for period in periods):
                 self._show(is_final=True)
                 return self._watches

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 
 from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display
 from cluster.cli.terminal.service_status import BEFORE_RUNNING, ServiceProgress
 from cluster.cli.terminal.service_watch import Failure, ServiceWatch, Verdict, past_events
 from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client, segment
+from cluster.client.concurrency import map_concurrently
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 
@@ -20,6 +22,8 @@ MONITOR_S = 5.0
 
 A service's `UpdateConfig.Monitor` setting overrides it.
 """
+CLOCK_TIMEOUT_S = 2.0
+"""Time for a node to report its clock. Otherwise, its tasks are watched like new ones."""
 SLOTS_SHOWN_MAX = 20
 """Limit on individually displayed tasks. Larger services show only the overall progress."""
 
@@ -52,8 +56,26 @@ def node_states(daemon: Client) -> dict[str, str]:
     return {node.text("ID"): node.text("Status.State") for node in daemon.get("/nodes").items()}
 
 
+def node_clocks(daemon: Client, filters: Mapping[str, list[str]]) -> dict[str, str]:
+    """Fetch the time of each node that has one of the selected tasks, or "" if it is silent."""
+
+    def read(node: str) -> tuple[str, str]:
+        with suppress(CliError):
+            info = daemon.with_timeout(CLOCK_TIMEOUT_S).get(f"/hivewire/nodes/{segment(node)}/info")
+            return node, info.text("SystemTime")
+        return node, ""
+
+    tasks, _ = fetch_tasks(daemon, (), filters)
+    return dict(map_concurrently(read, sorted({it.text("NodeID") for it in tasks} - {""})))
+
+
 def wait_until_converged(
-    daemon: Client, service_id: str, *, quiet: bool, is_rollback: bool = False
+    daemon: Client,
+    service_id: str,
+    *,
+    quiet: bool,
+    is_rollback: bool = False,
+    is_unchanged: bool = False,
 ) -> None:
     """Display progress until a service has converged and been stable for its monitor period.
 
@@ -64,6 +86,7 @@ def wait_until_converged(
         service_id: Service to wait for.
         quiet: Print no progress.
         is_rollback: The user requested a rollback, so a rollback is not a failure.
+        is_unchanged: The command has changed nothing, so the time before it counts too.
 
     Raises:
         CliError: If the update is paused or rolled back, or a task fails permanently or
@@ -71,8 +94,9 @@ def wait_until_converged(
         SystemExit: On Ctrl-C.
     """
     try:
+        clocks = node_clocks(daemon, {"service": [service_id]}) if is_unchanged else None
         with progress_display(quiet=quiet) as draw:
-            _wait(daemon, service_id, draw, quiet=quiet, is_rollback=is_rollback)
+            _wait(daemon, service_id, clocks, draw, quiet=quiet, is_rollback=is_rollback)
         if not quiet:
             echo(f"verify: Service {service_id} converged")
     except KeyboardInterrupt:
@@ -85,7 +109,13 @@ def wait_until_converged(
 
 
 def _wait(
-    daemon: Client, service_id: str, draw: DrawBars | None, *, quiet: bool, is_rollback: bool
+    daemon: Client,
+    service_id: str,
+    clocks: Mapping[str, str] | None,
+    draw: DrawBars | None,
+    *,
+    quiet: bool,
+    is_rollback: bool,
 ) -> None:
     watch: ServiceWatch | None = None
     shown: set[str] = set()
@@ -103,7 +133,7 @@ def _wait(
             raise CliError("\n".join(lines))
         configured_s = service.number("Spec.UpdateConfig.Monitor") / 1e9
         monitor_s = 0.0 if status.is_job else configured_s or MONITOR_S
-        stable_s = watch.stable_s(now)
+        stable_s = monitor_s if watch.was_stable(clocks, monitor_s) else watch.stable_s(now)
         left_s = None if stable_s is None else monitor_s - stable_s
         if draw:
             draw(_bars(status, left_s, monitor_s))
