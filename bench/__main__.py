@@ -23,6 +23,7 @@ NAMES = (
     "image_transfer",
     "idle",
     "cli",
+    "deploy",
     "convergence",
     "detection",
     "detection_virtual",

@@ -157,12 +157,17 @@ def running_internet() -> Generator[Internet]:
     """Connect the sites to the calling thread's namespace, which must belong to the test."""
     assert not run("ip", "route", "show", "default"), "this namespace has a real uplink"
     netns.write_sysctl("net/ipv4/ip_forward", "1")
-    with _running(CLOUD) as cloud, _running(RENTED) as rented, _running(HOME) as home:
+    with (
+        running_router(CLOUD) as cloud,
+        running_router(RENTED) as rented,
+        running_router(HOME) as home,
+    ):
         yield Internet(cloud, rented, home)
 
 
 @contextmanager
-def _running(spec: SiteSpec) -> Generator[Router]:
+def running_router(spec: SiteSpec) -> Generator[Router]:
+    """Connect one site to the calling thread's namespace during the block."""
     with ExitStack() as stack:
         namespace = netns.run_in_new_namespace(
             partial(netns.open_namespace, Path("/proc/thread-self/ns/net"))
