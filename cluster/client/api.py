@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import NamedTuple, cast
 from urllib.parse import quote, urlencode
 
+from cluster.client.concurrency import map_concurrently
 from cluster.client.endpoint import Endpoint
 from cluster.client.errors import ApiError, CliError, DaemonUnreachableError
 from cluster.client.json_object import JsonObject, decode
@@ -110,6 +111,11 @@ class Client:
     ) -> JsonObject:
         """Send a GET request and return the JSON response. See `Client` for the arguments."""
         return self._call("GET", path, query, headers=headers)
+
+    def get_all(self, *requests: tuple[str, Query | None]) -> list[JsonObject]:
+        """Send a GET request for each path and query concurrently, and return the responses."""
+        self._pool.put(self._pool.take() or self._connect())  # only this thread can log in
+        return map_concurrently(lambda request: self.get(*request), requests)
 
     def find(self, path: str) -> JsonObject | None:
         """Like `get`, but return None if the object does not exist."""

@@ -10,6 +10,7 @@ import time
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from cluster.cli.stack.builders import find_builder
 from cluster.cli.stack.images import NODE_TIMEOUT_S, ImageUse, image_uses, stable_digest
@@ -17,7 +18,6 @@ from cluster.cli.stack.project_files import build_link_problems
 from cluster.cli.stack.report import relative_location
 from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.progress import POLL_PERIOD_S
-from cluster.cli.upload import Uploaded, upload_images
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
@@ -30,6 +30,9 @@ from cluster.images.reference import parse_reference
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.node import go_architecture
+
+if TYPE_CHECKING:
+    from cluster.cli.upload import Uploaded
 
 COPY_TIMEOUT_S = 300.0
 """Time for which `stack deploy` waits until a second node has each uploaded image."""
@@ -128,6 +131,8 @@ class StackBuild:
         Raises:
             CliError: If a build or an upload fails. No service has been changed.
         """
+        from cluster.cli.upload import upload_images  # noqa: PLC0415  (slow import)
+
         if not quiet:
             for note in self._notes():
                 echo(note, err=True)

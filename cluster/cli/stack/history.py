@@ -18,6 +18,7 @@ from http import HTTPStatus
 
 from cluster.cli.stack.derived_jobs import parent_of
 from cluster.cli.stack.releases import (
+    RELEASES_MAX,
     Release,
     Result,
     StackState,
@@ -27,7 +28,7 @@ from cluster.cli.stack.releases import (
 )
 from cluster.cli.terminal.service_status import is_completion_expected, is_job, is_published
 from cluster.cli.terminal.service_watch import STOPPED_UPDATES, past_events
-from cluster.client.api import Client
+from cluster.client.api import Client, Query
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode
 from cluster.compose.fields import SOURCE_LABEL
@@ -62,10 +63,14 @@ class History:
             CliError: If the user may not read them, or a release has a newer format.
         """
         self.daemon, self.stack = daemon, stack
-        members = self._members("/services")
+        lists = daemon.get_all(
+            ("/services", self._query()),
+            ("/tasks", self._query()),
+            ("/configs", self._query(RELEASE_LABEL)),
+        )
+        members, tasks, configs = (it.items() for it in lists)
         services = [it for it in members if not parent_of(it.at("Spec"))]
         self.services = {it.text("Spec.Name"): it for it in services}
-        tasks = self._members("/tasks")
         self.past = past_events(tasks, members)
         done = {it.text("ServiceID") for it in tasks if it.text("Status.State") == "complete"}
         finished = frozenset(
@@ -78,18 +83,13 @@ class History:
         self.state = StackState(
             {name: it.at("Spec") for name, it in self.services.items()}, finished
         )
-        self.releases = self._read()
+        self.releases = _releases(configs)
         if self._has_failed_unobserved():
             self.releases[-1] = replace(self.releases[-1], result=Result.FAILED)
         self.current = self.state.current(self.releases)
 
-    def _members(self, path: str, *labels: str) -> list[JsonObject]:
-        filters = {"label": [f"{STACK_LABEL}={self.stack}", *labels]}
-        return self.daemon.get(path, {"filters": filters}).items()
-
-    def _read(self) -> list[Release]:
-        found = filter(None, map(_release, self._members("/configs", RELEASE_LABEL)))
-        return sorted(found, key=lambda it: it.number)
+    def _query(self, *labels: str) -> Query:
+        return {"filters": {"label": [f"{STACK_LABEL}={self.stack}", *labels]}}
 
     def _has_failed_unobserved(self) -> bool:
         """Return whether the last deployment was detached, and an update of it has stopped."""
@@ -140,17 +140,20 @@ class History:
         A config that is newer than the expired releases stays: another client may have created it
         for a service that still waits for a migration.
         """
-        releases = self._read()
-        gone = expired(releases)
-        if not gone:
+        if len(self.releases) < RELEASES_MAX:  # even with the one that `add` has stored
             return
-        specs = [spec for it in releases if it not in gone for spec in it.specs.values()]
-        specs += (
-            it.at(key) for it in self._members("/services") for key in ("Spec", "PreviousSpec")
+        configs, services, sources = self.daemon.get_all(
+            ("/configs", self._query(RELEASE_LABEL)),
+            ("/services", self._query()),
+            ("/configs", self._query(SOURCE_LABEL)),
         )
+        releases = _releases(configs.items())
+        gone = expired(releases)
+        specs = [spec for it in releases if it not in gone for spec in it.specs.values()]
+        specs += (it.at(key) for it in services.items() for key in ("Spec", "PreviousSpec"))
         needed = config_ids(*specs)
-        newest = max(it.config.number("Version.Index") for it in gone)
-        for config in (*(it.config for it in gone), *self._members("/configs", SOURCE_LABEL)):
+        newest = max((it.config.number("Version.Index") for it in gone), default=0)
+        for config in (*(it.config for it in gone), *sources.items()):
             if config.text("ID") not in needed and config.number("Version.Index") <= newest:
                 with suppress(ApiError):  # another client deleted it, or another stack uses it
                     self.daemon.delete(f"/configs/{config.text('ID')}")
@@ -158,6 +161,10 @@ class History:
 
 def _outcome_labels(result: Result, *, is_rolled_back: bool) -> dict[str, str]:
     return {_RESULT_LABEL: result, _ROLLED_BACK_LABEL: json.dumps(is_rolled_back)}
+
+
+def _releases(configs: list[JsonObject]) -> list[Release]:
+    return sorted(filter(None, map(_release, configs)), key=lambda it: it.number)
 
 
 def _release(config: JsonObject) -> Release | None:

@@ -49,11 +49,19 @@ def with_storage(
     query = {"filters": {"label": [f"{STACK_LABEL}={stack.name}"]}}
     services = {name: it.at("Spec") for name, it in existing.items()}
     ids = {name: it.text("ID") for name, it in existing.items()}
-    deployed = Deployed(services, ids, daemon.get("/hivewire/volume-bindings").items())
-    configs = [it.at("Spec") for it in daemon.get("/configs", query).items()]
-    shipper = Shipper(stack.name, configs, secrets.token_bytes())
+    bindings, configs, nodes, info, tasks = daemon.get_all(
+        ("/hivewire/volume-bindings", None),
+        ("/configs", query),
+        ("/nodes", None),
+        ("/info", None),
+        ("/tasks", {"filters": {"service": list(ids.values())}} if ids else query),
+    )
+    deployed = Deployed(services, ids, bindings.items())
+    shipper = Shipper(stack.name, [it.at("Spec") for it in configs.items()], secrets.token_bytes())
     inspect = partial(_inspect, daemon, project.directory)
-    survey = VolumeSurvey(daemon, stack, deployed, images)
+    survey = VolumeSurvey(
+        daemon, stack, deployed, images, nodes=nodes.items(), info=info, tasks=tasks.items()
+    )
     stack = resolve_mounts(stack, project, deployed, shipper, inspect, declared=survey.declared)
     if project.uses_name:
         for spec in map(JsonObject, stack.services):

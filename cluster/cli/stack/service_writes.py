@@ -6,7 +6,7 @@ read, or on the name being free, so only one of several clients with the same sp
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 
 from cluster.cli.terminal.service_status import (
     is_completion_expected,
@@ -43,11 +43,11 @@ def has_failed(daemon: Client, job: JsonObject) -> bool:
 
 
 def completed_services(
-    daemon: Client, stack: str, services: Iterable[JsonObject]
+    daemon: Client, stack: str, services: Collection[JsonObject]
 ) -> frozenset[str]:
     """Return the names of a stack's services that have done their work and are not jobs."""
     filters = {"label": [f"{STACK_LABEL}={stack}"], "_up-to-date": ["true"]}
-    tasks = daemon.get("/tasks", {"filters": filters}).items()
+    tasks = daemon.get("/tasks", {"filters": filters}).items() if services else []
     names: set[str] = set()
     for it in services:
         status = status_of(it, [t for t in tasks if t.text("ServiceID") == it.text("ID")], {})

@@ -53,18 +53,24 @@ class VolumeSurvey:
     """The image volumes of one stack's services. It changes nothing in the cluster."""
 
     def __init__(
-        self, daemon: Client, stack: Stack, deployed: Deployed, images: ImageResolver
+        self,
+        daemon: Client,
+        stack: Stack,
+        deployed: Deployed,
+        images: ImageResolver,
+        *,
+        nodes: list[JsonObject],
+        info: JsonObject,
+        tasks: list[JsonObject],
     ) -> None:
-        """Look up the volumes that the stack's images declare."""
+        """Look up the volumes that the stack's images declare. `info` describes the manager."""
         self._daemon, self._deployed, self._images = daemon, deployed, images
-        self._nodes = {it.text("ID"): it for it in daemon.get("/nodes").items()}
+        self._nodes = {it.text("ID"): it for it in nodes}
         self._old = {key for key, it in self._nodes.items() if is_old(it)}
-        self._own = daemon.get("/info").text("Swarm.NodeID")
+        self._own = info.text("Swarm.NodeID")
         self._answers: dict[tuple[str, str], JsonObject | None] = {}
         self._silent: set[str] = set()
         """The nodes that were asked for their volumes, and did not answer."""
-        query = {"filters": {"service": list(deployed.ids.values())}}
-        tasks = daemon.get("/tasks", query).items() if deployed.ids else []
         self._tasks = {name: self._latest_tasks(it, tasks) for name, it in deployed.ids.items()}
         by_image = {image_of(JsonObject(it)): it for it in stack.services}
         map_concurrently(self._declared, by_image.values())  # the responses are cached

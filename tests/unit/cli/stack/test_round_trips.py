@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import threading
+from contextlib import AbstractContextManager
 from http.client import HTTPConnection
 from pathlib import Path
 from unittest.mock import Mock, patch
@@ -20,6 +21,10 @@ from tests.unit.cli.conftest import Shell
 
 SERVICES = 10
 IMAGES = 6
+
+
+def spy(owner: type, method: str) -> AbstractContextManager[Mock]:
+    return patch.object(owner, method, autospec=True, side_effect=getattr(owner, method))
 
 
 async def test_deployment_needs_one_request_per_changed_service(
@@ -42,23 +47,22 @@ async def test_deployment_needs_one_request_per_changed_service(
     services = {f"s{it}": {"image": f"web:{it % IMAGES}"} for it in range(SERVICES)}
     file = tmp_path / "compose.yaml"
 
-    async def count_requests() -> int:
+    async def count_round_trips() -> int:
         file.write_text(json.dumps({"services": services}))
         lookups.reset_mock()
         with (
-            patch.object(
-                Endpoint, "connect", autospec=True, side_effect=Endpoint.connect
-            ) as opened,
-            patch.object(
-                HTTPConnection, "request", autospec=True, side_effect=HTTPConnection.request
-            ) as sent,
+            spy(Endpoint, "connect") as opened,
+            spy(HTTPConnection, "request") as sent,
+            spy(Client, "get_all") as batches,
         ):
             await shell.run("stack", "deploy", "--detach", "-c", str(file), "x")
-        assert opened.call_count == 1
+        assert opened.call_count <= IMAGES
         assert lookups.call_count == 2  # the digests, and then the volumes
-        return sent.call_count
+        batched = sum(len(it.args[1:]) for it in batches.call_args_list)
+        requests = len(sent.call_args_list)  # `call_count` is not thread-safe
+        return requests - batched + batches.call_count + lookups.call_count
 
-    assert await count_requests() == 19 + SERVICES
+    assert await count_round_trips() == 12 + SERVICES
     services["s0"]["command"] = "new"
-    assert await count_requests() == 22 + 1
-    assert await count_requests() == 21
+    assert await count_round_trips() == 15 + 1
+    assert await count_round_trips() == 14
