@@ -1,16 +1,15 @@
-"""Throughput and connection rate of a published port, compared with plain DNAT and with HAProxy.
+"""Traffic per CPU second through a published port, compared with plain DNAT and with HAProxy.
 
-An external client fetches 1 MiB responses through node 1 from nginx in three sandboxes on node 2.
+An external client connects through node 1 to servers in three sandboxes on node 2.
 HAProxy listens on another port of node 1 and uses round robin over the same backends and links, in
 TCP mode with splicing. Plain DNAT runs on a copy of the test network without hivewire: one nftables
 rule selects a backend and masquerades the client, and VXLAN and a bridge lead to the backends.
-Everything shares one host, so the ratios compare overhead and the rates are not capacities.
+`bench.support.path_cost` describes the method.
 """
 
 from __future__ import annotations
 
 import asyncio
-import statistics
 import subprocess
 import tempfile
 from contextlib import AsyncExitStack
@@ -18,14 +17,12 @@ from pathlib import Path
 
 from bench.reporting.output import ratio
 from bench.support.lab import PORT, SERVER_PORT, Lab, bare_lab, inside, ip_batch, lab, node_address
-from bench.support.peers import require_program, running
-from bench.support.web import SERVERS, haproxy_config, servers, wrk
+from bench.support.path_cost import NetworkPath, download, listening, rates, short_connections
+from bench.support.peers import require_program, running, wait_for_listener
+from bench.support.web import SERVERS, haproxy_config
 from dataplane.kernel.netns import create_namespace, run_in_namespace, write_sysctl
 from dataplane.plan import OVERLAY_MTU
 
-ROUNDS = 5
-SECONDS = 2
-CONNECTIONS = 16
 _HAPROXY_PORT = 8081
 _DNAT_RULES = f"""table ip plain {{
   chain prerouting {{
@@ -53,17 +50,21 @@ async def _main() -> None:
         testbed = await stack.enter_async_context(lab(directory))
         plain = stack.enter_context(bare_lab(plain_directory))
         _configure_dnat(plain)
-        for each in (testbed, plain):
-            await stack.enter_async_context(servers(each))
+        listeners = stack.enter_context(listening(testbed))
+        plain_listeners = stack.enter_context(listening(plain))
         config = directory / "haproxy.cfg"
         config.write_text(haproxy_config("tcp", str(_HAPROXY_PORT), "option splice-response"))
         command = inside(testbed.node(1), "haproxy", "-db", "-f", str(config))
-        await stack.enter_async_context(running(*command, log=directory / "haproxy.log"))
-        await asyncio.sleep(0.5)  # HAProxy does not signal readiness
-        paths = ((testbed, PORT), (plain, PORT), (testbed, _HAPROXY_PORT))
-        for metric, measure in (("ingress", _bulk), ("ingress_connections", _short)):
-            rounds = [[await measure(*path) for path in paths] for _ in range(ROUNDS)]
-            ours, dnat, haproxy = map(statistics.median, zip(*rounds, strict=True))
+        proxy = await stack.enter_async_context(running(*command, log=directory / "haproxy.log"))
+        await wait_for_listener(proxy.pid, _HAPROXY_PORT)
+        entry = str(node_address(1))
+        paths = (
+            NetworkPath(testbed.client, (entry, PORT), listeners),
+            NetworkPath(plain.client, (entry, PORT), plain_listeners),
+            NetworkPath(testbed.client, (entry, _HAPROXY_PORT), listeners, proxy.pid),
+        )
+        for metric, load in (("ingress", download), ("ingress_connections", short_connections)):
+            ours, dnat, haproxy = rates(load, paths)
             ratio(f"{metric}_dnat", ours, dnat)
             ratio(metric, ours, haproxy)
 
@@ -85,15 +86,3 @@ def _configure_dnat(testbed: Lab) -> None:
         ip_batch(sandbox, [f"address add 10.98.0.{number}/24 dev eth0", "link set eth0 up"])
     run_in_namespace(testbed.node(1), lambda: write_sysctl("net/ipv4/ip_forward", "1"))
     subprocess.run(inside(testbed.node(1), "nft", _DNAT_RULES), check=True)
-
-
-async def _bulk(testbed: Lab, port: int) -> float:
-    """Return the throughput of 1 MiB responses in Gb/s."""
-    url = f"http://{node_address(1)}:{port}/big"
-    return (await wrk(testbed.client, url, connections=CONNECTIONS, seconds=SECONDS))[1] * 8 / 1e9
-
-
-async def _short(testbed: Lab, port: int) -> float:
-    url = f"http://{node_address(1)}:{port}/"
-    rate, _ = await wrk(testbed.client, url, connections=CONNECTIONS, seconds=SECONDS, close=True)
-    return rate

@@ -32,6 +32,14 @@ def free_ports(count: int) -> list[int]:
         return [each.getsockname()[1] for each in sockets]
 
 
+async def wait_for_listener(pid: int, port: int) -> None:
+    """Wait until a TCP port is open in a process's network namespace."""
+    command = ("nsenter", f"--target={pid}", "--net", "ss", "-Hltn", f"sport = {port}")
+    async with asyncio.timeout(START_TIMEOUT_S):
+        while not await asyncio.to_thread(subprocess.check_output, command):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+
+
 async def wait_for_port(port: int) -> None:
     """Wait until a loopback TCP port accepts connections, for at most `START_TIMEOUT_S`."""
     async with asyncio.timeout(START_TIMEOUT_S):
