@@ -1,8 +1,10 @@
-"""HTTP routing through the HTTPS proxy and HAProxy, compared with HAProxy alone with TLS.
+"""HTTP routing through the HTTPS proxy and HAProxy, compared with Traefik, Caddy and HAProxy.
 
 An external client connects to node 1, which routes by path to nginx in three sandboxes on node 2.
-Both sides check the host, replace the forwarded headers, set an affinity cookie, preserve the
-client's address and log every request. Requests have eight additional headers, and responses 1 kB.
+All terminate TLS, check the host, replace the forwarded headers, set an affinity cookie and log
+every request. hivewire and HAProxy also preserve the client's address. Requests have eight
+additional headers, and responses 1 kB.
+
 Rates are per CPU second of all processes involved: the proxy, HAProxy and the collector for us.
 """
 
@@ -12,14 +14,16 @@ import asyncio
 import socket
 import statistics
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 
 from bench.reporting.output import print_line, ratio
+from bench.support.http_peers import caddy_command, traefik_command
 from bench.support.lab import SERVER_PORT, Lab, inside, lab, node_address
-from bench.support.peers import require_program, running
-from bench.support.processes import cpu_time_s
+from bench.support.peers import require_program, running, wait_for_listener
+from bench.support.processes import cpu_time_s, pss
 from bench.support.web import SERVERS, haproxy_config, servers
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
 from dataplane.haproxy import client as collector
@@ -45,7 +49,10 @@ ROUNDS = 5
 REQUESTS = 6400
 LOADS = {"routed_http2": ("-c8", "-m8"), "routed_http1": ("--h1", "-c64")}
 """The options of h2load for each metric. Both keep 64 requests in flight."""
-_PROXY_PORT, _HAPROXY_PORT = 8443, 8444
+_PROXY_PORT = 8443
+_PEER_PORTS = {"traefik": 8446, "caddy": 8445, "haproxy": 8444}
+_CONFIGURATION_S = 2.0
+"""Time for Traefik to load its routes after it has opened its port."""
 _HEADERS = [f"-Hx-field-{number}: {'v' * 40}" for number in range(8)]
 _PEER_SETTINGS = (
     "log stdout format raw local0",
@@ -67,50 +74,70 @@ _PEER_SETTINGS = (
 
 
 def main() -> None:
-    """Print the request rates of both setups, for HTTP/2 and HTTP/1.1."""
-    require_program("haproxy")
-    require_program("h2load")
+    """Print the request rates of hivewire and of each peer, for HTTP/2 and HTTP/1.1."""
+    for program in ("h2load", *_PEER_PORTS):
+        require_program(program)
     with tempfile.TemporaryDirectory(prefix="hivewire-bench-") as name:
-        found = asyncio.run(_measure(Path(name)))
-    for metric in LOADS:
-        ours, peer = (statistics.median(found[metric, it]) for it in (_PROXY_PORT, _HAPROXY_PORT))
-        print_line(f"{metric}: hivewire {ours:,.0f}, HAProxy {peer:,.0f} requests per CPU second")
-        ratio(metric, ours, peer)
+        asyncio.run(_main(Path(name)))
 
 
-async def _measure(directory: Path) -> dict[tuple[str, int], list[float]]:
-    found: dict[tuple[str, int], list[float]] = {}
-    pair, config = authority().issue("app.test"), directory / "haproxy.cfg"
-    (directory / "pair.pem").write_bytes(pair.chain + pair.key)
-    bind = f"{_HAPROXY_PORT} ssl crt {directory}/pair.pem alpn h2,http/1.1"
-    config.write_text(haproxy_config("http", bind, *_PEER_SETTINGS))
-    async with lab(directory) as testbed, servers(testbed):
+async def _main(directory: Path) -> None:
+    pair = authority().issue("app.test")
+    async with lab(directory) as testbed, servers(testbed), AsyncExitStack() as stack:
         (directory / "small").write_bytes(b"x" * 1000)
         in_node = partial(run_in_namespace, testbed.node(1))
         haproxy = HaproxyController(directory, in_node)
+        stack.push_async_callback(haproxy.apply, ())
         await haproxy.apply([_site()])
         proxy = run_in_namespace(testbed.node(1), lambda: _start(directory, pair, haproxy.handover))
-        try:
-            command = inside(testbed.node(1), "haproxy", "-db", "-f", str(config))
-            async with running(*command, log=directory / "access.log") as peer:
-                await asyncio.sleep(0.5)  # HAProxy does not signal readiness
-                ours = [process_id(directory / it) for it in (SOCKET, collector.SOCKET)]
-                ours += [it.process_id() or 0 for it in list_generations(directory / DIRECTORY)]
-                for _ in range(ROUNDS):
-                    for metric, load in LOADS.items():
-                        for port, pids in ((_PROXY_PORT, ours), (_HAPROXY_PORT, [peer.pid])):
-                            rate = await _rate(testbed, load, port, pids)
-                            found.setdefault((metric, port), []).append(rate)
-        finally:
-            proxy.stop()
-            await haproxy.apply(())
-    return found
+        stack.callback(proxy.stop)
+        pids: dict[str, list[int]] = {}
+        for name, command in _peer_commands(directory, pair).items():
+            started = running(*inside(testbed.node(1), *command), log=directory / f"{name}.log")
+            peer = await stack.enter_async_context(started)
+            await wait_for_listener(peer.pid, _PEER_PORTS[name])
+            pids[name] = [peer.pid]
+        await asyncio.sleep(_CONFIGURATION_S)
+        pids["hivewire"] = [process_id(directory / it) for it in (SOCKET, collector.SOCKET)]
+        pids["hivewire"] += [it.process_id() or 0 for it in list_generations(directory / DIRECTORY)]
+        for metric in LOADS:
+            await _compare(testbed, metric, pids)
+
+
+async def _compare(testbed: Lab, metric: str, pids: Mapping[str, Sequence[int]]) -> None:
+    """Load the proxies in turn, and print their memory and hivewire's ratio to each peer."""
+    ports = {"hivewire": _PROXY_PORT, **_PEER_PORTS}
+    rates: dict[str, list[float]] = {name: [] for name in ports}
+    for _ in range(ROUNDS):
+        for name, port in ports.items():
+            rates[name].append(await _rate(testbed, LOADS[metric], port, pids[name]))
+    print_line("PSS: " + ", ".join(f"{name} {pss(pids[name]).total_mib:.0f} MiB" for name in ports))
+    ours = statistics.median(rates["hivewire"])
+    for name in _PEER_PORTS:
+        ratio(f"{metric}_{name}", ours, statistics.median(rates[name]))
+
+
+def _peer_commands(directory: Path, pair: Credential) -> dict[str, tuple[str, ...]]:
+    """Write the peers' configurations, and return their commands."""
+    (directory / "pair.pem").write_bytes(pair.chain + pair.key)
+    config = directory / "haproxy.cfg"
+    bind = f"{_PEER_PORTS['haproxy']} ssl crt {directory}/pair.pem alpn h2,http/1.1"
+    config.write_text(haproxy_config("http", bind, *_PEER_SETTINGS))
+    backends = [f"{it.address}:{it.port}" for it in _backends()]
+    return {
+        "traefik": traefik_command(directory, _PEER_PORTS["traefik"], backends),
+        "caddy": caddy_command(directory, _PEER_PORTS["caddy"], backends),
+        "haproxy": ("haproxy", "-db", "-f", str(config)),
+    }
+
+
+def _backends() -> tuple[ProxyBackend, ...]:
+    base = gateway_subnet(2, GATEWAY_POOL).network_address
+    return tuple(ProxyBackend(base + 1 + int(name[1:]), SERVER_PORT) for name in SERVERS)
 
 
 def _site() -> Site:
-    base = gateway_subnet(2, GATEWAY_POOL).network_address
-    backends = tuple(ProxyBackend(base + 1 + int(name[1:]), SERVER_PORT) for name in SERVERS)
-    web = Upstream("web", backends, affinity=Affinity.COOKIE, has_access_log=True)
+    web = Upstream("web", _backends(), affinity=Affinity.COOKIE, has_access_log=True)
     return Site("app.test", (PathRule("/", web), PathRule("/api", Upstream("api"))))
 
 
