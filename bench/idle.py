@@ -1,12 +1,11 @@
-"""Memory and CPU usage of an idle node.
+"""Memory and CPU usage of idle nodes with the default timers.
 
-Memory is the proportional set size (PSS, proc(5)) summed over all processes of a single manager.
-It is measured without services, and again with one sleeping task on an overlay network, which adds
-the zygote, the DNS sidecar and a shim. PSS divides shared pages among their users, so other Python
-processes on the host, including this one, lower the result. The RSS is printed as an upper bound.
+Memory is the anonymous memory of all processes of a node that runs one small container with a
+published port: the daemon, the zygote, the DNS sidecar, the HTTPS proxy, a shim and the container.
+Pages that they share count once (`Pss_Anon`, proc(5)). Unlike the whole PSS, this figure does not
+depend on the host's other processes. An earlier release runs the same service as the peer.
 
-CPU usage is that of the busiest daemon among three managers and two workers without services. They
-use the gossip profile `local`, which probes more often than `lan`.
+CPU usage is that of all processes of a node, among three managers and two workers without services.
 """
 
 from __future__ import annotations
@@ -14,38 +13,61 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from bench.orchestration import start_service
-from bench.reporting.output import print_line, value
-from bench.support.processes import daemon_pid, node_pids, process_name, pss, usage, watch
-from deploy.demo.api import Api
-from tests.e2e.lab import local_cluster, short_directory
+from bench.reporting.output import print_line, ratio, value
+from bench.support.baseline import baseline_code
+from bench.support.hosts import node_pids, running_hosts
+from bench.support.processes import cpu_by_namespace_s, pid_namespace, process_name, pss
+from tests.applications.lab import Node
+from tests.clusters.base import fetch_responses
+from tests.e2e.lab import wait_until
 
 SETTLE_S = 10.0
 MEASURE_S = 30.0
+_PORT = 8080
 _MB_PER_MIB = 2**20 / 1e6
 
 
 def main() -> None:
-    """Print the PSS of a single node and the CPU usage of a five-node cluster."""
-    with local_cluster(short_directory(), 1, 0) as layout:
-        (node,) = layout.nodes
-        _report_memory("idle_pss_mb", layout.data_root(node))
-        api = Api(layout.socket(node))
-        api.call("POST", "/networks/create", {"Name": "bench", "Driver": "overlay"})
-        start_service(api, "sleeper", 1, "host", ("sleep", "1000"))
-        _report_memory("idle_pss_with_task_mb", layout.data_root(node))
-    with local_cluster(short_directory(), 3, 2) as layout:
+    """Print the CPU usage and the memory of each role."""
+    _report_cpu()
+    _report_memory()
+
+
+def _report_cpu() -> None:
+    with running_hosts(3, 2) as (leader, follower, _, worker, _):
         time.sleep(SETTLE_S)
-        used = watch([daemon_pid(layout.data_root(node)) for node in layout.nodes], MEASURE_S)
-    for node, (_, percent) in zip(layout.nodes, used, strict=True):
-        print_line(f"{node.name}: {percent:.2f} % of a core")
-    value("idle_cpu_percent", max(percent for _, percent in used))
+        before_s = cpu_by_namespace_s()
+        time.sleep(MEASURE_S)
+        after_s = cpu_by_namespace_s()
+        for role, node in (("leader", leader), ("follower", follower), ("worker", worker)):
+            namespace = pid_namespace(node.pid)
+            used_s = after_s[namespace] - before_s[namespace]
+            value(f"idle_{role}_cpu_percent", 100 * used_s / MEASURE_S)
 
 
-def _report_memory(metric: str, data_root: Path) -> None:
-    time.sleep(SETTLE_S)
-    pids = node_pids(data_root)
-    for pid in sorted(pids):
-        pss_mb, rss_mb = pss([pid]).total_mib * _MB_PER_MIB, usage(pid).rss_mib * _MB_PER_MIB
-        print_line(f"{process_name(pid)} ({pid}): PSS {pss_mb:.1f} MB, RSS {rss_mb:.1f} MB")
-    value(metric, pss(pids).total_mib * _MB_PER_MIB)
+def _report_memory() -> None:
+    with baseline_code() as code:
+        old_manager_mb, old_worker_mb = _measure_memory(code)
+    manager_mb, worker_mb = _measure_memory(None)
+    value("idle_worker_growth_percent", 100 * (worker_mb / old_worker_mb - 1))
+    ratio("idle_manager_mb", manager_mb, old_manager_mb)
+    ratio("idle_worker_mb", worker_mb, old_worker_mb)
+
+
+def _measure_memory(code: Path | None) -> tuple[float, float]:
+    """Return the anonymous memory of a manager and of a worker, in MB."""
+    with running_hosts(1, 1, code) as (manager, worker):
+        manager.docker("network create --driver overlay bench")
+        options = f"--name web --mode global --network bench --publish {_PORT}:80"
+        manager.docker(f"service create --detach --no-resolve-image {options} nginx")
+        wait_until("both nodes run a task", lambda: manager.containers() and worker.containers())
+        wait_until("the port is served", lambda: fetch_responses(worker.address, _PORT, 2))
+        time.sleep(SETTLE_S)
+        return _anonymous_mb(manager), _anonymous_mb(worker)
+
+
+def _anonymous_mb(node: Node) -> float:
+    sizes_mb = {pid: pss([pid]).anonymous_mib * _MB_PER_MIB for pid in node_pids(node)}
+    shown = ", ".join(f"{process_name(pid)} {size:.1f}" for pid, size in sizes_mb.items())
+    print_line(f"{node.name} with {node.get('/version').text('Version')}, in MB: {shown}")
+    return sum(sizes_mb.values())

@@ -63,6 +63,8 @@ class MetricResult(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     @property
     def relative_speed(self) -> float | None:
         """The ratio, inverted for durations so that a value above 1 always favors hivewire."""
+        if self.better == "lower" and self.unit == "MB":
+            return None  # memory is not a speed
         return 1 / self.ratio if self.ratio and self.better == "lower" else self.ratio
 
 

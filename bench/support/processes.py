@@ -125,23 +125,6 @@ def daemon_pid(data_root: Path) -> int:
     return own[0]
 
 
-def node_pids(data_root: Path) -> set[int]:
-    """Return the PIDs of a local node's daemon, zygote, sidecars, shims and tasks."""
-    daemon = daemon_pid(data_root)
-    parents = {pid: parent_pid(pid) for pid in _all_pids()}
-    found = {daemon}
-    # The local cluster's init process, which started the daemon, adopts detached processes.
-    for pid in (pid for pid, parent in parents.items() if parent == parents[daemon]):
-        with contextlib.suppress(OSError):
-            files = (fd.readlink() for fd in Path(f"/proc/{pid}/fd").iterdir())
-            shares_network = Path(f"/proc/{pid}/ns/net").samefile(f"/proc/{daemon}/ns/net")
-            if shares_network or any(file.is_relative_to(data_root) for file in files):
-                found.add(pid)
-    while children := {pid for pid, parent in parents.items() if parent in found} - found:
-        found |= children
-    return found
-
-
 def process_name(pid: int) -> str:
     """Return the command name of a process, or an empty string if it has exited."""
     return _read(pid, "comm").decode(errors="replace").strip()
