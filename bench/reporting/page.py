@@ -16,6 +16,19 @@ SCALE_PAGE = ROOT / "docs/reference/scale.md"
 SCALE_CHART = ROOT / "docs/images/scale.svg"
 _BEGIN = "<!-- Generated from bench/results.json by `make bench`. Do not edit. -->\n"
 _END = "<!-- End of generated text. -->\n"
+MAIN_METRICS = (
+    "deploy_new_s",
+    "pull_unlimited_s",
+    "container_replicas_10_s",
+    "failover_last_failure_s",
+    "overlay",
+    "ingress_connections_dnat",
+    "routed_http1_traefik",
+    "routed_http1_haproxy",
+    "idle_worker_mb",
+    "idle_worker_cpu_percent",
+)
+"""The results with which the page opens."""
 
 # Chart geometry, in pixels.
 _WIDTH, _TOP, _ROW, _BOTTOM = 800, 56, 36, 52
@@ -28,18 +41,22 @@ def generated_files(results: Sequence[MetricResult]) -> dict[Path, str]:
     """Return the up-to-date contents of the pages and the charts, keyed by path."""
     fleet = [it for it in results if it.benchmark == "fleet"]
     others = [it for it in results if it.benchmark != "fleet" and it.run]
+    main = [it for metric in MAIN_METRICS for it in results if it.metric == metric]
     return {
-        PAGE: _filled(PAGE, table(others)),
+        PAGE: _filled(PAGE, table(main), table(others), hosts(others)),
         CHART: chart(others),
         SCALE_PAGE: _filled(SCALE_PAGE, _scale_table(fleet)),
         SCALE_CHART: _scale_chart(fleet),
     }
 
 
-def _filled(path: Path, generated: str) -> str:
-    before, rest = path.read_text().split(_BEGIN)
-    _, after = rest.split(_END)
-    return f"{before}{_BEGIN}\n{generated}\n{_END}{after}"
+def _filled(path: Path, *generated: str) -> str:
+    """Return a page with the text between each pair of markers replaced."""
+    text, *sections = path.read_text().split(_BEGIN)
+    for section, replacement in zip(sections, generated, strict=True):
+        _, after = section.split(_END)
+        text += f"{_BEGIN}\n{replacement}\n{_END}{after}"
+    return text
 
 
 def write(results: Sequence[MetricResult]) -> None:
@@ -71,6 +88,17 @@ def table(results: Sequence[MetricResult]) -> str:
         lines += ["", "Notes:", ""]
     for number, note in enumerate(notes, start=1):
         lines.append(textwrap.fill(f"{number}. {note}", 100, subsequent_indent="   "))
+    return "\n".join(lines) + "\n"
+
+
+def hosts(results: Sequence[MetricResult]) -> str:
+    """Return a Markdown table of the host and the Python on which each benchmark ran."""
+    benchmarks: dict[str, set[str]] = {}
+    for result in results:
+        if result.run:
+            benchmarks.setdefault(result.run.machine, set()).add(f"`{result.benchmark}`")
+    lines = ["| Host and Python | Benchmarks |", "|---|---|"]
+    lines += [f"| {host} | {', '.join(sorted(names))} |" for host, names in benchmarks.items()]
     return "\n".join(lines) + "\n"
 
 
@@ -126,8 +154,8 @@ def chart(results: Sequence[MetricResult]) -> str:
     for row, (result, speed) in enumerate(bars):
         x, y = x_of(speed), _TOP + _ROW * row
         color, anchor, gap = (_FASTER, "start", 6) if speed >= 1 else (_SLOWER, "end", -6)
-        release = f" (hivewire {result.run.release})" if result.run else ""
-        label = result.title + (" (simulated)" if result.simulated else "")
+        release = f" (measured with {result.run.release})" if result.run else ""
+        label = result.title.replace("`", "") + (" (simulated)" if result.simulated else "")
         parts += [
             _text(_LABEL_RIGHT, y + 16, label, "end"),
             _text(_LABEL_RIGHT, y + 29, f"vs. {result.peer}{release}", "end", size=11, color=_GRAY),
