@@ -43,6 +43,7 @@ from cluster.node.member.clones import CloneGuard
 from cluster.node.member.cluster_member import ClusterMember
 from cluster.node.member.host_system import HostSystem
 from cluster.node.member.lifecycle import MembershipLifecycle
+from cluster.node.member.shutdown import ShutdownState
 from cluster.node.metrics.catalog import families
 from cluster.node.metrics.process import read_process
 from cluster.node.metrics.tasks import TASKS
@@ -76,6 +77,7 @@ class Node:
         self.images = ImageStore(config.image_root, _registry(config.registry_relay))
         self.volumes = VolumeStore(config.data_root, self.now, self.local_events)
         self._guard = CloneGuard(config, system, self.board)
+        self._shutdown_state = ShutdownState()
         self._lifecycle = MembershipLifecycle(config, system, self._new_member, board=self.board)
 
     async def run(self) -> None:
@@ -242,6 +244,8 @@ class Node:
         """Cancel a prepared shutdown, so that this node accepts tasks again."""
         if self._member is not None and self._member.shutdown is not None:
             await self._member.shutdown.cancel()
+        else:
+            self._shutdown_state.clear()
 
     async def accept_host(self) -> None:
         """Let a host that may be a clone run this node.
@@ -281,6 +285,7 @@ class Node:
     async def swarm_leave(self) -> None:
         """Stop all tasks and leave the cluster."""
         await self._lifecycle.leave()
+        self._shutdown_state.clear()
 
     async def swarm_unlock(self, key: str) -> None:
         """Unlock a locked manager with the cluster's unlock key (`SWMKEY-1-...`)."""
@@ -370,6 +375,7 @@ class Node:
             board=self.board,
             backend=self,
             guard=self._guard,
+            shutdown_state=self._shutdown_state,
             restart_member=restart_member,
             daemon_started_at=self._started_at,
         )

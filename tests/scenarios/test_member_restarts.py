@@ -171,3 +171,40 @@ def test_shutdown_continues_when_the_role_changes(world: World) -> None:
     world.wait_until("the node is ready for shutdown", request.done)
     assert worker.is_manager
     assert not worker.runtime.running()
+
+
+@simulated
+def test_finished_shutdown_lasts_until_it_is_canceled(world: World) -> None:
+    cluster = SimulatedCluster.form(world, 1, 1)
+    m1, w1 = cluster.nodes
+    m1.hivewire("service create --name web --mode global nginx")
+    spec = {**CONTAINER, "HostConfig": {"RestartPolicy": {"Name": "always"}}}
+    w1.api.call("POST", "/containers/create?name=box", spec)
+    w1.api.call("POST", "/containers/box/start")
+    w1.hivewire("node shutdown")
+    started: list[str] = []
+    world.start_observers.append(lambda _machine, task: started.append(task.name))
+
+    for restart_member in (
+        lambda: w1.change_address(world.new_address()),
+        lambda: m1.docker("node promote w1"),
+    ):
+        restart_member()
+        time.sleep(15)
+        assert not started
+        assert "node-shut-down" in [it.kind for it in world.machines["m1"].problems()]
+
+    w1.hivewire("node shutdown --cancel")
+    m1.docker("node demote w1")
+    time.sleep(15)
+    assert len(w1.containers()) == 2
+
+
+@simulated
+def test_shutdown_ends_with_the_membership(world: World) -> None:
+    (m1,) = SimulatedCluster.form(world, 1, 0).nodes
+    m1.hivewire("node shutdown")
+    m1.docker("swarm leave --force")
+    m1.docker("swarm init")
+    m1.docker("service create -d --name web nginx")
+    m1.wait_running("web", 1)

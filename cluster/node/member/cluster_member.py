@@ -31,7 +31,7 @@ from cluster.node.manager.supervisor import ManagerSupervisor
 from cluster.node.member.agent import Agent
 from cluster.node.member.clones import CloneGuard, host_id
 from cluster.node.member.host_system import HostSystem
-from cluster.node.member.shutdown import ShutdownCoordinator
+from cluster.node.member.shutdown import ShutdownCoordinator, ShutdownState
 from cluster.node.member.trust import TrustManager
 from cluster.node.process.boot import boot_id
 from cluster.node.process.fd_limits import FdBudget
@@ -81,6 +81,7 @@ class ClusterMember:
         board: FaultBoard,
         backend: Backend,
         guard: CloneGuard,
+        shutdown_state: ShutdownState,
         restart_member: Callable[[], None],
         daemon_started_at: float,
     ) -> None:
@@ -98,6 +99,7 @@ class ClusterMember:
             board: This node's faults.
             backend: On a manager, serves the API requests that workers forward.
             guard: Decides whether this host may run the node.
+            shutdown_state: Has the shutdown that an earlier member began, if any.
             restart_member: Called when this instance must be replaced, because the node's role has
                 changed or a root CA is no longer trusted.
             daemon_started_at: Unix time at which this process started.
@@ -118,6 +120,7 @@ class ClusterMember:
         self.board = board
         self._backend = backend
         self._guard = guard
+        self._shutdown_state = shutdown_state
         self._restart_member = restart_member
         self.started = asyncio.Event()
         """Set once `agent` exists and, on a manager, the first attempt to create `manager` is done.
@@ -182,7 +185,7 @@ class ClusterMember:
             if self._keystore.has(GOSSIP_SECRET) and not self._keystore.read(GOSSIP_SECRET):
                 self.board.set(GOSSIP_SECRET, [Fault(FaultKind.GOSSIP_KEY_DAMAGED, GOSSIP_SECRET)])
             shutdown: ShutdownCoordinator = ShutdownCoordinator(
-                self.record.node, self.agent, lambda: self.manager
+                self.record.node, self.agent, lambda: self.manager, self._shutdown_state
             )
             self.shutdown = shutdown
             group.create_task(shutdown.run())
@@ -339,7 +342,7 @@ class ClusterMember:
             await agent.divert_traffic()
         if agent is None or self.error or len(agent.info.nodes) <= 1:
             return
-        if self.shutdown is not None and self.shutdown.has_begun:
+        if self._shutdown_state.has_begun:
             return
         try:
             async with asyncio.timeout(ANNOUNCE_RESTART_S):

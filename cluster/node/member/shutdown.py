@@ -5,6 +5,7 @@ The node announces the shutdown to the managers and then stops its tasks. Invari
 - Tasks are stopped even if no manager is reachable, because every wait for other nodes has a
   timeout.
 - The shutdown state is kept only in memory, so a restarted daemon registers as a normal node again.
+  It outlasts a restart of the member within the daemon.
 
 Source: `docs/decisions/0031-shutdown-is-announced.md`.
 """
@@ -15,7 +16,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from cluster.agent.task_manager import TaskManager
 from cluster.model.errors import ClusterError, UnavailableError
@@ -45,20 +46,46 @@ RELAY_S = 0.3
 POLL_S = 0.05
 
 
+@dataclass(slots=True)
+class ShutdownState:
+    """The progress of a shutdown, which the successive members of one daemon share."""
+
+    has_begun: bool = False
+    stops_tasks: bool = False
+
+    def clear(self) -> None:
+        """Let the next member start as a normal node."""
+        self.has_begun = self.stops_tasks = False
+
+
 class ShutdownCoordinator:
     """Performs a member's orderly shutdown, and tracks whether its host has just rebooted."""
 
-    def __init__(self, node: NodeId, agent: Agent, manager: Callable[[], Manager | None]) -> None:
-        self.has_begun = False
+    def __init__(
+        self,
+        node: NodeId,
+        agent: Agent,
+        manager: Callable[[], Manager | None],
+        state: ShutdownState,
+    ) -> None:
+        """Apply `state` to an agent that does not run yet, so that no task starts in between."""
+        self._state = state
+        self._has_stopped = False
         self._node = node
         self._agent = agent
         self._manager = manager
         self._has_just_rebooted = agent.tasks.saver.has_rebooted
+        if state.has_begun:
+            agent.readiness.begin_stop()
+        if state.stops_tasks:
+            agent.tasks.shut_down()
 
     def annotate(self, description: NodeDescription) -> NodeDescription:
         """Return the node description with the shutdown and reboot flags set."""
         return replace(
-            description, is_shutting_down=self.has_begun, has_just_rebooted=self._has_just_rebooted
+            description,
+            is_shutting_down=self._state.has_begun,
+            has_just_rebooted=self._has_just_rebooted,
         )
 
     async def run(self) -> None:
@@ -74,7 +101,7 @@ class ShutdownCoordinator:
                 self._agent.announce()
             await asyncio.Event().wait()
         finally:
-            self.has_begun = False  # `prepare` must not wait for an agent that has stopped
+            self._has_stopped = True  # `prepare` must not wait for an agent that has stopped
 
     async def prepare(self, move_timeout_s: float) -> None:
         """Tell the managers about the host shutdown, stop all tasks, and transfer Raft leadership.
@@ -90,9 +117,9 @@ class ShutdownCoordinator:
         """
         agent = self._agent
         hook_handover_s = agent.floating.hook_handover_s
-        if not self.has_begun:
+        if not self._state.has_begun:
             logger.info("preparing for shutdown")
-            self.has_begun = True
+            self._state.has_begun = True
             agent.readiness.begin_stop()
             await agent.client.disconnect()  # the description is sent when a session begins
         if not await self._wait(self._is_announced, MANAGER_TIMEOUT_S):
@@ -119,10 +146,10 @@ class ShutdownCoordinator:
 
         Tasks that are already stopping still stop, and the managers replace them.
         """
-        if not self.has_begun:
+        if not self._state.has_begun:
             return
         logger.info("shutdown canceled")
-        self.has_begun = False
+        self._state.clear()
         self._agent.readiness.cancel_stop()
         self._agent.tasks.cancel_shutdown()
         await self._agent.client.disconnect()
@@ -153,6 +180,7 @@ class ShutdownCoordinator:
             is_running = any(it.state is TaskState.RUNNING for it in tasks.statuses().values())
             return not is_running and not self._agent.client.stats().statuses_waiting
 
+        self._state.stops_tasks = True
         tasks.shut_down()
         # Each task's grace period bounds this wait.
         await self._wait(lambda: not tasks.has_processes, math.inf)
@@ -179,7 +207,7 @@ class ShutdownCoordinator:
         """Return whether the condition held in time. Raises UnavailableError if canceled."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
-        while self.has_begun:
+        while self._state.has_begun and not self._has_stopped:
             if (is_met := condition()) or clock() >= deadline:
                 return is_met
             await asyncio.sleep(POLL_S)

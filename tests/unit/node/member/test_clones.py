@@ -312,7 +312,7 @@ async def test_host_that_is_admitted_while_it_leaves_starts_nothing(tmp_path: Pa
         config=NodeConfig(data_root=tmp_path, run_root=tmp_path), record=RECORD, keystore=keystore,
         guard=daemon.guard, board=daemon.board, fd_budget=Mock(), system=daemon.system,
         images=Mock(), volumes=Mock(), events=Mock(), backend=Mock(), restart_member=Mock(),
-        daemon_started_at=0.0,
+        daemon_started_at=0.0, shutdown_state=Mock(),
     )  # fmt: skip
 
     async def tear_down(*_: object) -> None:
