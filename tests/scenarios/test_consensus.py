@@ -40,15 +40,21 @@ def black_out(world: World, managers: Sequence[Machine]) -> Machine:
 
 
 @contextmanager
-def isolation_during_write(world: World, leader: Machine) -> Generator[None]:
+def isolation_during_write(
+    world: World, leader: Machine, *, can_receive: bool = True
+) -> Generator[None]:
     """Cut a leader off once it has accepted a write, and expect that write to fail.
 
     Each request begins with a round trip that confirms the leadership. Only that one succeeds.
     """
     time.sleep(5)
-    partition = world.partition([leader], list(world.machines.values()), is_one_way=True)
+    machines = list(world.machines.values())
+    outbound = world.partition([leader], machines, is_one_way=True)
+    inbound = world.partition(machines, [leader], is_one_way=True)
     with world.impairment(leader, loss=0, delay_s=DELAY_S), ExitStack() as faults:
-        world.loop.call_later(DELAY_S / 25, faults.enter_context, partition)
+        world.loop.call_later(DELAY_S / 25, faults.enter_context, outbound)
+        if not can_receive:
+            world.loop.call_later(4 * DELAY_S, faults.enter_context, inbound)
         with pytest.raises(CliError):
             write(leader, "uncommitted")
         yield
@@ -77,6 +83,16 @@ def test_deposed_leader_answers_nothing_and_drops_its_writes(world: World) -> No
         black_out(world, others)  # the next leader does not know where the logs diverge
     assert world.wait_until("the old leader follows", lambda: read(old)) == {"committed"}
     black_out(world, managers)
+    assert world.wait_until("the old leader follows", lambda: read(old)) == {"committed"}
+
+
+@simulated
+def test_deposed_leader_drops_a_write_that_precedes_all_new_entries(world: World) -> None:
+    """It misses the next term entirely, so only the term of its last entry shows the conflict."""
+    old, *others = world.form_cluster(3, 0)
+    with isolation_during_write(world, old, can_receive=False):
+        write(wait_for_leader(world, others), "committed")
+        black_out(world, others)
     assert world.wait_until("the old leader follows", lambda: read(old)) == {"committed"}
 
 

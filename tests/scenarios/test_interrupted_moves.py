@@ -97,6 +97,16 @@ def test_move_is_refused_while_a_container_uses_the_volume(lab: AnyLab) -> None:
 
 
 @lab_scenario(managers=1, workers=2)
+def test_move_replaces_the_task_once_and_leaves_a_copy_that_cannot_move(lab: AnyLab) -> None:
+    database, m1 = Database(lab), lab["m1"]
+    m1.hivewire("volume move data w2")
+    assert sorted(it.node for it in m1.tasks("db")) == ["w1", "w2"]
+    assert "only a stale copy" in m1.hivewire("volume move --from w1 data m1", status=1)
+    assert m1.docker("volume ls -q") == ""
+    database.assert_runs_on("w2")
+
+
+@lab_scenario(managers=1, workers=2)
 def test_move_is_undone_when_the_client_is_killed(lab: AnyLab) -> None:
     database = Database(lab)
     with pytest.raises(SystemExit):

@@ -8,11 +8,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
+from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from tests.simulator.launcher import simulated
 from tests.simulator.machine import Machine
 from tests.simulator.programs import RUN_S
 from tests.simulator.random_faults.scenario import Run, leftovers
-from tests.simulator.random_faults.workloads import RequestError, Workloads
+from tests.simulator.random_faults.workloads import RequestError, Workloads, job_spec
 from tests.simulator.specs import service_spec
 from tests.simulator.world import World
 
@@ -73,6 +74,48 @@ def test_only_one_of_two_concurrent_requests_succeeds(world: World) -> None:
             world.run(run.workloads.run_job_twice(), run.workloads.update_twice())
             time.sleep(8)
     run.expect_recovery()
+
+
+@simulated
+def test_run_survives_an_update_that_read_the_job_before_it_began(world: World) -> None:
+    _, follower = machines = world.form_cluster(2, 0)
+    post = partial(Workloads(world, machines).call, "POST", machine=follower)
+    follower.client.post("/services/create", body=job_spec(5, "job", "manual"))
+    time.sleep(1)
+    version = follower.client.get("/services/job").number("Version.Index")
+
+    async def update() -> None:
+        await asyncio.sleep(0.01)
+        await post(f"/services/job/update?version={version}", job_spec(5, "job", "0 0 29 2 *"))
+
+    with world.impairment(follower, loss=0, delay_s=0.05):
+        world.run(attempt(partial(post, "/hivewire/services/job/run")), update())
+    time.sleep(10)
+    states = [it.text("Status.State") for it in follower.client.get("/tasks").items()]
+    assert states == ["complete"]
+
+
+@simulated
+def test_completed_service_is_not_repeated_by_a_drain_that_precedes_its_report(
+    world: World,
+) -> None:
+    m1, w1 = machines = world.form_cluster(1, 1)
+    update = Workloads(world, machines).update
+    container = {"Image": "host", "Command": ["sleep", "infinity"]}
+    task = {"ContainerSpec": container, "RestartPolicy": {"Condition": "on-failure"}}
+    spec = service_spec("seed") | {"TaskTemplate": task, "Labels": {DEFAULTS_LABEL: COMPOSE}}
+    world.run(update("/nodes/m1", {"Availability": "pause"}))
+    m1.client.post("/services/create", body=spec)
+    (seed,) = world.wait_until("the service runs", w1.runtime.running)
+    world.run(update("/nodes/m1", {"Availability": "active"}))
+    world.start_observers.append(lambda host, _task: world.fail(f"seed runs again on {host}"))
+    with world.partition([m1], [w1]):
+        w1.runtime.finish(seed.task_id, 0)
+        world.run(update("/nodes/w1", {"Availability": "drain"}))
+        time.sleep(2)
+        assert m1.client.get(f"/tasks/{seed.task_id}").text("DesiredState") == "shutdown"
+    time.sleep(30)
+    assert not m1.problems()
 
 
 @simulated

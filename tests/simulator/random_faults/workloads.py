@@ -184,11 +184,14 @@ class Workloads:
         await _count_successes(self.call("POST", path), self.call("POST", path))
 
     async def update_twice(self) -> None:
-        found = await self.call("GET", "/secrets/password")
-        path = f"/secrets/password/update?version={found.number('Version.Index')}"
-        specs = [{"Name": "password", "Labels": {"n": str(next(self._numbers))}} for _ in range(2)]
-        successes = await _count_successes(*(self.call("POST", path, it) for it in specs))
-        assert successes <= 1, "two updates of the same version were acknowledged"
+        """Secrets and configs have another version check than the remaining objects."""
+        for path in ("/secrets/password", "/nodes/m1"):
+            found = await self.call("GET", path)
+            target = f"{path}/update?version={found.number('Version.Index')}"
+            labels = [{"n": str(next(self._numbers))} for _ in range(2)]
+            specs = [found.fields("Spec") | {"Labels": it} for it in labels]
+            successes = await _count_successes(*(self.call("POST", target, it) for it in specs))
+            assert successes <= 1, f"two updates of the same version of {path} were acknowledged"
 
     async def change_role(self) -> None:
         nodes = (await self.call("GET", "/nodes")).items()
