@@ -14,6 +14,7 @@ from tests.clusters.scenario import (
 )
 from tests.e2e.lab import wait_until
 from tests.simulator.launcher import simulated
+from tests.simulator.specs import service_spec
 from tests.simulator.world import World
 from tests.support.deadlines import PROMPT_S
 from tests.support.recovery import assert_recovered
@@ -85,6 +86,26 @@ def test_planned_restart_may_take_almost_two_minutes(world: World) -> None:
     w1.terminate_daemon()
     time.sleep(115)
     assert m1.client.get("/nodes/w1").text("Status.State") == "disconnected"
+
+
+@simulated
+def test_simultaneous_power_losses_are_not_mistaken_for_overload(world: World) -> None:
+    """The leader is among them, so the timers start again after the election."""
+    m1, m2, m3, w1, w2 = machines = world.form_cluster(3, 2)
+    survivors = (m2, m3, w2)
+    m1.client.post("/services/create", body=service_spec("web", 5, port=8080))
+    world.wait_until("all replicas run", lambda: all(it.runtime.running() for it in machines))
+    time.sleep(5)
+    m1.power_off()
+    w1.power_off()
+
+    time.sleep(10)
+    assert all(it.request(8080) for it in survivors for _ in range(5))
+    time.sleep(10)
+    down = [it for it in machines if m2.client.get(f"/nodes/{it}").text("Status.State") == "down"]
+    assert down == [m1, w1]
+    time.sleep(20)
+    assert sum(len(it.runtime.running()) for it in survivors) == 5
 
 
 @lab_scenario(managers=1, workers=2)
