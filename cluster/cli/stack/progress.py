@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 
 from cluster.cli.stack.derived_jobs import parent_of
 from cluster.cli.terminal.output import DrawBars, echo, progress_display
@@ -11,11 +11,11 @@ from cluster.cli.terminal.progress import (
     MONITOR_S,
     POLL_PERIOD_S,
     fetch_tasks,
-    node_clocks,
     node_states,
+    status_ages,
 )
 from cluster.cli.terminal.service_status import is_scheduled, is_stopping
-from cluster.cli.terminal.service_watch import Failure, ServiceWatch, Verdict
+from cluster.cli.terminal.service_watch import Failure, ServiceWatch, StatusAges, Verdict
 from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
@@ -69,11 +69,9 @@ def wait_until_up(
         SystemExit: On Ctrl-C.
     """
     try:
-        clocks = (
-            node_clocks(daemon, {"label": [f"{STACK_LABEL}={stack}"]}) if is_unchanged else None
-        )
+        ages = status_ages(daemon, {"label": [f"{STACK_LABEL}={stack}"]}) if is_unchanged else None
         with progress_display(quiet=quiet) as draw:
-            watches = StackMonitor(daemon, stack, past, draw, quiet=quiet).wait(names, clocks)
+            watches = StackMonitor(daemon, stack, past, draw, quiet=quiet).wait(names, ages)
     except KeyboardInterrupt:
         text = (
             f"\nOperation continuing in background.\nUse `hivewire stack ps {stack}` to check "
@@ -155,13 +153,13 @@ class StackMonitor:
         return is_met
 
     def wait(
-        self, names: Collection[str] | None, clocks: Mapping[str, str] | None
+        self, names: Collection[str] | None, ages: StatusAges | None
     ) -> dict[str, ServiceWatch]:
         """Poll until the services have converged and are stable. See `wait_until_up`."""
         while True:
             self.poll(names)
             self._check(self._watches.values())
-            unproven = (it for it in self._watches.values() if not it.was_stable(clocks, MONITOR_S))
+            unproven = (it for it in self._watches.values() if not it.was_stable(ages, MONITOR_S))
             periods = [watch.stable_s(time.monotonic()) for watch in unproven]
             if all(period is not None and period >= MONITOR_S for period in periods):
                 self._show(is_final=True)

@@ -5,10 +5,17 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from datetime import datetime
 
 from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display
 from cluster.cli.terminal.service_status import BEFORE_RUNNING, ServiceProgress
-from cluster.cli.terminal.service_watch import Failure, ServiceWatch, Verdict, past_events
+from cluster.cli.terminal.service_watch import (
+    Failure,
+    ServiceWatch,
+    StatusAges,
+    Verdict,
+    past_events,
+)
 from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client, segment
 from cluster.client.concurrency import map_concurrently
@@ -56,17 +63,21 @@ def node_states(daemon: Client) -> dict[str, str]:
     return {node.text("ID"): node.text("Status.State") for node in daemon.get("/nodes").items()}
 
 
-def node_clocks(daemon: Client, filters: Mapping[str, list[str]]) -> dict[str, str]:
-    """Fetch the time of each node that has one of the selected tasks, or "" if it is silent."""
-
-    def read(node: str) -> tuple[str, str]:
-        with suppress(CliError):
-            info = daemon.with_timeout(CLOCK_TIMEOUT_S).get(f"/hivewire/nodes/{segment(node)}/info")
-            return node, info.text("SystemTime")
-        return node, ""
-
+def status_ages(daemon: Client, filters: Mapping[str, list[str]]) -> StatusAges:
+    """Fetch the age of each selected task's status, by the clock of the node that has dated it."""
     tasks, _ = fetch_tasks(daemon, (), filters)
-    return dict(map_concurrently(read, sorted({it.text("NodeID") for it in tasks} - {""})))
+    ages: dict[tuple[str, str], float] = {}
+
+    def ask(node: str) -> None:
+        with suppress(CliError, ValueError, TypeError):  # it is silent, or its time is invalid
+            info = daemon.with_timeout(CLOCK_TIMEOUT_S).get(f"/hivewire/nodes/{segment(node)}/info")
+            now = datetime.fromisoformat(info.text("SystemTime"))
+            for task in (it for it in tasks if it.text("NodeID") == node):
+                since = task.text("Status.Timestamp")
+                ages[task.text("ID"), since] = (now - datetime.fromisoformat(since)).total_seconds()
+
+    map_concurrently(ask, sorted({it.text("NodeID") for it in tasks} - {""}))
+    return ages
 
 
 def wait_until_converged(
@@ -94,9 +105,9 @@ def wait_until_converged(
         SystemExit: On Ctrl-C.
     """
     try:
-        clocks = node_clocks(daemon, {"service": [service_id]}) if is_unchanged else None
+        ages = status_ages(daemon, {"service": [service_id]}) if is_unchanged else None
         with progress_display(quiet=quiet) as draw:
-            _wait(daemon, service_id, clocks, draw, quiet=quiet, is_rollback=is_rollback)
+            _wait(daemon, service_id, ages, draw, quiet=quiet, is_rollback=is_rollback)
         if not quiet:
             echo(f"verify: Service {service_id} converged")
     except KeyboardInterrupt:
@@ -111,7 +122,7 @@ def wait_until_converged(
 def _wait(
     daemon: Client,
     service_id: str,
-    clocks: Mapping[str, str] | None,
+    ages: StatusAges | None,
     draw: DrawBars | None,
     *,
     quiet: bool,
@@ -133,7 +144,7 @@ def _wait(
             raise CliError("\n".join(lines))
         configured_s = service.number("Spec.UpdateConfig.Monitor") / 1e9
         monitor_s = 0.0 if status.is_job else configured_s or MONITOR_S
-        stable_s = monitor_s if watch.was_stable(clocks, monitor_s) else watch.stable_s(now)
+        stable_s = monitor_s if watch.was_stable(ages, monitor_s) else watch.stable_s(now)
         left_s = None if stable_s is None else monitor_s - stable_s
         if draw:
             draw(_bars(status, left_s, monitor_s))

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from datetime import datetime
 from enum import Enum, auto
 
 from cluster.cli.terminal.service_status import (
@@ -28,6 +27,9 @@ from cluster.model.thresholds import CHANGE_TIMEOUT_S, DEPENDENCY_WAIT_S, FAILUR
 _PAUSED_UPDATES = ("paused", "rollback_paused")
 STOPPED_UPDATES = (*_PAUSED_UPDATES, "rollback_started", "rollback_completed")
 _ENDED = (*FAILED, "complete")
+
+StatusAges = Mapping[tuple[str, str], float]
+"""Seconds for which tasks have had their status, by task ID and the status's timestamp."""
 
 
 class Verdict(Enum):
@@ -116,21 +118,20 @@ class ServiceWatch:
         """Return for how long the service has been converged, or None if it is not."""
         return None if self._converged_since is None else now - self._converged_since
 
-    def was_stable(self, clocks: Mapping[str, str] | None, period_s: float) -> bool:
+    def was_stable(self, ages: StatusAges | None, period_s: float) -> bool:
         """Return whether the service had been healthy for a period before the wait began.
 
         Args:
-            clocks: Each node's own time at that point, in RFC 3339 format, by node ID. None after
-                a change, about which the past says nothing.
+            ages: The ages at that point, or None after a change, about which they say nothing.
             period_s: Time for which its tasks must have run.
         """
         is_updating = self.service.text("UpdateStatus.State") in ("updating", "rollback_started")
-        if clocks is None or is_updating or not self.status.is_converged:
+        if ages is None or is_updating or not self.status.is_converged:
             return False
         running = [it for it in self.tasks if it.text("Status.State") == "running"]
-        if any(it.text("Status.Err") or _age_s(it, clocks) < period_s for it in running):
+        if any(it.text("Status.Err") or _age_s(it, ages) < period_s for it in running):
             return False
-        return all(_age_s(it, clocks) >= RECENT_S for it in self._failures(self.tasks))
+        return all(_age_s(it, ages) >= RECENT_S for it in self._failures(self.tasks))
 
     def failure(self, now: float, *, may_have_dependencies: bool = True) -> Failure | None:
         """Return why the service has failed, or None if it has converged or still may.
@@ -203,13 +204,8 @@ def _update_of(service: JsonObject) -> str:
     return f"{service.text('ID')} {service.text('UpdateStatus.StartedAt')}"
 
 
-def _age_s(task: JsonObject, clocks: Mapping[str, str]) -> float:
-    """Return the age of a task's status by the clock that dated it, or 0 if that is unknown."""
-    try:
-        now = datetime.fromisoformat(clocks.get(task.text("NodeID"), ""))
-        return (now - datetime.fromisoformat(task.text("Status.Timestamp"))).total_seconds()
-    except (ValueError, TypeError):  # the latter if an untrusted node omits the time zone
-        return 0.0
+def _age_s(task: JsonObject, ages: StatusAges) -> float:
+    return ages.get((task.text("ID"), task.text("Status.Timestamp")), 0.0)
 
 
 def _since(since: float | None, now: float, *, holds: bool) -> float | None:
