@@ -95,15 +95,18 @@ class Paths:
 
         Nodes behind one router advertise the same address. It belongs to the one that answers.
         A member keeps a working address, which any other can claim by using it as a relay.
+        Nor does a claim count against the source of a session, which no worker can forge.
         """
         if address == member.reached_at and member.path.is_working:
             return False
+        has_moved_there = address[0] in _seen_hosts(member) and address[0] != member.entry.host
         return any(
             other.path.is_working
             or (address != member.reached_at and other.path.misses < _MISSES_MAX)
             for other in self._core.members.all()
             if other.reached_at == address and other.is_live and other is not member
             if not self._reachability.is_relay_only(other.node_id)
+            if not has_moved_there or address[0] in _seen_hosts(other)
         )
 
     def _start_rounds(self, member: Member, now: float) -> None:
@@ -149,6 +152,10 @@ class Paths:
         fresh = _CHALLENGE_PREFIX << _RANDOM_BITS | self._core.rng.getrandbits(_RANDOM_BITS)
         sequence, _ = path.challenges.setdefault(address, (fresh, now))
         self._outbox.send(member, Ping(sequence), to=address)
+
+
+def _seen_hosts(member: Member) -> tuple[str, ...]:
+    return () if member.entry.roaming is None else member.entry.roaming.seen_hosts
 
 
 def _listed(member: Member) -> list[Address]:

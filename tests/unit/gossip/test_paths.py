@@ -20,14 +20,16 @@ CHALLENGE_MIN = 0xFFF << 52
 class Bench:
     """The node `a`, and its members `y` and `z`, which the test controls."""
 
-    def __init__(self, roaming: Roaming | None, other: Address = RELAY) -> None:
+    def __init__(
+        self, roaming: Roaming | None, other: Address = RELAY, other_roaming: Roaming | None = None
+    ) -> None:
         self.a, self.y, self.z = make_protocol("a", "yz"), Insider("y"), Insider()
         self.y.meet(self.a)
         self.z.meet(self.a)
         self.now = 1.0
         y, z = listed("yz")
-        entries = replace(y, host=other[0], port=other[1]), replace(z, roaming=roaming)
-        self.a.set_members(entries, now=self.now)
+        y = replace(y, host=other[0], port=other[1], roaming=other_roaming)
+        self.a.set_members((y, replace(z, roaming=roaming)), now=self.now)
 
     def run(
         self, seconds: float, source: Address, answering: Collection[Address]
@@ -78,6 +80,24 @@ def test_member_that_claims_anothers_address_cannot_displace_it() -> None:
     assert bench.in_use() == HOME
     bench.z.send(bench.a, Ping(CHALLENGE_MIN), now=bench.now)
     assert (Ack(CHALLENGE_MIN), HOME) in bench.z.received(bench.a)
+
+
+def test_claim_does_not_keep_a_member_from_the_source_of_its_session() -> None:
+    bench = Bench(Roaming(seen_hosts=(MOVED[0],)), other=MOVED)
+    bench.run(8, MOVED, {MOVED})
+    assert bench.in_use() == MOVED
+
+
+@pytest.mark.parametrize(
+    ("relay", "is_relay_seen"), [((MOVED[0], 7946), True), ((HOME[0], 7950), False)]
+)
+def test_relay_behind_the_same_router_is_no_candidate(
+    relay: Address, *, is_relay_seen: bool
+) -> None:
+    seen = Roaming(seen_hosts=(relay[0],))
+    bench = Bench(seen, relay, seen if is_relay_seen else Roaming())
+    bench.run(8, relay, {relay})
+    assert bench.in_use() == HOME
 
 
 def test_lan_address_is_used_while_it_answers() -> None:
