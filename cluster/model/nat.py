@@ -41,6 +41,11 @@ def is_in_lan(node: NodeInfo) -> bool:
     return node.is_behind_nat or is_private(node.address)
 
 
+def is_dialable(node: NodeInfo, address: str) -> bool:
+    """Return whether the address in use is the node's own, and not that of a NAT router."""
+    return address in node.lan_addresses if node.is_behind_nat else address == node.address
+
+
 def may_nat_separate(info: ClusterInfo, one: str, other: str) -> bool:
     """Return whether NAT can explain that the nodes with these IDs do not reach each other."""
     pair = [it for it in info.nodes if it.id in (one, other)]

@@ -145,6 +145,12 @@ def test_host_behind_nat_is_judged_by_its_tunnel(world: World) -> None:
         time.sleep(20)
         cluster["h1"].start_daemon()
         time.sleep(5)
+    cluster["h1"].stop_daemon()
+    with world.partition([m1], [h1]):
+        world.wait_until("the silent host is dropped", lambda: len(m1.driver.plan.peers) == 1, 20)
+    world.wait_until("its task answers again", lambda: m1.request(9000), 15)
+    cluster["h1"].start_daemon()
+    time.sleep(5)
     h1.power_off()
     world.wait_until("the dead host is dropped", lambda: len(m1.driver.plan.peers) == 1, 20)
 

@@ -118,6 +118,8 @@ class DecodedRecords:
     """Like `applied`, for the nodes whose access policies must account for starting tasks."""
     relay_only: frozenset[NodeId] = frozenset()
     """The nodes that respond to this node's gossip only through other nodes."""
+    down: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
+    """The dead nodes whose host does not respond either, with their data path addresses."""
 
 
 def merge_cached(
@@ -303,7 +305,8 @@ def only_lost(reading: DecodedRecords, lost: Mapping[NodeId, str]) -> DecodedRec
         scope: tuple(endpoint for endpoint in endpoints if endpoint.owner in lost)
         for scope, endpoints in reading.stranded_endpoints.items()
     }
-    return replace(reading, lost=lost, stranded_endpoints=stranded_endpoints)
+    down = {node: address for node, address in reading.lost.items() if node not in lost}
+    return replace(reading, lost=lost, down=down, stranded_endpoints=stranded_endpoints)
 
 
 class RejectReason(Enum):

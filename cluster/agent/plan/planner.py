@@ -61,6 +61,7 @@ from cluster.model.assignment import Assignment, ClusterInfo, DirectoryEntry, No
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import Balance
+from cluster.model.nat import is_dialable
 from cluster.model.task import Attachment, Task, can_use_ipv6
 from cluster.runtime.capabilities import NET_ADMIN, granted_capabilities, needs_user_namespace
 from dataplane.access import IPV4, IPV6, LOCALHOST
@@ -176,6 +177,7 @@ def planned_records(reading: DecodedRecords) -> DecodedRecords:
         live=reading.live,
         endpoints=reading.endpoints,
         lost=reading.lost,
+        down=reading.down,
         stranded_endpoints=reading.stranded_endpoints,
         unresponsive=reading.unresponsive - reading.restarting,
         restarting=reading.restarting,
@@ -307,7 +309,11 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
     statuses[node] = TrafficStatus.ACTIVE
     pool = IPv4Network(info.gateway_pool)
     tunnels = reached = subset(_tunnels(node, reading.live, reading.lost, infos), sorted(infos))
+    probed: dict[NodeId, Address] = {}
     if info.is_ingress_encrypted:
+        # Across NAT, only a probe through WireGuard can show that a host is back.
+        down = _tunnels(node, subset(reading.down, sorted(infos)), {}, infos)
+        probed = {peer: at for peer, at in down.items() if not is_dialable(infos[peer], str(at))}
         # Whoever forwards a node's gossip can become its address, which only WireGuard tolerates.
         tunnels = _tunnels(node, dict.fromkeys(reached, ""), {}, infos)
     return _Nodes(
@@ -322,7 +328,7 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
             Peer(infos[peer].index, tunnel, info.is_ingress_encrypted and infos[peer].is_behind_nat)
             for peer, tunnel in tunnels.items()
         ),
-        encryption=_wireguard_config(info.encrypted_path_port, reached, infos),
+        encryption=_wireguard_config(info.encrypted_path_port, {**probed, **reached}, infos),
         underlay=Underlay(
             own.index,
             address,

@@ -20,13 +20,12 @@ from cluster.dispatch.messages import ManagerAddress
 from cluster.model.assignment import ClusterInfo, NodeInfo
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId
-from cluster.model.nat import may_nat_separate
+from cluster.model.nat import is_dialable, may_nat_separate
 from cluster.model.node import Finding, Severity
 from cluster.model.problems import problem
 from cluster.model.syntax.host_port import split_host_port
 from cluster.node.member.agent import Agent
 from cluster.node.member.cluster_member import ClusterMember
-from cluster.node.member.gossip_peer import is_dialable
 from cluster.node.member.host_system import HostSystem
 from dataplane.driver import PathMtus
 from dataplane.kernel.pmtu import SIZES

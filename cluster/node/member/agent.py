@@ -432,7 +432,8 @@ class Agent:
         if found is None:
             return None
         by_key = {tunnel.key: tunnel for tunnel in found.tunnels}
-        nodes = [node for node in self.info.nodes if node.tunnel_key in by_key]
+        down = self.tasks.network.reading.down  # their tunnels carry only probes
+        nodes = [it for it in self.info.nodes if it.tunnel_key in by_key and it.id not in down]
         return LocalTunnels(
             now,
             found.is_kernel,

@@ -10,7 +10,7 @@ from random import Random
 from cluster.ca.tls import TlsContexts, node_of_untrusted
 from cluster.model.assignment import ClusterInfo, NodeInfo
 from cluster.model.ids import NodeId
-from cluster.model.nat import is_in_lan
+from cluster.model.nat import is_dialable, is_in_lan
 from cluster.node.storage.config import Profile
 from cluster.node.storage.state_file import MembershipRecord
 from dataplane.driver import Driver, PeerPath
@@ -33,7 +33,7 @@ host, where a restart takes longer than a probe interval.
 LOCAL_SUSPICION_MULTIPLIER_MAX = 3
 HOST_PROBE_TIMEOUT_S = 1.0
 TUNNEL_PROBE_TIMEOUT_S = 3.5
-"""It covers two retransmissions, because a failed probe removes the tunnel that the next needs."""
+"""It covers two retransmissions, because a failed probe resets the host's connections."""
 
 
 def create_peer(
@@ -90,11 +90,6 @@ def member_entries(
         for it in info.nodes
         if it.address and it.gossip_key
     ]
-
-
-def is_dialable(node: NodeInfo, address: str) -> bool:
-    """Return whether the address in use is the node's own, and not that of a NAT router."""
-    return address in node.lan_addresses if node.is_behind_nat else address == node.address
 
 
 async def probe_host(
