@@ -2,7 +2,7 @@
 
 Every object that the driver creates carries one of these identifiers, and the driver removes no
 others. Devices, nftables tables, routing tables, rules and firewall marks of other programs are
-never modified, except for the addition of `IPTABLES_CHAIN`.
+never modified, except for the additions of `host.docker_rules`.
 """
 
 from __future__ import annotations

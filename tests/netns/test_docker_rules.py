@@ -106,6 +106,23 @@ async def test_new_docker_network_is_closed_to_tasks_without_the_daemon(
     check(site, BESIDE_CONTAINER)
 
 
+@pytest.mark.parametrize("backend", BACKENDS)
+async def test_containers_port_is_open_only_where_it_is_published(site: Lab, backend: str) -> None:
+    container, command = BESIDE_CONTAINER["container"], f"iptables-{backend}"
+    publish = "".join(
+        f"-A DOCKER -d {container.address} -o eth1 -p {it} --dport {container.port} -j ACCEPT\n"
+        f"-t nat -A PREROUTING -p {it} --dport 81 -j DNAT "
+        f"--to {container.address}:{container.port}\n"
+        for it in ipv4.PROTOCOLS
+    )
+    before = iptables(site, f"{DOCKER_20}{BRIDGE_20}{publish}-S", command)
+    await join(site)
+    published = ipv4.Destination(ipv4.NODE, 81, Source.TASK, "private", container.port)
+    check(site, {"container": container, "published": published}, Source.TASK)
+    await site.nodes[1].apply(NodePlan())
+    assert iptables(site, "-S", command) == before
+
+
 async def test_containers_stay_closed_while_docker_rebuilds_its_chains(site: Lab) -> None:
     iptables(site, DOCKER_29 + BRIDGE_29)
     await join(site)

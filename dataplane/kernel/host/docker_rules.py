@@ -44,6 +44,13 @@ _ACCEPTED = (
     f"-m devgroup --dst-group {INSIDE_GROUP:#x} -m conntrack --ctstate RELATED,ESTABLISHED,DNAT",
 )
 """Spelled as `iptables -S` prints them. From outside, only published ports and replies pass."""
+_SKIP_PORTS = (
+    f"DOCKER -m devgroup --src-group {INSIDE_GROUP:#x} -m conntrack ! --ctstate DNAT -j RETURN"
+)
+"""Leaves a task's packets for a container's own address to the policy.
+
+Before version 28, Docker accepts them for each published port, even one on 127.0.0.1.
+"""
 
 
 def changes(listing: str, interfaces: AbstractSet[str], *, is_forwarding: bool) -> list[str]:
@@ -57,6 +64,7 @@ def changes(listing: str, interfaces: AbstractSet[str], *, is_forwarding: bool) 
     lines = listing.splitlines()
     forward = [it for it in lines if it.startswith("-A FORWARD ")]
     clear = [f":{IPTABLES_CHAIN} - [0:0]", *[f"-D {_JUMP}"] * forward.count(f"-A {_JUMP}")]
+    clear += [f"-D {_SKIP_PORTS}"] * lines.count(f"-A {_SKIP_PORTS}")
     has_docker = any(" -j DOCKER" in it for it in forward)
     if not (is_forwarding and has_docker and "-P FORWARD DROP" in lines):
         return [*clear, f"-X {IPTABLES_CHAIN}"] if f"-N {IPTABLES_CHAIN}" in lines else []
@@ -69,7 +77,13 @@ def changes(listing: str, interfaces: AbstractSet[str], *, is_forwarding: bool) 
     rules += [f"{match} -j ACCEPT" for match in _ACCEPTED]
     desired = [f"-A {_JUMP}", *(f"-A {IPTABLES_CHAIN} {rule}" for rule in rules)]
     found = [it for it in lines if it.startswith((f"-A {_JUMP}", f"-A {IPTABLES_CHAIN} "))]
-    return [] if found == desired and forward[-1] == desired[0] else [*clear, *desired]
+    is_intact = found == desired and forward[-1] == desired[0]
+    # Since version 28, FORWARD has no such jump, and the rule would skip Docker's own drops.
+    if any(re.fullmatch(r"-A FORWARD -o \S+ -j DOCKER", it) for it in forward):
+        first = next((it for it in lines if it.startswith("-A DOCKER ")), "")
+        is_intact &= first == f"-A {_SKIP_PORTS}"
+        desired.append(f"-I {_SKIP_PORTS}")
+    return [] if is_intact else [*clear, *desired]
 
 
 class DockerRules:
