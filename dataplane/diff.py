@@ -223,6 +223,8 @@ class SetEgress:
     after: EgressState | None
     is_new: bool = False
     """Whether the sandbox has just been created, so that its task has resolved no names."""
+    others: int = 0
+    """The number of other running tasks whose names must be granted again at the same time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -485,11 +487,13 @@ def _policies(found: NodeState, desired: NodeState) -> list[Operation]:
 
 
 def _egress(found: NodeState, desired: NodeState) -> list[Operation]:
-    return [
+    changes = [
         SetEgress(name, found.sandboxes[name].egress, sandbox.egress)
         for name, sandbox in desired.sandboxes.items()
         if name in found.sandboxes and found.sandboxes[name].egress != sandbox.egress
     ]
+    with_names = [it for it in changes if it.after and it.after.policy.names]
+    return [replace(it, others=max(len(with_names) - 1, 0)) for it in changes]
 
 
 def _services(found: NodeState, desired: NodeState) -> list[Operation]:

@@ -36,15 +36,15 @@ def install_missing(nft: Nft, operations: Sequence[SetEgress]) -> set[str]:
     Returns:
         The IDs of the sandboxes that are done. The others need `set_egress`.
     """
-    missing = [
-        (it.sandbox, it.after, it.is_new) for it in operations if it.after and it.before is None
-    ]
+    missing = [(it, it.after) for it in operations if it.after and it.before is None]
     done: set[str] = set()
     for start in range(0, len(missing), _TABLES_PER_TRANSACTION):
         with contextlib.suppress(NftError, OSError, ValueError):
             tables = {
-                sandbox: egress_rules.replace(sandbox, state, is_running=not is_new)
-                for sandbox, state, is_new in missing[start : start + _TABLES_PER_TRANSACTION]
+                it.sandbox: egress_rules.replace(
+                    it.sandbox, state, it.others, is_running=not it.is_new
+                )
+                for it, state in missing[start : start + _TABLES_PER_TRANSACTION]
             }
             nft.run("".join(tables.values()))
             done.update(tables)
@@ -66,10 +66,12 @@ def set_egress(directory: Path, nft: Nft, operation: SetEgress) -> None:
         return
     if before is not None and before != _UNKNOWN:
         with contextlib.suppress(NftError):  # the table was modified externally, so replace it
-            nft.run(egress_rules.update(sandbox, before, after))
+            nft.run(egress_rules.update(sandbox, before, after, operation.others))
             return
     try:
-        nft.run(egress_rules.replace(sandbox, after, is_running=not operation.is_new))
+        nft.run(
+            egress_rules.replace(sandbox, after, operation.others, is_running=not operation.is_new)
+        )
     except NftError:
         sandboxes.disconnect(directory, {sandbox: {}})
         raise

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from dataplane.addressing import Address, endpoint_mac
-from dataplane.diff import SetEgress
+from dataplane.diff import SetEgress, operations
 from dataplane.dns.egress import GRANT_ADDRESS, EgressGuard
 from dataplane.egress import Destination, EgressPolicy
 from dataplane.guests import Guest
@@ -209,6 +209,25 @@ async def test_changes_keep_listed_connections_and_end_others(site: Site, addres
         assert not select.select([server], [], [], QUIET_S)[0]
     await site.apply(None)
     assert site.is_open(address)
+
+
+@pytest.mark.parametrize("before", [None, EgressState(NOTHING, 1, TASK.gateway_address)])
+async def test_time_for_grants_grows_with_the_tasks_that_need_them(
+    site: Site, before: EgressState | None
+) -> None:
+    """The sidecar needs up to half a second for each, and serves them in turn."""
+    await site.apply(None if before is None else before.policy)
+    await site.lab.nodes[1].kill()
+    tasks = [TASK.name, *map(str, range(99))]
+    found, desired = (
+        NodeState(sandboxes=dict.fromkeys(tasks, SandboxState(egress=it)))
+        for it in (before, EgressState(API, 1, TASK.gateway_address))
+    )
+    todo = [it for it in operations(found, desired) if isinstance(it, SetEgress)][:1]
+    executor = Executor(site.lab.sandbox(TASK).parent, LibraryNft(), KernelFeatures())
+    assert not netns.run_in_namespace(site.node, lambda: executor.execute(todo))
+    settling = shell(site.node, f"nft list set inet {names.egress_table(TASK.name)} settling")
+    assert "tcp timeout 1m44s" in settling
 
 
 async def test_rules_are_restored_after_another_program_empties_them(site: Site) -> None:

@@ -41,6 +41,8 @@ SETTLE_S = 5
 
 The DNS sidecar meanwhile grants the addresses that the task has cached, and TCP retransmits.
 """
+SETTLE_EACH_S = 1
+"""Additional time for each of `SetEgress.others`, because the sidecar serves the tasks in turn."""
 _FAMILIES = (IPV4, IPV6)
 _ADDRESS = {IPV4: (128, 32), IPV6: (192, 128)}
 """The offset and length, in bits, of the destination address in the network header."""
@@ -69,17 +71,17 @@ def generation(sandbox: str, state: EgressState) -> str:
     return nft.generation_chain(nft.digest("", _body(sandbox, state)))
 
 
-def replace(sandbox: str, state: EgressState, *, is_running: bool) -> str:
+def replace(sandbox: str, state: EgressState, others: int = 0, *, is_running: bool) -> str:
     """Return commands that atomically create or replace a sandbox's table.
 
     `is_running` is whether the task may already have resolved names.
     """
     table = f"inet {names.egress_table(sandbox)}"
     body = [*nft.chain_block(generation(sandbox, state), []), *_body(sandbox, state)]
-    return nft.replace_table(table, body) + (_settle(table, state) if is_running else "")
+    return nft.replace_table(table, body) + (_settle(table, state, others) if is_running else "")
 
 
-def update(sandbox: str, before: EgressState, after: EgressState) -> str:
+def update(sandbox: str, before: EgressState, after: EgressState, others: int) -> str:
     """Return commands that atomically change a table. Grants remain unless a name is removed."""
     table = f"inet {names.egress_table(sandbox)}"
     stale = ["settling", *map(denied_set, _FAMILIES)]
@@ -94,11 +96,13 @@ def update(sandbox: str, before: EgressState, after: EgressState) -> str:
         *_body(sandbox, after),
         "}\n",
     )
-    return "\n".join(lines) + _settle(table, after)
+    return "\n".join(lines) + _settle(table, after, others)
 
 
-def _settle(table: str, state: EgressState) -> str:
-    return f"add element {table} settling {{ tcp, udp }}\n" if state.policy.names else ""
+def _settle(table: str, state: EgressState, others: int) -> str:
+    timeout = f"timeout {SETTLE_S + others * SETTLE_EACH_S}s"
+    command = f"add element {table} settling {{ tcp {timeout}, udp {timeout} }}\n"
+    return command if state.policy.names else ""
 
 
 def _body(sandbox: str, state: EgressState) -> list[str]:
