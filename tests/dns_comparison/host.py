@@ -92,6 +92,8 @@ class Host:
     driver: KernelDriver
     dns: DnsController
     resolv_conf: Path
+    directory: Path
+    """The run directory of the DNS sidecar."""
 
     async def apply(self, policy: EgressPolicy | None = None) -> None:
         assert not (await self.driver.apply(plan(policy))).broken
@@ -144,7 +146,7 @@ async def host(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[Ho
     monkeypatch.setattr("dataplane.sidecar.client.start_sidecar", start_on_node)
     with tempfile.TemporaryDirectory(prefix="hw-") as directory:
         dns = DnsController(Path(directory), open_sockets, kernel=driver)
-        yield Host(site, driver, dns, resolv_conf)
+        yield Host(site, driver, dns, resolv_conf, Path(directory))
         await dns.apply(NodePlan())
         await driver.close()
         assert not await asyncio.to_thread(Path(directory, DnsClient.log_name).read_text)

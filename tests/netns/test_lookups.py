@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import select
 import socket
 
 import dns.message
 import pytest
 
+from cluster.linux.syscalls import pidfd_open
 from dataplane.egress import EgressPolicy
 from dataplane.flows import OTHER_RECORDS_PORT, Event
 from dataplane.kernel.flow_reader import FlowReader
 from dataplane.kernel.names import RESOLVER, egress_table
 from dataplane.kernel.netns import open_socket_in
+from dataplane.sidecar.spawn import kill, process_id
 from tests.dns_comparison.cases import LARGE, NAME, QUICK, Case, generate
 from tests.dns_comparison.host import TASK_WAIT_S, Host, host, looking_up
 from tests.dns_comparison.resolver import DOMAIN, Resolver
@@ -71,3 +75,24 @@ async def test_connection_survives_changes_and_repairs_after_many_other_answers(
             server.settimeout(TASK_WAIT_S)
             assert server.recv(1) == b"a"
             assert host.site.is_open(PUBLIC[0])
+
+
+async def test_connection_survives_a_repair_after_the_sidecar_has_crashed(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dataplane.kernel.rules.egress_rules.SETTLE_S", 30)  # for slow machines
+    policy = EgressPolicy((f"*.{DOMAIN}:{PORT}",))
+    assert await host.compare(Case((Resolver(),), names=(NAME,))) == 1
+    await host.apply(policy)
+    for _ in plan(policy).sandboxes:  # each check copies the lookups of one
+        await host.apply(policy)
+    with host.site.connection(PUBLIC[0]) as (client, server):
+        (control,) = host.directory.glob("*.sock")
+        with os.fdopen(pidfd_open(process_id(control))) as exited:
+            kill(control)
+            assert select.select([exited], [], [], TASK_WAIT_S)[0]
+        shell(host.site.node, "nft flush ruleset")
+        await host.driver.invalidate()
+        await host.apply(policy)
+        client.send(b"a")
+        assert server.recv(1) == b"a"

@@ -76,6 +76,8 @@ class DnsController(SidecarController):
         self._kernel = kernel
         self._granted: Mapping[str, object] = {}
         """The policy and revision for which the sidecar has made each sandbox's grants."""
+        self._copies: dict[str, Lookups] = {}
+        """The lookups that a new sidecar needs to repeat those grants, stalest first."""
         self._leases: Mapping[str, PlannedLease] = {}
         self._sent_leases: Mapping[str, PlannedLease] = {}
         self._desired: tuple[Names | None, bool] = (None, False)
@@ -140,6 +142,7 @@ class DnsController(SidecarController):
     def _update(self, client: DnsClient, names: Names, sent: Names | None) -> None:
         if names == sent:
             status = client.status()
+            self._copy_lookups(client)
         else:
             self._sender.set(names)
             status = client.set_names(self._sender)
@@ -152,6 +155,17 @@ class DnsController(SidecarController):
             self._serve(client, sorted(missing))
             status = client.status()
         self._status = status
+        self._copies = {key: it for key, it in self._copies.items() if key in self._granted}
+        if sent is None:
+            for sandbox_id, lookups in self._copies.items():
+                client.restore(sandbox_id, lookups)
+
+    def _copy_lookups(self, client: DnsClient) -> None:
+        """Copy the lookups of the restricted sandbox whose turn it is, in case of a crash."""
+        if due := [*(self._granted.keys() - self._copies.keys()), *self._copies]:
+            resolved = client.lookups(due[0]).resolved
+            self._copies.pop(due[0], None)
+            self._copies[due[0]] = Lookups(resolved)
 
     def _update_grants(self, client: DnsClient, names: Names, done: Mapping[str, object]) -> None:
         """Make the sidecar repeat the grants of each sandbox whose policy or rules have changed."""
