@@ -8,6 +8,7 @@ managers authorize.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 
 from cluster.images.catalog import Entry
@@ -32,6 +33,14 @@ class SpareStore(ImageStore):
     def blobs_of(self, entry: Entry, *, with_layers: bool) -> set[str]:  # noqa: ARG002
         """Return all blobs of an image, because it has no unpacked layers to replace any."""
         return super().blobs_of(entry, with_layers=True)
+
+    def size_bytes(self) -> int:
+        """Return the total size of the blobs. This blocks."""
+        total = 0
+        for path in (self.directory / "blobs").glob("*/*"):
+            with contextlib.suppress(FileNotFoundError):  # collected meanwhile
+                total += path.stat().st_size
+        return total
 
 
 class _PackedLayers(Layers):

@@ -26,6 +26,7 @@ from cluster.api.http.request import API_VERSION, API_VERSION_MIN, json_response
 from cluster.api.http.routes import RouteTable
 from cluster.api.swarm.tls_info import desired_tls_info
 from cluster.images.inventory import total_bytes
+from cluster.images.spares import SpareStore
 from cluster.model.node import Feature, Role, go_architecture
 from cluster.model.version import docker_version
 
@@ -222,10 +223,12 @@ async def disk_usage(backend: LocalNode, request: web.Request) -> web.Response:
     types = request.query.getall("type", ["image", "volume"])
     with SCANS.of(request).held(request):
         images = await asyncio.to_thread(backend.images.stored) if "image" in types else []
+        spares = SpareStore(backend.images)
+        spare_bytes = await asyncio.to_thread(spares.size_bytes) if "image" in types else 0
         volumes = await _volumes(backend) if "volume" in types else []
     return json_response(
         {
-            "LayersSize": total_bytes(images),
+            "LayersSize": total_bytes(images) + spare_bytes,
             "Images": await summarize(backend.images, images),
             "Containers": [],
             "Volumes": volumes,

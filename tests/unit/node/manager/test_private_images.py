@@ -152,6 +152,17 @@ async def test_spare_is_released_only_during_disk_pressure(
         await wait_until(lambda: complete_images(manager.spares, [digest]))
 
 
+async def test_disk_usage_includes_spares(manager: Manager) -> None:
+    digest = (await add(manager.images, text_layer("secret"))).digest
+    async with manager.keeping(digest), serving(manager) as api:
+        await wait_until(manager.spares.stored)
+        await asyncio.to_thread(GarbageCollector(manager.images).prune, lambda _: True)
+        usage = await api.get("/system/df")
+        blobs = (manager.spares.directory / "blobs").glob("*/*")
+        assert usage["LayersSize"] == sum(it.stat().st_size for it in blobs) > 0
+        assert usage["Images"] == []
+
+
 async def test_protection_from_before_a_crash_ends(manager: Manager, tmp_path: Path) -> None:
     digest = f"sha256:{'1' * 64}"
     record = tmp_path / private_images.RECORD_FILE
