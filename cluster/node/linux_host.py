@@ -17,7 +17,7 @@ from cluster.images.peers.provider import ClusterImages
 from cluster.model.assignment import ClusterInfo, HttpsInfo
 from cluster.model.faults import FaultBoard
 from cluster.model.node import Finding, ListeningPort, NodeDescription, ResourceSample
-from cluster.node.doctor.firewall_checks import InputRulesMonitor, check_firewall
+from cluster.node.doctor.firewall_checks import FirewallMonitor, check_firewall
 from cluster.node.doctor.host_checks import check_before_joining, check_host
 from cluster.node.doctor.task_network_checks import check_task_network
 from cluster.node.member import conditions, description
@@ -113,7 +113,7 @@ class LinuxHost:
         board: FaultBoard,
     ) -> None:
         if self._namespace is None:
-            await InputRulesMonitor(device).run(served, board)
+            await FirewallMonitor(device).run(served, board)
 
     def create_runtime(self, images: ClusterImages, mounts: TaskMounts) -> Runtime:
         return SupervisedRuntime(

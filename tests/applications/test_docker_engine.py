@@ -108,6 +108,7 @@ def test_tasks_and_containers_reach_only_published_ports_of_each_other(
     pid = engine.docker("inspect --format {{.State.Pid}} public")
     wait_for_both_replicas(w1, f"/proc/{pid}/ns/net", f"{w1.address}:8080")
     assert fetch(w1, task, f"{w1.address}:8081") == "public"
+    assert_loopback_port_is_closed(w1, engine, task)
 
     w1.run("iptables-nft -I DOCKER-USER -p tcp --dport 9000 -j REJECT")
     engine.stop()
@@ -115,6 +116,13 @@ def test_tasks_and_containers_reach_only_published_ports_of_each_other(
     assert fetch(w1, task, f"{m1.address}:9000") == ""
     w1.run("iptables-nft -D DOCKER-USER 1")
     wait_for_traffic(lab)
+
+
+def assert_loopback_port_is_closed(node: Node, engine: DockerEngine, task: str) -> None:
+    engine.serve("local", "-p 127.0.0.1:8082:80")
+    wait_until("the host reaches it", lambda: fetch(node, HOST_NAMESPACE, "127.0.0.1:8082"))
+    address = engine.docker("inspect -f {{.NetworkSettings.Networks.bridge.IPAddress}} local")
+    wait_until("the task does not", lambda: not fetch(node, task, address, timeout_s=1))
 
 
 def vip(manager: Node) -> str:
@@ -139,6 +147,21 @@ def test_container_joins_a_network_as_the_guide_says(lab: Lab, engine: DockerEng
         address = w1.hivewire("network attachments --format {{.Address}}")
         assert fetch(w1, task_namespace(lab), f"--retry 5 --retry-connrefused {address}") == "db"
     w1.hivewire("network detach db")
+
+
+@pytest.mark.remedy("firewall-blocks")
+def test_managers_show_a_drop_by_interface(lab: Lab, engine: DockerEngine) -> None:
+    m1, w1 = lab.nodes
+    engine.start()
+    wait_for_traffic(lab)
+    wait_until_ended(m1, "firewall-blocks")
+    w1.run("iptables-nft -I DOCKER-USER -i eth0 ! -s 198.51.100.7 -j DROP")
+    assert not lab.answers(w1, 8080)
+    with remedied(m1, "firewall-blocks", "Run `hivewire doctor` on w1"):
+        remedy = wait_for_remedy(w1, "firewall", "clients of 8080/tcp")
+        w1.run(remedy.text.partition("As root: ")[2])
+    wait_for_traffic(lab)
+    w1.run("iptables-nft -F DOCKER-USER")
 
 
 @pytest.mark.remedy("firewall-blocks")

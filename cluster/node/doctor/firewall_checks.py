@@ -1,7 +1,8 @@
 """Compares what the host's firewall denies with what clients can reach.
 
 The kernel forwards most clients of published ports, so the firewall's input rules never see them.
-Those rules do apply to the clients that the proxy serves. Either can surprise an operator.
+Those rules do apply to the clients that the proxy serves. Either can surprise an operator, and so
+can a forward rule that was meant for Docker's containers.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from cluster.model.node import Finding, Severity
 from cluster.node.member.addresses import Interfaces, device_of
 from dataplane.access import IPV4
 from dataplane.addressing import Address
+from dataplane.kernel.host.firewalls import remedy_beside_docker
+from dataplane.kernel.host.forward_rules import Connection, find_dropped, typical_connections
 from dataplane.kernel.host.input_rules import CLIENTS, Probe, find_denied, rules_version
 from dataplane.kernel.host.uplink import node_addresses
 from dataplane.plan import NodePlan, Protocol
@@ -33,24 +36,34 @@ _POLL_MAX_S = 45.0
 def check_firewall(hostname: str, plan: NodePlan, info: ClusterInfo, device: str) -> list[Finding]:
     """Return findings on the ports of a node that runs as root. This blocks."""
     interfaces = node_addresses()
-    probes, device = _plan_probes(plan, info, device, interfaces)
+    probes, connections, device = _plan_probes(plan, info, device, interfaces)
     try:
         denied = find_denied(probes, device, interfaces)
+        dropped = find_dropped(connections, device, interfaces)
     except OSError as error:
         text = f"unknown whether its input rules deny published ports: {error}"
         return [Finding(hostname, "firewall", Severity.OK, text)]
-    return [Finding(hostname, "firewall", Severity.WARNING, it) for it in surprises(probes, denied)]
+    texts = list(surprises(probes, denied))
+    if dropped:
+        texts.append(
+            f"the firewall's forward rules drop {', '.join(dropped[:PORTS_SHOWN_MAX])} on "
+            f"{device}. If that is intended, set the service label hivewire.port.PORT.from or "
+            "hivewire.egress. Otherwise, exempt the interfaces hv* and vx-ing, also in your saved "
+            "rules. This command exempts them from all rules in DOCKER-USER, if the drop is there. "
+            f"As root: {remedy_beside_docker('iptables', 'DOCKER-USER')}"
+        )
+    return [Finding(hostname, "firewall", Severity.WARNING, it) for it in texts]
 
 
-class InputRulesMonitor:
-    """Reports a fault while the firewall blocks clients that the proxy serves.
+class FirewallMonitor:
+    """Reports a fault while the firewall blocks the proxy's clients or typical connections.
 
     Probing takes several processes, so it is repeated only if the rules or the ports have changed.
     """
 
     def __init__(self, device: str) -> None:
         self._device = device
-        self._probed: tuple[int, set[Probe], str] | None = None
+        self._probed: tuple[int, set[Probe], list[Connection], str] | None = None
         self._is_blocking = False
 
     async def run(
@@ -72,14 +85,16 @@ class InputRulesMonitor:
 
     def _check(self, plan: NodePlan, info: ClusterInfo) -> bool:
         try:
-            if not (plan.ports or info.https) or (version := rules_version()) is None:
+            has_traffic = plan.ports or plan.sandboxes or info.https
+            if not has_traffic or (version := rules_version()) is None:
                 return False
             interfaces = node_addresses()
-            probes, device = _plan_probes(plan, info, self._device, interfaces)
+            probes, connections, device = _plan_probes(plan, info, self._device, interfaces)
             proxied = {probe for probe, is_forwarded in probes.items() if not is_forwarded}
-            if self._probed != (version, proxied, device):
-                self._is_blocking = bool(find_denied(proxied, device, interfaces))
-                self._probed = (version, proxied, device)
+            if self._probed != (version, proxied, connections, device):
+                denied = find_denied(proxied, device, interfaces)
+                self._is_blocking = bool(denied or find_dropped(connections, device, interfaces))
+                self._probed = (version, proxied, connections, device)
         except OSError:
             return False  # `check_firewall` shows the error
         return self._is_blocking
@@ -87,8 +102,8 @@ class InputRulesMonitor:
 
 def _plan_probes(
     plan: NodePlan, info: ClusterInfo, device: str, interfaces: Interfaces
-) -> tuple[dict[Probe, bool], str]:
-    """Return the `served_ports` of the interface at which clients arrive, and its name.
+) -> tuple[dict[Probe, bool], list[Connection], str]:
+    """Return the `served_ports`, typical connections and name of the clients' interface.
 
     That is assumed to be the interface of the default route, or else `device`.
     """
@@ -102,7 +117,8 @@ def _plan_probes(
         if address.version == IPV4 or info.serves_ipv6
         for probe, is_forwarded in served_ports(plan, info, address)
     }
-    return probes, device
+    connections = list(typical_connections(plan, addresses[IPV4])) if IPV4 in addresses else []
+    return probes, connections, device
 
 
 def served_ports(

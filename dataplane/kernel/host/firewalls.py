@@ -153,7 +153,7 @@ def _iptables_conflicts(firewall: _Firewall, program: str, *, is_member: bool) -
     owner = f"the {dropping or 'FORWARD'} chain of {program}"
     if any(chain == "FORWARD" and to.startswith("DOCKER") for chain, to in firewall.unconditional):
         if dropping != _POLICY:
-            return [_finding(owner, _remedy_beside_docker(program, dropping))]
+            return [_finding(owner, remedy_beside_docker(program, dropping))]
         missing = (
             "Docker drops forwarded packets, and the daemon has not added its exception. If this "
             f"lasts, read the error in the daemon's log. It needs {program} and a kernel module. "
@@ -169,7 +169,7 @@ def _iptables_conflicts(firewall: _Firewall, program: str, *, is_member: bool) -
     return [_finding("ufw", f"{_for_each_match(edit)}; ufw reload")]
 
 
-def _remedy_beside_docker(program: str, dropping: str) -> str:
+def remedy_beside_docker(program: str, dropping: str) -> str:
     """Return a command that leads to `docker_rules`. An ACCEPT would open Docker's containers."""
     if dropping.startswith("ufw"):
         return "ufw default deny routed && ufw reload"

@@ -15,7 +15,7 @@ import shutil
 import socket
 import struct
 import subprocess
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from ipaddress import ip_address, ip_network
 
@@ -29,6 +29,7 @@ from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.rules.nftables import CommandNft, NftError, find_nft, shortened
 
+Endpoint = tuple[Address, int]
 Probe = tuple[Address, str, int]
 """One of the host's addresses, `tcp` or `udp`, and a port number."""
 CLIENTS: Mapping[int, Address] = {
@@ -40,14 +41,6 @@ COMMAND_TIMEOUT_S = 5.0
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 _IPTABLES = ("iptables-nft", "ip6tables-nft", "iptables-legacy", "ip6tables-legacy")
 _NFPROTO_INET = 1
-_RECORDERS = "".join(
-    f"table inet {TABLE} {{\n"
-    f"set {name} {{ type nf_proto . inet_proto . inet_service; flags dynamic; }}\n"
-    f"chain {name} {{ type filter hook input priority {priority};\n"
-    f"add @{name} {{ meta nfproto . meta l4proto . th dport }}\n}}\n}}\n"
-    for name, priority in (("entered", -1_000_000), ("passed", 1_000_000))
-)
-"""Chains before and after all other input chains, which note the packets that they see."""
 _KEY = struct.Struct("!B3xB3xH2x")
 """An element of a recorder's set."""
 
@@ -63,10 +56,53 @@ def find_denied(probes: Collection[Probe], device: str, others: Collection[str])
     Raises:
         OSError: If the rules cannot be copied, for example because they refer to an ipset.
     """
+    if not probes:
+        return set()
+    rules = recorders("input", "meta nfproto . meta l4proto . th dport")
+    denied = run_in_copy({device, *others}, rules, lambda opened: _send(probes, device, opened))
+    return {
+        it for it in probes if _KEY.pack(rt.family_of(it[0]), _PROTOCOLS[it[1]], it[2]) in denied
+    }
+
+
+def recorders(hook: str, key: str) -> str:
+    """Return chains before and after all others of a hook, which note the `key` of each packet."""
+    return "".join(
+        f"table inet {TABLE} {{\n"
+        f"set {name} {{ typeof {key}; flags dynamic; }}\n"
+        f"chain {name} {{ type filter hook {hook} priority {priority};\n"
+        f"add @{name} {{ {key} }}\n}}\n}}\n"
+        for name, priority in (("entered", -1_000_000), ("passed", 1_000_000))
+    )
+
+
+def run_in_copy(
+    devices: Collection[str], own_rules: str, send: Callable[[Mapping[str, int]], None]
+) -> set[bytes]:
+    """Return the keys of the packets that a copy of the host's rules drops, or raise OSError.
+
+    Args:
+        devices: Names of the TUN devices to create.
+        own_rules: Commands for nft that include `recorders`.
+        send: Configures the devices and writes the packets, given the descriptors by name.
+    """
+
+    def run() -> set[bytes]:
+        with ExitStack() as stack:
+            opened: dict[str, int] = {}
+            for name in {*devices} - {"lo"}:
+                opened[name] = tuntap.open_device(name, tuntap.Mode.TUN)
+                stack.callback(os.close, opened[name])
+            for command, text in rules:
+                _run(command, text)
+            netns.write_sysctl("net/netfilter/nf_conntrack_checksum", "0")
+            (find_nft() or CommandNft()).run(own_rules)
+            send(opened)  # a write returns after all hooks have run
+            return _recorded("entered") - _recorded("passed")
+
     try:
-        if not probes or not (rules := _read_rules()):
-            return set()
-        return netns.run_in_new_namespace(lambda: _probe(rules, probes, device, others))
+        rules = _read_rules()
+        return netns.run_in_new_namespace(run) if rules else set()
     except (subprocess.TimeoutExpired, NftError) as error:
         raise OSError(str(error)) from error
 
@@ -116,32 +152,16 @@ def _run(command: Sequence[str], text: str = "") -> str:
     return done.stdout
 
 
-def _probe(
-    rules: Sequence[tuple[Sequence[str], str]],
-    probes: Collection[Probe],
-    device: str,
-    others: Collection[str],
-) -> set[Probe]:
-    with ExitStack() as stack, Channel() as channel:
-        devices: dict[str, int] = {}
-        for name in {device, *others} - {"lo"}:
-            devices[name] = tuntap.open_device(name, tuntap.Mode.TUN)
-            stack.callback(os.close, devices[name])
+def _send(probes: Collection[Probe], device: str, opened: Mapping[str, int]) -> None:
+    with Channel() as channel:
         index = socket.if_nametoindex(device)
         channel.request(rt.set_link(socket.if_nametoindex("lo")), rt.set_link(index))
         for address in {address for address, _, _ in probes}:
             route = rt.set_route(ip_network(CLIENTS[address.version]), index=index)
             channel.request(rt.set_address(index, address, address.max_prefixlen), route)
-        for command, text in rules:
-            _run(command, text)
-        netns.write_sysctl("net/netfilter/nf_conntrack_checksum", "0")
-        (find_nft() or CommandNft()).run(_RECORDERS)
-        for probe in probes:
-            os.write(devices[device], _first_packet(*probe))  # returns after all hooks have run
-        denied = _recorded("entered") - _recorded("passed")
-    return {
-        it for it in probes if _KEY.pack(rt.family_of(it[0]), _PROTOCOLS[it[1]], it[2]) in denied
-    }
+    for address, protocol, port in probes:
+        client = CLIENTS[address.version], 49_152
+        os.write(opened[device], packet(client, (address, port), protocol))
 
 
 def _recorded(name: str) -> set[bytes]:
@@ -150,14 +170,17 @@ def _recorded(name: str) -> set[bytes]:
     return {element.key for element in dumps.read_elements(dump)}
 
 
-def _first_packet(address: Address, protocol: str, port: int) -> bytes:
-    """Return a TCP SYN or an empty UDP datagram, without a checksum of its own."""
-    rest = struct.pack("!8xHH4x", 0x5002, 0xFFFF) if protocol == "tcp" else struct.pack("!H2x", 8)
-    payload = struct.pack("!HH", 49_152, port) + rest
-    ends = CLIENTS[address.version].packed + address.packed
-    if address.version == IPV6:
+def packet(
+    source: Endpoint, target: Endpoint, protocol: str, ip_id: int = 0, *, is_reply: bool = False
+) -> bytes:
+    """Return a TCP SYN, its SYN-ACK or an empty UDP datagram, without a checksum of its own."""
+    tcp = struct.pack("!4xIHH4x", is_reply, 0x5012 if is_reply else 0x5002, 0xFFFF)
+    rest = tcp if protocol == "tcp" else struct.pack("!H2x", 8)
+    payload = struct.pack("!HH", source[1], target[1]) + rest
+    ends = source[0].packed + target[0].packed
+    if target[0].version == IPV6:
         return (
             struct.pack("!IHBB", 6 << 28, len(payload), _PROTOCOLS[protocol], 64) + ends + payload
         )
-    head = struct.pack("!BxH4xBB", 0x45, 20 + len(payload), 64, _PROTOCOLS[protocol])
+    head = struct.pack("!BxHH2xBB", 0x45, 20 + len(payload), ip_id, 64, _PROTOCOLS[protocol])
     return head + (-int.from_bytes(head + ends) % 0xFFFF).to_bytes(2) + ends + payload
