@@ -86,6 +86,10 @@ _HELP: Mapping[str, str] = {
     "volume": "Manage volumes.",
 }
 """First line of each command's help, repeated here so that `hivewire --help` imports no command."""
+_YOUNG_OBJECTS_MAX = 50_000
+"""Net allocations that trigger a garbage collection. With CPython's default of 700, a command's
+imports cause dozens of collections that find almost nothing.
+"""
 
 
 def _check_platform(platform: str, command: str) -> None:
@@ -112,6 +116,7 @@ class _Commands(click.Group):
         return command if isinstance(command, click.Command) else None
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        gc.set_threshold(_YOUNG_OBJECTS_MAX)
         return super().parse_args(ctx, translate_flags(self, ctx, args))
 
     def resolve_command(

@@ -13,7 +13,6 @@ import socket
 import ssl
 import threading
 from contextlib import suppress
-from hashlib import sha256
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -45,6 +44,8 @@ def resolve_host(host: str, context: str) -> tuple[str, Path | None]:
     context = context or os.environ.get("DOCKER_CONTEXT") or "default"
     if host or context == "default":
         return host or f"unix://{default_api_socket()}", None
+    from hashlib import sha256  # noqa: PLC0415  (slow import)
+
     store, key = _docker_directory() / "contexts", sha256(context.encode()).hexdigest()
     try:
         meta = decode((store / "meta" / key / "meta.json").read_bytes())

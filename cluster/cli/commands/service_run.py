@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import secrets
+import os
 import signal
 import sys
 from functools import partial
@@ -75,7 +75,7 @@ def run(
     changes: dict[str, object] = {key: value for key, value in optional.items() if value}
     changes |= {"Args": command, "Env": environment(env, has_tty=has_tty)}
     changes |= {"TTY": has_tty, "OpenStdin": interactive}
-    job = f"{parent.text('Name')[:_PREFIX_LENGTH_MAX]}-run-{secrets.token_hex(4)}"
+    job = f"{parent.text('Name')[:_PREFIX_LENGTH_MAX]}-run-{os.urandom(4).hex()}"
     spec = derived_job(parent, job, changes, is_read_only=volumes == "read-only")
     # The output goes only to this client. Read-only users could read a log.
     spec["TaskTemplate"] = {
