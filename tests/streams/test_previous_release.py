@@ -33,7 +33,7 @@ def test_service_run_is_refused_and_its_remedy_works(tmp_path: Path) -> None:
         stack.callback(stop, layout)
         assert previous_release.RELEASE in run("version").stdout
         run("service create --name db --constraint node.role==worker host sleep 999")
-        assert "the manager is too old" in run("service run db true").stderr
+        assert "too old for `service run`" in run("service run db true").stderr
         refused = run("service run --volumes read-only db true")
         assert refused.returncode == 1
         assert "use `hivewire exec`" in refused.stderr

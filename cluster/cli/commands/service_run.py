@@ -83,10 +83,13 @@ def run(
         "LogDriver": {"Name": "none"},
     }
     stops_parent = daemon.post("/services/create", {"dryRun": "true"}, spec).get("StopsParent")
-    if stops_parent is not False and not volumes:
-        doubt = "" if stops_parent else "the manager is too old to report whether "
+    if stops_parent is None:
         raise CliError(
-            f"failed to run the command: {doubt}{name} has a volume that allows only one writer. "
+            "the manager is too old for `service run`: upgrade all nodes, or use `hivewire exec`"
+        )
+    if stops_parent and not volumes:
+        raise CliError(
+            f"failed to run the command: {name} has a volume that allows only one writer. "
             "Use `--volumes read-only`, `--volumes exclusive` to stop the service meanwhile, or "
             "`hivewire exec`"
         )

@@ -188,7 +188,8 @@ async def test_run_refuses_to_be_a_second_writer(
     if not is_reported:
         monkeypatch.setattr("cluster.api.swarm.services.consent_fields", Mock(return_value={}))
     await shell.run("service", "create", "-d", "--name=db", "--mount=src=data,dst=/d", "host", "db")
-    assert "--volumes read-only" in await shell.run("service", "run", "db", "--", "ls", code=1)
+    refusal = await shell.run("service", "run", "db", "--", "ls", code=1)
+    assert ("--volumes read-only" in refusal) == is_reported  # an old manager rejects that too
     assert set(specs(shell)) == {"db"}
     if not is_reported:
         await shell.run("service", "create", "-d", "--name=web", "host", "web")
