@@ -105,7 +105,12 @@ RELEASE_SUITES = {
         "Installation with SSH and Ansible, and an upgrade under load (root)",
         "setup-test",
         f"{_PYTEST} tests/machines {_SHOW_LOGS} --ignore tests/machines/test_life_cycle.py "
-        "--ignore tests/machines/test_sites.py",
+        "--ignore tests/machines/test_sites.py --ignore tests/machines/package_upgrade",
+    ),
+    "upgrade": Suite(
+        "The previous release's package on three hosts, upgraded under load (root)",
+        "setup-tutorial setup-fresh",
+        f"{_PYTEST} tests/machines/package_upgrade {_SHOW_LOGS}",
     ),
     "life-cycle": Suite(
         "The Django tutorial, from fresh servers to a restored database (root)",

@@ -145,7 +145,7 @@ class Site:
     @contextmanager
     def server(self, name: str, system: Path | None = None) -> Generator[Host]:
         """Run a host on which `hivewire machine` can build the package, because pip has wheels."""
-        python = _system_python(system or Path("/"))
+        python = system_python(system or Path("/"))
         wheels = self._shared / f"wheels-{python}"
         if not wheels.exists():
             tags = ("manylinux_2_28", "manylinux_2_17", "manylinux2014")  # as in the recipe
@@ -197,28 +197,39 @@ def running_site(directory: Path) -> Generator[Site]:
             yield site
 
 
-def _system_python(root: Path) -> str:
+def system_python(root: Path) -> str:
+    """Return the version of the Python in a root file system, such as `3.11`."""
     return (root / "usr/bin/python3").resolve().name.removeprefix("python")
+
+
+def download_packages(debs: Path, *names: str) -> None:
+    """Download the packages and dependencies that the real host lacks into a new directory."""
+    (debs / "partial").mkdir(parents=True)
+    _output(
+        "apt-get", "install", "-qq", "--download-only", "--no-install-recommends",
+        f"-oDir::Cache::archives={debs}", "-oDebug::NoLocking=1", "-oAPT::Sandbox::User=root",
+        *names,
+    )  # fmt: skip
+
+
+def unpack_packages(debs: Path, root: Path) -> None:
+    """Add the files of the packages in a directory to a root file system."""
+    unpack = 'dpkg --fsys-tarfile "$0" | tar -x --keep-directory-symlink -C "$1"'
+    for deb in debs.glob("*.deb"):
+        _output("sh", "-c", unpack, deb, root)
 
 
 def _make_layers(layer: Path, tools: Path, debs: Path) -> None:
     """Put the files of every test host in `layer`, and the packages that we lack in `tools`."""
-    python = _system_python(Path("/"))
+    python = system_python(Path("/"))
     build = ["make", "-s", "package", f"PYTHONS={python}", "FORMATS=deb", f"DIST={layer}{PACKAGES}"]
-    for directory in (debs / "partial", layer / "etc/ssh"):
-        directory.mkdir(parents=True)
+    (layer / "etc/ssh").mkdir(parents=True)
     for name in ("bin", "sbin", "lib"):  # a directory would hide the host's symlink
         (tools / "usr" / name).mkdir(parents=True)
         (tools / name).symlink_to(f"usr/{name}")
     with subprocess.Popen(build, cwd=CHECKOUT) as building:
-        _output(
-            "apt-get", "install", "-qq", "--download-only", "--no-install-recommends",
-            f"-oDir::Cache::archives={debs}", "-oDebug::NoLocking=1", "-oAPT::Sandbox::User=root",
-            *_TOOLS,
-        )  # fmt: skip
-        unpack = 'dpkg --fsys-tarfile "$0" | tar -x --keep-directory-symlink -C "$1"'
-        for deb in debs.glob("*.deb"):
-            _output("sh", "-c", unpack, deb, tools)
+        download_packages(debs, *_TOOLS)
+        unpack_packages(debs, tools)
     assert building.returncode == 0
     shutil.copytree(CHECKOUT / "deploy", f"{layer}{DEPLOY}")
     for name, text in _FILES.items():

@@ -71,6 +71,7 @@ def build_package(directory: Path, python: str) -> Path:
     environment = os.environ | {
         "PATH": f"{sys.prefix}/bin:{os.environ['PATH']}",
         "PYTHONPATH": str(directory),
+        "FORMATS": "deb",
         "GIT_DIR": str(CHECKOUT / ".git"),
     }
     subprocess.run(["deploy/package/build", python], cwd=directory, env=environment, check=True)

@@ -18,7 +18,7 @@ from tests.e2e.lab import wait_until
 
 POLL_S = 2.0
 """Each run of `doctor` probes the kernel and all other nodes."""
-_OF_THE_TEST_HOST = ("encrypted networks use userspace WireGuard", "not synchronized")
+OF_THE_TEST_HOST = ("encrypted networks use userspace WireGuard", "not synchronized")
 """The starts of the warnings about the kernel that all nodes of a test share."""
 
 
@@ -52,7 +52,7 @@ def findings(node: Host) -> list[tuple[str, str]]:
     return [
         (it.text("Check"), it.text("Text"))
         for it in found
-        if it.text("Severity") != "ok" and not it.text("Text").startswith(_OF_THE_TEST_HOST)
+        if it.text("Severity") != "ok" and not it.text("Text").startswith(OF_THE_TEST_HOST)
     ]
 
 

@@ -1,0 +1,1 @@
+"""Upgrades the package of the previous release on three hosts, under load."""
