@@ -285,6 +285,8 @@ class ClusterInfo:
     """Each network with attach constraints, and the indexes of the nodes that meet them."""
     level: int = 0
     """The cluster's protocol level (see `cluster.model.protocol_level`)."""
+    reports_nat: bool = False
+    """Whether `nodes` tells which are behind NAT. A manager of 0.4.0 does not."""
 
     @property
     def ingress_mtu(self) -> int | None:

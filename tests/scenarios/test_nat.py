@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
 from cluster.api.dashboard.sampling import Totals, read_links
+from cluster.dispatch.snapshot_view import cluster_info
+from cluster.model.assignment import ClusterInfo
 from cluster.model.node import GOSSIP_PORT
+from cluster.state.snapshot import Snapshot
 from deploy.demo.traffic import PORT
 from tests.clusters.simulated import SimulatedCluster, SimulatedNode
 from tests.simulator.launcher import simulated
@@ -118,6 +123,24 @@ def test_home_host_joins_a_manager_that_advertises_a_private_address(world: Worl
     in_cloud(world, "m1", 11)
     world.add_machine("h1", "192.168.1.11", Nat("home", HOME))
     assert_healthy(form(world))
+
+
+@simulated
+def test_doctor_only_warns_if_an_old_manager_does_not_report_nat(world: World) -> None:
+    def as_in_previous_release(snapshot: Snapshot) -> ClusterInfo:
+        info = cluster_info(snapshot)
+        nodes = tuple(replace(it, is_behind_nat=False, lan_addresses=()) for it in info.nodes)
+        return replace(info, nodes=nodes, reports_nat=False)
+
+    world.add_machine("m1")
+    world.add_machine("h1", "192.168.1.11", Nat("home", HOME))
+    with patch("cluster.dispatch.snapshot_view.cluster_info", as_in_previous_release):
+        cluster = form(world)
+        world.converge(lambda: unreached(world))
+        assert "until all managers are upgraded" in cluster["m1"].hivewire("doctor")
+    cluster["m1"].stop_daemon()
+    cluster["m1"].start_daemon()
+    assert_healthy(cluster)
 
 
 @pytest.mark.slow

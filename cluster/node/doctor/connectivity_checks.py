@@ -83,11 +83,21 @@ async def check_cluster(member: ClusterMember, system: HostSystem) -> list[Findi
             continue
         results = [diagnose_member(node, views.get(node.id)), *clocks.result().get(node.id, ())]
         if node.id in alive:
-            results += diagnose_stream(node, is_open=streams.result().get(node.id, True))
-            results += diagnose_path(node, paths, agent.info.data_path_port, device)
+            probes = diagnose_stream(node, is_open=streams.result().get(node.id, True))
+            probes += diagnose_path(node, paths, agent.info.data_path_port, device)
+            results += [_allow_for_unknown_nat(it, agent.info) for it in probes]
             results += diagnose_tunnel(node, tunnels, agent.info.encrypted_path_port)
         found += summarize(node.hostname, results)
     return found
+
+
+def _allow_for_unknown_nat(result: CheckResult, info: ClusterInfo) -> CheckResult:
+    """Reduce an error that NAT may explain to a warning, so that it stops no `machine upgrade`."""
+    check, severity, text = result
+    if severity is Severity.OK or info.reports_nat or not info.is_ingress_encrypted:
+        return result
+    advice = "Across NAT, ignore this until all managers are upgraded"
+    return check, Severity.WARNING, f"{text}. {advice}"
 
 
 def _across_nat(info: ClusterInfo, own: NodeId, views: Mapping[str, MemberView]) -> set[int]:

@@ -668,6 +668,7 @@ cluster.model.assignment.ClusterInfo:
   level: [int, true, null]
   node_addresses: [vartuple(str), true, null]
   nodes: [vartuple(NodeInfo), true, null]
+  reports_nat: [bool, true, null]
   serves_ipv6: [bool, true, null]
 cluster.model.assignment.DirectoryEntry:
   aliases: [vartuple(str), true, null]
