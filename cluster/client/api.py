@@ -161,7 +161,7 @@ class Client:
         connection = self._pool.take()
         may_repeat = connection is not None and method == "GET"
         connection = connection or self._connect()
-        response = None
+        response: http.client.HTTPResponse | None = None
         try:
             try:
                 response = self._send(connection, method, path, query, body=body, headers=headers)
@@ -180,7 +180,7 @@ class Client:
         ) as error:
             raise self._connection_lost(error) from error
         finally:
-            if response and _is_complete(response, body):
+            if response is not None and _is_complete(response, body):
                 self._pool.put(connection)
             else:
                 connection.close()
