@@ -93,7 +93,11 @@ class NodeCall:
         ):
             raise UnavailableError(f"node {self._node} did not send a valid response")
         fields = ((name.decode(), value.decode("latin-1")) for name, value in head.headers)
-        return head.status_code, {name: value for name, value in fields if value.isprintable()}
+        headers = {name: value for name, value in fields if value.isprintable()}
+        # RFC 9112, section 6.3. A client's next request would wait for the rest of this response.
+        if "content-length" in headers and "transfer-encoding" in headers:
+            raise UnavailableError(f"node {self._node} sent a response of ambiguous length")
+        return head.status_code, headers
 
     async def body_untrusted(self) -> AsyncGenerator[bytes]:
         """Yield the chunks of the response body, or of the raw stream after an upgrade.

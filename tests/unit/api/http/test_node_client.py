@@ -41,6 +41,11 @@ async def test_unrequested_upgrade_is_rejected() -> None:
         await read(b"HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n")
 
 
+async def test_response_of_ambiguous_length_is_rejected() -> None:
+    with pytest.raises(UnavailableError):
+        await read(RESPONSE.replace(b"OK", b"OK\r\nContent-Length: 1"))
+
+
 @given(st.integers(0, len(RESPONSE)), st.binary(max_size=8))
 def test_mutated_response_raises_only_unavailable_error(at: int, junk: bytes) -> None:
     with suppress(UnavailableError):
