@@ -168,6 +168,7 @@ class Client:
             except DaemonUnreachableError as error:
                 if not may_repeat or isinstance(error.__cause__, TimeoutError):
                     raise
+            if response is None:  # not in the handler, which would hide Ctrl-C from `SshTunnel`
                 connection.close()  # the daemon closed it while the request was on its way
                 connection = self._connect()
                 response = self._send(connection, method, path, query, body=body, headers=headers)

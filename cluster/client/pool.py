@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+import threading
 import time
 import weakref
 from collections import deque
@@ -20,15 +21,19 @@ class ConnectionPool:
 
     def __init__(self) -> None:
         self._idle = deque[tuple[HTTPConnection, float]]()
+        self._lock = threading.Lock()
         self.close = weakref.finalize(self, _close_all, self._idle)
         """Closes the idle connections, and all that are returned later."""
 
     def take(self) -> HTTPConnection | None:
         """Remove and return a connection that the daemon has not closed, if there is one."""
-        with suppress(IndexError):
+        with self._lock, suppress(IndexError):  # none is left
+            # They count toward the daemon's limit, at which it also closes busy connections.
+            while abs(_wall_time() - self._idle[0][1]) >= IDLE_S_MAX:
+                self._idle.popleft()[0].close()
             while True:
-                connection, idle_since = self._idle.pop()
-                if time.monotonic() - idle_since < IDLE_S_MAX and _is_silent(connection):
+                connection, _ = self._idle.pop()
+                if _is_silent(connection):
                     return connection
                 connection.close()
         return None
@@ -36,9 +41,14 @@ class ConnectionPool:
     def put(self, connection: HTTPConnection) -> None:
         """Keep or close a connection whose last response has been read completely."""
         if connection.sock and self.close.alive and len(self._idle) < REQUESTS_MAX:
-            self._idle.append((connection, time.monotonic()))
+            self._idle.append((connection, _wall_time()))
         else:
             connection.close()
+
+
+def _wall_time() -> float:
+    """Return the Unix time. Unlike the monotonic clock, it advances while a laptop sleeps."""
+    return time.time()  # noqa: TID251
 
 
 def _is_silent(connection: HTTPConnection) -> bool:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 import socket
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import ThreadingUnixStreamServer
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -17,6 +19,7 @@ import pytest
 from cluster.client import pool
 from cluster.client.api import Client
 from cluster.client.concurrency import REQUESTS_MAX, map_concurrently
+from cluster.client.endpoint import Endpoint
 from cluster.client.errors import ApiError, DaemonUnreachableError
 
 
@@ -34,15 +37,19 @@ class Server(ThreadingUnixStreamServer):
         self.drops = 0
         """The number of requests after which it closes the connection instead of responding."""
         self.together = threading.Barrier(1)
+        self.ended = threading.Semaphore(0)
+        """Released for each connection that has ended."""
 
 
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def handle(self) -> None:
-        cast("Server", self.server).connections.append(self.connection)
+        server = cast("Server", self.server)
+        server.connections.append(self.connection)
         with suppress(ConnectionError):
             super().handle()
+        server.ended.release()
 
     def do_GET(self) -> None:
         server = cast("Server", self.server)
@@ -99,6 +106,23 @@ def test_read_is_repeated_once_on_a_new_connection(server: Server) -> None:
     assert server.drops == 1
 
 
+def test_repeated_read_lets_the_ssh_login_see_ctrl_c(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connect = Endpoint.connect
+
+    def connect_without_prompt(endpoint: Endpoint) -> socket.socket:
+        assert isinstance(sys.exception(), KeyboardInterrupt)  # see `SshTunnel`
+        return connect(endpoint)
+
+    monkeypatch.setattr(Endpoint, "connect", connect_without_prompt)
+    server.drops = 1
+    try:
+        raise KeyboardInterrupt  # noqa: TRY301
+    except KeyboardInterrupt:
+        assert server.client.get("/a").raw() == "/a"
+
+
 @pytest.mark.parametrize("fault", ["closed", "unrequested response", "old"])
 def test_change_avoids_an_unusable_connection(
     server: Server, monkeypatch: pytest.MonkeyPatch, fault: str
@@ -127,3 +151,23 @@ def test_concurrent_requests_get_their_own_responses(server: Server) -> None:
     assert len(server.connections) == REQUESTS_MAX
     with pytest.raises(ApiError):
         map_concurrently(server.client.get, [*paths[1:REQUESTS_MAX], "/missing"])
+
+
+def test_polling_client_keeps_one_connection_and_none_across_a_suspend(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = 0.0  # this jump also ends the fixture's connection
+    monkeypatch.setattr(pool, "time", SimpleNamespace(time=lambda: now))
+    monkeypatch.setattr(pool, "IDLE_S_MAX", 500)
+    server.together = threading.Barrier(REQUESTS_MAX)
+    map_concurrently(server.client.get, ["/"] * REQUESTS_MAX)
+    server.together = threading.Barrier(1)
+    for _ in range(2):
+        now += 300
+        server.client.get("/")
+    for _ in range(REQUESTS_MAX):
+        assert server.ended.acquire(timeout=30)
+    assert len(server.connections) == REQUESTS_MAX + 1
+    now += 600
+    server.client.post("/")
+    assert len(server.connections) == REQUESTS_MAX + 2
