@@ -14,10 +14,10 @@ import io
 import json
 import socket
 import ssl
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple, cast
+from typing import NamedTuple, TypeVar, cast
 from urllib.parse import quote, urlencode
 
 from cluster.client.concurrency import map_concurrently
@@ -32,6 +32,8 @@ API_PREFIX = "/v1.51"
 RESPONSE_BYTES_MAX = 256 * 1024 * 1024
 """Limit on a response that is not streamed, because it may come from a worker."""
 _OK_MAX = 299
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
 
 Query = Mapping[str, str | Mapping[str, list[str]]]
 """Query parameters. A value that is a mapping is encoded as Docker's JSON filters."""
@@ -114,8 +116,14 @@ class Client:
 
     def get_all(self, *requests: tuple[str, Query | None]) -> list[JsonObject]:
         """Send a GET request for each path and query concurrently, and return the responses."""
+        return self.read_each(lambda request: self.get(*request), requests)
+
+    def read_each(self, read: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+        """Call a function that reads from this daemon for each item, concurrently if possible."""
         self._pool.put(self._pool.take() or self._connect())  # only this thread can log in
-        return map_concurrently(lambda request: self.get(*request), requests)
+        if self._endpoint.uses_ssh_sessions():  # beyond sshd's `MaxSessions`, each needs a login
+            return [read(item) for item in items]
+        return map_concurrently(read, items)
 
     def find(self, path: str) -> JsonObject | None:
         """Like `get`, but return None if the object does not exist."""

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 REQUESTS_MAX = 6
-"""Limit on concurrent requests. Each may need one of the 10 sessions that sshd allows."""
+"""Limit on concurrent requests. Each needs its own connection."""
 HELPER_THREAD = "concurrent read"
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")

@@ -124,6 +124,14 @@ class Endpoint:
                 f"Cannot connect to the hivewire daemon at {self._url} {self._explain(error)}"
             ) from error
 
+    def uses_ssh_sessions(self) -> bool:
+        """Return whether `connect` has found that each connection needs its own SSH session."""
+        if self._ssh is None:
+            return False
+        from cluster.client.ssh_tunnel import shared_tunnel  # noqa: PLC0415  (slow import)
+
+        return shared_tunnel(self._ssh).is_forwarded is False
+
     def _explain(self, error: OSError) -> str:
         if self._ssh is not None:
             return f"({error.strerror}). The SSH connection was lost."

@@ -65,7 +65,7 @@ class SshTunnel:
         self._lock = threading.Lock()
         self._sharing: list[str] = []
         self._ssh: subprocess.Popen[bytes] | None = None
-        self._is_forwarded: bool | None = None
+        self.is_forwarded: bool | None = None
         """Whether the forwarded socket works, or None until the daemon has answered."""
 
     def connect(self) -> socket.socket:
@@ -78,9 +78,9 @@ class SshTunnel:
         with self._lock:
             if self._ssh is None or self._ssh.poll() is not None:
                 self._log_in()
-            if self._is_forwarded is None:
-                self._is_forwarded = self._probe()
-            is_forwarded = self._is_forwarded
+            if self.is_forwarded is None:
+                self.is_forwarded = self._probe()
+            is_forwarded = self.is_forwarded
         return self._connect_forwarded() if is_forwarded else self._dial(subprocess.DEVNULL)[0]
 
     def close(self) -> None:
@@ -107,7 +107,7 @@ class SshTunnel:
         log, control = self._directory / "log", self._directory / "control"
         for path in (self._socket, log, control):
             path.unlink(missing_ok=True)
-        self._is_forwarded = None
+        self.is_forwarded = None
         self._sharing = [] if self._has_own_sharing() else ["-S", str(control)]
         master = ["-oControlMaster=yes", "-oControlPersist=no"] if self._sharing else []
         # Ctrl-C also ends ssh. A request that cleans up afterward must not ask for a password.

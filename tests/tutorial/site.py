@@ -25,6 +25,8 @@ NODE = "node1.example.com"
 HOST = f"ssh://admin@{NODE}"
 HARDENED_PORT = 2222
 """A second port of the SSH server, on which all forwarding is prohibited."""
+LIMITED_PORT = 2223
+"""A third port, which also allows only a few sessions per login."""
 _USERS = """
 admin:*:61001:61001::/:/bin/sh
 guest:*:61002:61002::/:/bin/sh
@@ -33,6 +35,7 @@ sshd:*:61003:61003::/:/bin/false
 _SSHD_CONFIG = f"""
 Port 22
 Port {HARDENED_PORT}
+Port {LIMITED_PORT}
 HostKey /run/lab/key
 AuthorizedKeysFile /run/lab/key.pub
 KexAlgorithms curve25519-sha256
@@ -41,6 +44,9 @@ StrictModes no
 SetEnv PATH=/run/lab/bin PYTHONDONTWRITEBYTECODE=1
 Match LocalPort {HARDENED_PORT}
     DisableForwarding yes
+Match LocalPort {LIMITED_PORT}
+    DisableForwarding yes
+    MaxSessions 4
 """
 
 

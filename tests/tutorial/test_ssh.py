@@ -16,7 +16,7 @@ import pytest
 from cluster.client.errors import EXIT_UNREACHABLE
 from tests.e2e.lab import wait_until
 from tests.support import live_files
-from tests.tutorial.site import HARDENED_PORT, HOST, NODE, Site
+from tests.tutorial.site import HARDENED_PORT, HOST, LIMITED_PORT, NODE, Site
 
 BOTH_PORTS = pytest.mark.parametrize("host", [HOST, f"{HOST}:{HARDENED_PORT}"])
 
@@ -57,6 +57,13 @@ def test_command_with_many_requests_logs_in_once(site: Site, host: str, tmp_path
     assert site.logins() == before + 1
     site.run(f"DOCKER_HOST={host} hivewire cp web:/tmp/index.html {tmp_path}")
     assert (tmp_path / "index.html").read_text() == "page\n"
+
+
+def test_deployment_logs_in_once_if_sessions_are_limited(site: Site) -> None:
+    before = site.logins()
+    deploy = f"hivewire -H {HOST}:{LIMITED_PORT} stack deploy --dry-run -c - s"
+    assert "s_a" in site.run(f"echo 'services: {{a: {{image: busybox}}}}' | {deploy}")
+    assert site.logins() == before + 1
 
 
 @BOTH_PORTS

@@ -19,7 +19,6 @@ from cluster.cli.stack.old_nodes import is_old, limit_defaults, omit_devices
 from cluster.cli.stack.relative_mounts import Deployed
 from cluster.cli.stack.releases import image_of
 from cluster.client.api import Client, segment
-from cluster.client.concurrency import map_concurrently
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
@@ -73,7 +72,7 @@ class VolumeSurvey:
         """The nodes that were asked for their volumes, and did not answer."""
         self._tasks = {name: self._latest_tasks(it, tasks) for name, it in deployed.ids.items()}
         by_image = {image_of(JsonObject(it)): it for it in stack.services}
-        map_concurrently(self._declared, by_image.values())  # the responses are cached
+        daemon.read_each(self._declared, by_image.values())  # the responses are cached
         self.declared = {str(it["Name"]): self._declared(it) for it in stack.services}
         """The `VOLUME` paths of each service's image, or None if they are unknown."""
 

@@ -18,7 +18,6 @@ from cluster.cli.terminal.service_watch import (
 )
 from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client, segment
-from cluster.client.concurrency import map_concurrently
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 
@@ -76,7 +75,7 @@ def status_ages(daemon: Client, filters: Mapping[str, list[str]]) -> StatusAges:
                 since = task.text("Status.Timestamp")
                 ages[task.text("ID"), since] = (now - datetime.fromisoformat(since)).total_seconds()
 
-    map_concurrently(ask, sorted({it.text("NodeID") for it in tasks} - {""}))
+    daemon.read_each(ask, sorted({it.text("NodeID") for it in tasks} - {""}))
     return ages
 
 
