@@ -8,6 +8,7 @@ Source: the default profile of the Docker Engine (moby/profiles, seccomp/default
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 
 from dataplane.libseccomp import Operator, Rule, export_filter
@@ -85,6 +86,11 @@ _FILE_TOPICS = ("files", "extended attributes", "reading, writing, waiting", "me
 _INTERPRETER = """
     exit exit_group futex getegid geteuid getgid getpid getrandom gettid getuid restart_syscall
     rt_sigaction rt_sigprocmask rt_sigreturn sigaltstack sysinfo"""
+_FCNTL = ("fcntl", "fcntl64")
+_FCNTL_COMMANDS = (
+    fcntl.F_DUPFD_CLOEXEC, fcntl.F_GETFD, fcntl.F_SETFD, fcntl.F_GETFL, fcntl.F_SETFL,
+)  # fmt: skip
+"""With F_SETOWN and F_SETSIG, root could send any signal to any process of the node."""
 
 
 def file_filter() -> bytes:
@@ -97,9 +103,12 @@ def file_filter() -> bytes:
         OSError: If libseccomp is missing.
     """
     names = " ".join((_INTERPRETER, *(ALLOWED[it] for it in _FILE_TOPICS))).split()
-    allowed = Rule(tuple(it for it in names if it != "ioctl"))
-    # After ENOTTY, Python falls back to fcntl(2).
-    return export_filter([allowed, Rule(("ioctl",), errno=errno.ENOTTY)], errno.ENOSYS)
+    rules = [
+        Rule(tuple(it for it in names if it not in ("ioctl", *_FCNTL))),
+        Rule(("ioctl",), errno=errno.ENOTTY),  # Python then falls back to fcntl(2)
+        *(Rule(_FCNTL, ((1, Operator.EQ, it, 0),)) for it in _FCNTL_COMMANDS),
+    ]
+    return export_filter(rules, errno.ENOSYS)
 
 
 def program_filter() -> bytes:

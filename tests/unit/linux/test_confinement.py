@@ -134,3 +134,26 @@ for attempt in (socket.socket, os.fork, lambda: os.kill(1, 0), lambda: syscalls.
 def test_file_helper_has_no_sockets_processes_or_namespaces(tmp_path: Path) -> None:
     with paused_after(FILTERED):
         assert (tmp_path / "file").exists()
+
+
+SIGNALING = """
+import fcntl, signal
+from cluster.linux.allowed_calls import file_filter
+from cluster.linux.confinement import *
+confine(image_root(os.getcwd()), FILE_CAPABILITIES, seccomp=file_filter())
+reader, writer = os.pipe()
+with contextlib.suppress(OSError):
+    fcntl.fcntl(reader, fcntl.F_SETOWN, {victim})
+    fcntl.fcntl(reader, fcntl.F_SETSIG, signal.SIGKILL)
+fcntl.fcntl(reader, fcntl.F_SETFL, os.O_ASYNC)
+os.write(os.dup(writer), b"x")
+"""
+
+
+def test_file_helper_cannot_send_signals_through_a_pipe() -> None:
+    with (
+        subprocess.Popen(["cat"], stdin=PIPE) as victim,
+        paused_after(SIGNALING.format(victim=victim.pid)),
+    ):
+        victim.communicate()
+    assert victim.returncode == 0
