@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from pathlib import Path
 
 from cluster.aio.task_group import TaskGroup, ungrouped
@@ -43,7 +43,7 @@ class Drafts:
     def start(self, blob: str, archive: Path) -> None:
         """Begin to unpack `archive`, the verified content of `blob`, unless that has begun."""
         if blob not in self._tasks:
-            directory = self._directory / str(len(self._tasks))
+            directory = self._path(blob)
             self._tasks[blob] = self._group.create_task(self._create(blob, archive, directory))
 
     def announce(self, blob: str) -> None:
@@ -52,9 +52,23 @@ class Drafts:
             self._announced.add(blob)
             self._on_progress(Progress("Extracting", blob))
 
-    async def finished(self) -> dict[str, Draft | None]:
-        """Wait until no helper runs, and return the drafts by the digests of their blobs."""
-        return {blob: await task for blob, task in self._tasks.items()}
+    async def finish(self, archives: Mapping[str, Path]) -> dict[str, Draft | None]:
+        """Return the drafts of `archives`, both by blob digest, once no helper runs.
+
+        Other drafts are deleted first: their layers are stored, or do not belong to the image.
+        """
+        unneeded = {blob: task for blob, task in self._tasks.items() if blob not in archives}
+        for task in unneeded.values():
+            task.cancel()
+        for blob, task in unneeded.items():
+            await asyncio.wait((task,))
+            await asyncio.to_thread(remove_tree, self._path(blob), ignore_errors=True)
+        for blob, archive in archives.items():
+            self.start(blob, archive)
+        return {blob: await self._tasks[blob] for blob in archives}
+
+    def _path(self, blob: str) -> Path:
+        return self._directory / blob.removeprefix("sha256:")
 
     async def _create(self, blob: str, archive: Path, directory: Path) -> Draft | None:
         async with self._helpers:

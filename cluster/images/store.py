@@ -455,11 +455,10 @@ class ImageStore:
         archives = list(map(self.blob, manifest.layers))
         if manifest.has_zstd and not all(is_verified):
             archives = await self._decompress(digest, diff_ids, layout)
-        for name, blob, archive in zip(names, manifest.layers, archives, strict=True):
-            if not self.layers.has(name):
-                drafts.start(blob, archive)
+        listed = zip(names, manifest.layers, archives, strict=True)
+        missing = {blob: archive for name, blob, archive in listed if not self.layers.has(name)}
         # The helpers of `add` may use all memory and disk space, so none runs beside a draft's.
-        unused = await drafts.finished()
+        unused = await drafts.finish(missing)
         for number, blob in enumerate(manifest.layers):
             source = LayerSource(blob, archives[number], diff_ids[number], unused.pop(blob, None))
             if not is_verified[number]:

@@ -1,0 +1,74 @@
+"""Drafts with a compromised skopeo or helper, a killed daemon and an unusual store."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from cluster.images import skopeo
+from cluster.images.drafts import drafting
+from cluster.images.registry import Registry
+from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
+from cluster.images.store import ImageStore
+from cluster.linux import syscalls
+from cluster.linux.free_space import SPARE_BYTES_MIN
+from deploy.demo.registry.packing import Blob, Entry, Layer, archive, layer, pack
+from deploy.demo.registry.server import Registry as LoopbackRegistry
+from tests.support import live_files
+from tests.support.prerequisites import IMAGES, requires
+from tests.unit.images.test_hostile import top_file
+from tests.unit.polling import wait_until
+
+pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
+
+LARGE_BYTES = 8 << 20
+TIMEOUT_S = 30
+
+
+def publish(registry: LoopbackRegistry, only: Layer) -> str:
+    registry.images["hostile/draft:1"] = image = pack([only], {}, is_docker=False)
+    registry.manifest("hostile/draft", "1")
+    return f"hostile/draft@{image.manifests[0].digest}"
+
+
+def running(program: str) -> Callable[..., tuple[str, ...]]:
+    """Return a `helper_command` for a helper that an archive has made run `program`."""
+    return lambda *_: (sys.executable, "-S", "-c", program)
+
+
+async def test_unlisted_layer_takes_no_space_from_the_image(
+    image_store: ImageStore, registry: LoopbackRegistry
+) -> None:
+    top = image_store.directory
+    unlisted = Blob(layer([Entry("unlisted", bytes(LARGE_BYTES)), Entry("last")]).blob)
+    name = publish(registry, layer([Entry("listed", bytes(LARGE_BYTES))]))
+
+    async def run(call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
+        Path(call.access.output, "blobs/sha256", unlisted.digest[7:]).write_bytes(unlisted.content)
+        on_line(f"Copying blob {unlisted.digest}")
+        await wait_until(lambda: bool(live_files.matching(top, "drafts/*/*/diff/last")))
+        return await skopeo.run(call, lambda _: None)
+
+    size_bytes = shutil.disk_usage("/").used + SPARE_BYTES_MIN + LARGE_BYTES * 3 // 2
+    syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, f"size={size_bytes}")
+    image = await ImageStore(top, Registry(run)).ensure(name)
+    assert top_file(image, "listed").exists()
+    assert not [*top.rglob("unlisted"), *top.rglob(unlisted.digest[7:])]
+
+
+async def test_unlisted_layer_is_not_waited_for(image_store: ImageStore, tmp_path: Path) -> None:
+    top, endless = image_store.directory, tmp_path / "endless"
+    os.mkfifo(endless)
+    with endless.open("r+b", buffering=0) as writer:
+        writer.write(archive([Entry("first", bytes(1 << 20))])[: 32 << 10])
+        async with drafting(image_store.layers, image_store.drafts, print) as drafts:
+            drafts.start("unlisted", endless)
+            await wait_until(lambda: bool(live_files.matching(top, "drafts/*/*/diff/first")))
+            assert await asyncio.wait_for(drafts.finish({}), TIMEOUT_S) == {}
+            assert not list(top.glob("drafts/*/*/diff"))
