@@ -26,6 +26,8 @@ import errno
 import io
 import json
 import os
+import select
+import signal
 import struct
 import sys
 import tarfile
@@ -33,6 +35,7 @@ from collections.abc import Iterable
 from typing import IO
 
 from cluster.images.layer_archive import DRAFTS_MAX, LayerArchive
+from cluster.linux import syscalls
 from cluster.linux.allowed_calls import file_filter
 from cluster.linux.confinement import (
     CAP_SETFCAP,
@@ -79,8 +82,9 @@ def main(verb: str, layer: str, lower: str = "", diff_id: str = "", lock: str = 
         layer: An empty directory or a draft, next to the lower layers.
         lower: Names of the lower layers, topmost first, separated by colons.
         diff_id: Expected digest of the uncompressed archive.
-        lock: Descriptor of the layer's lock, which is held even if the daemon dies.
+        lock: Descriptor of the layer's lock, which is held until the helper has ended.
     """
+    _end_with_daemon()
     source = os.fdopen(sys.stdin.fileno(), "rb", closefd=False)
     os.umask(0)
     os.chdir(layer)
@@ -95,6 +99,15 @@ def main(verb: str, layer: str, lower: str = "", diff_id: str = "", lock: str = 
         _Extraction().finish_draft(*json.load(source))
     else:
         print(_Extraction().run(archive))  # noqa: T201
+
+
+def _end_with_daemon() -> None:
+    """Exit when the daemon dies, because it limits the time and the number of its helpers."""
+    syscalls.set_parent_death_signal(signal.SIGKILL)
+    poll = select.poll()
+    poll.register(sys.stdout, 0)  # reports only that its reader has closed it
+    if poll.poll(0):
+        sys.exit("the daemon has already ended")
 
 
 def _draft(archive: LayerArchive) -> None:

@@ -37,6 +37,7 @@ UMOUNT_NOFOLLOW = 8
 
 P_PIDFD = 3
 
+_PR_SET_PDEATHSIG = 1
 _PR_SET_DUMPABLE = 4
 _PR_SET_NAME = 15
 _PR_CAPBSET_DROP = 24
@@ -250,6 +251,11 @@ def pivot_root(new: str, old: str) -> None:
 def set_name(name: str) -> None:
     """Set the process name that `ps` shows. The kernel truncates it to 15 bytes."""
     _check(_libc.prctl(ctypes.c_int(_PR_SET_NAME), os.fsencode(name)), "prctl")
+
+
+def set_parent_death_signal(number: int) -> None:
+    """Have this process receive a signal when the thread that started it ends."""
+    _prctl(_PR_SET_PDEATHSIG, number)
 
 
 def set_undumpable() -> None:

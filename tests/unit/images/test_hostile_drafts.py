@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -17,12 +18,13 @@ from cluster.images.registry import Registry
 from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
 from cluster.images.store import ImageStore
 from cluster.linux import syscalls
+from cluster.linux.confinement import helper_command
 from cluster.linux.free_space import SPARE_BYTES_MIN
 from deploy.demo.registry.packing import Blob, Entry, Layer, archive, layer, pack
 from deploy.demo.registry.server import Registry as LoopbackRegistry
 from tests.support import live_files
 from tests.support.prerequisites import IMAGES, requires
-from tests.unit.images.test_hostile import top_file
+from tests.unit.images.test_hostile import HONEST, top_file
 from tests.unit.polling import wait_until
 
 pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
@@ -72,3 +74,28 @@ async def test_unlisted_layer_is_not_waited_for(image_store: ImageStore, tmp_pat
             await wait_until(lambda: bool(live_files.matching(top, "drafts/*/*/diff/first")))
             assert await asyncio.wait_for(drafts.finish({}), TIMEOUT_S) == {}
             assert not list(top.glob("drafts/*/*/diff"))
+
+
+def test_helper_ends_with_the_daemon(tmp_path: Path) -> None:
+    helper = helper_command("cluster.images.unpack", "draft", str(tmp_path))
+    reader, writer = os.pipe()
+    command = ("sh", "-c", '"$@"; exit', "daemon", *helper)
+    with (
+        subprocess.Popen(command, stdin=reader, stdout=subprocess.PIPE) as daemon,
+        os.fdopen(writer, "wb") as blob,
+    ):
+        os.close(reader)
+        # This returns when the helper is inside the file.
+        blob.write(archive([Entry("large", bytes(LARGE_BYTES))])[: LARGE_BYTES // 2])
+        blob.flush()
+        daemon.kill()
+        daemon.communicate(timeout=TIMEOUT_S)  # the helper has the same standard output
+
+
+def test_helper_does_not_start_after_the_daemon_has_died(tmp_path: Path) -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    helper = helper_command("cluster.images.unpack", "draft", str(tmp_path))
+    subprocess.run(helper, input=HONEST, stdout=writer, check=False)
+    os.close(writer)
+    assert not (tmp_path / "diff").exists()
