@@ -15,10 +15,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from cluster.aio.task_group import TaskGroup
 from cluster.images.image import ImageError
 from cluster.images.locks import locked
 from cluster.linux import syscalls
@@ -27,6 +29,9 @@ from cluster.linux.damage import read_derived
 from cluster.linux.file_tree import remove_tree
 
 UNPACK_TIMEOUT_S = 3600.0
+OUTPUT_BYTES_MAX = 4096
+"""Amount of a helper's output that is kept. An archive may have compromised the helper."""
+_SIZE = r"([0-9]{1,15})"
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +159,7 @@ async def unpack_draft(archive: Path, directory: Path) -> Draft | None:
     output = await _run_helper(archive, ("draft", str(directory)))
     if not output:
         return None
-    size_bytes, diff_id = output.decode().split()
+    size_bytes, diff_id = _parse_output(rf"{_SIZE} (\S+)", output)
     return Draft(directory, int(size_bytes), diff_id)
 
 
@@ -162,7 +167,8 @@ async def _unpack(source: LayerSource, fresh: Path, below: Sequence[str], lock: 
     """Put a layer's verified files into `fresh`/diff, and return their size in bytes."""
     draft = source.draft
     if draft is None or draft.diff_id != source.diff_id:
-        return int(await _run_unpacker("unpack", source, fresh, below, lock))
+        output = await _run_unpacker("unpack", source, fresh, below, lock)
+        return int(_parse_output(_SIZE, output)[0])
     draft.directory.replace(fresh)
     whiteouts = fresh / "whiteouts"
     if whiteouts.stat().st_size:
@@ -172,12 +178,12 @@ async def _unpack(source: LayerSource, fresh: Path, below: Sequence[str], lock: 
 
 async def _run_unpacker(
     verb: str, source: LayerSource, fresh: Path, below: Sequence[str], lock: int
-) -> bytes:
+) -> str:
     arguments = (verb, str(fresh), ":".join(below), source.diff_id, str(lock))
     return await _run_helper(source.archive, arguments, (lock,))
 
 
-async def _run_helper(source: Path, arguments: Sequence[str], locks: Sequence[int] = ()) -> bytes:
+async def _run_helper(source: Path, arguments: Sequence[str], locks: Sequence[int] = ()) -> str:
     """Run `unpack.main` with the file `source` as its input, and return its output."""
     command = helper_command("cluster.images.unpack", *arguments)
     with source.open("rb") as blob:
@@ -186,8 +192,10 @@ async def _run_helper(source: Path, arguments: Sequence[str], locks: Sequence[in
             stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
     try:
-        async with asyncio.timeout(UNPACK_TIMEOUT_S):
-            output, error = await process.communicate()
+        async with asyncio.timeout(UNPACK_TIMEOUT_S), TaskGroup() as group:
+            error = group.create_task(_tail(process.stderr))
+            output = await _tail(process.stdout)
+            await process.wait()
     except TimeoutError:
         raise ImageError(
             f"failed to unpack layer: timed out after {UNPACK_TIMEOUT_S:g} s"
@@ -195,11 +203,25 @@ async def _run_helper(source: Path, arguments: Sequence[str], locks: Sequence[in
     finally:
         if process.returncode is None:
             process.kill()
-            await process.wait()
+            await process.communicate()  # `wait` would hang on a full pipe
     if process.returncode != 0:
-        stderr = (error.decode(errors="replace").strip().splitlines() or ["killed"])[-1]
+        stderr = (error.result().splitlines() or ["killed"])[-1]
         raise ImageError(f"failed to unpack layer: {stderr}")
     return output
+
+
+async def _tail(stream: asyncio.StreamReader | None) -> str:
+    """Read a helper's pipe until it closes, and return the end of the text."""
+    tail = b""
+    while stream and (chunk := await stream.read(OUTPUT_BYTES_MAX)):
+        tail = (tail + chunk)[-OUTPUT_BYTES_MAX:]
+    return tail.decode(errors="replace").strip()
+
+
+def _parse_output(pattern: str, output: str) -> tuple[str, ...]:
+    if (match := re.fullmatch(pattern, output)) is None:
+        raise ImageError(f"failed to unpack layer: invalid output of the helper: {output[:80]!r}")
+    return match.groups()
 
 
 def _recreate(fresh: Path) -> None:

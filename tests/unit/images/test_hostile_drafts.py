@@ -7,13 +7,15 @@ import os
 import shutil
 import subprocess
 import sys
+import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from cluster.images import skopeo
+from cluster.images import layers, skopeo
 from cluster.images.drafts import drafting
+from cluster.images.image import ImageError
 from cluster.images.registry import Registry
 from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
 from cluster.images.store import ImageStore
@@ -25,6 +27,7 @@ from deploy.demo.registry.server import Registry as LoopbackRegistry
 from tests.support import live_files
 from tests.support.prerequisites import IMAGES, requires
 from tests.unit.images.test_hostile import HONEST, top_file
+from tests.unit.images.test_unpack_fuzz import unpack
 from tests.unit.polling import wait_until
 
 pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
@@ -99,3 +102,27 @@ def test_helper_does_not_start_after_the_daemon_has_died(tmp_path: Path) -> None
     subprocess.run(helper, input=HONEST, stdout=writer, check=False)
     os.close(writer)
     assert not (tmp_path / "diff").exists()
+
+
+@pytest.mark.parametrize("output", [b"\xff", b"1 2 3\n", b"-1\n", b"9" * 30 + b"\n"])
+def test_invalid_output_of_a_helper_is_rejected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, output: bytes
+) -> None:
+    monkeypatch.setattr(layers, "helper_command", running(f"import os; os.write(1, {output!r})"))
+    with pytest.raises(ImageError, match="invalid output"):
+        unpack(tmp_path, "only", [], HONEST)
+
+
+def test_helper_cannot_fill_the_daemons_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flood = f"import os; [os.write(it, bytes({2 * LARGE_BYTES})) for it in (2, 1)]; os._exit(1)"
+    monkeypatch.setattr(layers, "helper_command", running(flood))
+    tracemalloc.start()
+    try:
+        with pytest.raises(ImageError):
+            unpack(tmp_path, "only", [], HONEST)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < LARGE_BYTES
