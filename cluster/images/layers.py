@@ -166,14 +166,23 @@ async def unpack_draft(archive: Path, directory: Path) -> Draft | None:
 async def _unpack(source: LayerSource, fresh: Path, below: Sequence[str], lock: int) -> int:
     """Put a layer's verified files into `fresh`/diff, and return their size in bytes."""
     draft = source.draft
-    if draft is None or draft.diff_id != source.diff_id:
+    if draft is None or draft.diff_id != source.diff_id or not await _try_move(draft, fresh):
         output = await _run_unpacker("unpack", source, fresh, below, lock)
         return int(_parse_output(_SIZE, output)[0])
-    draft.directory.replace(fresh)
     whiteouts = fresh / "whiteouts"
     if whiteouts.stat().st_size:
         await _run_unpacker("finish", replace(source, archive=whiteouts), fresh, below, lock)
     return draft.size_bytes
+
+
+async def _try_move(draft: Draft, fresh: Path) -> bool:
+    """Rename a draft. If that fails, as between file systems, delete it and return False."""
+    try:
+        draft.directory.replace(fresh)
+    except OSError:
+        await asyncio.to_thread(remove_tree, draft.directory, ignore_errors=True)
+        return False
+    return True
 
 
 async def _run_unpacker(

@@ -26,7 +26,7 @@ from deploy.demo.registry.packing import Blob, Entry, Layer, archive, layer, pac
 from deploy.demo.registry.server import Registry as LoopbackRegistry
 from tests.support import live_files
 from tests.support.prerequisites import IMAGES, requires
-from tests.unit.images.test_hostile import HONEST, top_file
+from tests.unit.images.test_hostile import HONEST, compressed, top_file
 from tests.unit.images.test_unpack_fuzz import unpack
 from tests.unit.polling import wait_until
 
@@ -126,3 +126,12 @@ def test_helper_cannot_fill_the_daemons_memory(
     finally:
         tracemalloc.stop()
     assert peak_bytes < LARGE_BYTES
+
+
+async def test_layers_may_be_on_another_file_system(
+    image_store: ImageStore, registry: LoopbackRegistry
+) -> None:
+    image_store.create_directories()
+    syscalls.mount("tmpfs", str(image_store.directory / "layers"), "tmpfs", 0, "mode=700")
+    image = await image_store.ensure(publish(registry, compressed(HONEST)))
+    assert top_file(image).read_text() == "honest"
