@@ -226,13 +226,17 @@ class StagingArea:
     def remove_abandoned(self, now: float) -> None:
         """Delete idle directories and those of killed daemons. `now` is Unix time in seconds."""
         for directory in self._directory.glob("*"):
-            with contextlib.suppress(FileNotFoundError):  # it is changing, or already gone
+            try:
                 written_at = max(it.lstat().st_mtime for it in (directory, *directory.iterdir()))
                 is_idle, busy = written_at < now - IDLE_S, directory / _BUSY
                 if is_idle or busy.exists():
                     with try_locked(directory / _LOCK) as is_unused:
                         if is_unused and (is_idle or busy.exists()):
                             remove_tree(directory, ignore_errors=True)
+            except FileNotFoundError:
+                pass  # it is changing, or already gone
+            except (NotADirectoryError, IsADirectoryError):  # it or its lock is damaged
+                remove_tree(directory, ignore_errors=True)
 
 
 def open_output(directory: Path, name: str, access: int = os.O_RDONLY) -> IO[bytes]:

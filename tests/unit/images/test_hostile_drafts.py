@@ -15,6 +15,7 @@ import pytest
 
 from cluster.images import layers, skopeo
 from cluster.images.drafts import drafting
+from cluster.images.gc import GarbageCollector
 from cluster.images.image import ImageError
 from cluster.images.registry import Registry
 from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
@@ -55,7 +56,8 @@ async def test_unlisted_layer_takes_no_space_from_the_image(
     name = publish(registry, layer([Entry("listed", bytes(LARGE_BYTES))]))
 
     async def run(call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
-        Path(call.access.output, "blobs/sha256", unlisted.digest[7:]).write_bytes(unlisted.content)
+        path = Path(call.access.output, "blobs/sha256", unlisted.digest[7:])
+        await asyncio.to_thread(path.write_bytes, unlisted.content)
         on_line(f"Copying blob {unlisted.digest}")
         await wait_until(lambda: bool(live_files.matching(top, "drafts/*/*/diff/last")))
         return await skopeo.run(call, lambda _: None)
@@ -135,3 +137,13 @@ async def test_layers_may_be_on_another_file_system(
     syscalls.mount("tmpfs", str(image_store.directory / "layers"), "tmpfs", 0, "mode=700")
     image = await image_store.ensure(publish(registry, compressed(HONEST)))
     assert top_file(image).read_text() == "honest"
+
+
+@pytest.mark.parametrize("area", ["drafts", "staging"])
+def test_damaged_entries_do_not_stop_garbage_collection(image_store: ImageStore, area: str) -> None:
+    top = image_store.directory / area
+    (top / "killed/lock").mkdir(parents=True)
+    (top / "killed/busy").touch()
+    (top / "file").touch()
+    GarbageCollector(image_store).collect(0)
+    assert not list(top.iterdir())
