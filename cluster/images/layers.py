@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from cluster.aio.task_group import TaskGroup
+from cluster.aio.process_output import read_output
 from cluster.images.image import ImageError
 from cluster.images.locks import locked
 from cluster.linux import syscalls
@@ -29,8 +29,6 @@ from cluster.linux.damage import read_derived
 from cluster.linux.file_tree import remove_tree
 
 UNPACK_TIMEOUT_S = 3600.0
-OUTPUT_BYTES_MAX = 4096
-"""Amount of a helper's output that is kept. An archive may have compromised the helper."""
 _SIZE = r"([0-9]{1,15})"
 
 
@@ -201,10 +199,8 @@ async def _run_helper(source: Path, arguments: Sequence[str], locks: Sequence[in
             stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
     try:
-        async with asyncio.timeout(UNPACK_TIMEOUT_S), TaskGroup() as group:
-            error = group.create_task(_tail(process.stderr))
-            output = await _tail(process.stdout)
-            await process.wait()
+        async with asyncio.timeout(UNPACK_TIMEOUT_S):
+            output, error = await read_output(process)
     except TimeoutError:
         raise ImageError(
             f"failed to unpack layer: timed out after {UNPACK_TIMEOUT_S:g} s"
@@ -214,17 +210,9 @@ async def _run_helper(source: Path, arguments: Sequence[str], locks: Sequence[in
             process.kill()
             await process.communicate()  # `wait` would hang on a full pipe
     if process.returncode != 0:
-        stderr = (error.result().splitlines() or ["killed"])[-1]
+        stderr = (error.decode(errors="replace").strip().splitlines() or ["killed"])[-1]
         raise ImageError(f"failed to unpack layer: {stderr}")
-    return output
-
-
-async def _tail(stream: asyncio.StreamReader | None) -> str:
-    """Read a helper's pipe until it closes, and return the end of the text."""
-    tail = b""
-    while stream and (chunk := await stream.read(OUTPUT_BYTES_MAX)):
-        tail = (tail + chunk)[-OUTPUT_BYTES_MAX:]
-    return tail.decode(errors="replace").strip()
+    return output.decode(errors="replace").strip()
 
 
 def _parse_output(pattern: str, output: str) -> tuple[str, ...]:

@@ -13,6 +13,7 @@ import stat
 from asyncio.subprocess import DEVNULL, PIPE
 from pathlib import Path
 
+from cluster.aio.process_output import read_output
 from cluster.linux import syscalls
 from cluster.linux.confinement import (
     CAP_SYS_ADMIN,
@@ -42,10 +43,10 @@ async def remount(pid: int, source: Path, target: str) -> str:
     )
     try:
         async with asyncio.timeout(TIMEOUT_S):
-            _, errors = await process.communicate()
+            _, errors = await read_output(process)
     except TimeoutError:
         process.kill()
-        await process.wait()
+        await read_output(process)
         return f"timed out after {TIMEOUT_S:g} s"
     lines = errors.decode(errors="replace").splitlines()
     return (

@@ -25,6 +25,7 @@ from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from cluster.aio.local_events import LocalEvents
+from cluster.aio.process_output import read_output
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import measure_tree, remove_tree
 from cluster.model.errors import FailedPreconditionError
@@ -364,7 +365,7 @@ async def run(*arguments: str, timeout_s: float, environment: dict[str, str] | N
     )
     try:
         async with asyncio.timeout(timeout_s):
-            _, stderr = await process.communicate()
+            _, stderr = await read_output(process)
     except TimeoutError:
         return f"{arguments[0]} timed out after {timeout_s:g} s"
     finally:

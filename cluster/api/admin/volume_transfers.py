@@ -19,6 +19,7 @@ from typing import cast
 import msgspec
 from aiohttp import web
 
+from cluster.aio.process_output import read_output
 from cluster.api.backend.interfaces import Backend
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import UINT64_MAX, Fields
@@ -42,6 +43,8 @@ from cluster.volumes.tar_format import FORMAT
 EXPORT_PATH = "/hivewire/volume-exports"
 STAGING_PATH = "/hivewire/volume-staging"
 IMAGE_PATH = "/hivewire/volume-images"
+RESULT_BYTES_MAX = 8 * 1024**2
+"""Size limit of a helper's result. The largest is the labels of an archive, as escaped JSON."""
 HELPERS_MAX = 8
 """The maximum number of child processes that pack, unpack, measure or hash volumes at once.
 
@@ -338,7 +341,7 @@ async def _helper(
 
 
 async def _finish(process: Process) -> bytes:
-    output, errors = await process.communicate()
+    output, errors = await read_output(process, RESULT_BYTES_MAX)
     if process.returncode:
         cause = errors.decode(errors="replace").strip().removeprefix("ValueError: ")
         raise ConflictError(cause or "the helper process was killed")

@@ -12,6 +12,7 @@ from typing import cast
 
 from aiohttp import web
 
+from cluster.aio.process_output import read_output
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.engine.containers.routes import find_container
 from cluster.api.engine.stats import first_pid
@@ -61,7 +62,7 @@ class _Archiver:
 
     async def finish(self) -> None:
         self._input.close()
-        _, reason = await self._process.communicate()
+        _, reason = await read_output(self._process)
         if code := self._process.returncode:
             raise _ERRORS.get(code, InvalidArgumentError)(
                 f"failed to access the path in the container: {reason.decode(errors='replace')}"

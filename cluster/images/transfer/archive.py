@@ -20,6 +20,7 @@ from collections.abc import AsyncIterable, Sequence
 
 import msgspec
 
+from cluster.aio.process_output import read_output
 from cluster.images import sandbox, skopeo
 from cluster.images.image import ImageError
 from cluster.images.manifest import (
@@ -31,7 +32,6 @@ from cluster.images.reference import Reference
 from cluster.images.staging import Staging, open_output
 from cluster.images.transfer import extractor, tar_file
 from cluster.images.transfer.layout import (
-    CHUNK_BYTES,
     IMAGES_MAX,
     OCI_INDEX,
     ZSTD_MAGIC,
@@ -186,7 +186,7 @@ class _Reader:
         process = await asyncio.create_subprocess_exec(
             *command, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, env={}, start_new_session=True
         )
-        ended = asyncio.gather(_drain(process.stdout), _drain(process.stderr), process.wait())
+        ended = asyncio.gather(read_output(process, MANIFEST_BYTES_MAX + 1), process.wait())
         try:
             while not ended.done():
                 check_space(self._staging.directory)
@@ -195,19 +195,10 @@ class _Reader:
             if process.returncode is None:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
-            output, error, code = await ended  # the pipes close with the sandbox's last process
+            (output, error), code = await ended  # the pipes close with the sandbox's last process
         if code != 0:
             raise ImageError(_explain(error.decode(errors="replace")))
         return output
-
-
-async def _drain(stream: asyncio.StreamReader | None) -> bytes:
-    """Read a pipe to its end, and return as much of its start as a manifest can need."""
-    content = bytearray()
-    while stream and (chunk := await stream.read(CHUNK_BYTES)):
-        if len(content) <= MANIFEST_BYTES_MAX:
-            content += chunk
-    return bytes(content)
 
 
 def _explain(error: str) -> str:
