@@ -70,21 +70,27 @@ PATHS = st.lists(st.sampled_from("abc"), min_size=1, max_size=3).map("/".join)
 @st.composite
 def generated_layer(draw: st.DrawFn) -> list[Entry]:
     """Draw a layer that mostly lists its directories and each path once, as real ones do."""
-    rarely = st.sampled_from([False] * 11 + [True])
+    is_irregular = draw(st.sampled_from([False, False, False, True]))
+    rarely = st.sampled_from([False, False, is_irregular])
     entries: list[Entry] = []
     for path in draw(st.lists(PATHS, min_size=2, max_size=6)):
         parent, name = os.path.split(path)
+        leaves = (it.name.replace(".wh.", "") for it in entries if it.kind != tarfile.DIRTYPE)
+        if not is_irregular and any(Path(path).is_relative_to(it.lstrip("/")) for it in leaves):
+            continue
         for ancestor in map(str, reversed(Path(path).parents)):
             if ancestor not in {it.name for it in entries} and not draw(rarely):
                 entries.append(directory(ancestor, 0o711))
         files = [it.name for it in entries if it.content]
+        if is_irregular:
+            files.append("a/b")
         choices = [
             Entry(path, b"new"),
             Entry(f"{parent}/.wh.{name}"),
             Entry(f"{parent}/{OPAQUE}"),
             directory(path, 0o2775),
             symlink(path, draw(st.sampled_from(["/", "", "../"])) + draw(PATHS)),
-            hard_link(path, draw(st.sampled_from([*files, "a/b"]))),
+            *(hard_link(path, it) for it in files),
         ]
         if path not in {it.name for it in entries} or draw(rarely):
             number = draw(st.integers(0, 2))
@@ -151,7 +157,7 @@ def test_only_independent_layer_is_drafted(store: Path) -> None:
 
 def test_drafts_equal_sequential_unpacking(store: Path) -> None:
     @settings(database=None)
-    @given(st.lists(generated_layer(), min_size=1, max_size=2))
+    @given(st.lists(generated_layer(), min_size=2, max_size=2))
     def check(layers: list[list[Entry]]) -> None:
         expected, _ = outcome(store, layers, is_drafted=False)
         actual, drafts = outcome(store, layers, is_drafted=True)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tracemalloc
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -16,9 +19,11 @@ import pytest
 from cluster.images import layers, skopeo
 from cluster.images.drafts import drafting
 from cluster.images.gc import GarbageCollector
-from cluster.images.image import ImageError
+from cluster.images.image import ImageError, Progress
+from cluster.images.layer_archive import DRAFTS_MAX
 from cluster.images.registry import Registry
 from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
+from cluster.images.staging import Staging
 from cluster.images.store import ImageStore
 from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
@@ -41,6 +46,17 @@ def publish(registry: LoopbackRegistry, only: Layer) -> str:
     registry.images["hostile/draft:1"] = image = pack([only], {}, is_docker=False)
     registry.manifest("hostile/draft", "1")
     return f"hostile/draft@{image.manifests[0].digest}"
+
+
+@contextmanager
+def allocating_below(size_bytes: int) -> Generator[None]:
+    tracemalloc.start()
+    try:
+        yield
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < size_bytes
 
 
 def running(program: str) -> Callable[..., tuple[str, ...]]:
@@ -120,14 +136,8 @@ def test_helper_cannot_fill_the_daemons_memory(
 ) -> None:
     flood = f"import os; [os.write(it, bytes({2 * LARGE_BYTES})) for it in (2, 1)]; os._exit(1)"
     monkeypatch.setattr(layers, "helper_command", running(flood))
-    tracemalloc.start()
-    try:
-        with pytest.raises(ImageError):
-            unpack(tmp_path, "only", [], HONEST)
-        _, peak_bytes = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak_bytes < LARGE_BYTES
+    with allocating_below(LARGE_BYTES), pytest.raises(ImageError):
+        unpack(tmp_path, "only", [], HONEST)
 
 
 async def test_layers_may_be_on_another_file_system(
@@ -147,3 +157,84 @@ def test_damaged_entries_do_not_stop_garbage_collection(image_store: ImageStore,
     (top / "file").touch()
     GarbageCollector(image_store).collect(0)
     assert not list(top.iterdir())
+
+
+async def test_only_the_first_helpers_start_if_all_drafts_fail(
+    image_store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def many_cpus(_pid: int) -> range:
+        return range(64)
+
+    monkeypatch.setattr(os, "sched_getaffinity", many_cpus)
+    invalid = tmp_path / "invalid"
+    invalid.write_bytes(b"x" * 512)
+    started: list[Progress] = []
+    async with drafting(image_store.layers, image_store.drafts, started.append) as drafts:
+        await drafts.finish({str(it): invalid for it in range(2 * DRAFTS_MAX)})
+    assert 0 < len(started) <= DRAFTS_MAX
+
+
+def delivering(blob: Blob) -> Registry:
+    """Return a client whose skopeo presents `blob` both as a layer and as the manifest."""
+
+    async def run(call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
+        output = Path(call.access.output)
+        (output / "blobs/sha256" / blob.digest[7:]).write_bytes(blob.content)
+        (output / "index.json").write_text(json.dumps({"manifests": [blob.descriptor()]}))
+        on_line(f"Copying blob {blob.digest}")
+        return SkopeoResult(0, b"", "")
+
+    return Registry(run)
+
+
+async def test_manifest_is_bounded_if_skopeo_calls_it_a_layer(tmp_path: Path) -> None:
+    blob = Blob(bytes(3 * LARGE_BYTES))
+    with allocating_below(2 * LARGE_BYTES), pytest.raises(ImageError, match="manifest"):
+        await ImageStore(tmp_path / "images", delivering(blob)).ensure(f"large@{blob.digest}")
+
+
+@pytest.mark.parametrize("is_parent", [False, True])
+async def test_skopeo_cannot_have_a_file_of_the_node_truncated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_parent: bool
+) -> None:
+    blob, outside, adopt = Blob(b"content"), tmp_path / "outside", Staging.adopt
+
+    async def adopt_and_swap(self: Staging, digest: str, out: Path, name: str, limit: int) -> None:
+        await adopt(self, digest, out, name, limit)
+        if not outside.exists():
+            swapped = (out / name).parent if is_parent else out / name
+            swapped.symlink_to(swapped.rename(outside))
+
+    monkeypatch.setattr(Staging, "adopt", adopt_and_swap)
+    with pytest.raises(ImageError, match="manifest"):
+        await ImageStore(tmp_path / "images", delivering(blob)).ensure(f"swapped@{blob.digest}")
+    assert (outside / blob.digest[7:] if is_parent else outside).read_bytes() == blob.content
+
+
+KILLED_PULL = """
+import asyncio, pathlib, signal, sys
+from cluster.images.store import ImageStore
+from cluster.linux import syscalls
+
+def sync(directory):
+    if directory.endswith(".new"):  # the draft is in `layers`, but not on the disk yet
+        signal.raise_signal(signal.SIGKILL)
+
+syscalls.sync_file_system = sync
+asyncio.run(ImageStore(pathlib.Path(sys.argv[1])).ensure(sys.argv[2]))
+"""
+
+
+async def test_killed_pull_leaves_nothing_complete(
+    image_store: ImageStore, registry: LoopbackRegistry
+) -> None:
+    top, name = image_store.directory, publish(registry, compressed(HONEST))
+    daemon = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", KILLED_PULL, top, name, cwd=Path(__file__).parents[3]
+    )
+    assert await daemon.wait() == -signal.SIGKILL
+    assert not any(map(image_store.layers.has, image_store.layers.names()))
+    assert image_store.find(name) is None
+    assert top_file(await image_store.ensure(name)).read_text() == "honest"
+    GarbageCollector(image_store).collect(0)
+    assert not [*top.glob("drafts/*"), *top.glob("layers/*.new")]
