@@ -35,10 +35,14 @@ class _VolumeHelper:
     def __init__(self, verb: str, directory: Path) -> None:
         self.stdin = self
         self.stdout = asyncio.StreamReader()
+        self.stderr = asyncio.StreamReader()
         self.returncode: int | None = None
         self._verb = verb
         self._directory = directory
-        self._input = self._errors = b""
+        self._input = b""
+        self._exited = asyncio.Event()
+        if verb in ("measure", "digest"):  # they read no input
+            self.close()
 
     def write(self, data: bytes) -> None:
         self._input += data
@@ -51,22 +55,29 @@ class _VolumeHelper:
 
     def kill(self) -> None:
         if self.returncode is None:
-            self.returncode = -9
-            self.stdout.feed_eof()
+            self._exit(-9)
+
+    async def wait(self) -> None:
+        await self._exited.wait()
 
     async def communicate(self) -> tuple[bytes, bytes]:
-        self.close()
-        return await self.stdout.read(), self._errors
+        return await self.stdout.read(), await self.stderr.read()
 
     def _run(self) -> None:
         if self.returncode is not None:
             return
         try:
             self.stdout.feed_data(self._unpack() if self._verb == "unpack" else self._read())
-            self.returncode = 0
+            self._exit(0)
         except (OSError, ValueError) as error:
-            self.returncode, self._errors = 1, str(error).encode()
+            self.stderr.feed_data(str(error).encode())
+            self._exit(1)
+
+    def _exit(self, code: int) -> None:
+        self.returncode = code
         self.stdout.feed_eof()
+        self.stderr.feed_eof()
+        self._exited.set()
 
     def _read(self) -> bytes:
         files = {it.name: it.read_text() for it in self._directory.iterdir()}
