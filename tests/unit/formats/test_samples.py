@@ -107,10 +107,10 @@ def test_release_of_a_stack_is_read(samples: Path) -> None:
         if it.name == "shop.release.1"
     ]
 
-    def get(path: str, _: object) -> JsonObject:
-        return JsonObject(configs if path == "/configs" else [])
+    def get_all(*requests: tuple[str, object]) -> list[JsonObject]:
+        return [JsonObject(configs if path == "/configs" else []) for path, _ in requests]
 
-    (release,) = History(Mock(get=get), "shop").releases
+    (release,) = History(Mock(get_all=get_all), "shop").releases
     assert (release.number, release.result) == (1, Result.SUCCEEDED)
     assert release.specs.keys() == {"shop_db", "shop_migrate"}
 
