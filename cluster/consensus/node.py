@@ -286,20 +286,23 @@ class RaftNode:
         finally:
             self._watchers.discard(changed)
 
-    async def propose(self, command: bytes, *, timeout_s: float = PROPOSE_S) -> bytes:
+    async def propose(
+        self, command: bytes, *, term: int | None = None, timeout_s: float = PROPOSE_S
+    ) -> bytes:
         """Replicate a command exactly once, and wait until this manager has applied it.
 
-        While there is a leader, the timeout is extended up to `SLOW_S_MAX`.
+        While there is a leader, the timeout is extended up to `SLOW_S_MAX`. With `term`, the
+        command enters the log only while this manager is the leader of that term.
 
         Returns:
             The state machine's response.
 
         Raises:
             InvalidArgumentError: If the command is too large or the state machine fails on it.
-            UnavailableError: If the timeout expires or Raft stops. The command may still be
-                applied, but at most once.
+            UnavailableError: If the timeout expires, Raft stops or the term ends. The command may
+                still be applied, but at most once.
         """
-        return await self._with_timeout(self._propose(command), timeout_s, SLOW_S_MAX)
+        return await self._with_timeout(self._propose(command, term), timeout_s, SLOW_S_MAX)
 
     async def read_barrier(self, *, timeout_s: float = READ_S) -> None:
         """Wait until this manager has applied every entry committed before this call.
@@ -336,12 +339,15 @@ class RaftNode:
         payload = msgspec.msgpack.encode(Member(node_id, *address))
         await self._with_timeout(self._change(RequestKind.ADD_MEMBER, payload), timeout_s)
 
-    async def remove_member(self, node_id: str, *, timeout_s: float = CHANGE_S) -> None:
+    async def remove_member(
+        self, node_id: str, *, term: int | None = None, timeout_s: float = CHANGE_S
+    ) -> None:
         """Remove a manager from the Raft voters. Does nothing if the node is not a member.
 
         If the node is the leader, it first transfers leadership. A manager can also remove itself.
         It then receives no more log entries, so it cannot see its removal in the log. Instead, the
         call returns when the leader confirms the removal or another manager rejects its connection.
+        See `propose` for `term`.
 
         Raises:
             FailedPreconditionError: If quorum would be lost, or another change is in progress.
@@ -349,7 +355,9 @@ class RaftNode:
         """
         payload = node_id.encode()
         try:
-            await self._with_timeout(self._change(RequestKind.REMOVE_MEMBER, payload), timeout_s)
+            await self._with_timeout(
+                self._change(RequestKind.REMOVE_MEMBER, payload, term), timeout_s
+            )
         except UnavailableError:
             if node_id != self._node_id or not self._was_removed:
                 raise
@@ -467,14 +475,14 @@ class RaftNode:
                 f"Raft request timed out after at least {timeout_s:g} s: {cause}; {outcome}"
             ) from None
 
-    async def _propose(self, command: bytes) -> bytes:
-        index, response = await self._proposer.propose(command)
+    async def _propose(self, command: bytes, term: int | None) -> bytes:
+        index, response = await self._proposer.propose(command, term)
         if self._core.applied_index < index:
             await self._applied(index)
         return response
 
-    async def _change(self, kind: RequestKind, payload: bytes) -> None:
-        response = (await self._forwarder.call(kind, payload)).response
+    async def _change(self, kind: RequestKind, payload: bytes, term: int | None = None) -> None:
+        response = (await self._forwarder.call(kind, payload, term)).response
         text = response.payload.decode(errors="replace")
         if response.status is ResponseStatus.DENIED:
             raise FailedPreconditionError(text)

@@ -40,8 +40,10 @@ class Proposer:
         self._waiting: dict[int, None] = {}
         """Sequence numbers of the pending proposals, oldest first."""
 
-    async def propose(self, command: bytes) -> tuple[int, bytes]:
+    async def propose(self, command: bytes, term: int | None = None) -> tuple[int, bytes]:
         """Send a command to the leader and wait until the leader has applied it.
+
+        See `RequestForwarder.call` for `term`.
 
         Returns:
             A log index at which the command has been applied, and the state machine's response.
@@ -62,12 +64,12 @@ class Proposer:
         sequence = self._sequence
         self._waiting[sequence] = None
         try:
-            return await self._send(sequence, command)
+            return await self._send(sequence, command, term)
         finally:
             del self._waiting[sequence]
             self._freed.set()
 
-    async def _send(self, sequence: int, command: bytes) -> tuple[int, bytes]:
+    async def _send(self, sequence: int, command: bytes, term: int | None) -> tuple[int, bytes]:
         while True:
             session = self._session or await self._open_session()
             lowest = next(iter(self._waiting))
@@ -77,7 +79,7 @@ class Proposer:
                     "later"
                 )
             entry = encode_command(CommandEntry(session, sequence, lowest, command))
-            result = await self._forwarder.call(RequestKind.APPEND, entry)
+            result = await self._forwarder.call(RequestKind.APPEND, entry, term)
             status, response = _read(result)
             match status:
                 case ApplyStatus.APPLIED:

@@ -73,17 +73,22 @@ class RequestForwarder:
         self._failure = ""
         """The reason why Raft has stopped, or "" while it is running."""
 
-    async def call(self, kind: RequestKind, payload: bytes) -> LeaderResponse:
+    async def call(
+        self, kind: RequestKind, payload: bytes, term: int | None = None
+    ) -> LeaderResponse:
         """Send a request to the leader, and retry until the response status is not `RETRY`.
 
-        If there is no leader, this waits for one without a timeout.
+        If there is no leader, this waits for one without a timeout. A request with a `term` goes
+        to no other leader than this manager in that term.
 
         Raises:
-            UnavailableError: If Raft has stopped on this manager.
+            UnavailableError: If Raft has stopped on this manager, or its `term` has ended.
         """
         attempts = 0
         while True:
             leader = self._leader() or await self._reachable_leader()
+            if term is not None and not (self._core.is_leader and self._core.term == term):
+                raise UnavailableError(f"this manager is no longer the leader of term {term}")
             attempts += 1
             response = await self._call_once(leader, kind, payload)
             if response.status is not ResponseStatus.RETRY:

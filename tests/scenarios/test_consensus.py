@@ -97,6 +97,31 @@ def test_deposed_leader_drops_a_write_that_precedes_all_new_entries(world: World
 
 
 @simulated
+def test_deposed_leader_does_not_repeat_its_successors_decision(world: World) -> None:
+    """A restart becomes due while the leader hangs. It wakes up before it learns of its defeat."""
+    *managers, worker = world.form_cluster(3, 1)
+    task = {
+        "ContainerSpec": {"Image": "nginx"},
+        "Placement": {"Constraints": ["node.role==worker"]},
+    }
+    for name in ("one", "two", "three"):
+        old = wait_for_leader(world, managers)
+        old.client.post("/services/create", body={"Name": name, "TaskTemplate": task})
+        (first,) = world.wait_until("the task runs", worker.runtime.running)
+        time.sleep(1)
+        worker.runtime.finish(first.task_id, 1)
+        time.sleep(1)
+        old.pause_daemon()
+        world.wait_until("the next leader has replaced it", worker.runtime.running)
+        old.resume_daemon()
+        for _ in range(100):
+            time.sleep(0.02)
+            assert len(worker.runtime.running()) == 1
+        old.client.delete(f"/services/{name}")
+        world.wait_until("the task has stopped", lambda: not worker.runtime.running())
+
+
+@simulated
 def test_half_of_the_managers_decide_nothing(world: World) -> None:
     managers = world.form_cluster(2, 0)
     with world.partition(managers[:1], managers[1:]), pytest.raises(CliError):

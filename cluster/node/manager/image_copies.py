@@ -34,6 +34,7 @@ from cluster.model.syntax.text import loggable
 from cluster.state.changes import Change
 from cluster.state.local_images import is_up, live_copies
 from cluster.state.snapshot import Snapshot
+from cluster.store.proposer import Proposer
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +72,8 @@ class _Progress:
 class ImageCopyMonitor:
     """The leader's loop that keeps each local image in use on two nodes."""
 
-    def __init__(self, backend: StoreLocalAndRemote, blobs: BlobRelay) -> None:
+    def __init__(self, backend: StoreLocalAndRemote, blobs: BlobRelay, proposer: Proposer) -> None:
+        self._proposer = proposer
         self._backend = backend
         self._blobs = blobs
         self._clock = asyncio.get_running_loop().time
@@ -102,7 +104,7 @@ class ImageCopyMonitor:
                 asyncio.Event(),
                 observe,
                 self._decide,
-                self._backend.propose,
+                self._proposer.propose,
                 next_wakeup_s=lambda _: TICK_S,
                 retry_after_s=TICK_S,
             )

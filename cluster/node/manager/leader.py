@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from random import Random
 
 from cluster.aio.fault_barrier import FaultBarrier
@@ -13,6 +14,7 @@ from cluster.aio.reconcile import RETRY_AFTER_S, reconcile
 from cluster.aio.task_group import TaskGroup
 from cluster.allocation.tokens import SECRET_BYTES
 from cluster.ca.authority import new_join_tokens
+from cluster.consensus.node import RaftNode
 from cluster.control import floating
 from cluster.control.certificates import ca_rotation, guest_key
 from cluster.control.incremental import IncrementalBatch
@@ -33,6 +35,22 @@ LIVENESS_REST_S = 0.1
 
 Workers can trigger these writes, so the limit keeps a worker from flooding the Raft log.
 """
+
+
+@dataclass(frozen=True, slots=True)
+class Leadership:
+    """The `Consensus` for a leader's decisions, which are valid only within its term.
+
+    A deposed leader's loops run until their cancellation arrives. If they could write through the
+    next leader, which has made the same decisions, a slot would get two tasks.
+    """
+
+    raft: RaftNode
+    term: int
+
+    async def propose(self, command: bytes) -> bytes:
+        """See `RaftNode.propose`."""
+        return await self.raft.propose(command, term=self.term)
 
 
 class Leader:

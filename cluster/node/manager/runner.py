@@ -40,7 +40,7 @@ from cluster.model.ids import NodeId
 from cluster.model.syntax.host_port import host_port, split_host_port
 from cluster.node.manager.acme_certificates import AcmeCertificates
 from cluster.node.manager.image_copies import ImageCopyMonitor
-from cluster.node.manager.leader import Leader
+from cluster.node.manager.leader import Leader, Leadership
 from cluster.node.manager.leader_health import LeaderHealthCheck
 from cluster.node.manager.private_images import keep_private_images
 from cluster.node.manager.voter_cleanup import remove_stale_voters
@@ -431,7 +431,7 @@ class Manager:
                 if self.raft.is_leader:
                     term = self.raft.term
                     async with TaskGroup() as group:
-                        leading = group.create_task(self._run_leader())
+                        leading = group.create_task(self._run_leader(term))
                         health_check = group.create_task(self._leader_health.lead())
                         while self.raft.is_leader and self.raft.term == term:
                             await changed.wait()
@@ -442,28 +442,27 @@ class Manager:
                 else:
                     await changed.wait()
 
-    async def _run_leader(self) -> None:
+    async def _run_leader(self, term: int) -> None:
         while True:
             try:
                 await self.raft.read_barrier()
                 break
             except UnavailableError:
                 logger.info("waiting for a majority to confirm leadership: term=%d", self.raft.term)
+        proposer = Proposer(Leadership(self.raft, term), self.replica)
         leader = Leader(
             replica=self.replica,
-            proposer=self.proposer,
+            proposer=proposer,
             liveness_inputs=self._liveness_inputs,
             clock=self._clock,
             rng=self._rng,
         )
-        acme = AcmeCertificates(
-            self.replica, self.proposer, self._clock, dns_hook=self._acme_dns_hook
-        )
+        acme = AcmeCertificates(self.replica, proposer, self._clock, dns_hook=self._acme_dns_hook)
         async with TaskGroup() as group:
             group.create_task(leader.run())
             group.create_task(acme.run())
-            group.create_task(ImageCopyMonitor(self._backend, self._blobs).run())
-            group.create_task(remove_stale_voters(self.replica, self.raft))
+            group.create_task(ImageCopyMonitor(self._backend, self._blobs, proposer).run())
+            group.create_task(remove_stale_voters(self.replica, self.raft, term))
 
     def _liveness_inputs(self, started_at: float) -> LivenessInputs:
         # No leader saw the nodes fall silent during a loss of quorum, so it counts as a cold start.

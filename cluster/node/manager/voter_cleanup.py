@@ -34,7 +34,7 @@ def stale_voters(snapshot: Snapshot, members: AbstractSet[str]) -> list[NodeId]:
     return sorted(map(NodeId, members - managers))
 
 
-async def remove_stale_voters(replica: Replica, raft: RaftNode) -> None:
+async def remove_stale_voters(replica: Replica, raft: RaftNode, term: int) -> None:
     """Remove Raft members that no longer have the manager role, until canceled."""
     with replica.watch() as changed:
         while True:
@@ -42,7 +42,7 @@ async def remove_stale_voters(replica: Replica, raft: RaftNode) -> None:
             retry_s = None
             for node in stale_voters(replica.snapshot(), raft.members().keys()):
                 try:
-                    await raft.remove_member(node)
+                    await raft.remove_member(node, term=term)
                     logger.info("removed former manager from Raft: node=%s", node)
                 except ClusterError as error:
                     logger.warning(

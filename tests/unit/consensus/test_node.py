@@ -497,6 +497,21 @@ async def test_start_fails_when_directory_does_not_match_mode(tmp_path: Path) ->
             await cluster.start(group, "n1", None, directory=tmp_path / "n0")
 
 
+async def test_request_of_a_term_reaches_no_later_leader(tmp_path: Path) -> None:
+    async with running(tmp_path, 2) as (cluster, _):
+        first = await one_leader(cluster)
+        (other,), term = names(cluster, leader=False), first.node.term
+        await first.node.propose(b"current", term=term)
+        for _ in range(2):  # the other manager leads, and then the first one again
+            await first.node.transfer_leadership()
+            with pytest.raises(UnavailableError, match="no longer the leader"):
+                await first.node.propose(b"outdated", term=term)
+            with pytest.raises(UnavailableError, match="no longer the leader"):
+                await first.node.remove_member(other, term=term)
+        await first.node.propose(b"unbound")
+        assert first.machine.applied == [b"current", b"unbound"]
+
+
 async def test_read_on_a_follower_waits_until_it_has_applied_the_read_index(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
