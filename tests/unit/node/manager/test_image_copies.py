@@ -30,7 +30,7 @@ class SlowCluster(ImageCopyMonitor):
     """Every node claims all images. Reading a manifest takes half of `ARRIVAL_S`."""
 
     def __init__(self, *confirmed: NodeId) -> None:
-        super().__init__(cast("Any", self), cast("Any", self), Mock())
+        super().__init__(cast("Any", self), cast("Any", self), cast("Any", self))
         self.now, self.world = 1.0, World()
         self._clock = lambda: self.now
         self.audits: list[str] = []
