@@ -235,7 +235,7 @@ def upgrade(
 ) -> None:
     """Install this client's version on a node, and wait until it works again.
 
-    Its tasks keep running. Upgrade one node at a time, managers first.
+    Its tasks keep running. Upgrade one node at a time: managers first, and workers behind NAT last.
     """
     packages.check_source(package)
     daemon, arguments = client(), _ssh_arguments(identity, ssh_option)
