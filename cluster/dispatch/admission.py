@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from ipaddress import IPv4Network, IPv6Address, ip_address
@@ -24,9 +25,11 @@ from cluster.dispatch.requests import JoinRequest, JoinResponse
 from cluster.dispatch.snapshot_view import cluster_info, managers_in
 from cluster.model.cluster import Cluster
 from cluster.model.errors import (
+    ClusterError,
     ConflictError,
     FailedPreconditionError,
     ForbiddenError,
+    InvalidArgumentError,
     UnavailableError,
 )
 from cluster.model.ids import Meta, NodeId
@@ -42,7 +45,7 @@ from cluster.model.node import (
 )
 from cluster.model.protocol_level import without_newer_fields
 from cluster.model.syntax.host_port import host_port
-from cluster.state.changes import ABSENT, Change, DescribeNode, PutNode
+from cluster.state.changes import ABSENT, Change, DeleteNode, DescribeNode, PutNode
 from cluster.state.snapshot import Snapshot, has_ipv6_nodes
 from cluster.store.replica import Replica
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, conflicting_network
@@ -230,7 +233,8 @@ class Admission:
         self,
         *,
         replica: Replica,
-        propose: Callable[[Sequence[Change]], Awaitable[object]],
+        propose: Callable[[Sequence[Change]], Awaitable[int]],
+        read_barrier: Callable[[], Awaitable[object]],
         has_vote: Callable[[NodeId], bool],
         clock: Callable[[], float],
         rng: Random,
@@ -240,12 +244,14 @@ class Admission:
         Args:
             replica: The local copy of the cluster state.
             propose: Commits changes to the cluster state.
+            read_barrier: Waits until `replica` has all committed changes.
             has_vote: Returns whether a node is a Raft voter.
             clock: Returns the Unix time in seconds.
             rng: Picks a node index after a conflict.
         """
         self._replica = replica
         self._propose = propose
+        self._read_barrier = read_barrier
         self._has_vote = has_vote
         self._clock = clock
         self._rng = rng
@@ -382,6 +388,9 @@ class Admission:
         self, request: JoinRequest, node_id: NodeId, role: Role, seen_address: str
     ) -> Node:
         for attempt in range(ATTEMPTS_MAX):
+            if node_id in self._replica.snapshot().nodes:
+                await self._read_barrier()  # this manager may have missed the node's removal
+            self.authority().role_of_token_untrusted(request.token)  # may have been rotated since
             snapshot = self._replica.snapshot()
             known = snapshot.nodes.get(node_id)
             if known is not None:
@@ -405,15 +414,28 @@ class Admission:
             )
             self._proposed[node_id] = node.index
             try:
-                await self._propose([PutNode(node, expect=ABSENT)])
+                version = await self._propose([PutNode(node, expect=ABSENT)])
             except ConflictError as error:
                 logger.debug(
                     "join conflicts with a concurrent change: attempt=%d error=%s", attempt, error
                 )
                 continue
             await self._until_seen(node_id)
+            await self._confirm_token(request.token, node_id, version)
             return node
         raise UnavailableError("too many nodes are joining concurrently, try again")
+
+    async def _confirm_token(self, token: str, node_id: NodeId, version: int) -> None:
+        """Reject and delete a new node if its token was rotated before the node was committed.
+
+        This manager may have been lagging, but has now applied all changes that precede the node.
+        """
+        try:
+            self.authority().role_of_token_untrusted(token)
+        except InvalidArgumentError:
+            with suppress(ClusterError):  # a node without a certificate has no access
+                await self._propose([DeleteNode(node_id, expect=version)])
+            raise
 
     def _choose_index(self, free: Sequence[int], *, is_retry: bool) -> int:
         unused = sorted({*free} - {*self._proposed.values()}) or free

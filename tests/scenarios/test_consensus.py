@@ -122,6 +122,32 @@ def test_deposed_leader_does_not_repeat_its_successors_decision(world: World) ->
 
 
 @simulated
+def test_lagging_manager_admits_no_node_with_a_rotated_token(world: World) -> None:
+    """The manager receives the request while it is cut off, and commits it after its return."""
+    *managers, intruder = world.form_cluster(3, 1)
+    intruder.client.post("/swarm/leave")
+    leader = wait_for_leader(world, managers)
+    lagging = next(it for it in managers if it is not leader)
+    swarm = leader.client.get("/swarm")
+    rotation = f"/swarm/update?rotateManagerToken=1&version={swarm.number('Version.Index')}"
+    join = {
+        "RemoteAddrs": [lagging.address],
+        "JoinToken": swarm.text("JoinTokens.Manager"),
+        "ListenAddr": "0.0.0.0:2377",
+    }
+    with ExitStack() as faults:
+        faults.enter_context(
+            world.partition([lagging], [it for it in managers if it is not lagging])
+        )
+        leader.client.post(rotation, body={})
+        world.loop.call_later(1, faults.close)
+        with pytest.raises(CliError, match="valid join token"):
+            intruder.client.post("/swarm/join", body=join)
+    roles = [it.text("Spec.Role") for it in leader.client.get("/nodes").items()]
+    assert roles.count("manager") == len(managers)
+
+
+@simulated
 def test_half_of_the_managers_decide_nothing(world: World) -> None:
     managers = world.form_cluster(2, 0)
     with world.partition(managers[:1], managers[1:]), pytest.raises(CliError):

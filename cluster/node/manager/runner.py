@@ -173,6 +173,7 @@ class Manager:
         admission = Admission(
             replica=self.replica,
             propose=self.proposer.propose,
+            read_barrier=self.raft.read_barrier,
             has_vote=lambda node: node in self.raft.members(),
             clock=clock,
             rng=rng,

@@ -203,6 +203,7 @@ class Manager:
             admission=Admission(
                 replica=world.replica,
                 propose=world.proposer.propose,
+                read_barrier=self._read_barrier,
                 has_vote=self.voters.__contains__,
                 clock=world.clock,
                 rng=world.rng,

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -147,6 +147,7 @@ class Rivalry:
         self.admission = Admission(
             replica=self.world.replica,
             propose=self.propose,
+            read_barrier=AsyncMock(),
             has_vote=lambda _: False,
             clock=self.world.clock,
             rng=self.world.rng,
@@ -254,6 +255,7 @@ async def test_manager_without_state_is_unavailable(tmp_path: Path) -> None:
     admission = Admission(
         replica=world.replica,
         propose=world.proposer.propose,
+        read_barrier=AsyncMock(),
         has_vote=lambda _: False,
         clock=world.clock,
         rng=world.rng,

@@ -31,6 +31,7 @@ from cluster.dispatch.channel import CloseCode
 from cluster.dispatch.client import SessionClient
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
 from cluster.dispatch.http_client import call, http_session
+from cluster.dispatch.join import join
 from cluster.dispatch.messages import Challenge, ManagerAddress
 from cluster.dispatch.requests import CA_PATH, SESSION_PATH, original_of
 from cluster.dispatch.sessions import write_budget
@@ -210,6 +211,22 @@ async def test_stale_manager_rejects_renewal_for_a_removed_node(world: World) ->
         async with worker.peers() as peers:
             with pytest.raises(ForbiddenError, match="was removed from this cluster"):
                 await peers.renew([manager.at], new_request().csr)
+
+
+async def test_stale_manager_rejects_a_repeated_join_of_a_removed_node(world: World) -> None:
+    async with running(Manager(world)) as manager:
+        arguments = (
+            [manager.address],
+            world.cluster.join_tokens.manager,
+            new_request(),
+            REGISTRATION,
+        )
+        before = world.snapshot().nodes.keys()
+        await join(*arguments, clock=world.clock)
+        (node,) = world.snapshot().nodes.keys() - before
+        manager.committed_elsewhere = (DeleteNode(node, timestamp=world.clock()),)
+        with pytest.raises(ClusterError, match="was removed from this cluster"):
+            await join(*arguments, clock=world.clock)
 
 
 async def test_stale_manager_renews_a_demoted_node_as_a_worker(world: World) -> None:
