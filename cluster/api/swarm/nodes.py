@@ -38,7 +38,7 @@ from cluster.api.swarm.volume_bindings import (
 )
 from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.control.problems import find_problems
-from cluster.model.errors import FailedPreconditionError
+from cluster.model.errors import FailedPreconditionError, OutOfSequenceError
 from cluster.model.ids import NodeId
 from cluster.model.labels import VOLUMES_MISSING_LABEL
 from cluster.model.node import (
@@ -140,22 +140,10 @@ async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
         FailedPreconditionError: If these conditions are not met, or the removal would endanger
             the quorum, a local image or the data of a stateful service.
     """
-    snapshot = await fresh_snapshot(backend)
-    node = find_node(snapshot, request.match_info["id"])
-    raft = backend.raft_view()
-    if node.spec.role is Role.MANAGER and node.id in raft.reachability:
-        if node.state is not NodeState.DOWN or not query_flag(request, "force"):
-            raise FailedPreconditionError(
-                f"node {node.id} is a cluster manager and is a member of the raft cluster. It "
-                "must be demoted to worker before removal"
-            )
-        check_demotion(snapshot, raft, node.id)
-    if node.state is not NodeState.DOWN and not query_flag(request, "force"):
-        raise FailedPreconditionError(f"node {node.id} is not down and can't be removed")
-    if not query_flag(request, "force"):
-        check_unforced_removal(snapshot, node)
-        _check_image_copies(snapshot, node)
-    await backend.propose([DeleteNode(node.id, timestamp=backend.now())])
+    try:
+        snapshot, node = await _remove(backend, request)
+    except OutOfSequenceError:  # the node has changed since the checks
+        snapshot, node = await _remove(backend, request)
     warnings = node_removal_warnings(snapshot) + bound_volume_warnings(
         snapshot,
         node,
@@ -165,6 +153,30 @@ async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
     for warning in warnings:  # the Docker CLI ignores the response body
         logger.warning("node removed: node=%s advice=%s", node.id, warning)
     return json_response({"Warnings": warnings}) if warnings else web.Response()
+
+
+async def _remove(backend: ClusterStore, request: web.Request) -> tuple[Snapshot, Node]:
+    """Check and commit a removal, and return the state before it and the node."""
+    snapshot = await fresh_snapshot(backend)
+    node = find_node(snapshot, request.match_info["id"])
+    raft, is_forced = backend.raft_view(), query_flag(request, "force")
+    if node.spec.role is Role.MANAGER and node.id in raft.reachability:
+        if node.state is not NodeState.DOWN or not is_forced:
+            raise FailedPreconditionError(
+                f"node {node.id} is a cluster manager and is a member of the raft cluster. It "
+                "must be demoted to worker before removal"
+            )
+        check_demotion(snapshot, raft, node.id)
+    if node.state is not NodeState.DOWN and not is_forced:
+        raise FailedPreconditionError(f"node {node.id} is not down and can't be removed")
+    if not is_forced:
+        check_unforced_removal(snapshot, node)
+        _check_image_copies(snapshot, node)
+    # The node may return and start tasks before the commit. A forced removal expects no version,
+    # or a compromised node could evade it by changing its description.
+    expect = None if is_forced else node.meta.version
+    await backend.propose([DeleteNode(node.id, expect, timestamp=backend.now())])
+    return snapshot, node
 
 
 def _sole_images(snapshot: Snapshot, node: Node) -> list[str]:

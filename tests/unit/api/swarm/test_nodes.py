@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
 from cluster.api.backend.cluster_store import Reachability
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState, Role
-from cluster.state.changes import PutNode
+from cluster.state.changes import Change, PutNode, SetNodeState
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import Caller, filters
 
@@ -136,3 +138,21 @@ async def test_remove_requires_down_node_or_force(cluster: Caller, backend: Memo
     await cluster.delete("/nodes/w2", force="1")
     assert len(await cluster.get("/nodes")) == 1
     assert set(backend.snapshot().removed) == {W1, W2}
+
+
+@pytest.mark.parametrize(
+    ("state", "force", "status"),
+    [(NodeState.READY, "0", 400), (NodeState.DOWN, "0", 200), (NodeState.READY, "1", 200)],
+)
+async def test_delayed_removal_spares_a_node_that_has_returned(
+    cluster: Caller, backend: MemoryBackend, state: NodeState, force: str, status: int
+) -> None:
+    propose = backend.propose
+
+    async def propose_late(changes: Sequence[Change]) -> int:
+        await propose([SetNodeState(W1, state, "changed")])
+        return await propose(changes)
+
+    with patch.object(backend, "propose", propose_late):
+        await cluster.delete("/nodes/w1", status, force=force)
+    assert (W1 in backend.snapshot().nodes) is (status == 400)
