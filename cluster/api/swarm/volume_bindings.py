@@ -117,7 +117,11 @@ def release_changes(snapshot: Snapshot, volume: str, node: NodeId) -> list[Chang
                     "Scale that service to 0 or remove it first"
                 )
             stops.append(SetDesiredState(task.id, TaskState.SHUTDOWN))
-    return [*stops, ReleaseVolume(volume, node), ForgetStaleCopy(volume, node)]
+    changes = [*stops, ReleaseVolume(volume, node)]
+    # A copy that becomes stale between this decision and its commit must stay marked.
+    if node in snapshot.stale_copies.get(volume, {}):
+        changes.append(ForgetStaleCopy(volume, node))
+    return changes
 
 
 def update_order_warnings(spec: ServiceSpec) -> list[str]:

@@ -70,6 +70,15 @@ def test_pending_task_starts_on_the_target_only_after_the_last_step(world: World
     assert restore(world, "c", *STEPS) == {"db.1": "c"}
 
 
+def test_delayed_release_does_not_make_a_stale_copy_usable(world: World) -> None:
+    run(world, DB, f"{DB} replicas=0")
+    delayed = release_changes(world.snapshot, "data", NodeId("a"))
+    restore(world, "c", *STEPS)
+    world.apply(delayed)
+    assert run(world, f"{DB} replicas=2")["db.2"] == "b"
+    assert world.snapshot.stale_copies == {"data": {"a": "c"}}
+
+
 def test_interrupted_restore_in_place_blocks_the_task_until_it_is_repeated(world: World) -> None:
     run(world, DB, f"{DB} replicas=0")
     restore(world, "a", MoveStep.INSTALL, MoveStep.ABORT)
