@@ -10,9 +10,12 @@ from typing import TypeVar
 
 REQUESTS_MAX = 6
 """Limit on concurrent requests. Each needs its own connection."""
-HELPER_THREAD = "concurrent read"
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
+
+
+class ReadThread(threading.Thread):
+    """A thread of `map_concurrently`. It must not prompt, because it does not see Ctrl-C."""
 
 
 def map_concurrently(read: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
@@ -37,6 +40,6 @@ def map_concurrently(read: Callable[[_Item], _Result], items: Iterable[_Item]) -
                     future.set_exception(error)
 
     for _ in jobs[1:REQUESTS_MAX]:
-        threading.Thread(target=work, name=HELPER_THREAD, daemon=True).start()
+        ReadThread(target=work, daemon=True).start()
     work()
     return [future.result() for _, future in jobs]

@@ -24,7 +24,7 @@ from functools import cache
 from pathlib import Path
 from typing import IO
 
-from cluster.client.concurrency import HELPER_THREAD
+from cluster.client.concurrency import ReadThread
 from cluster.client.errors import DaemonUnreachableError
 from cluster.client.ssh_address import SshAddress
 from cluster.client.termination import call_before_termination
@@ -112,7 +112,7 @@ class SshTunnel:
         master = ["-oControlMaster=yes", "-oControlPersist=no"] if self._sharing else []
         # Ctrl-C also ends ssh. A request that cleans up afterward must not ask for a password.
         is_exiting = isinstance(sys.exception(), KeyboardInterrupt | SystemExit)
-        is_helper = threading.current_thread().name == HELPER_THREAD  # it does not see Ctrl-C
+        is_helper = isinstance(threading.current_thread(), ReadThread)
         batch = ["-oBatchMode=yes"] if is_exiting or is_helper else []
         command = [*self._command(*master, *batch, "-E", str(log), self._forward), "cat"]
         self._ssh = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
