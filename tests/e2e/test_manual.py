@@ -20,6 +20,7 @@ from cluster.local.layout import load
 from cluster.local.lifecycle import stop
 from deploy.demo.registry.server import Registry, write_registries_conf
 from tests.e2e.lab import api_of, short_directory, wait_until
+from tests.support.daemon_logs import kept_on_failure
 from tests.support.prerequisites import CLUSTER_CONTAINERS, program, requires
 from tests.support.walkthrough import CHECKOUT, Walkthrough, missing_lines, walkthrough
 
@@ -41,7 +42,7 @@ def following(page: str, registry: Registry, directory: Path) -> Generator[Walkt
     write_registries_conf(conf, registry.address)
     env = {REGISTRIES_CONF: str(conf), "TMPDIR": str(directory)}
     try:
-        with walkthrough(copy, directory, env) as reader:
+        with kept_on_failure(CLUSTER), walkthrough(copy, directory, env) as reader:
             yield reader
         assert not CLUSTER.exists()
     finally:
