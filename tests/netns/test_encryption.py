@@ -305,7 +305,10 @@ async def test_sidecar_of_a_node_that_keeps_exiting_is_a_failure(short_path: Pat
     async with make_lab(short_path, nodes=1) as made, asyncio.TaskGroup() as group:
         node, has_new_key = made.nodes[1], asyncio.Event()
         await node.kill()
-        driver = KernelDriver(node.directory, node=node.namespace, on_new_key=has_new_key.set)
+        driver = netns.run_in_namespace(  # or it would bind WireGuard's port on the test's host
+            node.namespace,
+            lambda: KernelDriver(node.directory, node=node.namespace, on_new_key=has_new_key.set),
+        )
         running = group.create_task(driver.run())
         await driver.apply(World(1, WEB[:1], keys=()).plan(1))
         for _ in range(CRASH_LOOP_EXITS):
