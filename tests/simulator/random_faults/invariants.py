@@ -20,6 +20,8 @@ RECOVERY_S = 15.0
 """Time for which an outage may outlast the problem that explained it, as tasks start again."""
 ELECTION_S = 60.0
 """Time in which a connected majority has a leader, even if a manager was recently slow."""
+JOB_INTERVAL_S = 70.0
+"""The job is due every minute, and needs time to start."""
 REQUESTS = 6
 
 
@@ -34,6 +36,7 @@ class Invariants:
         self._due_times: dict[str, float] = {}
         """The due time of each run of the job, by task ID."""
         self._runs: set[str] = set()
+        self._run_started_at = world.loop.now
         self._served_at: dict[tuple[Machine, int], float] = {}
         self._unnamed_s = Counter[Machine]()
         self._has_seeded = False
@@ -51,6 +54,9 @@ class Invariants:
                 self._insert_row(machine)
             await asyncio.sleep(CHECK_S)
 
+    def is_job_on_schedule(self) -> bool:
+        return self._world.loop.now - self._run_started_at < JOB_INTERVAL_S
+
     def _on_start(self, machine: Machine, task: RunSpec) -> None:
         service = _service_of(task)
         if machine not in self._machines:
@@ -67,6 +73,7 @@ class Invariants:
             if task.task_id in self._runs:
                 self._world.fail(f"the run {task.name} started twice")
             self._runs.add(task.task_id)
+            self._run_started_at = self._world.loop.now
         self._check_addresses()
 
     def _running(self, service: str) -> list[Machine]:

@@ -35,7 +35,8 @@ class Run:
         self.machines = machines
         self.workloads = Workloads(world, machines)
         self._world = world
-        self._checks = world.start(Invariants(world, machines).run())
+        self._invariants = Invariants(world, machines)
+        self._checks = world.start(self._invariants.run())
         world.run(self.workloads.deploy())
         world.converge(lambda: unserved_ports(machines, {WEB_PORT: 3, DB_PORT: 1}))
         time.sleep(1)  # the managers learn that `seed` has completed
@@ -49,6 +50,7 @@ class Run:
             "the cluster accepts writes", lambda: undo_operations(machines), RECOVERY_S
         )
         world.converge(lambda: deviations(machines), RECOVERY_S)
+        world.wait_until("the job is on schedule", self._invariants.is_job_on_schedule, RECOVERY_S)
         world.run(self.workloads.check_ledger())
         self._checks.cancel()
         assert not list(copies_of_secret(world))
