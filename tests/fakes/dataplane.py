@@ -34,6 +34,7 @@ from dataplane.state import NodeState, desired_state
 from tests.fakes.round_robin import RoundRobin
 
 _Target = tuple[Address, int]
+_Endpoint = tuple[str, int]
 
 
 class MemoryDriver:
@@ -206,7 +207,21 @@ class RoutingDriver(MemoryDriver):
     def __init__(self, send: Callable[[str, int], RoutingDriver | None]) -> None:
         """`send` returns the node that a packet to an IP address and port reaches, if any."""
         super().__init__()
+        self.endpoints: dict[int, _Endpoint] = {}
+        """The WireGuard endpoint of each peer, by node index."""
         self._send_packet = send
+
+    async def apply(self, plan: NodePlan) -> ApplyResult:
+        """Like the real driver, overwrite a learned endpoint only if its peer has changed."""
+        known = self.plan.encryption.peers if self.plan.encryption else ()
+        learned, self.endpoints = self.endpoints, {}
+        if plan.encryption is not None:
+            for peer in plan.encryption.peers:
+                planned = str(peer.address), plan.encryption.port
+                self.endpoints[peer.index] = (
+                    learned.get(peer.index, planned) if peer in known else planned
+                )
+        return await super().apply(plan)
 
     async def probe_paths(
         self, paths: Collection[PeerPath], wait_s: float
@@ -241,10 +256,35 @@ class RoutingDriver(MemoryDriver):
         plan = self.plan
         if plan.underlay is not None and plan.underlay.index == node_index:
             return self
+        if plan.underlay and plan.encryption and port == plan.encryption.port:
+            return self._send_encrypted((str(plan.underlay.address), port), node_index)
         addresses = {it.index: it.address for it in plan.peers}
         if plan.encryption is not None:
             addresses |= {it.index: it.address for it in plan.encryption.peers}
         return self._send_packet(str(addresses.get(node_index)), port)
+
+    def _send_encrypted(self, source: _Endpoint, node_index: int) -> RoutingDriver | None:
+        """Deliver a packet if both ends know each other's key. The receiver learns its source."""
+        target = self.endpoints.get(node_index)
+        if target is None or (arrived := self._send_datagram(source, target)) is None:
+            return None
+        peer, source = arrived
+        if self._authenticate(peer) != node_index or (index := peer._authenticate(self)) is None:
+            return None
+        peer.endpoints[index] = source
+        return peer
+
+    def _authenticate(self, other: RoutingDriver) -> int | None:
+        """Return the index of the peer whose key `other` has, if any."""
+        peers = self.plan.encryption.peers if self.plan.encryption else ()
+        return next((it.index for it in peers if it.key == other.tunnel_key), None)
+
+    def _send_datagram(
+        self, source: _Endpoint, target: _Endpoint
+    ) -> tuple[RoutingDriver, _Endpoint] | None:
+        """Return the node that a datagram reaches, if any, and the source that it sees."""
+        peer = self._send_packet(*target)
+        return None if peer is None else (peer, source)
 
 
 _: type[Driver] = MemoryDriver

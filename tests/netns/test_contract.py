@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
 
@@ -15,10 +16,21 @@ import pytest
 
 from dataplane.driver import Listener, PeerPath
 from dataplane.kernel.driver import KernelDriver
-from dataplane.plan import NodePlan, Peer, Protocol
+from dataplane.kernel.netns import run_in_namespace
+from dataplane.plan import EncryptedPeer, NodePlan, Peer, Protocol, WireGuardConfig
 from tests.fakes.dataplane import RoutingDriver
 from tests.netns.lab import Lab, lab, tcp_request
-from tests.netns.world import PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, World, underlay
+from tests.netns.world import (
+    PUBLISHED,
+    TCP_PORT,
+    UDP_PORT,
+    VIP,
+    WIREGUARD_PORT,
+    Replica,
+    World,
+    underlay,
+)
+from tests.support.prerequisites import TUN, requires
 
 A, B, LATE, REMOTE = (
     Replica("a", 1, 11),
@@ -32,6 +44,8 @@ PORTS = {("tcp", TCP_PORT), ("udp", UDP_PORT)}
 PATH = PeerPath("2", 2, is_encrypted=False)
 SILENCE_S = 0.1
 """Time to wait for an answer that must not come."""
+PATIENCE_S = (0.05, 1, 20)
+"""Times to wait, in turn, for an answer that must come."""
 
 
 class Memory:
@@ -66,9 +80,11 @@ class Kernel:
     """The same with the kernel driver. A directory at a sandbox's path makes it fail."""
 
     def __init__(self, made: Lab) -> None:
-        self.drivers = {
-            n: KernelDriver(it.directory, node=it.namespace) for n, it in made.nodes.items()
-        }
+        self.drivers: dict[int, KernelDriver] = {}
+        for number, node in made.nodes.items():
+            # WireGuard's socket belongs to the namespace in which the driver was created.
+            create = partial(KernelDriver, node.directory, node=node.namespace)
+            self.drivers[number] = run_in_namespace(node.namespace, create)
         self.serve = made.serve
         self._lab = made
 
@@ -95,11 +111,11 @@ Subject = Memory | Kernel
 
 
 @pytest.fixture(params=["memory", "kernel"])
-async def subject(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncGenerator[Subject]:
+async def subject(request: pytest.FixtureRequest, short_path: Path) -> AsyncGenerator[Subject]:
     if request.param == "memory":
         yield Memory()
         return
-    async with lab(tmp_path, nodes=2) as made, AsyncExitStack() as stack:
+    async with lab(short_path, nodes=2) as made, AsyncExitStack() as stack:
         kernel = Kernel(made)
         for number, driver in kernel.drivers.items():
             await made.nodes[number].kill()  # these drivers take the place of the lab's
@@ -110,6 +126,13 @@ async def subject(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncGenera
 async def apply(subject: Subject, *backends: Replica) -> None:
     for number, driver in subject.drivers.items():
         assert (await driver.apply(replace(WORLD, backends=backends).plan(number))).is_complete
+
+
+async def is_probe_answered(subject: Subject, path: PeerPath, *waits_s: float) -> bool:
+    for wait_s in waits_s:
+        if (await subject.drivers[1].probe_paths([path], wait_s))[path]:
+            return True
+    return False
 
 
 async def test_requests_are_balanced_evenly_over_the_current_backends(subject: Subject) -> None:
@@ -153,12 +176,6 @@ async def test_sandbox_and_its_listeners_exist_only_while_planned(subject: Subje
 
 
 async def test_remote_backend_answers_only_while_both_plans_agree(subject: Subject) -> None:
-    async def is_probe_answered(*waits_s: float) -> bool:
-        for wait_s in waits_s:
-            if (await subject.drivers[1].probe_paths([PATH], wait_s))[PATH]:
-                return True
-        return False
-
     plan = replace(WORLD, backends=(REMOTE,)).plan(2)
     closed = replace(plan.sandboxes[0], ingress_ports=frozenset())
     await apply(subject, REMOTE)
@@ -175,9 +192,28 @@ async def test_remote_backend_answers_only_while_both_plans_agree(subject: Subje
         with suppress(TimeoutError):
             assert await asyncio.wait_for(subject.request_port(), SILENCE_S) is None
         if stale.peers == plan.peers:
-            assert await is_probe_answered(0.05, 1, 20)
+            assert await is_probe_answered(subject, PATH, *PATIENCE_S)
         else:
-            assert not await is_probe_answered(SILENCE_S)
+            assert not await is_probe_answered(subject, PATH, SILENCE_S)
+
+
+@requires(TUN)
+async def test_tunnel_learns_the_address_of_a_peer_but_needs_its_key(subject: Subject) -> None:
+    one, two = subject.drivers[1], subject.drivers[2]
+    world, path = replace(WORLD, keys=()), PATH._replace(is_encrypted=True)
+
+    async def tell_two(peer: EncryptedPeer) -> None:
+        config = WireGuardConfig(WIREGUARD_PORT, (peer,))
+        await two.apply(replace(world.plan(2), encryption=config))
+
+    for number, driver in subject.drivers.items():
+        await driver.apply(world.plan(number))
+    await tell_two(EncryptedPeer(1, underlay(9), one.tunnel_key))
+    await one.apply(replace(world, keys=(one.tunnel_key, two.tunnel_key)).plan(1))
+    assert await is_probe_answered(subject, path, *PATIENCE_S)
+
+    await tell_two(EncryptedPeer(1, underlay(1), b"x" * 32))
+    assert not await is_probe_answered(subject, path, SILENCE_S)
 
 
 async def test_failed_sandbox_affects_no_other_and_is_retried(subject: Subject) -> None:

@@ -69,15 +69,12 @@ class SimulatedDriver(RoutingDriver):
         self.listening = {("tcp", 80)}
         self.on_new_key: Callable[[], object] = bool
         self._machine = machine
-        self.endpoints: dict[int, Address] = {}
-        """The WireGuard endpoint of each peer, by node index."""
         self._key = machine.rng.randbytes(32)
 
     async def apply(self, plan: NodePlan) -> ApplyResult:
         if plan != self.plan:
             await asyncio.sleep(self._machine.rng.uniform(*APPLY_S))
         previous_key = self.tunnel_key
-        self._set_endpoints(plan)
         result = await super().apply(plan)
         self.tunnel_key = self._key if plan.encryption else b""
         if self.tunnel_key != previous_key:
@@ -88,34 +85,16 @@ class SimulatedDriver(RoutingDriver):
         ports = super().open_ports(sandbox_id)
         return ports if self._machine.runtime.is_listening(sandbox_id) else frozenset()
 
-    def _set_endpoints(self, plan: NodePlan) -> None:
-        """Like the real driver, overwrite a learned endpoint only if its peer has changed."""
-        known = self.plan.encryption.peers if self.plan.encryption else ()
-        learned, self.endpoints = self.endpoints, {}
-        if plan.encryption is not None:
-            for peer in plan.encryption.peers:
-                planned = str(peer.address), plan.encryption.port
-                self.endpoints[peer.index] = (
-                    learned.get(peer.index, planned) if peer in known else planned
-                )
-
-    def _send_to(self, node_index: int, port: int) -> RoutingDriver | None:
-        """Let WireGuard packets cross NAT, and their receiver learn their source."""
-        world, own, config = self._machine.world, self.plan.underlay, self.plan.encryption
-        if own is None or config is None or port != config.port or node_index == own.index:
-            return super()._send_to(node_index, port)
-        if node_index not in self.endpoints:
-            return None
-        packet = Packet((self._machine.address, port), self.endpoints[node_index], Kind.DATAGRAM)
+    def _send_datagram(
+        self, source: Address, target: Address
+    ) -> tuple[RoutingDriver, Address] | None:
+        """Send from the machine's actual address, and through NAT."""
+        world, (_, port) = self._machine.world, source
+        packet = Packet((self._machine.address, port), target, Kind.DATAGRAM)
         if (routed := world.network.route(self._machine.interface, packet)) is None:
             return None
         receiver, packet = routed
-        peer = world.machines[receiver.name].driver
-        theirs = peer.plan.underlay
-        if theirs is None or theirs.index != node_index or own.index not in peer.endpoints:
-            return None
-        peer.endpoints[own.index] = packet.source
-        return peer
+        return world.machines[receiver.name].driver, packet.source
 
     def _send(self, address: str, port: int) -> RoutingDriver | None:
         world = self._machine.world
