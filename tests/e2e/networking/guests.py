@@ -80,7 +80,7 @@ class Place:
 def new_namespace(layout: Layout, node: str, name: str) -> Place:
     """Create a network namespace on a node, replacing an earlier one with this name."""
     path = layout.directory / f"guest-{name}"
-    Place(layout, node).run(f"umount {path} || touch {path}; unshare --net={path} true")
+    Place(layout, node).run(f"umount --lazy {path} || touch {path}; unshare --net={path} true")
     return Place(layout, node, path)
 
 

@@ -128,7 +128,7 @@ def test_guest_keeps_its_address_through_restart_drift_and_new_namespace(layout:
     assert guest.fetch(vip)["client"] == address
 
     assert attach(*command, "--rm") == address
-    Place(layout, WORKER).run(f"umount {guest.namespace}")
+    Place(layout, WORKER).run(f"umount --lazy {guest.namespace}")  # like `ip netns delete`
     lab.wait_until("it ends with its guest", lambda: not state_of(layout, "kept"), seconds=PROMPT_S)
 
 
@@ -254,7 +254,7 @@ def test_host_is_attached_again_after_a_power_cut(layout: Layout) -> None:
     send_request(layout.control_socket, ControlRequest(command="kill", node=WORKER, tasks=True))
     Place(layout, MANAGER).run(  # the nodes share their mounts
         f"for pin in {layout.data_root(layout.node(WORKER))}/run/netns/*; do "
-        "nsenter --net=$pin ip link delete guest || true; umount $pin; rm $pin; done"
+        "nsenter --net=$pin ip link delete guest || true; umount --lazy $pin; rm $pin; done"
     )
     send_request(layout.control_socket, ControlRequest(command="start", node=WORKER))
     host = Place(layout, WORKER)
