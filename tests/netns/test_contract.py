@@ -44,7 +44,7 @@ PORTS = {("tcp", TCP_PORT), ("udp", UDP_PORT)}
 PATH = PeerPath("2", 2, is_encrypted=False)
 SILENCE_S = 0.1
 """Time to wait for an answer that must not come."""
-PATIENCE_S = (0.05, 1, 20)
+TIMEOUTS_S = (0.05, 1, 20)
 """Times to wait, in turn, for an answer that must come."""
 
 
@@ -192,7 +192,7 @@ async def test_remote_backend_answers_only_while_both_plans_agree(subject: Subje
         with suppress(TimeoutError):
             assert await asyncio.wait_for(subject.request_port(), SILENCE_S) is None
         if stale.peers == plan.peers:
-            assert await is_probe_answered(subject, PATH, *PATIENCE_S)
+            assert await is_probe_answered(subject, PATH, *TIMEOUTS_S)
         else:
             assert not await is_probe_answered(subject, PATH, SILENCE_S)
 
@@ -210,7 +210,7 @@ async def test_tunnel_learns_the_address_of_a_peer_but_needs_its_key(subject: Su
         await driver.apply(world.plan(number))
     await tell_two(EncryptedPeer(1, underlay(9), one.tunnel_key))
     await one.apply(replace(world, keys=(one.tunnel_key, two.tunnel_key)).plan(1))
-    assert await is_probe_answered(subject, path, *PATIENCE_S)
+    assert await is_probe_answered(subject, path, *TIMEOUTS_S)
 
     await tell_two(EncryptedPeer(1, underlay(1), b"x" * 32))
     assert not await is_probe_answered(subject, path, SILENCE_S)
