@@ -107,8 +107,11 @@ def create_base(directory: Path, base: Base, *, has_egress_hook: bool) -> None:
 
 def _route_to_proxy(channel: Channel, base: Base) -> None:
     """Route replies to the HTTPS proxy locally, although they are addressed to its clients."""
+    loopback = socket.if_nametoindex("lo")
     channel.request(
-        rt.set_local_route(socket.if_nametoindex("lo"), table=PROXY_ROUTE_TABLE),
+        rt.set_local_route(
+            rt.DEFAULT_ROUTES[socket.AF_INET], index=loopback, table=PROXY_ROUTE_TABLE
+        ),
         # Reverse path filtering also uses this table, so sandboxes must keep their normal routes.
         rt.set_throw_route(base.pool, table=PROXY_ROUTE_TABLE),
     )

@@ -157,8 +157,11 @@ def _send(probes: Collection[Probe], device: str, opened: Mapping[str, int]) -> 
         index = socket.if_nametoindex(device)
         channel.request(rt.set_link(socket.if_nametoindex("lo")), rt.set_link(index))
         for address in {address for address, _, _ in probes}:
-            route = rt.set_route(ip_network(CLIENTS[address.version]), index=index)
-            channel.request(rt.set_address(index, address, address.max_prefixlen), route)
+            channel.request(
+                rt.set_address(index, address, address.max_prefixlen),
+                rt.set_local_route(ip_network(address), index=index),  # IPv6 would add it too late
+                rt.set_route(ip_network(CLIENTS[address.version]), index=index),
+            )
     for address, protocol, port in probes:
         client = CLIENTS[address.version], 49_152
         os.write(opened[device], packet(client, (address, port), protocol))

@@ -274,7 +274,11 @@ def remove_group(group: int) -> Message:
 
 
 def set_address(index: int, address: Address, prefix_length: int) -> Message:
-    """Build a request that assigns `address`/`prefix_length` to the interface `index`."""
+    """Build a request that assigns `address`/`prefix_length` to the interface `index`.
+
+    An IPv6 address can be bound at once, but receives packets only after a work queue of the kernel
+    has added its local route.
+    """
     return Message(RTM_NEWADDR, _SET, _address(index, address, prefix_length))
 
 
@@ -285,7 +289,7 @@ def remove_address(index: int, address: Address, prefix_length: int) -> Message:
 
 def _address(index: int, address: Address, prefix_length: int) -> bytes:
     family = family_of(address)
-    flags = _IFA_F_NODAD if family == AF_INET6 else 0  # usable at once
+    flags = _IFA_F_NODAD if family == AF_INET6 else 0
     header = _IFADDR.pack(family, prefix_length, flags, 0, index)
     return header + attribute(IFA_LOCAL, address.packed) + attribute(IFA_ADDRESS, address.packed)
 
@@ -322,15 +326,9 @@ def set_route(
     return Message(RTM_NEWROUTE, _SET, body)
 
 
-def set_local_route(index: int, *, table: int) -> Message:
-    """Build a request for a default route that delivers every packet to the local host.
-
-    Args:
-        index: Index of the loopback interface.
-        table: ID of the routing table to add the route to.
-    """
-    anywhere = IPv4Network("0.0.0.0/0")
-    header = _route_header(anywhere, table, kind=_RTN_LOCAL, scope=_RT_SCOPE_HOST)
+def set_local_route(destination: Prefix, *, index: int, table: int = RT_TABLE_LOCAL) -> Message:
+    """Build a request for a route that delivers packets to the host, on the interface `index`."""
+    header = _route_header(destination, table, kind=_RTN_LOCAL, scope=_RT_SCOPE_HOST)
     return Message(RTM_NEWROUTE, _SET, header + attribute_u32(RTA_OIF, index))
 
 
