@@ -83,14 +83,14 @@ endif
 RUN_HOST_TESTS := $(RUN_NETNS_AND_UNIT_TESTS) && \
 	$(BIN)/python -m pytest tests/chaos tests/e2e -m '$(MARKERS)' -n 4 --dist loadfile --no-loadscope-reorder
 
-# The pure tests use the CPU time that the others leave. The pipe holds their report until the end.
-# A test can get almost none for as long as the others run, hence the long timeout.
+# The pure tests run beside the others, and the pipe holds their report until the end. With a lower
+# priority, they would never finish on a busy host.
 test: private SHELL := bash
 test: export HIVEWIRE_SEEDS ?= 2
 test: export HIVEWIRE_EXAMPLES ?= 10
 test: setup-test
-	set -o pipefail; nice -n 19 $(BIN)/python -m pytest $(filter-out $(OMIT),$(PURE_TESTS)) \
-		-m '$(MARKERS)' -q -n 2 --dist worksteal --timeout 3600 2>&1 | \
+	set -o pipefail; $(BIN)/python -m pytest $(filter-out $(OMIT),$(PURE_TESTS)) \
+		-m '$(MARKERS)' -q -n 2 --dist worksteal 2>&1 | \
 		{ ($(RUN_HOST_TESTS)) </dev/null; status=$$?; cat; exit $$status; }
 
 test-host: setup-test
