@@ -299,7 +299,6 @@ async def test_wireguard_is_removed_with_last_encrypted_network(three: Lab) -> N
         assert not wireguard_path(node.directory / "netns").exists()
 
 
-@pytest.mark.slow
 @requires(TUN)
 async def test_sidecar_of_a_node_that_keeps_exiting_is_a_failure(short_path: Path) -> None:
     async with make_lab(short_path, nodes=1) as made, asyncio.TaskGroup() as group:

@@ -86,7 +86,6 @@ def scan(place: Path, address: Address) -> None:
             scanner.sendto(b"", (str(address), port))
 
 
-@pytest.mark.slow
 async def test_connections_are_counted_once_and_survive_updates(tmp_path: Path) -> None:
     async with lab(tmp_path, nodes=2) as made:
         add_lan6(made)

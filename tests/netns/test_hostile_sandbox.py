@@ -159,7 +159,6 @@ async def test_writable_sandbox_gets_its_rules_from_the_helper(one: Lab) -> None
     assert await node.apply(after) == 0
 
 
-@pytest.mark.slow
 async def test_large_table_of_a_writable_sandbox_is_written_and_repaired(one: Lab) -> None:
     """In its user namespace, the helper cannot enlarge its socket buffer."""
     plan = plan_of(BEFORE)
@@ -171,7 +170,7 @@ async def test_large_table_of_a_writable_sandbox_is_written_and_repaired(one: La
     assert "@vips" in shell(one.sandbox(HOSTILE), f"nft list chain ip {TABLE} output_nat")
 
 
-@pytest.mark.parametrize("table", [TABLE, pytest.param("other", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("table", [TABLE, "other"])
 async def test_driver_survives_a_set_that_crashes_libnftables(one: Lab, table: str) -> None:
     node = one.nodes[1]
     await node.apply(plan_of(BEFORE))
@@ -248,7 +247,6 @@ def test_revocation_does_not_fail_the_sandbox_of_a_busy_server(
     netns.run_in_namespace(place, revoke)
 
 
-@pytest.mark.slow
 async def test_sandbox_with_too_many_routes_fails_alone(one: Lab) -> None:
     await one.nodes[1].apply(plan_of(BEFORE, OPEN))
     await one.nodes[1].kill()
@@ -271,7 +269,6 @@ async def test_repairs_are_limited_for_each_sandbox(one: Lab) -> None:
     await check_others_are_updated(one)
 
 
-@pytest.mark.slow
 async def test_deleted_interfaces_do_not_use_up_the_repairs_of_the_node(one: Lab) -> None:
     node, replicas = one.nodes[1], tuple(Replica(f"r{n}", 1, 11 + n) for n in range(BURST))
     await node.apply(World(1, replicas).plan(1))
@@ -288,7 +285,7 @@ async def test_deleted_interfaces_do_not_use_up_the_repairs_of_the_node(one: Lab
     await wait_for_repair(node.namespace, "nft flush ruleset")
 
 
-@pytest.mark.parametrize("is_dual_stack", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("is_dual_stack", [False, True])
 async def test_vpn_client_keeps_its_own_default_route(one: Lab, *, is_dual_stack: bool) -> None:
     """Like OpenVPN's `redirect-gateway`, which first adds a route to its server."""
     plan, place = plan_of(replace(BEFORE, is_dual_stack=is_dual_stack)), one.sandbox(HOSTILE)

@@ -168,7 +168,6 @@ async def test_task_and_exec_administer_only_their_sandbox(node: Node, kind: str
     assert [line for line in lines if "not permitted" not in line] == ["2", "denied"]
 
 
-@pytest.mark.slow
 async def test_container_keeps_its_settings_and_confinement_across_restarts(node: Node) -> None:
     options = ContainerOptions(
         capabilities_added=(NET_ADMIN,),
@@ -208,7 +207,6 @@ async def test_task_does_not_start_in_sandbox_that_the_node_owns(node: Node, kin
         await node.start(kind, "true")
 
 
-@pytest.mark.slow
 @requires(program("wireguard-go"), program("wg"))
 async def test_vpn_between_two_containers_carries_traffic(node: Node) -> None:
     await node.apply()

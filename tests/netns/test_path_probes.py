@@ -50,7 +50,6 @@ async def answered(
     return found
 
 
-@pytest.mark.slow
 @NEEDS_TUNNELS
 async def test_probes_tell_vxlan_from_wireguard_in_either_direction(short_path: Path) -> None:
     async with lab(short_path, nodes=2) as made:
@@ -65,7 +64,6 @@ async def test_probes_tell_vxlan_from_wireguard_in_either_direction(short_path: 
                 shell(node.namespace, "nft delete table inet t")
 
 
-@pytest.mark.slow
 @NEEDS_TUNNELS
 async def test_vxlan_is_probed_beside_encrypted_ingress_while_a_network_uses_it(
     short_path: Path,
@@ -95,7 +93,6 @@ async def test_vxlan_is_probed_beside_encrypted_ingress_while_a_network_uses_it(
         assert not has_probe_network(made)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("bare-kernel",)], ids=["full", "minimal"])
 async def test_probes_pass_strict_firewalls_and_open_nothing(
     tmp_path: Path, options: tuple[str, ...]

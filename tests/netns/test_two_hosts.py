@@ -7,8 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from bench.support.lab import inside
 from tests.netns.conftest import NEEDS_TUNNELS
 from tests.netns.encrypted import two_wireguard_nodes
@@ -18,7 +16,6 @@ pytestmark = [requires(program("iperf3")), NEEDS_TUNNELS]
 COMMAND = (sys.executable, "-m", "bench.two_hosts")
 
 
-@pytest.mark.slow
 def test_benchmark_reports_link_overlay_and_encrypted_rates(short_path: Path) -> None:
     with (
         two_wireguard_nodes(short_path) as (one, two),
