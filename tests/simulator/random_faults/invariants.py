@@ -3,26 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Sequence
 from itertools import combinations, permutations
 
 from cluster.runtime.base import RunSpec
 from cluster.state.snapshot import Snapshot
 from tests.simulator.machine import Machine
-from tests.simulator.random_faults.workloads import DB_PORT, ROWS_FILE, WEB_PORT
+from tests.simulator.random_faults.outages import Outages, service_of
+from tests.simulator.random_faults.workloads import ROWS_FILE
 from tests.simulator.world import World
 
 CHECK_S = 1.0
-NAMED_S = 30.0
-"""Duration of an outage after which every manager must show a problem."""
-RECOVERY_S = 15.0
-"""Time for which an outage may outlast the problem that explained it, as tasks start again."""
 ELECTION_S = 60.0
 """Time in which a connected majority has a leader, even if a manager was recently slow."""
 JOB_INTERVAL_S = 70.0
 """The job is due every minute, and needs time to start."""
-REQUESTS = 6
 
 
 class Invariants:
@@ -37,8 +32,7 @@ class Invariants:
         """The due time of each run of the job, by task ID."""
         self._runs: set[str] = set()
         self._run_started_at = world.loop.now
-        self._served_at: dict[tuple[Machine, int], float] = {}
-        self._unnamed_s = Counter[Machine]()
+        self._outages = Outages(world, machines)
         self._has_seeded = False
         self._led_at = world.loop.now
         world.start_observers.append(self._on_start)
@@ -46,7 +40,7 @@ class Invariants:
     async def run(self) -> None:
         while True:
             self._check_addresses()
-            self._check_outages()
+            self._outages.check(self._states.get(max(self._states, default=0), Snapshot()))
             self._check_leader()
             for machine in self._machines:
                 self._check_state(machine)
@@ -58,7 +52,7 @@ class Invariants:
         return self._world.loop.now - self._run_started_at < JOB_INTERVAL_S
 
     def _on_start(self, machine: Machine, task: RunSpec) -> None:
-        service = _service_of(task)
+        service = service_of(task.name)
         if machine not in self._machines:
             self._world.fail(f"the clone {machine} started {task.name}")
         if service in ("db", "cron", "extra-job") and len(hosts := self._running(service)) > 1:
@@ -79,7 +73,7 @@ class Invariants:
     def _running(self, service: str) -> list[Machine]:
         """Return the machine of each of a service's processes."""
         tasks = ((it, task) for it in self._machines if it.is_on for task in it.runtime.running())
-        return [machine for machine, task in tasks if _service_of(task) == service]
+        return [machine for machine, task in tasks if service_of(task.name) == service]
 
     def _insert_row(self, machine: Machine) -> None:
         """Act as the database: expect all earlier rows in the volume, and commit one more."""
@@ -141,29 +135,3 @@ class Invariants:
             all(links[pair].is_clean for pair in permutations(group, 2))
             for group in combinations(voters, quorum)
         )
-
-    def _check_outages(self) -> None:
-        now = self._world.loop.now
-        has_loss = any(link.loss for link in self._world.network.links.values())
-        latest = self._states.get(max(self._states, default=0), Snapshot())
-        services = {it.spec.name for it in latest.services.values()}
-        for machine in self._machines:
-            for service, port in (("web", WEB_PORT), ("db", DB_PORT)):
-                answers = (machine.request(port) for _ in range(REQUESTS))
-                is_expected = machine.is_on and service in services
-                if (any if has_loss else all)(answers) or not is_expected:
-                    self._served_at[machine, port] = now
-        outages = [key for key, at in self._served_at.items() if now - at >= NAMED_S]
-        for machine in self._machines:
-            is_silent = (
-                outages and machine.is_manager and machine.is_responsive and not machine.problems()
-            )
-            self._unnamed_s[machine] = self._unnamed_s[machine] + 1 if is_silent else 0
-            assert self._unnamed_s[machine] * CHECK_S <= RECOVERY_S, (
-                f"{machine} shows no problem, although these ports have failed for long: {outages}"
-            )
-
-
-def _service_of(task: RunSpec) -> str:
-    """Return a task's service. The jobs that write to the database's volume count as `db`."""
-    return "db" if task.name.startswith("db-job") else task.name.partition(".")[0]
