@@ -140,7 +140,7 @@ def test_relayed_requests_outlive_the_restart_of_their_manager(world: World) -> 
     *managers, worker = machines = world.form_cluster(3, 1)
     workloads = Workloads(world, machines)
     ping = partial(workloads.call, "GET", f"/hivewire/nodes/{worker}/version")
-    world.run(workloads.rotate_keys())
+    world.run(workloads.rotate_ca())
     with world.impairment(managers[1], loss=0, delay_s=0.2):
         world.run(*(attempt(ping, after_s=tick / 5) for tick in range(200)))
 

@@ -11,6 +11,7 @@ from cluster.client.api import Client
 from tests.simulator.machine import Machine
 from tests.simulator.random_faults.faults import Faults
 from tests.simulator.random_faults.invariants import Invariants
+from tests.simulator.random_faults.unlocking import Unlocker
 from tests.simulator.random_faults.workloads import (
     DB_PORT,
     SECRET,
@@ -26,6 +27,7 @@ DURATION_S = 300.0
 RECOVERY_S = 400.0
 """Allows for a CA rotation, and for the time for which a task's crashes remain a problem."""
 PROBE_PORT = 9000
+ENCRYPTED_EVERY = 3
 
 
 class Run:
@@ -51,7 +53,7 @@ class Run:
         )
         world.converge(lambda: deviations(machines), RECOVERY_S)
         world.wait_until("the job is on schedule", self._invariants.is_job_on_schedule, RECOVERY_S)
-        world.run(self.workloads.check_ledger())
+        world.run(self.workloads.check_ledger(), self.workloads.check_keys())
         self._checks.cancel()
         assert not list(copies_of_secret(world))
 
@@ -69,9 +71,15 @@ class Run:
 def run(world: World, duration_s: float = DURATION_S) -> None:
     rng = Random(world.seed)
     raft = {"SnapshotInterval": rng.choice((50, 10_000)), "LogEntriesForSlowFollowers": 10}
-    cluster = Run(world, world.form_cluster(3, 2, Spec={"Raft": raft}))
-    faults = Faults(world, cluster.machines)
+    is_encrypted = world.seed % ENCRYPTED_EVERY == 0
+    world.note(f"the cluster {'encrypts' if is_encrypted else 'does not encrypt'} all networks")
+    machines = world.form_cluster(3, 2, Spec={"Raft": raft}, EncryptNetworks=is_encrypted)
+    cluster = Run(world, machines)
+    faults = Faults(world, machines)
     workloads = cluster.workloads
+    unlocker = Unlocker(workloads)
+    for machine in machines:
+        world.start(unlocker.run(machine))
 
     until = world.loop.now + duration_s
     injectors = [faults.run(until, workloads.operation_began) for _ in range(rng.randint(1, 3))]

@@ -8,8 +8,10 @@ import itertools
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from random import Random
+from typing import NamedTuple
 
 import aiohttp
 
@@ -27,6 +29,21 @@ MANAGERS_MIN = 3
 SECRET = b"a password that is easy to find"
 _ONE_RUN = {"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 1}}
 _MOUNTS = [{"Type": "volume", "Source": VOLUME, "Target": "/data"}]
+
+
+class _Key(NamedTuple):
+    path: str
+    field: str
+    flag: str = ""
+    """The parameter of `/swarm/update` that rotates the key, unless it has a route for that."""
+
+
+_KEYS = {
+    "worker token": _Key("/swarm", "JoinTokens.Worker", "rotateWorkerToken"),
+    "manager token": _Key("/swarm", "JoinTokens.Manager", "rotateManagerToken"),
+    "unlock key": _Key("/swarm/unlockkey", "UnlockKey", "rotateManagerUnlockKey"),
+    "backup key": _Key("/hivewire/backup/key", "Key"),
+}
 
 
 class RequestError(Exception):
@@ -52,10 +69,14 @@ def job_spec(
     return spec | {"Mode": _ONE_RUN, "Labels": {"hivewire.schedule": schedule}}
 
 
+def secret_reference(secret_id: str, name: str) -> dict[str, object]:
+    file = {"Name": "password", "UID": "0", "GID": "0", "Mode": 0o400}
+    return {"SecretID": secret_id, "SecretName": name, "File": file}
+
+
 def seed_spec(secret_id: str) -> dict[str, object]:
     """Return a Compose service that completes at once. Nothing else uses the secret."""
-    file = {"Name": "password", "UID": "0", "GID": "0", "Mode": 0o400}
-    secret = {"SecretID": secret_id, "SecretName": "password", "File": file}
+    secret = secret_reference(secret_id, "password")
     container = {"Image": "host", "Command": ["true"], "Secrets": [secret]}
     task = {"ContainerSpec": container, "RestartPolicy": {"Condition": "on-failure"}}
     return service_spec("seed") | {"TaskTemplate": task, "Labels": {DEFAULTS_LABEL: COMPOSE}}
@@ -72,6 +93,7 @@ class Workloads:
         self._numbers = itertools.count(1)
         self._ledger: dict[str, bool] = {}
         """Whether each config must exist. A config whose last request failed is missing here."""
+        self._replaced_keys: set[str] = set()
         actions: list[Callable[[], Awaitable[None]]] = [
             self.update_web,
             self.update_db,
@@ -80,7 +102,9 @@ class Workloads:
             self.drain,
             self.move_volume,
             self.change_role,
-            self.rotate_keys,
+            self.rotate_ca,
+            self.rotate_key,
+            self.change_autolock,
             self.run_job_twice,
             self.update_twice,
             self.migrate_db,
@@ -135,8 +159,19 @@ class Workloads:
         name = f"extra{next(self._numbers)}"
         network = self._rng.choice((name, "app"))
         self._world.note(f"deploy {name} on the network {network}")
-        await self.call("POST", "/networks/create", {"Name": name, "Driver": "overlay"})
-        await self.call("POST", "/services/create", service_spec(name, 2, network=network))
+        options = {"encrypted": ""} if self._rng.random() < 0.5 else {}
+        overlay = {"Name": name, "Driver": "overlay", "Options": options}
+        await self.call("POST", "/networks/create", overlay)
+        secret = await self.call("POST", "/secrets/create", {"Name": name, "Data": "eA=="})
+        secrets = [secret_reference(secret.text("ID"), name)]
+        spec = service_spec(name, 2, network=network, Secrets=secrets)
+        updates = {"UpdateConfig": {"Parallelism": 2, "FailureAction": "continue"}}
+        await self.call("POST", "/services/create", spec | updates)
+        await asyncio.sleep(self._rng.expovariate(1 / 3))
+        self._world.note(f"rotate the secret of {name}")
+        data = {"Name": name, "Data": base64.b64encode(SECRET).decode()}
+        with suppress(RequestError):
+            await self.call("POST", f"/hivewire/secrets/{name}/replace", data)
         await asyncio.sleep(self._rng.expovariate(1 / 10))
         self._world.note(f"remove {name}")
         await self.call("DELETE", f"/services/{name}")
@@ -202,10 +237,39 @@ class Workloads:
         self._world.note(f"make {name} a {role}")
         await self.update(f"/nodes/{name}", {"Role": role})
 
-    async def rotate_keys(self) -> None:
+    async def rotate_ca(self) -> None:
         self._world.note("rotate the CA and a join token")
         changes: dict[str, object] = {"CAConfig": {"ForceRotate": next(self._numbers)}}
         await self.update("/swarm", changes, "&rotateWorkerToken=true")
+
+    async def rotate_key(self) -> None:
+        name = self._rng.choice(list(_KEYS))
+        self._world.note(f"rotate the {name}")
+        previous = await self._read_key(name)
+        if flag := _KEYS[name].flag:
+            await self.update("/swarm", {}, f"&{flag}=true")
+        else:
+            await self.call("POST", f"{_KEYS[name].path}/rotate")
+        self._replaced_keys.add(previous)
+        await self._read_key(name)
+
+    async def change_autolock(self) -> None:
+        is_enabled = self._rng.random() < 0.7
+        self._world.note(f"turn autolock {'on, with a new key' if is_enabled else 'off'}")
+        changes: dict[str, object] = {"EncryptionConfig": {"AutoLockManagers": is_enabled}}
+        await self.update("/swarm", changes, "&rotateManagerUnlockKey=true" if is_enabled else "")
+
+    async def check_keys(self) -> None:
+        for name in _KEYS:
+            await self._read_key(name)
+
+    async def _read_key(self, name: str) -> str:
+        replaced = self._replaced_keys - {""}  # without autolock, the unlock key is empty
+        get = partial(self.call, "GET", machine=self._choose_manager())
+        await get("/swarm")  # catches up, because the backup key is shown even without a quorum
+        key = (await get(_KEYS[name].path)).text(_KEYS[name].field)
+        assert key not in replaced, f"an acknowledged rotation of the {name} was lost"
+        return key
 
     async def move_from(self, source: Machine) -> None:
         target = self._rng.choice([it for it in self._machines if it is not source])
@@ -216,6 +280,9 @@ class Workloads:
         query = f"volume={VOLUME}&from={source}&to={target}"
         result = await self.call("POST", f"/hivewire/volume-moves?{query}")
         self._world.note(f"result of the move: {result.text('Error') or 'done'}")
+
+    def _choose_manager(self) -> Machine:
+        return self._rng.choice([it for it in self._machines if it.is_manager] or self._machines)
 
     async def _write_entry(self) -> None:
         existing = [name for name, exists in self._ledger.items() if exists]
@@ -237,8 +304,7 @@ class Workloads:
         self, method: str, path: str, body: object = None, *, machine: Machine | None = None
     ) -> JsonObject:
         """Return the response, or the last line of a stream."""
-        managers = [it for it in self._machines if it.is_manager]
-        machine = machine or self._rng.choice(managers or self._machines)
+        machine = machine or self._choose_manager()
         connector = aiohttp.UnixConnector(str(machine.config.api_socket))
         try:
             async with (
