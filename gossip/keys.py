@@ -34,6 +34,8 @@ ENCRYPTION_OVERHEAD_BYTES = 30 + 16
 """Size of the packet header plus the authentication tag."""
 _HEADER = struct.Struct(">2s8s8s8sI")
 _MAGIC = b"hW"
+_DIRECT_MAGIC = b"hD"
+"""Starts a packet that no relay forwards. Release 0.4.0 drops it, also as its receiver."""
 _COUNTER_MAX = 2**32 - 1
 _X25519_BYTES = 32
 _ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
@@ -146,6 +148,8 @@ class PacketHeader:
     receiver: bytes
     salt: bytes
     counter: int
+    is_direct: bool = False
+    """Whether relays must not forward the packet."""
 
 
 def parse_header_untrusted(packet: bytes) -> PacketHeader:
@@ -154,10 +158,10 @@ def parse_header_untrusted(packet: bytes) -> PacketHeader:
     Raises:
         MalformedPacketError: If the packet is too short or has the wrong magic number.
     """
-    if len(packet) < ENCRYPTION_OVERHEAD_BYTES or packet[:2] != _MAGIC:
+    if len(packet) < ENCRYPTION_OVERHEAD_BYTES or packet[:2] not in (_MAGIC, _DIRECT_MAGIC):
         raise MalformedPacketError("invalid gossip packet: too short, or wrong magic number")
-    _, *fields = _HEADER.unpack_from(packet)
-    return PacketHeader(*fields)
+    magic, sender, receiver, salt, counter = _HEADER.unpack_from(packet)
+    return PacketHeader(sender, receiver, salt, counter, magic == _DIRECT_MAGIC)
 
 
 class PacketCipher:
@@ -169,18 +173,22 @@ class PacketCipher:
         self.salt = salt
         self._counter = 0
 
-    def encrypt(self, body: bytes, cipher: Cipher, receiver: bytes) -> bytes:
+    def encrypt(
+        self, body: bytes, cipher: Cipher, receiver: bytes, *, is_direct: bool = False
+    ) -> bytes:
         """Encrypt a packet body, and return the complete packet.
 
         Args:
             body: Plaintext.
             cipher: Cipher shared with the receiver.
             receiver: The receiver's `node_tag`.
+            is_direct: Whether relays must not forward the packet.
         """
         if self._counter == _COUNTER_MAX:
             self._counter, self.salt = 0, hashlib.blake2b(self.salt, digest_size=8).digest()
         self._counter += 1
-        header = _HEADER.pack(_MAGIC, self.tag, receiver, self.salt, self._counter)
+        magic = _DIRECT_MAGIC if is_direct else _MAGIC
+        header = _HEADER.pack(magic, self.tag, receiver, self.salt, self._counter)
         return header + cipher.encrypt(header[-12:], body, header + self._cluster)
 
     def decrypt_untrusted(self, packet: bytes, cipher: Cipher) -> bytes:

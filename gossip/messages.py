@@ -129,6 +129,10 @@ class Ack:
     sequence: int
 
 
+INDIRECT = Ack(0)
+"""First message of a packet that may pass through a relay. Release 0.4.0 ignores it."""
+
+
 @dataclass(frozen=True, slots=True)
 class PingRequest:
     """A request to relay an encrypted packet to `target` and the reply back (SWIM's ping-req)."""

@@ -3,7 +3,9 @@
 All messages sent to one member between two calls of `drain` share packets. Queued updates are
 piggybacked on the free space in the last packet.
 
-Invariant: no datagram is larger than `packet_bytes_max`.
+Invariants:
+    No datagram is larger than `packet_bytes_max`.
+    A packet starts with `INDIRECT`, unless it is a challenge or goes to the address in use.
 """
 
 from __future__ import annotations
@@ -15,13 +17,15 @@ from itertools import accumulate
 from gossip.core import Core
 from gossip.keys import ENCRYPTION_OVERHEAD_BYTES, PacketCipher
 from gossip.members import Member
-from gossip.messages import Address, Message
+from gossip.messages import INDIRECT, Address, Message
 from gossip.packets import PACK_OVERHEAD_BYTES, RELAYED_BYTES_MAX, encode, pack
 from gossip.queues import Queues
 from gossip.scopes import Scopes
 from gossip.timers import TokenBuckets
 
-_RELAYED_CAPACITY_BYTES = RELAYED_BYTES_MAX - ENCRYPTION_OVERHEAD_BYTES - PACK_OVERHEAD_BYTES
+_INDIRECT = encode(INDIRECT)
+_OVERHEAD_BYTES = ENCRYPTION_OVERHEAD_BYTES + PACK_OVERHEAD_BYTES + len(_INDIRECT)
+_RELAYED_CAPACITY_BYTES = RELAYED_BYTES_MAX - _OVERHEAD_BYTES
 _RESPONSES_PER_S = 200.0
 _RESPONSES_BURST = 1000.0
 """Burst size of the per-member response budget. One unit is about 0.5 ms of CPU time or 1 KB."""
@@ -53,9 +57,7 @@ class Outbox:
     def __init__(
         self, core: Core, packet_cipher: PacketCipher, scopes: Scopes, queues: Queues
     ) -> None:
-        self.capacity_bytes = (
-            core.config.packet_bytes_max - ENCRYPTION_OVERHEAD_BYTES - PACK_OVERHEAD_BYTES
-        )
+        self.capacity_bytes = core.config.packet_bytes_max - _OVERHEAD_BYTES
         """Space for encoded messages in one datagram."""
         self._core, self._packet_cipher, self._scopes, self._queues = (
             core,
@@ -66,7 +68,7 @@ class Outbox:
         self._response_budgets = TokenBuckets(rate=_RESPONSES_PER_S, burst=_RESPONSES_BURST)
         self.batches: dict[tuple[str, Address], _Batch] = {}
         self.forwarded: list[tuple[bytes, Address]] = []
-        """Other nodes' encrypted packets to forward, with their destinations."""
+        """Encrypted packets with their destinations: those of other nodes, and challenges."""
         self.pushes: list[StreamPush] = []
         self.host_checks: dict[str, Address] = {}
         """The addresses of the suspects whose hosts are to be checked, by node ID."""
@@ -100,6 +102,11 @@ class Outbox:
             else:
                 self._core.counters.oversized += 1
 
+    def send_challenge(self, member: Member, challenge: Message, *, to: Address) -> None:
+        """Buffer a packet that no relay forwards, or an ordinary one for a member of 0.4.0."""
+        packet = self._encrypt(member, [encode(challenge)], is_direct=not member.is_legacy)
+        self.forwarded.append((packet, to))
+
     def send_encoded(self, member: Member, messages: Iterable[bytes]) -> None:
         """Buffer encoded messages for a member. Each message must fit in one datagram."""
         self._batch(member, member.reached_at).messages.extend(messages)
@@ -117,7 +124,7 @@ class Outbox:
         """Return a packet for another node to forward to `member`, with as many messages as fit."""
         encoded = [encode(message) for message in messages]
         fitting = sum(total <= _RELAYED_CAPACITY_BYTES for total in accumulate(map(len, encoded)))
-        return self._encrypt(member, encoded[:fitting])
+        return self._encrypt(member, [_INDIRECT, *encoded[:fitting]])
 
     def push(self, member: Member, bodies: Iterable[list[bytes]]) -> None:
         """Queue messages to send to a member over a TLS connection instead of UDP.
@@ -132,9 +139,10 @@ class Outbox:
         """Empty the buffer, and return the datagrams to send with their destinations."""
         out, self.forwarded = self.forwarded, []
         for (_, address), batch in self.batches.items():
+            prefix = [] if address == batch.member.reached_at else [_INDIRECT]
             for body in self._bodies(batch, address):
                 if body:
-                    out.append((self._encrypt(batch.member, body), address))
+                    out.append((self._encrypt(batch.member, prefix + body), address))
         self.batches.clear()
         counters = self._core.counters
         counters.datagrams_out += len(out)
@@ -145,8 +153,9 @@ class Outbox:
         scopes = self._scopes.shared_with(member.node_id, self._queues.scopes)
         return self._queues.take(capacity_bytes, scopes)
 
-    def _encrypt(self, member: Member, messages: list[bytes]) -> bytes:
-        return self._packet_cipher.encrypt(pack(messages), self._core.cipher(member), member.tag)
+    def _encrypt(self, member: Member, messages: list[bytes], *, is_direct: bool = False) -> bytes:
+        cipher = self._core.cipher(member)
+        return self._packet_cipher.encrypt(pack(messages), cipher, member.tag, is_direct=is_direct)
 
     def _batch(self, member: Member, address: Address) -> _Batch:
         batch = self.batches.get((member.node_id, address))

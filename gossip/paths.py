@@ -8,8 +8,9 @@ reach the member. A member whose only candidate is its advertised address is not
 Invariants:
     Only the answer to a recent challenge moves a member, so a silent one keeps its address.
     An address that answers is given up only for a better one.
-    No challenge moves a member to a relay. At least the node that has asked for the relay knows its
-        address, and neither sends a challenge there nor answers one from there.
+    No honest relay is validated, because it does not forward a challenge.
+    No relay can make itself a candidate, because the packets that it gets are marked `INDIRECT`.
+    No member's addresses affect the choice for another member, unless that one runs 0.4.0.
 
 Source: QUIC's path validation (RFC 9000, section 8.2).
 """
@@ -26,9 +27,6 @@ from gossip.swim.probing import Reachability
 from gossip.timers import TokenBuckets
 from gossip.views import AddressChanged
 
-_RANDOM_BITS = 52
-_CHALLENGE_PREFIX = 0xFFF
-"""The bits above the random ones, which distinguish a challenge from a probe."""
 _CHALLENGE_TTL_S = 4.0
 """A later answer may have been withheld by an attacker."""
 _MISSES_MAX = 4
@@ -57,21 +55,16 @@ class Paths:
                 self._start_rounds(member, now)
 
     def note_source(self, member: Member, source: Address, *, now: float) -> None:
-        """Challenge the source of an authentic packet, which may be a copy or a replay."""
+        """Challenge the source of an authentic packet that was sent directly. It may be a copy."""
         path = member.path
         if source == member.reached_at or (source == path.source and path.is_working):
             return
-        is_allowed = member.entry.roaming is not None or source[0] == member.address[0]
-        if is_allowed and not self._is_relay(source, member):
+        if _may_use_host(member, source[0]):
             path.source = source
             if now >= path.round_at + self._core.config.probe_timeout_s:
                 self._start_rounds(member, now)
             elif source not in path.challenges:
                 self._challenge(member, source, now)
-
-    def is_relayed_challenge(self, ping: Ping, member: Member, source: Address) -> bool:
-        """Return whether a ping must be ignored, because its ack would validate a relay."""
-        return ping.sequence >> _RANDOM_BITS == _CHALLENGE_PREFIX and self._is_relay(source, member)
 
     def handle_ack(self, ack: Ack, member: Member, *, now: float) -> None:
         """Validate the address whose challenge an ack answers, wherever the ack comes from."""
@@ -90,23 +83,12 @@ class Paths:
         path.is_working, path.misses = True, 0
         self._reachability.answered(member.node_id, is_direct=True)
 
-    def _is_relay(self, address: Address, member: Member) -> bool:
-        """Return whether `address` belongs to another member than `member`.
-
-        Nodes behind one router advertise the same address. It belongs to the one that answers.
-        A member keeps a working address, which any other can claim by using it as a relay.
-        Nor does a claim count against the source of a session, which no worker can forge.
-        """
-        if address == member.reached_at and member.path.is_working:
-            return False
-        has_moved_there = address[0] in _seen_hosts(member) and address[0] != member.entry.host
-        return any(
-            other.path.is_working
-            or (address != member.reached_at and other.path.misses < _MISSES_MAX)
+    def _may_be_relayed(self, member: Member, address: Address) -> bool:
+        """Return whether a relay might forward a challenge, as it can to a member of 0.4.0."""
+        return member.is_legacy and any(
+            other.reached_at == address and other.path.misses < _MISSES_MAX
             for other in self._core.members.all()
-            if other.reached_at == address and other.is_live and other is not member
-            if not self._reachability.is_relay_only(other.node_id)
-            if not has_moved_there or address[0] in _seen_hosts(other)
+            if other.is_live and other is not member
         )
 
     def _start_rounds(self, member: Member, now: float) -> None:
@@ -124,8 +106,7 @@ class Paths:
         may_search = self._searches.take(member.node_id, now=now)
         others = [it for it in _alternatives(member) if may_search or it == path.source]
         for address in (*others, member.reached_at):
-            if not self._is_relay(address, member):
-                self._challenge(member, address, now)
+            self._challenge(member, address, now)
         timeout_s = core.config.probe_timeout_s * (core.lag.score + 1)
         path.timer = core.timers.at(now + timeout_s, partial(self._end_round, member, pause_s))
 
@@ -143,19 +124,21 @@ class Paths:
         path.timer = self._core.timers.at(now + pause_s, again)
 
     def _challenge(self, member: Member, address: Address, now: float) -> None:
+        if not _may_use_host(member, address[0]) or self._may_be_relayed(member, address):
+            return
         path, candidates = member.path, _candidates(member)
         path.challenges = {
             target: (sequence, created_at)
             for target, (sequence, created_at) in path.challenges.items()
             if target in candidates and now <= created_at + _CHALLENGE_TTL_S / 2
         }
-        fresh = _CHALLENGE_PREFIX << _RANDOM_BITS | self._core.rng.getrandbits(_RANDOM_BITS)
-        sequence, _ = path.challenges.setdefault(address, (fresh, now))
-        self._outbox.send(member, Ping(sequence), to=address)
+        sequence, _ = path.challenges.setdefault(address, (self._core.rng.getrandbits(64), now))
+        self._outbox.send_challenge(member, Ping(sequence), to=address)
 
 
-def _seen_hosts(member: Member) -> tuple[str, ...]:
-    return () if member.entry.roaming is None else member.entry.roaming.seen_hosts
+def _may_use_host(member: Member, host: str) -> bool:
+    """Return whether a member may move to an IP address. One of 0.4.0 changes only its port."""
+    return host == member.address[0] or (member.entry.roaming is not None and not member.is_legacy)
 
 
 def _listed(member: Member) -> list[Address]:

@@ -82,7 +82,7 @@ class GossipProtocol:
         """
         core = self._core = Core(
             node_id=node_id,
-            incarnation=rng.getrandbits(63) | 1,
+            incarnation=2 * (rng.getrandbits(62) | 1),  # see `Member.is_legacy`
             config=config,
             keys=keys,
             rng=rng,
@@ -261,7 +261,8 @@ class GossipProtocol:
             self._handle_unverified(messages, member, header.salt, source, now=now)
         else:
             self._handle_verified(messages, member, header.salt, source, now=now)
-        self._paths.note_source(member, source, now=now)
+        if header.salt == member.salt and wire.INDIRECT not in messages[:1]:
+            self._paths.note_source(member, source, now=now)
 
     def receive_frame(self, data: bytes, *, peer: str, now: float) -> bool:
         """Process one frame received over TLS. Only batches of records (`Delta`) in it are used.
@@ -417,14 +418,13 @@ class GossipProtocol:
         else:
             self._membership.handshakes.reverify(member, now=now)
 
-    def _dispatch(  # noqa: C901, PLR0912 - one case for each kind
+    def _dispatch(  # noqa: C901 - one case for each kind
         self, message: Message, member: Member, salt: bytes, source: Address, *, now: float
     ) -> None:
         prober = self._membership.prober
         match message:
             case wire.Ping():  # most frequent types first
-                if not self._paths.is_relayed_challenge(message, member, source):
-                    prober.handle_ping(message, member, source, now=now)
+                prober.handle_ping(message, member, source, now=now)
             case wire.Ack():
                 prober.handle_ack(message, member, now=now)
                 self._paths.handle_ack(message, member, now=now)

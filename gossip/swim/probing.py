@@ -208,7 +208,7 @@ class Prober:
             Whether the packet was forwarded.
         """
         relay = self._relays.get(frozenset((header.sender, header.receiver)))
-        if relay is None or not relay.left:
+        if relay is None or not relay.left or header.is_direct:
             return False
         relay.left -= 1
         is_answer = header.sender == relay.target.tag
@@ -281,7 +281,7 @@ class Prober:
 
     def _number(self) -> int:
         """Return an unpredictable sequence number, so that acks cannot be prepared in advance."""
-        return self._core.rng.getrandbits(63)  # higher numbers are for `gossip.paths`
+        return self._core.rng.getrandbits(64)
 
     def _request(self, probe: _Probe, number: int) -> None:
         self._pending[number] = probe

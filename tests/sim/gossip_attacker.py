@@ -30,6 +30,7 @@ from gossip.messages import (
     Suspect,
     Update,
 )
+from gossip.packets import encode, pack
 from gossip.signatures import head_of
 from tests.sim.gossip_network import Node, SimNetwork, decrypt_packet
 from tests.sim.gossip_simulator.hosts import MemoryKeys
@@ -45,6 +46,11 @@ class _ScriptedProtocol(SimProtocol):
 
     def send(self, to: str, messages: tuple[Message, ...]) -> None:
         self._outbox.send(self._core.members.known(to), *messages)
+
+    def packet(self, to: str, message: Message) -> bytes:
+        member = self._core.members.known(to)
+        body = pack([encode(message)])
+        return self._packet_cipher.encrypt(body, self._core.cipher(member), member.tag)
 
     def signed(self, update: Update) -> Update:
         return self._signatures.sign_update(update)

@@ -13,6 +13,7 @@ from typing import assert_never
 import pytest
 
 from gossip.messages import (
+    INDIRECT,
     Ack,
     Address,
     Delta,
@@ -79,6 +80,7 @@ class _Recorded(SimNetwork):
 
     def _send(self, node: Node, data: bytes, address: Address) -> None:
         sender, receiver, messages = decrypt_packet(self, data)
+        messages = [it for it in messages if it != INDIRECT]
         other = self._by_address[address]
         received = "; ".join(self._text(m) for m in messages if type(m).__name__ in self.kinds)
         if received:
@@ -96,7 +98,7 @@ class _Recorded(SimNetwork):
             case Ping(sequence) | Ack(sequence) | Nack(sequence):
                 text = str(self._numbers[sequence])
             case PingRequest(packet=packet, target=target):
-                text = f"to {target}: {self._text(decrypt_packet(self, packet)[2][0])}"
+                text = f"to {target}: {self._text(decrypt_packet(self, packet)[2][-1])}"
             case Suspect(subject=subject, reporter=reporter):
                 text = f"of {subject} by {reporter}"
             case Update(scope=scope, owner=owner, record=record):

@@ -142,6 +142,16 @@ class SimNetwork:
         self.listed[name] = MemberEntry(name, *address, "10.1.0.1", MemoryKeys(name).public)
         return node
 
+    def route(self, address: Address, name: str) -> None:
+        """Deliver the packets for a further address to the named node."""
+        self._by_address[address] = self.nodes[name]
+
+    def translate(self, name: str, address: Address) -> None:
+        """Replace a node's outside address without its knowledge, as a NAT router does."""
+        del self._by_address[self.nodes[name].source]
+        self.nodes[name].source = address
+        self.route(address, name)
+
     def remove(self, name: str) -> None:
         """Remove a node from the member list without stopping it."""
         del self.listed[name]

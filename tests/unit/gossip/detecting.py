@@ -8,7 +8,7 @@ import pytest
 
 from gossip.core import Core, GossipConfig
 from gossip.keys import PacketCipher, parse_header_untrusted
-from gossip.messages import Ack, Address, MemberState, Message, Ping, PingRequest
+from gossip.messages import INDIRECT, Ack, Address, MemberState, Message, Ping, PingRequest
 from gossip.outbox import Outbox
 from gossip.packets import unpack_untrusted
 from gossip.queues import Queues
@@ -109,7 +109,8 @@ class Bench:
         """Deliver the target's ack for the ping in a ping request."""
         target = self.core.members.known(request.target)
         body = self._packet_cipher.decrypt_untrusted(request.packet, self.core.cipher(target))
-        (ping,) = unpack_untrusted(body)
+        mark, ping = unpack_untrusted(body)
+        assert mark == INDIRECT
         assert isinstance(ping, Ping)
         self.ack(ping.sequence, request.target, after_s=0.6)
 

@@ -6,7 +6,16 @@ from itertools import pairwise
 
 import pytest
 
-from gossip.messages import Ack, Digest, DigestStage, Hello, MemberState, Ping, PingRequest
+from gossip.messages import (
+    INDIRECT,
+    Ack,
+    Digest,
+    DigestStage,
+    Hello,
+    MemberState,
+    Ping,
+    PingRequest,
+)
 from tests.sim.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import (
@@ -170,7 +179,7 @@ def test_advertised_address_is_adopted_only_after_packet_from_it() -> None:
     a, z = make_protocol("a", "z"), Insider()
     z.meet(a)
     z.send(a, z.hello(home=ELSEWHERE), now=2.0)
-    to_third = [to for _, to in z.received(a) if to == ELSEWHERE]
+    to_third = [it for it, to in z.received(a) if to == ELSEWHERE and it != INDIRECT]
     assert len(to_third) <= 1
     run(a, start=2.0, end=4.0, is_lost=True)
     view = member(a, "z")

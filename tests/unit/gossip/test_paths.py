@@ -7,34 +7,35 @@ from dataclasses import replace
 
 import pytest
 
+from gossip.keys import parse_header_untrusted
 from gossip.members import Roaming
-from gossip.messages import Ack, Address, Ping
+from gossip.messages import INDIRECT, Ack, Address, Ping
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import address, listed, make_protocol, member
 
 HOME, LAN, MOVED = address("z"), ("192.168.1.9", 7946), ("198.51.100.2", 1024)
 RELAY = address("y")
-CHALLENGE_MIN = 0xFFF << 52
 
 
 class Bench:
     """The node `a`, and its members `y` and `z`, which the test controls."""
 
     def __init__(
-        self, roaming: Roaming | None, other: Address = RELAY, other_roaming: Roaming | None = None
+        self, roaming: Roaming | None, other: Address = RELAY, *, is_legacy: bool = False
     ) -> None:
-        self.a, self.y, self.z = make_protocol("a", "yz"), Insider("y"), Insider()
+        self.a, self.y = make_protocol("a", "yz"), Insider("y")
+        self.z = Insider(incarnation=51 if is_legacy else 50)
         self.y.meet(self.a)
         self.z.meet(self.a)
         self.now = 1.0
         y, z = listed("yz")
-        y = replace(y, host=other[0], port=other[1], roaming=other_roaming)
+        y = replace(y, host=other[0], port=other[1])
         self.a.set_members((y, replace(z, roaming=roaming)), now=self.now)
 
     def run(
         self, seconds: float, source: Address, answering: Collection[Address]
     ) -> list[tuple[int, Address]]:
-        """Let `z` send from `source` and answer at some addresses. Return the other challenges."""
+        """Let `z` send from `source` and answer at some addresses. Return the other pings."""
         unanswered: list[tuple[int, Address]] = []
         for _ in range(round(seconds * 20)):
             self.now += 0.05
@@ -43,7 +44,7 @@ class Bench:
             for message, to in self.z.received(self.a):
                 if isinstance(message, Ping) and to in answering:
                     self.z.send(self.a, Ack(message.sequence), now=self.now, source=to)
-                elif isinstance(message, Ping) and message.sequence >= CHALLENGE_MIN:
+                elif isinstance(message, Ping):
                     unanswered.append((message.sequence, to))
         return unanswered
 
@@ -78,26 +79,14 @@ def test_member_that_claims_anothers_address_cannot_displace_it() -> None:
 
     bench.run(6, MOVED, {HOME, MOVED})
     assert bench.in_use() == HOME
-    bench.z.send(bench.a, Ping(CHALLENGE_MIN), now=bench.now)
-    assert (Ack(CHALLENGE_MIN), HOME) in bench.z.received(bench.a)
+    bench.z.send(bench.a, Ping(7), now=bench.now)
+    assert (Ack(7), HOME) in bench.z.received(bench.a)
 
 
 def test_claim_does_not_keep_a_member_from_the_source_of_its_session() -> None:
     bench = Bench(Roaming(seen_hosts=(MOVED[0],)), other=MOVED)
     bench.run(8, MOVED, {MOVED})
     assert bench.in_use() == MOVED
-
-
-@pytest.mark.parametrize(
-    ("relay", "is_relay_seen"), [((MOVED[0], 7946), True), ((HOME[0], 7950), False)]
-)
-def test_relay_behind_the_same_router_is_no_candidate(
-    relay: Address, *, is_relay_seen: bool
-) -> None:
-    seen = Roaming(seen_hosts=(relay[0],))
-    bench = Bench(seen, relay, seen if is_relay_seen else Roaming())
-    bench.run(8, relay, {relay})
-    assert bench.in_use() == HOME
 
 
 def test_lan_address_is_used_while_it_answers() -> None:
@@ -122,24 +111,42 @@ def test_wrong_or_withheld_answer_is_ignored(change: int, delay_s: float) -> Non
     assert bench.in_use() == HOME
 
 
-def test_member_that_may_not_roam_changes_only_its_port() -> None:
-    bench, translated = Bench(None), (HOME[0], 20440)
+@pytest.mark.parametrize("is_legacy", [False, True])
+def test_member_that_may_not_roam_changes_only_its_port(*, is_legacy: bool) -> None:
+    bench = Bench(Roaming() if is_legacy else None, is_legacy=is_legacy)
+    translated = (HOME[0], 20440)
     for source, expected in ((MOVED, HOME), (translated, translated), (HOME, HOME)):
         bench.run(4, source, {source})
         assert bench.in_use() == expected
 
 
 @pytest.mark.parametrize("relay", [address("y"), LAN, (HOME[0], 7950)])
-def test_relay_is_no_candidate(relay: Address) -> None:
-    bench = Bench(Roaming(lan_hosts=(LAN[0],)), other=relay)
-    bench.run(4, relay, {relay})
+def test_relay_is_no_candidate_for_a_legacy_member(relay: Address) -> None:
+    bench = Bench(Roaming(lan_hosts=(LAN[0],)), other=relay, is_legacy=True)
+    bench.run(8, relay, {relay})
     assert bench.in_use() == HOME
 
 
-def test_probe_is_answered_through_a_relay_but_a_challenge_is_not() -> None:
+@pytest.mark.parametrize("is_legacy", [False, True])
+def test_only_a_legacy_member_gets_ordinary_packets_as_challenges(*, is_legacy: bool) -> None:
+    bench = Bench(Roaming(lan_hosts=(LAN[0],)), is_legacy=is_legacy)
+    headers = [parse_header_untrusted(data) for data, _ in bench.a.datagrams_to_send()]
+    assert {it.is_direct for it in headers} == {not is_legacy}
+
+
+def test_relayed_probe_gets_a_marked_answer_and_no_challenge() -> None:
     bench = Bench(Roaming())
-    bench.z.send(bench.a, Ping(7), Ping(CHALLENGE_MIN), now=bench.now, source=address("y"))
-    assert [it for it, _ in bench.z.received(bench.a) if isinstance(it, Ack)] == [Ack(7)]
+    bench.run(4, HOME, ())
+    bench.z.send(bench.a, INDIRECT, Ping(7), now=bench.now, source=MOVED)
+    assert [it for it, to in bench.z.received(bench.a) if to == MOVED] == [INDIRECT, Ack(7)]
+
+
+def test_packet_of_an_earlier_daemon_names_no_candidate() -> None:
+    """A relay may have kept it from before the upgrade, when its packets were not marked."""
+    bench = Bench(Roaming())
+    Insider(incarnation=49).send(bench.a, Ping(7), source=MOVED)
+    bench.run(8, HOME, {MOVED})
+    assert bench.in_use() == HOME
 
 
 def test_member_cannot_direct_many_packets_at_a_third_party() -> None:

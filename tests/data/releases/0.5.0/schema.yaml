@@ -2077,6 +2077,7 @@ dataplane.wireguard.messages.WireGuardStatus:
   key: [bytes(min_length=32 max_length=32), false, null]
   peers: [vartuple(PeerState), true, null]
 gossip.messages:
+  INDIRECT: [Ack(sequence=0), true, null]
   KEY_BYTES_MAX: ['128', true, null]
   LEFT_KEY: [_left, true, null]
   LOG_BYTES_MAX: ['2097152', true, null]
