@@ -46,6 +46,16 @@ def is_dialable(node: NodeInfo, address: str) -> bool:
     return address in node.lan_addresses if node.is_behind_nat else address == node.address
 
 
+def needs_tunnel_probe(info: ClusterInfo, node: NodeInfo, address: str) -> bool:
+    """Return whether an answer at the address in use would not show that a node's host is up.
+
+    A NAT router may be there, or a host that has rejoined under another ID. Any worker can register
+    the address, so that alone does not show that the node is gone.
+    """
+    is_shared = any(it.data_address == node.data_address for it in info.nodes if it.id != node.id)
+    return is_shared or (info.is_ingress_encrypted and not is_dialable(node, address))
+
+
 def may_nat_separate(info: ClusterInfo, one: str, other: str) -> bool:
     """Return whether NAT can explain that the nodes with these IDs do not reach each other."""
     pair = [it for it in info.nodes if it.id in (one, other)]

@@ -250,6 +250,8 @@ class RoutingDriver(MemoryDriver):
         peer, underlay = self._send_to(node_index, port), self.plan.underlay
         if peer is None or underlay is None:
             return None
+        if peer.plan.underlay is None or peer.plan.underlay.index != node_index:
+            return None  # the packet inside the tunnel is for another node
         return peer if peer._send_to(underlay.index, port) is self else None
 
     def _send_to(self, node_index: int, port: int) -> RoutingDriver | None:

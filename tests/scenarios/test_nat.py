@@ -178,6 +178,24 @@ def test_host_behind_nat_is_judged_by_its_tunnel(world: World) -> None:
     world.wait_until("the dead host is dropped", lambda: len(m1.driver.plan.peers) == 1, 20)
 
 
+@simulated
+def test_host_that_has_rejoined_answers_only_for_its_new_node(world: World) -> None:
+    m1, w1 = world.add_machine("m1"), world.add_machine("w1")
+    manager, worker = SimulatedNode(m1), SimulatedNode(w1)
+    manager.hivewire("swarm init")
+    join = f"swarm join --token {manager.hivewire('swarm join-token -q worker')} {m1.address}"
+    worker.hivewire(join)
+    manager.hivewire(f"service create --name web --mode global -p {PORT}:80 nginx")
+    with world.partition([m1], [w1]):
+        worker.hivewire("swarm leave --force")
+    worker.hivewire(join)
+    time.sleep(40)
+    assert [it.index for it in m1.driver.plan.peers] == [3]
+    worker.kill_daemon()
+    time.sleep(40)
+    assert [it.index for it in m1.driver.plan.peers] == [3]
+
+
 @pytest.mark.remedy("nat-blocked")
 @simulated
 def test_nodes_that_nat_separates_are_named_and_never_use_their_relay(world: World) -> None:

@@ -61,7 +61,7 @@ from cluster.model.assignment import Assignment, ClusterInfo, DirectoryEntry, No
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import Balance
-from cluster.model.nat import is_dialable
+from cluster.model.nat import needs_tunnel_probe
 from cluster.model.task import Attachment, Task, can_use_ipv6
 from cluster.runtime.capabilities import NET_ADMIN, granted_capabilities, needs_user_namespace
 from dataplane.access import IPV4, IPV6, LOCALHOST
@@ -313,7 +313,7 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
     if info.is_ingress_encrypted:
         # Across NAT, only a probe through WireGuard can show that a host is back.
         down = _tunnels(node, subset(reading.down, sorted(infos)), {}, infos)
-        probed = {peer: at for peer, at in down.items() if not is_dialable(infos[peer], str(at))}
+        probed = {it: at for it, at in down.items() if needs_tunnel_probe(info, infos[it], str(at))}
         # Whoever forwards a node's gossip can become its address, which only WireGuard tolerates.
         tunnels = _tunnels(node, dict.fromkeys(reached, ""), {}, infos)
     return _Nodes(
@@ -570,14 +570,13 @@ def _tunnels(
     for node, gossiped in live.items():
         if node != own and (tunnel := tunnel_to(node, gossiped)) is not None:
             tunnels[node] = tunnel
-    taken = {*tunnels.values(), own_address}
     for node, gossiped in lost.items():
         tunnel = tunnel_to(node, gossiped)
-        # The host may have rejoined under another node ID, unless the address is that of a router.
+        # This host may have had another node ID before, unless the address is that of a router.
         if (
             node in nodes
             and tunnel is not None
-            and (tunnel not in taken or nodes[node].is_behind_nat)
+            and (tunnel != own_address or nodes[node].is_behind_nat)
         ):
             tunnels[node] = tunnel
     return tunnels

@@ -10,7 +10,7 @@ from random import Random
 from cluster.ca.tls import TlsContexts, node_of_untrusted
 from cluster.model.assignment import ClusterInfo, NodeInfo
 from cluster.model.ids import NodeId
-from cluster.model.nat import is_dialable, is_in_lan
+from cluster.model.nat import is_in_lan, needs_tunnel_probe
 from cluster.node.storage.config import Profile
 from cluster.node.storage.state_file import MembershipRecord
 from dataplane.driver import Driver, PeerPath
@@ -97,11 +97,11 @@ async def probe_host(
 ) -> bool:
     """Return whether a host is up: it accepts or refuses a TCP connection within the timeout.
 
-    Across NAT, the connection goes through the tunnel, because a router would drop or refuse it.
+    The connection goes through the tunnel if a router or another node may have the address.
     """
     node = next((it for it in info.nodes if it.id == node_id), None)
-    if node is not None and info.is_ingress_encrypted and not is_dialable(node, address):
-        path = PeerPath(node.id, node.index, is_encrypted=True)
+    if node is not None and needs_tunnel_probe(info, node, address):
+        path = PeerPath(node.id, node.index, is_encrypted=info.is_ingress_encrypted)
         return (await driver.probe_paths([path], TUNNEL_PROBE_TIMEOUT_S)).get(path, False)
     try:
         async with asyncio.timeout(HOST_PROBE_TIMEOUT_S):

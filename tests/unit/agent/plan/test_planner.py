@@ -410,16 +410,22 @@ def test_lost_node_gets_connections_when_no_other_replica_serves() -> None:
     assert network.services == (VirtualService(ip(VIP), (ip("10.0.1.12"),)),)
 
 
+def test_lost_node_keeps_its_tunnel_although_a_worker_claims_its_address() -> None:
+    seen = losing(lost={B: "192.0.2.2"}, words=(endpoint(B, 2),))
+    made = planned(replace(seen, reading=replace(seen.reading, live={C: "192.0.2.2"})))
+    assert [p.index for p in made.peers] == [2, 3]
+    assert made.networks[0].remotes
+
+
 def test_live_node_takes_over_the_addresses_of_a_lost_node() -> None:
     moved = planned(losing(endpoint(C, 2), lost={B: "192.0.2.2"}, words=(endpoint(B, 2),)))
     (remote,) = moved.networks[0].remotes
     assert remote.tunnel == ip("192.0.2.3")
     for words in (endpoint(B, 1), Endpoint(B, replace(record(2), address=ip("10.9.9.9")))):
         assert not planned(losing(lost={B: "192.0.2.2"}, words=(words,))).networks[0].remotes
-    for address in ("192.0.2.3", "192.0.2.1"):
-        made = planned(losing(lost={B: address}, words=(endpoint(B, 2),)))
-        assert [p.index for p in made.peers] == [3]
-        assert not made.networks[0].remotes
+    made = planned(losing(lost={B: "192.0.2.1"}, words=(endpoint(B, 2),)))
+    assert [p.index for p in made.peers] == [3]
+    assert not made.networks[0].remotes
     gone = losing(lost={NodeId("removed"): "192.0.2.9"}, words=())
     assert [p.index for p in planned(gone).peers] == [3]
 
