@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import os
+import shlex
 import tempfile
 from collections import Counter
 from pathlib import Path
 
+from click.testing import CliRunner
+
+from cluster.cli.main import main
 from deploy.demo.api import Api
-from deploy.demo.output import heading, report, verbatim
+from deploy.demo.output import heading, quote, report, verbatim
 from deploy.demo.steps import DEADLINE_S, FAILURES, MANAGERS, REPLICAS, WORKERS, Steps, check
 from deploy.demo.traffic import PORT
 from tests.simulator.world import World
@@ -18,6 +22,8 @@ NOTICE = (
     "For the real demo, run `sudo make demo` outside a container."
 )
 ROUNDS = 10
+_FLOWS = r"network flows web --format 'table {{.Source}}\t{{.Port}}\t{{.Connections}}'"
+"""Omits the time since the last use, which the client would measure with the real clock."""
 
 
 class _SimulatedNodes:
@@ -39,6 +45,11 @@ class _SimulatedNodes:
             self._machines[name].runtime.kill_all()
 
 
+def _know_replicas(world: World) -> bool:
+    plans = (it.driver.plan for it in world.machines.values())
+    return all([len(it.backends) for it in plan.ports] == [REPLICAS] for plan in plans)
+
+
 def _balance(world: World) -> Counter[str]:
     """Return the number of requests that each replica answers, through all nodes."""
     machines = world.machines.values()
@@ -48,6 +59,15 @@ def _balance(world: World) -> Counter[str]:
     return counts
 
 
+def _show_flows(steps: Steps) -> None:
+    """Run the client in this process, because no other one reaches the daemons."""
+    arguments = ["-H", steps.api.address, *shlex.split(_FLOWS)]
+    result = CliRunner().invoke(main, arguments, catch_exceptions=False)
+    check(result.exit_code == 0 and "80/tcp" in result.stdout, f"no flows: {result.output}")
+    report("the other nodes report the simulated requests that their replicas have answered:")
+    quote(f"$ hivewire {_FLOWS}\n{result.output}")
+
+
 def _run_steps(world: World) -> None:
     heading(f"Start {len(MANAGERS)} managers and {len(WORKERS)} workers")
     report("no namespace can be created here, so the daemons share one process, in virtual time")
@@ -55,10 +75,12 @@ def _run_steps(world: World) -> None:
     world.form_cluster(len(MANAGERS), len(WORKERS))
     steps = Steps(_SimulatedNodes(world))
     steps.deploy()
-    counts = steps.wait_until("every node balances evenly", lambda: _balance(world))
+    steps.wait_until("every node knows the replicas", lambda: _know_replicas(world))
+    counts = _balance(world)
     shares = ", ".join(f"{name} got {count}" for name, count in sorted(counts.items()))
     report(f"{counts.total()} simulated requests through all nodes: {shares}")
     steps.kill_worker()
+    _show_flows(steps)
     steps.kill_leader()
 
 

@@ -68,4 +68,5 @@ def test_demo_says_that_it_is_simulated_when_user_namespaces_are_denied() -> Non
     assert (done.returncode, done.stderr) == (0, ""), done.stdout
     lines = done.stdout.splitlines()
     assert all("SIMULATED" in it and "sudo make demo" in it for it in (lines[0], lines[-1]))
+    assert all(it in done.stdout for it in ("hivewire doctor", "hivewire network flows"))
     assert max(map(len, lines)) <= 100

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import time
 from collections.abc import (
     AsyncIterator,
     Callable,
     Collection,
-    Container,
     Iterable,
     Mapping,
     Sequence,
@@ -46,8 +46,9 @@ from cluster.volumes.mounts import ImageFiles, TaskMounts
 from dataplane.dns.sidecar.controller import DnsController
 from dataplane.driver import ApplyResult, Counters, FilteredPackets
 from dataplane.floating.driver import FloatingDriver
+from dataplane.flows import Event, Record, SandboxFlows
 from dataplane.kernel.guests.tunnels import GuestTunnels
-from dataplane.plan import NodePlan
+from dataplane.plan import NodePlan, Sandbox
 from tests.fakes.dataplane import RoutingDriver
 from tests.fakes.runtime import MemoryRuntime
 from tests.simulator.system.network import LOOPBACK, Address, Kind, Packet
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
     from tests.simulator.machine import Machine
 
 LAN = IPv4Network("192.0.2.0/24")
+TASK_PORT = 80
 MISSING_IMAGES = ("missing/", f"{LOOPBACK}:")
 APPLY_S, PREPARE_S, STOP_S = (0.002, 0.05), (0.01, 0.3), (0.01, 1.0)
 """Ranges of the time that it takes to apply a plan, to prepare a task, and for a task to exit."""
@@ -66,7 +68,9 @@ class SimulatedDriver(RoutingDriver):
 
     def __init__(self, machine: Machine) -> None:
         super().__init__(self._send)
-        self.listening = {("tcp", 80)}
+        self.listening = {("tcp", TASK_PORT)}
+        self.flows: dict[str, SandboxFlows] = {}
+        """The connections that each sandbox has accepted through published ports."""
         self.on_new_key: Callable[[], object] = bool
         self._machine = machine
         self._key = machine.rng.randbytes(32)
@@ -76,10 +80,19 @@ class SimulatedDriver(RoutingDriver):
             await asyncio.sleep(self._machine.rng.uniform(*APPLY_S))
         previous_key = self.tunnel_key
         result = await super().apply(plan)
+        unused = SandboxFlows(self._machine.now())
+        self.flows = {it.id: self.flows.get(it.id, unused) for it in plan.sandboxes}
         self.tunnel_key = self._key if plan.encryption else b""
         if self.tunnel_key != previous_key:
             self.on_new_key()
         return result
+
+    def count_connection(self, sandbox_id: str) -> None:
+        flows = self.flows[sandbox_id]
+        count = 1 + sum(it.count for it in flows.records)
+        now = self._machine.now()
+        record = Record(Event.ACCEPTED, "", socket.IPPROTO_TCP, TASK_PORT, count, now)
+        self.flows[sandbox_id] = SandboxFlows(flows.started_at, (record,))
 
     def open_ports(self, sandbox_id: str) -> AbstractSet[tuple[str, int]]:
         ports = super().open_ports(sandbox_id)
@@ -285,7 +298,7 @@ class SimulatedHost:
             _IdleProxy(run_root),
             _IdleGuestTunnels(run_root, driver.sandbox_path, guest_key, self.now),
             _IdleFloatingDriver(record.cluster),
-            _NoFlows(run_root, None, dns.lookups, self.now),
+            _SimulatedFlows(self._machine, dns),
             lambda _: _ZeroMeter(),
         )
 
@@ -319,9 +332,18 @@ class _IdleFloatingDriver(FloatingDriver):
         pass
 
 
-class _NoFlows(FlowHistory):
-    async def prepare(self, plan: NodePlan, assigned: Container[str]) -> None:
-        pass
+class _SimulatedFlows(FlowHistory):
+    """Reads the driver's records instead of the kernel's."""
+
+    def __init__(self, machine: Machine, dns: DnsController) -> None:
+        super().__init__(machine.config.run_root, None, dns.lookups, machine.now)
+        self._driver = machine.driver
+
+    async def _read(
+        self, plan: NodePlan, sandbox: Sandbox, *, with_open: bool
+    ) -> dict[str, SandboxFlows]:
+        flows = self._driver.flows
+        return {sandbox.id: flows[sandbox.id]} if sandbox.id in flows else {}
 
 
 class _ZeroMeter:

@@ -203,6 +203,7 @@ class Machine:
         host = next(it for it in self.world.machines.values() if it.driver is driver)
         if not host.runtime.is_listening(task_id):
             return None
+        host.driver.count_connection(task_id)
         return next(it for it in host.runtime.running() if it.task_id == task_id)
 
     def _signaled(self, signal: str) -> Daemon:
