@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from unittest.mock import patch
 
+from cluster.linux.atomic_file import next_of
 from cluster.node.member.clones import ASK_INTERVAL_S
-from cluster.node.storage.keystore import KeyStore
+from cluster.node.storage.keystore import GOSSIP_SECRET
 from tests.clusters.simulated import SimulatedCluster
 from tests.scenarios.test_autolock import KEY, STATE, has_encrypted_keys
 from tests.simulator.launcher import simulated
@@ -36,9 +36,12 @@ def test_autolock_change_survives_power_loss(world: World) -> None:
 @simulated
 def test_failure_to_store_autolock_is_reported_and_retried(world: World) -> None:
     (m1,) = SimulatedCluster.form(world, 1, 0).nodes
-    with patch.object(KeyStore, "write", side_effect=OSError("the disk has failed")):
-        assert "swarm unlock-key" in m1.docker("swarm update --autolock=true", status=1)
-        time.sleep(30)  # the retry must not depend on another change of the cluster state
+    disk = world.machines["m1"].disk
+    disk.failing_files.add(next_of(m1.data_root / GOSSIP_SECRET))
+    assert "swarm unlock-key" in m1.docker("swarm update --autolock=true", status=1)
+    time.sleep(30)  # the retry must not depend on another change of the cluster state
+    assert not has_encrypted_keys(m1)
+    disk.failing_files.clear()
     world.wait_until("the keys are encrypted", lambda: has_encrypted_keys(m1), within_s=5)
     key = m1.docker("swarm unlock-key -q")
     m1.power_off()

@@ -46,6 +46,8 @@ class Disk:
         self.root = root
         self.is_full = False
         self.free_share = 0.5
+        self.failing_files: set[Path] = set()
+        """The files for which fsync(2) fails with EIO."""
         self.before_sync: Callable[[], object] = bool
         """Called at the worst moment for a power loss."""
         self._rng = rng
@@ -56,6 +58,8 @@ class Disk:
     def sync(self, descriptor: int, *, has_metadata: bool) -> None:
         """Carry out fsync(2), or fdatasync(2), which succeeds in preallocated space."""
         self.before_sync()
+        if any(it.exists() and it.samefile(f"/dev/fd/{descriptor}") for it in self.failing_files):
+            raise os_error(errno.EIO)
         self.store(descriptor, has_metadata=has_metadata)
 
     def store(self, descriptor: int, *, has_metadata: bool) -> None:
