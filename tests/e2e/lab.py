@@ -56,6 +56,14 @@ def local_cluster(
         stop(layout)
 
 
+def start_rootless(command: list[str], home: Path) -> subprocess.Popen[bytes]:
+    """Start a daemon with its default directories in `home`, and its log for `kept_on_failure`."""
+    environment = {k: v for k, v in os.environ.items() if not k.startswith("XDG_")}
+    home.mkdir(exist_ok=True)
+    with (home / "daemon.log").open("ab") as log:
+        return subprocess.Popen(command, env={**environment, "HOME": str(home)}, stderr=log)
+
+
 @contextmanager
 def default_replacement_delay(layout: Layout) -> Generator[None]:
     """Use the replacement delay of a real cluster during the block.

@@ -19,7 +19,7 @@ from cluster.linux.user_namespace import lowest_port, user_namespace
 from cluster.local import whoami
 from cluster.local.control import ControlRequest, send_request, send_request_with_socket
 from cluster.local.layout import Layout, LocalNode
-from cluster.local.lifecycle import start, stop
+from cluster.local.lifecycle import start
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from tests.e2e.lab import (
@@ -32,6 +32,7 @@ from tests.e2e.lab import (
     short_directory,
     wait_until,
 )
+from tests.support.daemon_logs import kept_on_failure
 from tests.support.deadlines import PROMPT_S
 from tests.support.prerequisites import LOCAL_CLUSTER, requires
 from tests.support.recovery import assert_recovered
@@ -301,12 +302,11 @@ def hostile_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_down_cleans_up_after_supervisor_is_killed(hostile_directory: Path) -> None:
     directory = short_directory()
-    layout = start(directory, managers=1, workers=0, progress=lambda _: None)
-    create_web(Api(layout.socket(layout.nodes[0])), replicas=1, port=PORT)
-    holder = int((directory / "supervisor.pid").read_text().split()[0])
-    os.kill(holder, signal.SIGKILL)
-    wait_until("all processes have exited", lambda: not _processes_of(directory))
-    stop(layout)
+    with local_cluster(directory, managers=1, workers=0) as layout:
+        create_web(Api(layout.socket(layout.nodes[0])), replicas=1, port=PORT)
+        holder = int((directory / "supervisor.pid").read_text().split()[0])
+        os.kill(holder, signal.SIGKILL)
+        wait_until("all processes have exited", lambda: not _processes_of(directory))
 
     assert not directory.exists()
     assert str(directory) not in Path("/proc/self/mountinfo").read_text()
@@ -320,20 +320,21 @@ def test_interrupted_up_is_reported() -> None:
         stdout=subprocess.DEVNULL,
     )
     socket_path = directory / "supervisor.sock"
-    wait_until(
-        "the supervisor answers",
-        lambda: send_request(socket_path, ControlRequest(command="status")).nodes,
-    )
-    up.kill()
-    up.wait()
     try:
-        shown = local("status", directory)
-        assert "m1" in shown.stdout
-        assert "published ports are not forwarded" in shown.stderr
-        assert "hivewire local down" in shown.stderr
-        again = local("up", directory)
-        assert again.returncode == 1
-        assert "published ports are not forwarded" in again.stderr
+        with kept_on_failure(directory):
+            wait_until(
+                "the supervisor answers",
+                lambda: send_request(socket_path, ControlRequest(command="status")).nodes,
+            )
+            up.kill()
+            up.wait()
+            shown = local("status", directory)
+            assert "m1" in shown.stdout
+            assert "published ports are not forwarded" in shown.stderr
+            assert "hivewire local down" in shown.stderr
+            again = local("up", directory)
+            assert again.returncode == 1
+            assert "published ports are not forwarded" in again.stderr
     finally:
         down = local("down", directory)
     assert down.returncode == 0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import subprocess
 import sys
 from pathlib import Path
 from stat import S_IMODE
@@ -13,6 +12,7 @@ from stat import S_IMODE
 from cluster.node.process.rootless import HOLDER_FILE, NODE_FILE
 from tests.e2e import lab
 from tests.support import live_files
+from tests.support.daemon_logs import kept_on_failure
 from tests.support.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, program, requires
 
 pytestmark = requires(LOCAL_CLUSTER, USER_NAMESPACES, program("pasta"))
@@ -24,22 +24,20 @@ def test_namespace_holder_runs_as_long_as_daemon() -> None:
     home = lab.short_directory()
     data = home / ".local" / "state" / "hivewire"
     run = data / "run" / "hivewire"
-    environment = {k: v for k, v in os.environ.items() if not k.startswith("XDG_")}
-    daemon = subprocess.Popen(
-        [*_AS_UNPRIVILEGED_USER, sys.executable, "-m", "cluster.cli.main", "daemon"],
-        env={**environment, "HOME": str(home)},
-    )
+    command = [*_AS_UNPRIVILEGED_USER, sys.executable, "-m", "cluster.cli.main", "daemon"]
+    daemon = lab.start_rootless(command, home)
     try:
-        lab.wait_until("the API listens", (run / "hivewire.sock").exists)
-        first = _holder(run)
-        os.kill(int(first.name), signal.SIGKILL)
-        lab.wait_until(
-            "another process holds the namespaces",
-            lambda: _holder(run) not in (first, Path("/proc")),
-        )
-        holder = _holder(run)
-        assert (holder / "ns/user").readlink() != Path("/proc/self/ns/user").readlink()
-        assert S_IMODE(data.stat().st_mode) == 0o700, "other users must not be able to read volumes"
+        with kept_on_failure(home):
+            lab.wait_until("the API listens", (run / "hivewire.sock").exists)
+            first = _holder(run)
+            os.kill(int(first.name), signal.SIGKILL)
+            lab.wait_until(
+                "another process holds the namespaces",
+                lambda: _holder(run) not in (first, Path("/proc")),
+            )
+            holder = _holder(run)
+            assert (holder / "ns/user").readlink() != Path("/proc/self/ns/user").readlink()
+            assert S_IMODE(data.stat().st_mode) == 0o700, "other users must not read volumes"
     finally:
         daemon.terminate()
         daemon.wait()

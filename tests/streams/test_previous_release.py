@@ -12,6 +12,7 @@ import pytest
 from cluster.local.lifecycle import start, stop
 from tests.e2e import lab
 from tests.support import previous_release
+from tests.support.daemon_logs import kept_on_failure
 from tests.support.prerequisites import CLUSTER_CONTAINERS, requires
 
 pytestmark = requires(CLUSTER_CONTAINERS)
@@ -31,6 +32,7 @@ def test_service_run_is_refused_and_its_remedy_works(tmp_path: Path) -> None:
             patch.setattr(sys, "executable", str(python))
             layout = start(lab.short_directory(), 1, 1, progress=lambda _: None, shared=[code])
         stack.callback(stop, layout)
+        stack.enter_context(kept_on_failure(layout.directory))
         assert previous_release.RELEASE in run("version").stdout
         run("service create --name db --constraint node.role==worker host sleep 999")
         assert "too old for `service run`" in run("service run db true").stderr

@@ -79,11 +79,18 @@ def _signal_daemons(directory: Path) -> int:
     count = 0
     for process in psutil.process_iter():
         with suppress(psutil.Error):
-            is_ours = f"\0--data-root\0{directory}/" in "\0".join(process.cmdline())
-            if is_ours and _handles_sigusr1(process.pid):
+            if _is_daemon_in(process, directory) and _handles_sigusr1(process.pid):
                 process.send_signal(signal.SIGUSR1)
                 count += 1
     return count
+
+
+def _is_daemon_in(process: psutil.Process, directory: Path) -> bool:
+    arguments = "\0".join(process.cmdline())
+    if f"\0--data-root\0{directory}/" in arguments:
+        return True
+    # The default data root of a rootless daemon is in its home directory.
+    return "\0daemon\0" in arguments and process.environ().get("HOME") == str(directory)
 
 
 def _handles_sigusr1(pid: int) -> bool:

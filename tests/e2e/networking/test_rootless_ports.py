@@ -22,6 +22,7 @@ from tests.e2e.networking.test_published_ports import (
     hivewire_at,
     publish,
 )
+from tests.support.daemon_logs import kept_on_failure
 from tests.support.prerequisites import LOCAL_CLUSTER, TUN, USER_NAMESPACES, program, requires
 from tests.unit.dataplane.proxy.authority import authority
 
@@ -47,16 +48,14 @@ def node() -> Generator[tuple[int, Path]]:
     """Yield a process in the network namespace of a rootless daemon, and the daemon's socket."""
     home = lab.short_directory()
     socket = home / ".local/state/hivewire/run/hivewire/hivewire.sock"
-    environment = {k: v for k, v in os.environ.items() if not k.startswith("XDG_")}
     isolate = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
     isolate += ["--map-root-user"] if os.geteuid() else []
     daemon = [sys.executable, "-m", "cluster.cli.main", "daemon", "--proxy-processes-min=2"]
-    host = subprocess.Popen(
-        [*isolate, "sh", "-ec", _HOST, "sh", *daemon], env={**environment, "HOME": str(home)}
-    )
+    host = lab.start_rootless([*isolate, "sh", "-ec", _HOST, "sh", *daemon], home)
     try:
-        lab.wait_until("the API listens", socket.exists)
-        yield host.pid, socket
+        with kept_on_failure(home):
+            lab.wait_until("the API listens", socket.exists)
+            yield host.pid, socket
     finally:
         host.kill()
         host.wait()
