@@ -1,8 +1,12 @@
-"""The invariant that each manager names an outage of 30 seconds."""
+"""The invariant that no 30 seconds of an outage pass in which a running manager does not name it.
+
+A manager cannot name a long outage at every moment. Its cause can end before the requests succeed
+again, and a second cause can follow, which takes its own time to detect.
+"""
 
 from __future__ import annotations
 
-import logging
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -16,7 +20,7 @@ from tests.simulator.world import World
 
 NAMED_S = 30.0
 RECOVERY_S = 15.0
-"""Time for which an outage may outlast the problem that explained it, as tasks start again."""
+"""Time for which a manager may show no problem at all during an outage older than `NAMED_S`."""
 REQUESTS = 6
 PORTS = {"web": WEB_PORT, "db": DB_PORT}
 
@@ -28,8 +32,11 @@ class Outage:
     service: str
     entry: Machine
     began_at: float
-    named_at: dict[Machine, float] = field(default_factory=dict[Machine, float])
-    """The last time at which each manager showed a problem that concerns the outage."""
+    unnamed_s: Counter[Machine] = field(default_factory=Counter[Machine])
+    """For how long each manager has run without showing a problem that concerns the outage."""
+
+    def __str__(self) -> str:
+        return f"{self.service} has failed through {self.entry} since {self.began_at:.0f} s"
 
     def is_named_by(self, problem: Problem, state: Snapshot) -> bool:
         """Return whether a problem is about the service, or about a node that its requests need."""
@@ -51,19 +58,18 @@ class Outages:
         self._world = world
         self._machines = machines
         self._current: dict[tuple[str, Machine], Outage] = {}
-        self._excused_at: dict[Machine, float] = {}
+        self._healthy_s = Counter[Machine]()
 
     def check(self, latest: Snapshot) -> None:
-        """Send requests, and compare the results with each manager's problems."""
+        """Send requests, and compare the results with the problems. Call this once per second."""
         self._send_requests(latest)
-        now = self._world.loop.now
-        outages = [it for it in self._current.values() if now - it.began_at >= NAMED_S - RECOVERY_S]
         for machine in self._machines:
-            is_asked = outages and machine.is_manager and machine.is_responsive
-            is_silent = is_asked and not self._check_manager(machine, outages)
-            if not is_silent or all(now - it.began_at < NAMED_S for it in outages):
-                self._excused_at[machine] = now
-            assert now - self._excused_at[machine] <= RECOVERY_S, f"{machine} shows no problem"
+            if self._current and machine.is_manager and machine.is_responsive:
+                self._check_manager(machine)
+            else:
+                del self._healthy_s[machine]
+                for outage in self._current.values():
+                    del outage.unnamed_s[machine]
 
     def _send_requests(self, latest: Snapshot) -> None:
         has_loss = any(link.loss for link in self._world.network.links.values())
@@ -77,23 +83,22 @@ class Outages:
                 elif (service, machine) not in self._current:
                     self._current[service, machine] = Outage(service, machine, self._world.loop.now)
 
-    def _check_manager(self, manager: Machine, outages: Sequence[Outage]) -> list[Problem]:
-        """Note the outages that a manager does not name, and return its problems."""
+    def _check_manager(self, manager: Machine) -> None:
         assert manager.node is not None
-        now = self._world.loop.now
         problems, state = manager.problems(), manager.node.snapshot()
-        for outage in outages:
+        for outage in self._current.values():
             if any(outage.is_named_by(it, state) for it in problems):
-                outage.named_at[manager] = now
-            elif now - outage.began_at >= NAMED_S:
-                silent_s = now - outage.named_at.get(manager, outage.began_at)
-                text = (
-                    f"{outage.service} has failed through {outage.entry} for "
-                    f"{now - outage.began_at:.0f} s, and {manager} has not named that for "
-                    f"{silent_s:.0f} s. It shows {[f'{it.subject}: {it.kind}' for it in problems]}"
-                )
-                self._world.note(text, level=logging.INFO)
-        return problems
+                del outage.unnamed_s[manager]
+                continue
+            assert outage.unnamed_s[manager] < NAMED_S, (
+                f"for {NAMED_S:.0f} s, {manager} has not named that {outage}. "
+                f"It shows {[it.text for it in problems]}"
+            )
+            outage.unnamed_s[manager] += 1
+        now = self._world.loop.now
+        old = [it for it in self._current.values() if now - it.began_at >= NAMED_S]
+        self._healthy_s[manager] = self._healthy_s[manager] + 1 if old and not problems else 0
+        assert self._healthy_s[manager] <= RECOVERY_S, f"{manager} shows no problem, but {old[0]}"
 
 
 def service_of(name: str) -> str:
