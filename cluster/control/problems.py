@@ -14,11 +14,13 @@ Source: `docs/decisions/0058-one-account-of-health.md`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Network
 
 from cluster.control.certificates.acme_certificates import managers_without_dns_hook
+from cluster.control.clock import SKEW_S_MAX
 from cluster.control.ipam.overlaps import overlaps
 from cluster.control.liveness import NO_SESSION
 from cluster.control.slot_updates import EligibleNodes
@@ -155,6 +157,14 @@ def lost_nodes(snapshot: Snapshot, silent: frozenset[str]) -> frozenset[str]:
     )
 
 
+def _age_s(timestamp: float, now: float) -> float:
+    """Return the time since a timestamp. One in the future counts as old, as in `wait_start`.
+
+    Otherwise, a wrong clock would hide a problem for as long as its error.
+    """
+    return now - timestamp if timestamp <= now + SKEW_S_MAX else math.inf
+
+
 def _merged(problems: Iterable[Problem], snapshot: Snapshot) -> Iterator[Problem]:
     """Turn the equal reports of several nodes about a service into one problem of that service."""
     reports: dict[object, list[Problem]] = {}
@@ -191,7 +201,7 @@ def _local_problems(
         yield _of_node("node-error", *local, error=seen.error)
     if seen.lacks_leader:  # no service may look healthy on the basis of an outdated state
         yield _of_node("no-leader", *local, snapshot.services)
-    elif seen.disconnected_at is not None and seen.now > seen.disconnected_at + RECONNECT_S:
+    elif seen.disconnected_at is not None and _age_s(seen.disconnected_at, seen.now) > RECONNECT_S:
         yield _of_node("no-manager", *local, snapshot.services if seen.is_partial else ())
 
 
@@ -251,7 +261,7 @@ def _node_problems(
     node: Node, snapshot: Snapshot, seen: Observations, lost: frozenset[str]
 ) -> Iterator[Problem]:
     about = node.id, node_name(node)
-    is_settled = not seen.is_partial and seen.now > node.meta.updated_at + CHANGE_TIMEOUT_S
+    is_settled = not seen.is_partial and _age_s(node.meta.updated_at, seen.now) > CHANGE_TIMEOUT_S
     if node.state is NodeState.DOWN:
         yield _of_node("no-report" if node.id in seen.alive else "node-down", *about)
     elif node.id in lost:
@@ -351,7 +361,7 @@ def _service_problems(
     yield from _setting_problems(service, snapshot, seen.now)
     if (spec.ports or spec.https) and (completed := completed_replicas(snapshot, service)):
         yield _of_service("server-completed", service, replica=replica_name(completed[0]))
-    is_settled = seen.now > service.meta.updated_at + CHANGE_TIMEOUT_S and not by_kind
+    is_settled = _age_s(service.meta.updated_at, seen.now) > CHANGE_TIMEOUT_S and not by_kind
     missing = spec.replicas - _filled(spec, slots)
     if spec.mode is ServiceMode.REPLICATED and missing > 0 and is_settled:
         yield _of_service("replicas-missing", service, count=missing)
@@ -377,7 +387,7 @@ def _run_problems(
     timeout_s = CHANGE_TIMEOUT_S if task.status.error else SLOW_START_S
     if task.node in lost:
         yield _of_service("job-stuck", job, error="its node is not responding")
-    elif is_waiting and now > creation_time(task) + timeout_s:
+    elif is_waiting and _age_s(creation_time(task), now) > timeout_s:
         yield _of_service("job-stuck", job, task.status.reason, error=task.status.error)
     elif runs.has_overrun:
         yield _of_service("job-overdue", job)
@@ -388,7 +398,7 @@ def _setting_problems(service: Service, snapshot: Snapshot, now: float) -> Itera
     status = service.update_status
     if status is not None and status.state in _UPDATES:
         is_over = status.state is UpdateState.ROLLBACK_COMPLETED
-        if not is_over or now < status.completed_at + RECENT_S:
+        if not is_over or _age_s(status.completed_at, now) < RECENT_S:
             yield _of_service(_UPDATES[status.state], service)
     for it in acme_certificates(service.spec.https, snapshot, now):
         if (kind := f"certificate-{it.state(now)}") in KINDS:
@@ -424,7 +434,8 @@ def _replica_problems(
         elif seen.is_partial and (task.node != seen.node or not is_live(task)):
             continue  # a worker knows neither its status nor whether it was replaced elsewhere
         elif is_live(task):
-            if found := _diagnose(spec, task, previous, seen.now, is_served=is_served):
+            age_s = _age_s(_waiting_since(task, snapshot), seen.now)
+            if found := _diagnose(spec, task, previous, age_s, is_served=is_served):
                 yield found
         elif _has_crashed(spec, task) and (
             task.node in EligibleNodes(snapshot).usable(spec.task.placement)
@@ -432,6 +443,25 @@ def _replica_problems(
             else filled < spec.replicas
         ):
             yield _failure(task)
+
+
+def _waiting_since(task: Task, snapshot: Snapshot) -> float:
+    """Return when a task's wait began. An update does not restart the wait for a node."""
+    if task.node is not None or not task.status.error:
+        return creation_time(task)
+    unassigned = snapshot.tasks.by_service[task.service].derive(_first_unassigned)
+    return creation_time(unassigned.get(slot_key(task), task))
+
+
+def _first_unassigned(tasks: Group) -> dict[SlotKey, Task]:
+    """Return, for each slot, the task since which none has had a node."""
+    first: dict[SlotKey, Task] = {}
+    for task in sorted(tasks.values(), key=lambda it: it.meta.created_at):
+        if task.node is None:
+            first.setdefault(slot_key(task), task)
+        else:
+            first.pop(slot_key(task), None)
+    return first
 
 
 def _has_crashed(spec: ServiceSpec, task: Task) -> bool:
@@ -478,11 +508,10 @@ def _crash(spec: ServiceSpec, task: Task, previous: Task | None) -> _Diagnosis |
 
 
 def _diagnose(
-    spec: ServiceSpec, task: Task, previous: Task | None, now: float, *, is_served: bool
+    spec: ServiceSpec, task: Task, previous: Task | None, age_s: float, *, is_served: bool
 ) -> _Diagnosis | None:
     """Return the problem of a live task, given the previous one in its slot."""
     status = task.status
-    age_s = now - creation_time(task)
     crash = _crash(spec, task, previous)
     if status.state is TaskState.RUNNING and status.error:
         return _Diagnosis("replica-unhealthy", task, status.error, status.reason)

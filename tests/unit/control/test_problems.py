@@ -98,6 +98,21 @@ def test_state_yields_its_problem(script: str, expected: str) -> None:
     assert re.fullmatch(expected, kinds(world_of(script)))
 
 
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        ("node a\nservice web\ndecide", "replica-slow"),
+        (WEB + "report web.1#1 failed\ndecide\nat 6\nrun", ""),
+    ],
+)
+def test_clock_that_is_behind_neither_hides_nor_prolongs_a_problem(
+    script: str, expected: str
+) -> None:
+    world = world_of(script)
+    found = find_problems(world.snapshot, Observations(world.now - 90))
+    assert " ".join(it.kind for it in found) == expected
+
+
 @pytest.mark.parametrize("order", ["stop-first", "start-first"])
 def test_normal_changes_are_no_problem(order: str) -> None:
     web = f"service web update=order:{order}"

@@ -212,7 +212,7 @@ async def test_missing_haproxy_rejects_new_services_and_only_warns_about_others(
     assert "not installed on n1: run `apt install haproxy`" in message
     assert "HAProxy is not installed on n1" in (await update(api, path(log="true")))[0]
     snapshot = backend.snapshot()
-    (found,) = find_problems(snapshot, Observations(0, info=cluster_info(snapshot)))
+    (found,) = find_problems(snapshot, Observations(backend.now(), info=cluster_info(snapshot)))
     assert (found.subject, found.kind) == ("node n1", "haproxy-nowhere")
     assert found.services == tuple(snapshot.services)
 
@@ -221,6 +221,6 @@ async def test_missing_haproxy_is_reported(api: Caller, backend: MemoryBackend) 
     await api.post("/services/create", path(), 201)
     await describe(backend, has_haproxy=False)
     info = cluster_info(backend.snapshot())
-    (found,) = find_problems(backend.snapshot(), Observations(0, info=info))
+    (found,) = find_problems(backend.snapshot(), Observations(backend.now(), info=info))
     assert "apt install" in found.remedy
     assert routing_stats(info, info.nodes[0].id, (), HaproxyStats()).lacks_haproxy
