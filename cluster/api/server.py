@@ -152,6 +152,7 @@ def make_app(backend: Backend, history: EventHistory, requests: RequestStats) ->
     app.on_response_prepare.append(_add_headers(backend.engine_info().version))
     app[SERVER_STATE] = {}
     app[REQUEST_STATS] = requests
+    history.include_local_events()
     app[events.HISTORY] = history
     app[dashboard.OVERVIEW] = Overview(backend, history)
     app[networks.SHOWS_CONTAINERS] = True

@@ -77,7 +77,10 @@ class EventHistory:
         self._has_listeners = asyncio.Event()
         """Set while at least one client is streaming cluster events."""
         self._has_no_listeners = asyncio.Event()
-        backend.local_events.subscribe(self._add_local)
+
+    def include_local_events(self) -> None:
+        """Also collect the node's own events. The node then keeps this history until it exits."""
+        self._backend.local_events.subscribe(self._add_local)
 
     def after(self, number: int) -> list[tuple[int, Event]]:
         """Return the stored events whose sequence number is greater than `number`.
