@@ -337,6 +337,8 @@ class Engine(SyncObj):
     ) -> bool:
         changed = super()._SyncObj__doChangeCluster(request, reverse)
         verb, node_id, node = request
+        if node not in self._SyncObj__otherNodes:  # the original keeps it until it wins an election
+            self._SyncObj__lastResponseTime.pop(node, None)
         if changed or node_id == self._wal.identity.node_id:
             self._hooks.member_changed(MemberChange(verb, node.member), is_undone=reverse)
         return changed

@@ -331,6 +331,9 @@ class Mesh:
             self._out[node_id].abort()
         for node_id in self._in.keys() - desired:
             self._in[node_id].abort()
+        for by_peer in (self._seen_at, self._disks, self._wakes):
+            for node_id in by_peer.keys() - desired:
+                del by_peer[node_id]
         if self._group is None:
             return
         for node_id in desired - self._dialers.keys():
