@@ -60,8 +60,13 @@ class ManagerConnections:
         self._rng = rng
         self._managers = self._with_own(ManagerAddress(*it) for it in record.managers)
         self._session_manager: ManagerAddress | None = None
-        self.join_hosts: dict[NodeId, str] = {}
+        self._answered: dict[str, NodeId] = {}
+        """The manager that last answered at each join address, with the latest answer last."""
+
+    @property
+    def join_hosts(self) -> dict[NodeId, str]:
         """The IP addresses given to `swarm join`, by the manager that has answered there."""
+        return {node: split_host_port(address)[0] for address, node in self._answered.items()}
 
     def update(self, info: ClusterInfo) -> None:
         """Replace the known managers with those in `info`, unless it lists none."""
@@ -94,7 +99,8 @@ class ManagerConnections:
                 continue
             self._session_manager = candidate
             if candidate.address in self._join_names and not is_dns_name(candidate.address):
-                self.join_hosts[manager.node] = split_host_port(candidate.address)[0]
+                self._answered.pop(candidate.address, None)
+                self._answered[candidate.address] = manager.node
             return channel
         raise UnavailableError("; ".join(errors))
 
