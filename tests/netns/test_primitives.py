@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import os
 import resource
 import signal
@@ -13,6 +14,7 @@ from collections.abc import Generator
 from contextlib import ExitStack
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -249,6 +251,15 @@ def test_nft_commands_run_with_over_1024_open_files(place: Path) -> None:
         netns.run_in_namespace(place, lambda: LibraryNft().run("table ip t {\n}\n"))
         assert not first.closed
         os.fstat(first.fileno())
+
+
+def test_later_nft_commands_load_no_library(place: Path) -> None:
+    """Each `CDLL` leaves a class behind until the daemon's next garbage collection."""
+    nft = LibraryNft()
+    netns.run_in_namespace(place, lambda: nft.run("add table ip first"))
+    with mock.patch.object(ctypes, "CDLL", wraps=ctypes.CDLL) as load:
+        netns.run_in_namespace(place, lambda: nft.run("add table ip second"))
+    load.assert_not_called()
 
 
 async def test_event_loop_gets_a_signal_that_arrives_during_an_nft_command() -> None:

@@ -22,6 +22,7 @@ import signal
 import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from functools import cache
 from typing import Protocol
 
 from dataplane.kernel.netlink import port_ids
@@ -184,6 +185,11 @@ class CommandNft:
             raise NftError(shortened(finished.stderr))
 
 
+@cache  # each `CDLL` defines a class, which only the garbage collector frees
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None, use_errno=True)
+
+
 def _take_own_descriptors() -> None:
     """Give the calling thread a private file descriptor table with only the standard streams.
 
@@ -192,8 +198,7 @@ def _take_own_descriptors() -> None:
     # A signal handler in this thread would miss the descriptor that wakes the event loop.
     signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     first, last = ctypes.c_uint(_FIRST_DESCRIPTOR), ctypes.c_uint(_LAST_DESCRIPTOR)
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.syscall(_SYS_CLOSE_RANGE, first, last, ctypes.c_uint(_CLOSE_RANGE_UNSHARE)) != 0:
+    if _libc().syscall(_SYS_CLOSE_RANGE, first, last, ctypes.c_uint(_CLOSE_RANGE_UNSHARE)) != 0:
         code = ctypes.get_errno()
         raise OSError(code, f"close_range: {os.strerror(code)}")
 
@@ -218,7 +223,7 @@ def release_memory() -> None:
 
     Without this, the per-thread malloc arenas would retain it.
     """
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    trim = getattr(_libc(), "malloc_trim", None)
     if trim is not None:  # glibc only
         trim(0)
 
