@@ -38,7 +38,7 @@ ALL_BUCKETS = (1 << BUCKETS) - 1
 HASH_BYTES = 8
 _FIELDS = struct.Struct(">5Q")
 _CACHED_MAX = 16384
-"""Size of the process-wide caches of entry hashes and buckets, which simulated nodes share."""
+"""Size of the process-wide cache of each node's bucket, which simulated nodes share."""
 _RECORD_OVERHEAD_BYTES = 32
 _DELTA_OVERHEAD_BYTES = 240
 """Approximate size of a delta's owner, scope, stamp, version range and head."""
@@ -287,7 +287,6 @@ def _parts(records: list[Record], capacity_bytes: int) -> list[list[Record]]:
     return parts
 
 
-@lru_cache(_CACHED_MAX)
 def _hash(entry: DigestEntry) -> int:
     fields = (*entry.stamp, entry.maximum, entry.gc, entry.proof_mark)
     data = entry.owner.encode() + _FIELDS.pack(*fields)
