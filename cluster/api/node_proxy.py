@@ -25,7 +25,13 @@ from cluster.api.engine.archives import STAT_HEADER
 from cluster.api.engine.containers.routes import find_container
 from cluster.api.engine.execs import exec_id_prefix
 from cluster.api.engine.hijack import is_upgrade, pass_through
-from cluster.api.http.access import NODE_PATH, ROLE_HEADER, USER_HEADER, is_read_only
+from cluster.api.http.access import (
+    FINGERPRINT_HEADER,
+    NODE_PATH,
+    ROLE_HEADER,
+    USER_HEADER,
+    is_read_only,
+)
 from cluster.api.http.lookup import find_node
 from cluster.api.http.node_client import NodeCall, open_node_call
 from cluster.api.http.reader_slots import ReaderSlots
@@ -59,7 +65,7 @@ READER_MAX = 12
 """How many of these requests one user may have."""
 _REQUEST_HEADERS = (
     "Accept", "Content-Length", "Content-Type", "Transfer-Encoding", "X-Registry-Auth",
-    "User-Agent", ROLE_HEADER, USER_HEADER,
+    "User-Agent", FINGERPRINT_HEADER, ROLE_HEADER, USER_HEADER,
 )  # fmt: skip
 _RESPONSE_HEADERS = ("content-length", STAT_HEADER.lower())
 

@@ -27,7 +27,7 @@ from aiohttp.http import RawRequestMessage
 from cluster.aio.task_group import TaskGroup
 from cluster.aio.tls_bridge import TlsBridge
 from cluster.api.backend.cluster_store import ClusterStore
-from cluster.api.http.access import ROLE_HEADER, USER_HEADER
+from cluster.api.http.access import FINGERPRINT_HEADER, ROLE_HEADER, USER_HEADER
 from cluster.api.http.request import (
     API_VERSION,
     HEADER_BYTES_MAX,
@@ -151,6 +151,7 @@ class TcpPort:
         # `request.clone` is unsuitable: the application adds its response headers only for the
         # original request object.
         user, headers = self._user(fingerprint), message.headers.copy()
+        headers[FINGERPRINT_HEADER] = fingerprint.hex()
         headers[USER_HEADER] = user.name if user else ""
         headers[ROLE_HEADER] = user.role.value if user else ""
         make = cast("Callable[..., web.BaseRequest]", self._api.request_factory)

@@ -46,6 +46,7 @@ from cluster.state.guests import merged_guest, standalone_port_error
 from cluster.state.https import routing_conflict
 from cluster.state.local_images import changed_copies
 from cluster.state.ports import can_roll_back, clashing_port
+from cluster.state.premises import check_premises
 from cluster.state.secrets_configs import changed_files, check_references
 from cluster.state.snapshot import Snapshot
 from cluster.state.task_networks import with_network_change
@@ -154,6 +155,8 @@ class SnapshotDraft:
             ClusterError: If the change is rejected. The draft is then unmodified.
         """
         match change:
+            case c.ExpectUser():
+                check_premises(self.snapshot(), [change])
             case c.PutCluster():
                 self._put_cluster(change)
             case c.PutNode():

@@ -1,9 +1,10 @@
 """The changes that can be applied to the replicated state (pure).
 
-There are two kinds of changes:
+There are three kinds of changes:
 
 - `Put…` and `Delete…` changes write whole objects. Most have an expected version, so that a user or
   a control loop cannot overwrite a modification that it has not seen.
+- `Expect…` changes write nothing. They reject a transaction whose premise no longer holds.
 - The other changes merge one fact into an object, and are safe under concurrent modification. They
   are ignored if the object was deleted or has already advanced further.
 
@@ -22,6 +23,7 @@ from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.local_image import ImageCopies, ImageTag
 from cluster.model.network import Network
 from cluster.model.node import Absence, Node, NodeDescription, NodeState
+from cluster.model.protocol_level import Since
 from cluster.model.secret_config import SecretOrConfig
 from cluster.model.service import (
     Endpoint,
@@ -36,6 +38,7 @@ from cluster.model.standalone import ContainerRestart
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding, VolumeMove
 
+PREMISES = Since(2, "checks of delayed changes")
 ABSENT = 0
 """The expected version (`expect`) with which a change requires that its object is new."""
 
@@ -474,6 +477,20 @@ class SetJobRuns:
     task: Task | None = None
 
 
+class Premise:
+    """A change that writes nothing, but may reject its transaction."""
+
+    since = PREMISES
+
+
+@dataclass(frozen=True, slots=True)
+class ExpectUser(Premise):
+    """Require that an API user's certificate is not revoked."""
+
+    fingerprint: str
+    """`User.fingerprint` in hexadecimal."""
+
+
 Change = (
     PutCluster | PutNode | DeleteNode | PutNetwork | DeleteNetwork | PutService | DeleteService
     | PutTask | DeleteTask | AllocateNetwork | AllocateService | AllocateTask | AssignTask
@@ -483,6 +500,7 @@ Change = (
     | BeginMove | AdvanceMove | ForgetStaleCopy | PutGuest
     | ConnectTask | AttachTask | DisconnectTask | ChangeContainer | RequestRun | BeginRun
     | SetImageTag | SetImageCopies | GrantImage | SetJobRuns | SetPlacement
+    | ExpectUser
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
@@ -494,5 +512,6 @@ CHANGES: tuple[type[Change], ...] = (
     BeginMove, AdvanceMove, ForgetStaleCopy, PutGuest,
     ConnectTask, AttachTask, DisconnectTask, ChangeContainer, RequestRun, BeginRun,
     SetImageTag, SetImageCopies, GrantImage, SetJobRuns, SetPlacement,
+    ExpectUser,
 )  # fmt: skip
 """All change types. The position of a type is its tag on the wire, so only append to this tuple."""

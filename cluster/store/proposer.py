@@ -13,8 +13,9 @@ from typing import Protocol
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.protocol_level import check_features
-from cluster.state.changes import Change
+from cluster.state.changes import PREMISES, Change, Premise
 from cluster.state.codec import encode_changes
+from cluster.state.premises import check_premises
 from cluster.store.replica import Replica, read_outcome
 
 COMMAND_BYTES_MAX = 1280 * 1024
@@ -22,7 +23,8 @@ COMMAND_BYTES_MAX = 1280 * 1024
 FENCE = ContextVar[tuple[Change, ...]]("fence", default=())
 """Changes that precede each transaction of the current API request, and that may reject it.
 
-`cluster.api.http.fencing` sets them, so that a client cannot write after losing its stack lock.
+`cluster.api.http.fencing` sets them, so that a client cannot write after losing its stack lock or
+its certificate.
 """
 
 
@@ -55,9 +57,13 @@ class Proposer:
             ClusterError: If the transaction is rejected, is too large, or uses a feature that
                 some node lacks. Nothing was changed.
         """
+        changes = [*FENCE.get(), *changes]
+        if self._replica.level < PREMISES.level and any(isinstance(it, Premise) for it in changes):
+            check_premises(self._replica.snapshot(), changes)  # older managers cannot apply them
+            changes = [it for it in changes if not isinstance(it, Premise)]
         # `_replica` is this manager's copy of the state, and may be outdated. That can only reject
         # too much, because the protocol level never decreases.
-        command = checked_command([*FENCE.get(), *changes], self._replica.level)
+        command = checked_command(changes, self._replica.level)
         return read_outcome(await self._consensus.propose(command))
 
 

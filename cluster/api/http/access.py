@@ -34,6 +34,7 @@ logger = logging.getLogger(__name__)
 
 ROLE_HEADER = "Hivewire-Role"
 USER_HEADER = "Hivewire-User"
+FINGERPRINT_HEADER = "Hivewire-Fingerprint"
 NODE_PATH = "/hivewire/nodes/{node}/{path:.+}"
 READ_ONLY = frozenset({*VISIBLE, NODE_PATH})
 """Paths that a read-only user may GET. For `NODE_PATH`, the other node applies the allowlist."""

@@ -25,7 +25,9 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.model.ids import Meta
+from cluster.state.premises import check_premises
 from cluster.state.snapshot import Snapshot
+from cluster.store.proposer import FENCE
 
 API_VERSION = "1.51"
 API_VERSION_MIN = "1.24"
@@ -164,14 +166,17 @@ async def fresh_snapshot(backend: ClusterStore) -> Snapshot:
     Raises:
         NodeRoleError: If this node is not a manager.
         UnavailableError: If the cluster has no leader.
+        ForbiddenError: If the user of the current request is revoked in that state.
     """
     await require(CLUSTER, backend)
     try:
-        return await backend.fresh_snapshot()
+        snapshot = await backend.fresh_snapshot()
     except UnavailableError as error:
         if backend.membership().state is LocalState.PENDING:  # the membership is restarting
             return await fresh_snapshot(backend)
         raise UnavailableError(NO_LEADER) from error
+    check_premises(snapshot, FENCE.get())
+    return snapshot
 
 
 def require_cluster(snapshot: Snapshot) -> Cluster:

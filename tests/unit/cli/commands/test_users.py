@@ -7,12 +7,14 @@ import re
 import socket
 from collections.abc import AsyncGenerator
 from contextlib import ExitStack
-from dataclasses import dataclass
+from contextvars import Context
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
+from cluster.api.admin import users
 from cluster.api.admin.metrics import RequestStats
 from cluster.api.backend.node_context import Membership
 from cluster.api.engine.events import EventHistory
@@ -28,8 +30,10 @@ from cluster.model.node import Role
 from cluster.model.service import TaskSpec
 from cluster.model.standalone import GuestKind, GuestSpec
 from cluster.model.task import Task
-from cluster.state.changes import PutNode, PutTask
+from cluster.state.changes import PutCluster, PutNode, PutTask
+from cluster.state.codec import encode_snapshot
 from tests.fakes.backend import MemoryBackend, make_node
+from tests.fakes.consensus import LocalConsensus
 from tests.unit.cli.conftest import Shell
 from tests.unit.free_port import free_port
 
@@ -66,6 +70,19 @@ async def site(tmp_path: Path) -> AsyncGenerator[Site]:
         await shell.run("user", "add", "ann", "--role", "admin", "-o", str(tmp_path / "ann"))
         await shell.run("user", "add", "rob", "--expiry", "1h", "-o", str(tmp_path / "rob"))
         yield Site(shell, backend, port, tmp_path)
+
+
+@pytest.fixture
+async def other_node(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Add the node w1, whose API is that of the manager."""
+
+    async def connect(_node: NodeId) -> socket.socket:
+        connection = socket.socket(socket.AF_UNIX)
+        connection.connect(str(site.shell.socket))
+        return connection
+
+    await site.backend.commit([PutNode(make_node(NodeId("w" * 25), "w1", Role.WORKER, 2))])
+    monkeypatch.setattr(site.backend, "connect_node", connect)
 
 
 async def test_users_are_listed_and_their_files_private(site: Site) -> None:
@@ -156,6 +173,74 @@ async def test_user_removal_closes_open_connections(site: Site) -> None:
         await site.get("rob", "/info")
 
 
+def revoke_before(site: Site, monkeypatch: pytest.MonkeyPatch, owner: object, step: str) -> None:
+    """Replace ann's certificate just before the next call of a coroutine function."""
+    function, cluster = getattr(owner, step), site.backend.snapshot().cluster
+    assert cluster is not None
+    ann, rob = cluster.users
+    revocation = PutCluster(replace(cluster, users=(replace(ann, fingerprint=b"new"), rob)))
+
+    async def delayed(*arguments: object) -> object:
+        monkeypatch.setattr(owner, step, function)
+        async with asyncio.TaskGroup() as group:  # outside the context of ann's request
+            group.create_task(site.backend.commit([revocation]), context=Context())
+        return await function(*arguments)
+
+    monkeypatch.setattr(owner, step, delayed)
+    monkeypatch.setattr("cluster.api.tcp_port.REVOCATION_CHECK_PERIOD_S", 3600.0)
+
+
+async def test_administrator_who_is_revoked_while_sending_the_body_adds_no_user(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    body = {"Name": "eve", "Role": "admin", "Expiry": 10**12, "CSR": new_request().csr.decode()}
+    revoke_before(site, monkeypatch, users, "read_body_untrusted")
+    with pytest.raises(ApiError, match="revoked"):
+        await asyncio.to_thread(site.client("ann").post, "/hivewire/users/create", body=body)
+    assert "eve" not in await site.shell.run("user", "ls")
+
+
+@pytest.mark.usefixtures("other_node")
+@pytest.mark.parametrize("prefix", ["", "/hivewire/nodes/w1"])
+async def test_write_in_flight_is_rejected_after_a_revocation(
+    site: Site, monkeypatch: pytest.MonkeyPatch, prefix: str
+) -> None:
+    body = {"Name": "backdoor", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}}
+    revoke_before(site, monkeypatch, LocalConsensus, "propose")
+    with pytest.raises(ApiError, match="revoked"):
+        await asyncio.to_thread(site.client("ann").post, f"{prefix}/services/create", body=body)
+    assert not site.backend.snapshot().services
+
+
+async def test_manager_that_catches_up_shows_no_join_token_to_a_revoked_user(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    revoke_before(site, monkeypatch, site.backend, "fresh_snapshot")
+    with pytest.raises(ApiError, match="revoked"):
+        await site.get("ann", "/swarm")
+
+
+async def test_manager_checks_the_user_itself_during_an_upgrade(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.backend.replica.restore(encode_snapshot(replace(site.backend.snapshot(), level=1)))
+    await asyncio.to_thread(
+        site.client("ann").post, "/networks/create", body={"Name": "a", "Driver": "overlay"}
+    )
+    revoke_before(site, monkeypatch, site.backend, "propose")
+    with pytest.raises(ApiError, match="revoked"):
+        await asyncio.to_thread(site.client("ann").delete, "/networks/a")
+    assert site.backend.snapshot().level == 1
+
+
+async def test_administrator_can_revoke_their_own_certificate(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.api.tcp_port.REVOCATION_CHECK_PERIOD_S", 3600.0)
+    await asyncio.to_thread(site.client("ann").delete, "/hivewire/users/ann")
+    assert "ann" not in await site.shell.run("user", "ls")
+
+
 async def test_expired_user_certificate_is_rejected(site: Site) -> None:
     await site.get("rob", "/info")
     site.backend.ahead_s = 3601
@@ -205,17 +290,8 @@ async def test_long_query_is_accepted_over_tcp(site: Site) -> None:
     assert "ApiVersion" in await site.get("rob", f"/version?x={'x' * 60_000}")
 
 
-async def test_read_only_role_applies_on_another_node(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def connect(_node: NodeId) -> socket.socket:
-        connection = socket.socket(socket.AF_UNIX)
-        connection.connect(str(site.shell.socket))
-        return connection
-
-    await site.backend.commit([PutNode(make_node(NodeId("w" * 25), "w1", Role.WORKER, 2))])
-    monkeypatch.setattr(site.backend, "connect_node", connect)
-
+@pytest.mark.usefixtures("other_node")
+async def test_read_only_role_applies_on_another_node(site: Site) -> None:
     assert "SWMTKN" in await site.get("ann", "/hivewire/nodes/w1/swarm")
     with pytest.raises(ApiError, match="requires the admin role"):
         await site.get("rob", "/hivewire/nodes/w1/swarm")
