@@ -112,6 +112,7 @@ class SnapshotDraft:
         self._volumes = base.volumes
         self._moves = base.moves
         self._stale_copies = base.stale_copies
+        self._volume_versions = base.volume_versions
         self._image_tags = base.image_tags
         self._image_copies = base.image_copies
 
@@ -131,6 +132,7 @@ class SnapshotDraft:
             volumes=self._volumes,
             moves=self._moves,
             stale_copies=self._stale_copies,
+            volume_versions=self._volume_versions,
             image_tags=self._image_tags,
             image_copies=self._image_copies,
         )
@@ -155,7 +157,7 @@ class SnapshotDraft:
             ClusterError: If the change is rejected. The draft is then unmodified.
         """
         match change:
-            case c.ExpectUser():
+            case c.ExpectUser() | c.ExpectVolume():
                 check_premises(self.snapshot(), [change])
             case c.PutCluster():
                 self._put_cluster(change)
@@ -228,6 +230,7 @@ class SnapshotDraft:
                 after = apply_move(self.snapshot(), change)
                 self._moves, self._volumes = after.moves, after.volumes
                 self._stale_copies = after.stale_copies
+                self._volume_versions = after.volume_versions
             case c.ForgetStaleCopy():
                 nodes = _without(self._stale_copies.get(change.volume, {}), change.node)
                 others = _without(self._stale_copies, change.volume)

@@ -491,6 +491,15 @@ class ExpectUser(Premise):
     """`User.fingerprint` in hexadecimal."""
 
 
+@dataclass(frozen=True, slots=True)
+class ExpectVolume(Premise):
+    """Require that no move or restore of a volume has begun since it had `version`."""
+
+    volume: str
+    version: int
+    """The volume's entry in `Snapshot.volume_versions`, or 0."""
+
+
 Change = (
     PutCluster | PutNode | DeleteNode | PutNetwork | DeleteNetwork | PutService | DeleteService
     | PutTask | DeleteTask | AllocateNetwork | AllocateService | AllocateTask | AssignTask
@@ -500,7 +509,7 @@ Change = (
     | BeginMove | AdvanceMove | ForgetStaleCopy | PutGuest
     | ConnectTask | AttachTask | DisconnectTask | ChangeContainer | RequestRun | BeginRun
     | SetImageTag | SetImageCopies | GrantImage | SetJobRuns | SetPlacement
-    | ExpectUser
+    | ExpectUser | ExpectVolume
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
@@ -512,6 +521,6 @@ CHANGES: tuple[type[Change], ...] = (
     BeginMove, AdvanceMove, ForgetStaleCopy, PutGuest,
     ConnectTask, AttachTask, DisconnectTask, ChangeContainer, RequestRun, BeginRun,
     SetImageTag, SetImageCopies, GrantImage, SetJobRuns, SetPlacement,
-    ExpectUser,
+    ExpectUser, ExpectVolume,
 )  # fmt: skip
 """All change types. The position of a type is its tag on the wire, so only append to this tuple."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, compress, filterfalse
 from operator import is_not
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 from cluster.model.cluster import Cluster
 from cluster.model.https.acme_certificate import AcmeCertificate
@@ -18,6 +18,7 @@ from cluster.model.node import Node, RemovedNode, Role
 from cluster.model.secret_config import SecretOrConfig
 from cluster.model.service import Service
 from cluster.model.volume import VolumeBinding, VolumeMove
+from cluster.state.changes import PREMISES
 from cluster.state.tasks import Tasks, tasks_of
 
 _K = TypeVar("_K")
@@ -62,6 +63,8 @@ class Snapshot:
     """The tags of images that were loaded on managers, by fully qualified reference."""
     image_copies: dict[str, ImageCopies] = field(default_factory=dict[str, ImageCopies])
     """The copies of the local images that services use, by digest."""
+    volume_versions: Annotated[dict[str, int], PREMISES] = field(default_factory=dict[str, int])
+    """The Raft index at which the latest move or restore of each volume began."""
 
 
 def differing(before: Mapping[_K, object], after: Mapping[_K, object]) -> dict[_K, None]:

@@ -77,6 +77,15 @@ def _begin(snapshot: Snapshot, move: VolumeMove) -> Snapshot:
                 "an earlier move. Run `hivewire volume ls` to find the node with the current "
                 "data"
             )
+    if snapshot.level >= c.PREMISES.level:
+        versions = {
+            name: version
+            for name, version in snapshot.volume_versions.items()
+            if name in snapshot.volumes
+            or name in snapshot.stale_copies
+            or locked_nodes(snapshot, name)
+        } | dict.fromkeys(move.volumes, snapshot.index)
+        snapshot = replace(snapshot, volume_versions=versions)
     return _put(snapshot, move)
 
 

@@ -73,6 +73,7 @@ class VolumeStore:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="volumes")
         self._busy: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """Lock for each volume, held while it is mounted, unmounted or filled."""
+        self._replacing: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     @property
     def docker_root(self) -> Path:
@@ -149,6 +150,13 @@ class VolumeStore:
         """
         backing(options)
         return await self._change(partial(self._catalog.create, name, labels, options))
+
+    def replacement_lock(self, name: str) -> asyncio.Lock:
+        """Return the lock to hold from asking the managers until a volume is removed or replaced.
+
+        Their permission then cannot apply to a copy that was installed in between.
+        """
+        return self._replacing.setdefault(name, asyncio.Lock())
 
     async def remove(self, name: str, ended: Collection[str] = ()) -> None:
         """Remove a volume and delete its files.

@@ -348,7 +348,8 @@ class MemoryBackend:
         permit, changes = decide_removal(
             await self.fresh_snapshot(), self._membership.node, removal
         )
-        await self.commit(changes)
+        if changes:
+            await self.commit(changes)
         return permit
 
     def raft_view(self) -> RaftView:

@@ -96,7 +96,9 @@ def remove_stale_copy(world: World, volume: str, node: NodeId) -> None:
     if any(volume in mounted_volumes(it.task) for it in host.processes.values()):
         return
     with suppress(ConflictError):
-        _, changes = decide_removal(world.snapshot, node, VolumeRemoval(volume, is_done=True))
+        permit, _ = decide_removal(world.snapshot, node, VolumeRemoval(volume))
+        done = VolumeRemoval(volume, is_done=True, version=permit.version)
+        _, changes = decide_removal(world.snapshot, node, done)
         host.volumes.pop(volume, None)
         world.commit(changes)
         world.note("volume rm", f"{volume} on {node}")

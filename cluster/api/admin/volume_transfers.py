@@ -33,6 +33,7 @@ from cluster.api.http.streaming import (
     stream_written,
     while_connected,
 )
+from cluster.control.volumes.removal import VolumeRemoval
 from cluster.images.image import AccessDeniedError, ImageError, LoginRequiredError
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import TreeUsage
@@ -241,6 +242,7 @@ async def install(backend: LocalNode, request: web.Request) -> web.Response:
 
     Raises:
         InvalidArgumentError: If the body is not valid volume metadata.
+        ConflictError: If the move has ended.
     """
     try:
         volume = msgspec.convert(await read_body_untrusted(request), Volume)
@@ -259,9 +261,13 @@ async def install(backend: LocalNode, request: web.Request) -> web.Response:
     if kept_as := request.query.get("keep"):
         with suppress(NotFoundError):
             await _unused(backend, request)
-        await _staged(backend, request)  # fails if the manager has given up
-        is_kept = await backend.volumes.set_aside(safe.name, kept_as, _ended(backend))
-    await backend.volumes.install(request.match_info["move"], safe)
+    async with backend.volumes.replacement_lock(safe.name):
+        # The manager may have hung for longer than its lease before it sent this request.
+        await backend.request_removal(VolumeRemoval(safe.name, move=request.match_info["move"]))
+        if kept_as:
+            await _staged(backend, request)  # fails if the manager has given up
+            is_kept = await backend.volumes.set_aside(safe.name, kept_as, _ended(backend))
+        await backend.volumes.install(request.match_info["move"], safe)
     return json_response(is_kept)
 
 

@@ -154,13 +154,15 @@ async def _remove(
     backend: LocalNode, name: str, ended: Collection[str] = (), *, is_offline: bool = False
 ) -> None:
     skips_managers = is_offline or backend.membership().state is LocalState.INACTIVE
-    if skips_managers or not (await _permit(backend, name)).is_stale:
-        await backend.volumes.remove(name, ended)
-        return
-    # The tasks that the move stopped remain in the service's history.
-    with suppress(NotFoundError):
-        await backend.volumes.remove(name, _history(backend))
-    await backend.request_removal(VolumeRemoval(name, is_done=True))
+    async with backend.volumes.replacement_lock(name):
+        permit = RemovalPermit() if skips_managers else await _permit(backend, name)
+        if not permit.is_stale:
+            await backend.volumes.remove(name, ended)
+            return
+        # The tasks that the move stopped remain in the service's history.
+        with suppress(NotFoundError):
+            await backend.volumes.remove(name, _history(backend))
+    await backend.request_removal(VolumeRemoval(name, is_done=True, version=permit.version))
 
 
 async def _permit(backend: LocalNode, name: str) -> RemovalPermit:

@@ -34,7 +34,13 @@ from cluster.model.volume import (
     unbound_paths,
     written_volumes,
 )
-from cluster.state.changes import Change, ForgetStaleCopy, ReleaseVolume, SetDesiredState
+from cluster.state.changes import (
+    Change,
+    ExpectVolume,
+    ForgetStaleCopy,
+    ReleaseVolume,
+    SetDesiredState,
+)
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volume_moves import locked_nodes
@@ -88,7 +94,8 @@ async def release(backend: StoreAndRemote, request: web.Request) -> web.Response
     is_stale = node in snapshot.stale_copies.get(volume, {})
     if not is_stale and all(it.node != node for it in bindings_of(snapshot, volume)):
         raise NotFoundError(f"volume {volume!r} is not bound to node {node!r}")
-    await backend.propose(release_changes(snapshot, volume, node))
+    premise = ExpectVolume(volume, snapshot.volume_versions.get(volume, 0))
+    await backend.propose([premise, *release_changes(snapshot, volume, node)])
     nodes = snapshot.nodes.values()  # the slots may now return to a node that they have left
     await asyncio.gather(*(report_departure(backend, it, volume, []) for it in nodes))
     return web.Response(status=204)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
-from cluster.state.changes import Change, ForgetStaleCopy
+from cluster.state.changes import Change, ExpectVolume, ForgetStaleCopy
 from cluster.state.snapshot import Snapshot
 from cluster.state.volume_moves import locked_nodes
 from cluster.state.volumes import bindings_of
@@ -22,6 +22,10 @@ class VolumeRemoval:
 
     volume: str
     is_done: bool = False
+    version: int = 0
+    """With `is_done`, the version in the permit for the deletion."""
+    move: str = ""
+    """If set, the node asks to install the copy of this move or restore in the volume's place."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +37,8 @@ class RemovalPermit:
 
     If so, the node must notify the managers after it has deleted the copy.
     """
+    version: int = 0
+    """See `ExpectVolume`."""
 
 
 def decide_removal(
@@ -50,8 +56,13 @@ def decide_removal(
 
     Raises:
         ConflictError: If the volume is being moved, or holds the data of an existing service.
+            With `removal.move`, only if that move has ended.
     """
     name = removal.volume
+    if removal.move:
+        if removal.move not in snapshot.moves:
+            raise ConflictError("the move or restore was aborted or has timed out")
+        return RemovalPermit(), []
     if node in locked_nodes(snapshot, name):
         raise ConflictError(f"remove {name}: volume is in use - it is being moved")
     owners = {it.service for it in bindings_of(snapshot, name) if it.node == node}
@@ -67,5 +78,7 @@ def decide_removal(
             f"`hivewire volume release --node {node} {name}`"
         )
     is_stale = node in snapshot.stale_copies.get(name, {})
-    changes: list[Change] = [ForgetStaleCopy(name, node)] if is_stale and removal.is_done else []
-    return RemovalPermit(is_stale), changes
+    permit = RemovalPermit(is_stale, snapshot.volume_versions.get(name, 0))
+    if is_stale and removal.is_done:
+        return permit, [ExpectVolume(name, removal.version), ForgetStaleCopy(name, node)]
+    return permit, []

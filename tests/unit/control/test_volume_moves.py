@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -102,8 +103,21 @@ def test_stale_copy_gets_no_task_until_it_is_removed(world: World) -> None:
     advance(world, MoveStep.COMPLETE)
     assert set(run(world, "service web replicas=2 volumes=data:ro").values()) == {"b"}
     assert "node a has a stale copy" in str(run(world, f"{DB} replicas=2 max=1")["db.2"])
-    world.apply(decide_removal(world.snapshot, A, VolumeRemoval("data", is_done=True))[1])
+    permit, _ = decide_removal(world.snapshot, A, VolumeRemoval("data"))
+    done = VolumeRemoval("data", is_done=True, version=permit.version)
+    world.apply(decide_removal(world.snapshot, A, done)[1])
     assert run(world, "run")["db.2"] == "a"
+
+
+@pytest.mark.parametrize(("level", "kept"), [(1, set[str]()), (2, {"data", "last"})])
+def test_only_known_volumes_keep_a_version(world: World, level: int, kept: set[str]) -> None:
+    run(world, DB)
+    world.snapshot = replace(world.snapshot, level=level)
+    for name in ("data", "unbound", "last"):
+        world.apply(
+            [BeginMove(replace(MOVE, volumes=(name,))), AdvanceMove(MOVE.id, MoveStep.ABORT)]
+        )
+    assert decode_snapshot(encode_snapshot(world.snapshot)).volume_versions.keys() == kept
 
 
 def test_stale_copy_does_not_make_replicas_share_a_volume(world: World) -> None:

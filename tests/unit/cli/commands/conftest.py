@@ -42,6 +42,7 @@ async def target(
         return connection
 
     monkeypatch.setattr(manager, "connect_node", connect)
+    monkeypatch.setattr(worker, "request_removal", manager.request_removal)
     (own,) = manager.snapshot().nodes
     await manager.commit(
         [PutNode(WORKER), PutVolumeBinding(VolumeBinding("data", "db", 1, own, "n1"))]
