@@ -6,7 +6,6 @@ rules that need address arithmetic, and the more detailed error messages.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network
 
 from cluster.control.constraints import validate_trust_constraints
@@ -22,9 +21,8 @@ from cluster.model.labels import (
 )
 from cluster.model.network import NetworkSpec, SubnetSpec
 from cluster.model.service import PortSpec, PublishMode, ServiceSpec
-from cluster.model.task import is_ended, is_standalone, task_name
 from cluster.state.guests import standalone_port_error
-from cluster.state.ports import TASK_PORTS, clashing_port, cluster_ports
+from cluster.state.ports import check_task_ports, clashing_port, cluster_ports
 from cluster.state.snapshot import Snapshot
 
 PREFIX_LENGTH_MAX = 29
@@ -108,32 +106,6 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
             f"'{holder.spec.name}' ({holder.id}) as {_as_what(port, holder.spec.ports)} port"
         )
     check_task_ports(spec.ports, snapshot, service_id)
-
-
-def check_task_ports(ports: Iterable[PortSpec], snapshot: Snapshot, service_id: ServiceId) -> None:
-    """Check that no ingress port is one that the scheduler chose for another service's task.
-
-    Args:
-        ports: The requested ports.
-        snapshot: The cluster state.
-        service_id: The service or guest that requests them.
-
-    Raises:
-        FailedPreconditionError: If a task has one of the ports.
-    """
-    ingress = (port for port in ports if port.mode is PublishMode.INGRESS)
-    requested = {
-        (it.protocol, it.published_port) for it in ingress if it.published_port in TASK_PORTS
-    }
-    for task in snapshot.tasks.values() if requested else ():
-        if task.service == service_id or is_standalone(task) or is_ended(task.status.state):
-            continue
-        for port in task.host_ports or ():
-            if (port.protocol, port.published_port) in requested:
-                raise FailedPreconditionError(
-                    f"port '{port.published_port}' is already in use by task "
-                    f"'{task_name(task)}' as a host-published port"
-                )
 
 
 def check_ingress(spec: ServiceSpec, snapshot: Snapshot) -> None:

@@ -42,10 +42,10 @@ from cluster.model.service import PublishMode, Service, host_ports
 from cluster.model.task import Reason, Task, TaskState, TaskStatus, is_ended
 from cluster.state import changes as c
 from cluster.state.containers import with_container_change
-from cluster.state.guests import merged_guest, standalone_port_error
+from cluster.state.guests import guest_ports, merged_guest, standalone_port_error
 from cluster.state.https import routing_conflict
 from cluster.state.local_images import changed_copies
-from cluster.state.ports import can_roll_back, clashing_port
+from cluster.state.ports import can_roll_back, check_guest_ports, clashing_port, has_lost_port
 from cluster.state.premises import check_premises
 from cluster.state.secrets_configs import changed_files, check_references
 from cluster.state.snapshot import Snapshot
@@ -191,6 +191,8 @@ class SnapshotDraft:
                     task = replace(change.task, meta=self._stamp(change.task.meta))
                     self._tasks.put(task)
             case c.PutGuest():
+                if self.level >= c.PREMISES.level:
+                    check_guest_ports(self.snapshot(), change.task, guest_ports(change.task))
                 task = merged_guest(self.snapshot(), change.task, self._index)
                 self._tasks.put(replace(task, meta=self._stamp(task.meta)))
             case c.DeleteTask():
@@ -467,6 +469,9 @@ class SnapshotDraft:
     def _allocate_service(self, change: c.AllocateService) -> None:
         service = self._services.get(change.id)
         if service is not None and service.meta.version == change.version:
+            ports = change.endpoint.ports
+            if self.level >= c.PREMISES.level and has_lost_port(self.snapshot(), service, ports):
+                return
             endpoint = replace(change.endpoint, allocation=self._index)
             self._services = {
                 **self._services,

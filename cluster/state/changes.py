@@ -150,7 +150,7 @@ class PutTask:
 class PutGuest:
     """Create a guest, or replace its settings and keep its address and status.
 
-    The change is rejected if another guest has the same name or one of the same ports.
+    The change is rejected if another guest has the same name, or if a port is unavailable.
     """
 
     task: Task
@@ -178,8 +178,8 @@ class AllocateNetwork:
 class AllocateService:
     """Store the VIPs and published ports that were allocated to a service.
 
-    The change is ignored if the service's version is no longer `version`. The allocator then
-    retries.
+    The change is ignored if the service's version is no longer `version`, or if a dynamic port was
+    taken meanwhile. The allocator then retries.
     """
 
     id: ServiceId

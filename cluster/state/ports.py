@@ -4,18 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from cluster.model.ids import ServiceId
+from cluster.model.errors import FailedPreconditionError, ForbiddenError
+from cluster.model.ids import NodeId, ServiceId
+from cluster.model.labels import PUBLISH_LABEL
 from cluster.model.node import GOSSIP_PORT, Role
 from cluster.model.service import PortSpec, PublishMode, Service
 from cluster.model.syntax.host_port import split_host_port
+from cluster.model.task import Task, is_ended, is_standalone, task_name
+from cluster.state.containers import is_container
 from cluster.state.guests import (
     is_binding,
+    may_publish,
     standalone_port_error,
     standalone_ports,
 )
 from cluster.state.https import routing_conflict
 from cluster.state.secrets_configs import references
 from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
+from dataplane.access import IPV4
 from dataplane.plan import VXLAN_PORT
 
 TASK_PORTS = range(61000, 65536)
@@ -80,6 +87,13 @@ def clashing_port(
     return None
 
 
+def has_lost_port(snapshot: Snapshot, service: Service, allocated: Iterable[PortSpec]) -> bool:
+    """Return whether a dynamic port was taken after the allocator chose it for a service."""
+    chosen = {(it.protocol, it.published_port) for it in allocated if it.published_port}
+    chosen -= {(it.protocol, it.published_port) for it in published_ports(service)}
+    return bool(chosen and chosen & used_ports(snapshot))
+
+
 def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
     """Return whether a service's previous spec can be restored.
 
@@ -117,6 +131,75 @@ def cluster_ports(snapshot: Snapshot, *, trusts_workers: bool = True) -> set[tup
         if node.manager_address:
             held.add(("tcp", split_host_port(node.manager_address)[1]))
     return held
+
+
+def check_task_ports(ports: Iterable[PortSpec], snapshot: Snapshot, service_id: ServiceId) -> None:
+    """Check that no ingress port is one that the scheduler chose for another service's task.
+
+    Args:
+        ports: The requested ports.
+        snapshot: The cluster state.
+        service_id: The service or guest that requests them.
+
+    Raises:
+        FailedPreconditionError: If a task has one of the ports.
+    """
+    ingress = (port for port in ports if port.mode is PublishMode.INGRESS)
+    requested = {
+        (it.protocol, it.published_port) for it in ingress if it.published_port in TASK_PORTS
+    }
+    for task in snapshot.tasks.values() if requested else ():
+        if task.service == service_id or is_standalone(task) or is_ended(task.status.state):
+            continue
+        for port in task.host_ports or ():
+            if (port.protocol, port.published_port) in requested:
+                raise FailedPreconditionError(
+                    f"port '{port.published_port}' is already in use by task "
+                    f"'{task_name(task)}' as a host-published port"
+                )
+
+
+def check_guest_ports(snapshot: Snapshot, task: Task, ports: tuple[PortSpec, ...]) -> None:
+    """Raise ClusterError unless a guest may publish `ports`. This ignores other guests."""
+    if any(port.mode is PublishMode.INGRESS for port in ports):
+        _check_ingress(snapshot, task.node)
+        check_task_ports(ports, snapshot, task.service)
+        if error := standalone_port_error(snapshot, ports, among=is_container):
+            raise FailedPreconditionError(error)
+    local = snapshot.tasks.by_node.get(task.node, NO_TASKS).values()
+    running = (it for it in local if it.guest is None and not is_ended(it.status.state))
+    held = cluster_ports(snapshot, trusts_workers=False)
+    held |= {(p.protocol, p.published_port) for it in running for p in it.host_ports or ()}
+    if any(service.spec.https is not None for service in snapshot.services.values()):
+        held |= {("tcp", 80), ("tcp", 443)}
+    if clash := clashing_port(snapshot, task.service, ports):
+        raise FailedPreconditionError(
+            f"port '{clash[0].published_port}' is already in use by service '{clash[1].spec.name}'"
+        )
+    serves_ipv6 = snapshot.cluster is not None and snapshot.cluster.spec.serves_ipv6
+    for port in ports:
+        if not serves_ipv6 and not port.access.admits_family(IPV4):
+            raise FailedPreconditionError(
+                f"port {port.published_port}/{port.protocol} admits only IPv6 clients, which this "
+                "cluster does not serve: run `hivewire swarm update --ipv6-clients`"
+            )
+        if (port.protocol, port.published_port) in held:
+            raise FailedPreconditionError(
+                f"port '{port.published_port}' ({port.protocol}) is already in use on this node: "
+                "publish a different port"
+            )
+
+
+def _check_ingress(snapshot: Snapshot, node: NodeId | None) -> None:
+    if not may_publish(snapshot, node):
+        raise ForbiddenError(
+            "this worker may not publish ports on other nodes: publish with mode=host, or run "
+            f"`hivewire node update --label-add {PUBLISH_LABEL}=true {node}` on a manager"
+        )
+    if not any(network.spec.ingress for network in snapshot.networks.values()):
+        raise FailedPreconditionError(
+            "guest needs ingress network, but no ingress network is present"
+        )
 
 
 def _same(a: PortSpec, b: PortSpec) -> bool:

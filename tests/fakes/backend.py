@@ -37,6 +37,7 @@ from cluster.api.backend.local_node import (
 )
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
+from cluster.control.ipam.allocator import DYNAMIC_PORTS
 from cluster.control.ipam.ipv6 import allocate_subnet6
 from cluster.control.standalone.guests import StandaloneRequest, decide
 from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval, decide_removal
@@ -86,6 +87,7 @@ from cluster.state.changes import (
     PutTask,
     ReportStatus,
 )
+from cluster.state.ports import free_ports
 from cluster.state.snapshot import Snapshot
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
@@ -488,10 +490,14 @@ class MemoryBackend:
 
     def _reconcile_service(self, service: Service, state: Snapshot) -> list[Change]:
         if service.endpoint is None:
+            free = {
+                it.protocol: free_ports(state, it.protocol, DYNAMIC_PORTS)
+                for it in service.spec.ports
+            }
             endpoint = Endpoint(
                 tuple(
-                    replace(port, published_port=port.published_port or 30000 + number)
-                    for number, port in enumerate(service.spec.ports)
+                    replace(port, published_port=port.published_port or next(free[port.protocol]))
+                    for port in service.spec.ports
                 ),
                 tuple(
                     VirtualAddress(a.target, f"10.0.{number}.2")

@@ -18,7 +18,6 @@ from itertools import chain
 from msgspec import structs
 
 from cluster.allocation.records import ALIASES_MAX, is_name
-from cluster.control.admission import check_task_ports
 from cluster.control.ipam.allocator import DYNAMIC_PORTS
 from cluster.control.standalone.containers import (
     ContainerRequest,
@@ -32,23 +31,18 @@ from cluster.model.container import HOST_IMAGE
 from cluster.model.errors import (
     ConflictError,
     FailedPreconditionError,
-    ForbiddenError,
     InvalidArgumentError,
 )
 from cluster.model.ids import NetworkId, NodeId, TaskId, is_same_name
-from cluster.model.labels import PUBLISH_LABEL, reject_service_labels
-from cluster.model.network import Network
+from cluster.model.labels import reject_service_labels
 from cluster.model.port_labels import split_port_label
-from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode, TaskSpec
+from cluster.model.service import NetworkAttachmentSpec, PortSpec, TaskSpec
 from cluster.model.standalone import GuestKind, GuestSpec, check_guest
-from cluster.model.task import Task, TaskState, guest_state, is_ended
+from cluster.model.task import Task, TaskState, guest_state
 from cluster.state.changes import Change, PutGuest
-from cluster.state.containers import is_container
-from cluster.state.guests import guest_ports, guests, may_publish, standalone_port_error
-from cluster.state.ports import clashing_port, cluster_ports, free_ports
+from cluster.state.guests import guest_ports, guests
+from cluster.state.ports import check_guest_ports, free_ports
 from cluster.state.snapshot import Snapshot
-from cluster.state.tasks import NO_TASKS
-from dataplane.access import IPV4
 
 NAMES_LENGTH_MAX = 400
 """Maximum total length of a guest's name and aliases, which must fit one gossip record."""
@@ -105,7 +99,13 @@ def decide(
         task = _unchanged(old, request, target.target)
     restricted = with_access(request.guest.ports, request.labels)
     ports = tuple(_numbered(snapshot, restricted, guest_ports(task)))
-    _check_ports(snapshot, task, snapshot.networks[target.target], ports)
+    network = snapshot.networks[target.target]
+    if ports and network.spec.internal:
+        raise InvalidArgumentError(
+            f"network {network.spec.name} is internal, so its guests cannot publish ports "
+            "or use WireGuard"
+        )
+    check_guest_ports(snapshot, task, ports)
     revision = 1 if task.guest is None else task.guest.revision + 1
     guest = structs.replace(request.guest, ports=ports, revision=revision)
     task = replace(task, spec=spec, guest=guest, is_removed_at_end=request.is_removed_at_end)
@@ -194,52 +194,3 @@ def _numbered(
             )
         taken.add((port.protocol, number))
         yield replace(port, published_port=number)
-
-
-def _check_ports(
-    snapshot: Snapshot, task: Task, network: Network, ports: tuple[PortSpec, ...]
-) -> None:
-    if ports and network.spec.internal:
-        raise InvalidArgumentError(
-            f"network {network.spec.name} is internal, so its guests cannot publish ports "
-            "or use WireGuard"
-        )
-    if any(port.mode is PublishMode.INGRESS for port in ports):
-        _check_ingress(snapshot, task.node)
-        check_task_ports(ports, snapshot, task.service)
-        if error := standalone_port_error(snapshot, ports, among=is_container):
-            raise FailedPreconditionError(error)
-    local = snapshot.tasks.by_node.get(task.node, NO_TASKS).values()
-    running = (it for it in local if it.guest is None and not is_ended(it.status.state))
-    held = cluster_ports(snapshot, trusts_workers=False)
-    held |= {(p.protocol, p.published_port) for it in running for p in it.host_ports or ()}
-    if any(service.spec.https is not None for service in snapshot.services.values()):
-        held |= {("tcp", 80), ("tcp", 443)}
-    if clash := clashing_port(snapshot, task.service, ports):
-        raise FailedPreconditionError(
-            f"port '{clash[0].published_port}' is already in use by service '{clash[1].spec.name}'"
-        )
-    serves_ipv6 = snapshot.cluster is not None and snapshot.cluster.spec.serves_ipv6
-    for port in ports:
-        if not serves_ipv6 and not port.access.admits_family(IPV4):
-            raise FailedPreconditionError(
-                f"port {port.published_port}/{port.protocol} admits only IPv6 clients, which this "
-                "cluster does not serve: run `hivewire swarm update --ipv6-clients`"
-            )
-        if (port.protocol, port.published_port) in held:
-            raise FailedPreconditionError(
-                f"port '{port.published_port}' ({port.protocol}) is already in use on this node: "
-                "publish a different port"
-            )
-
-
-def _check_ingress(snapshot: Snapshot, node: NodeId | None) -> None:
-    if not may_publish(snapshot, node):
-        raise ForbiddenError(
-            "this worker may not publish ports on other nodes: publish with mode=host, or run "
-            f"`hivewire node update --label-add {PUBLISH_LABEL}=true {node}` on a manager"
-        )
-    if not any(network.spec.ingress for network in snapshot.networks.values()):
-        raise FailedPreconditionError(
-            "guest needs ingress network, but no ingress network is present"
-        )

@@ -13,6 +13,7 @@ from cluster.api.docker_json.guest import read_guest
 from cluster.api.swarm.hostnames import check_hostnames
 from cluster.control import reaper
 from cluster.control.admission import check_ports
+from cluster.control.ipam import allocator
 from cluster.control.ipam.allocator import DYNAMIC_PORTS
 from cluster.control.standalone.containers import ConnectContainer, RemoveContainer, StartContainer
 from cluster.control.standalone.guests import AttachGuest, decide
@@ -25,6 +26,7 @@ from cluster.model.node import Availability, NodeState, Role
 from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode
 from cluster.model.standalone import GUEST_PORTS_MAX, GuestKind, GuestSpec
 from cluster.model.task import Task, TaskState, TaskStatus
+from cluster.state.apply import apply
 from cluster.state.changes import (
     DeleteNetwork,
     PutCluster,
@@ -115,6 +117,42 @@ def test_one_of_two_concurrent_requests_for_a_name_fails(snapshot: Snapshot) -> 
     late = decide(snapshot, WORKER, request(number=2), 9.0)
     with pytest.raises(ClusterError, match="already exists"):
         after(attached(snapshot, TRUSTED, request()), *late)
+
+
+def publishing(snapshot: Snapshot, port: PortSpec) -> PutService:
+    (web,) = snapshot.services.values()
+    return PutService(replace(web, spec=replace(web.spec, ports=(port,))))
+
+
+@pytest.mark.parametrize("port", [INGRESS, HOST_MODE])
+def test_delayed_guest_does_not_take_the_port_of_a_service(
+    snapshot: Snapshot, port: PortSpec
+) -> None:
+    late = decide(snapshot, TRUSTED, request("db", port), 9.0)
+    snapshot = after(snapshot, publishing(snapshot, INGRESS))
+    with pytest.raises(ClusterError, match="in use by service 'web'"):
+        after(snapshot, *late)
+    after(replace(snapshot, level=1), *late)  # as on a manager of 0.4.0
+
+
+def test_delayed_guest_needs_the_permission_to_publish(snapshot: Snapshot) -> None:
+    late = decide(snapshot, TRUSTED, request("db", INGRESS), 9.0)
+    node = snapshot.nodes[TRUSTED]
+    with pytest.raises(ForbiddenError, match=PUBLISH_LABEL):
+        after(snapshot, PutNode(replace(node, spec=replace(node.spec, labels={}))), *late)
+
+
+@pytest.mark.parametrize(("level", "number"), [(1, 30000), (2, 30001)])
+def test_delayed_allocation_does_not_take_the_port_of_a_guest(
+    snapshot: Snapshot, level: int, number: int
+) -> None:
+    dynamic = PortSpec("tcp", 80)
+    snapshot = apply(snapshot, [publishing(snapshot, dynamic)], snapshot.index + 1)
+    guest = decide(snapshot, TRUSTED, request("db", dynamic), 9.0)
+    snapshot = after(replace(snapshot, level=level), *guest, *allocator.decide(snapshot, 9.0))
+    (web,) = snapshot.services.values()
+    ports = (*guest_ports(only(snapshot)), *published_ports(web))
+    assert [it.published_port for it in ports] == [30000, number]
 
 
 def test_only_a_trusted_node_keeps_a_port_from_services(snapshot: Snapshot) -> None:
