@@ -32,7 +32,7 @@ class Group(dict[TaskId, Task]):
     _derived: dict[object, Any]
 
     def derive(self, function: Callable[[Group], _T]) -> _T:
-        """Return `function(self)`, cached for the lifetime of this group.
+        """Return `function(self)`, cached until a draft modifies this group.
 
         The result of `function` must depend only on the group's tasks.
         """
@@ -44,6 +44,10 @@ class Group(dict[TaskId, Task]):
             pass
         found = self._derived[function] = function(self)
         return found
+
+    def clear_derived(self) -> None:
+        """Discard the cached results of `derive`."""
+        self._derived = {}
 
 
 NO_TASKS = Group()
@@ -172,6 +176,8 @@ class _Groups(Generic[_K]):
             if not self.is_changed:
                 self.all = self._table = dict(self.all)
             group = self._own[key] = self._table[key] = Group(self._table.get(key, NO_TASKS))
+        else:
+            group.clear_derived()  # an earlier change in this draft may have read the group
         return group
 
 

@@ -26,7 +26,7 @@ from cluster.model.node import Availability, NodeState, Role
 from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode
 from cluster.model.standalone import GUEST_PORTS_MAX, GuestKind, GuestSpec
 from cluster.model.task import Task, TaskState, TaskStatus
-from cluster.state.apply import apply
+from cluster.state.apply import SnapshotDraft, apply
 from cluster.state.changes import (
     DeleteNetwork,
     PutCluster,
@@ -117,6 +117,19 @@ def test_one_of_two_concurrent_requests_for_a_name_fails(snapshot: Snapshot) -> 
     late = decide(snapshot, WORKER, request(number=2), 9.0)
     with pytest.raises(ClusterError, match="already exists"):
         after(attached(snapshot, TRUSTED, request()), *late)
+
+
+def test_manager_that_applies_a_batch_sees_each_earlier_guest(snapshot: Snapshot) -> None:
+    """It would otherwise diverge from a manager that applies the entries one at a time."""
+    draft = SnapshotDraft(snapshot, snapshot.index)
+    (first,), (second,), (duplicate,) = (
+        decide(snapshot, WORKER, request(name, number=number), 9.0)
+        for number, name in enumerate(("cache", "db", "db"), 1)
+    )
+    draft.apply_next(first, snapshot.index + 1)
+    draft.apply_next(second, snapshot.index + 2)
+    with pytest.raises(ClusterError, match="already exists"):
+        draft.apply_next(duplicate, snapshot.index + 3)
 
 
 def publishing(snapshot: Snapshot, port: PortSpec) -> PutService:
