@@ -42,6 +42,7 @@ BETWEEN_NODES = (
     "cluster.api.swarm.node_logs:NodeLogQuery,LogEvent",
     "cluster.consensus.members:MemberChange,EntryKind",
     "cluster.consensus.messages",
+    "cluster.control.volumes.removal",
     "cluster.dispatch.messages",
     "cluster.dispatch.requests",
     "cluster.linux.file_tree:TreeUsage",

@@ -177,6 +177,7 @@ cluster.api.engine.event_diff.Event:
 cluster.api.flows.routes:
   RECORDS_PATH: [/hivewire/flow-records, true, null]
 cluster.api.http.access:
+  FINGERPRINT_HEADER: [Hivewire-Fingerprint, true, null]
   NODE_PATH: ['/hivewire/nodes/{node}/{path:.+}', true, null]
   ROLE_HEADER: [Hivewire-Role, true, null]
   USER_HEADER: [Hivewire-User, true, null]
@@ -431,6 +432,14 @@ cluster.control.standalone.guests.AttachGuest:
   labels: [dict(str str), true, null]
   name: [str, false, null]
   network: [str, false, null]
+cluster.control.volumes.removal.RemovalPermit:
+  is_stale: [bool, true, null]
+  version: [int, true, null]
+cluster.control.volumes.removal.VolumeRemoval:
+  is_done: [bool, true, null]
+  move: [str, true, null]
+  version: [int, true, null]
+  volume: [str, false, null]
 cluster.dispatch.messages.AssignmentDiff:
   base: [int, false, null]
   changed: [Assignment, false, null]
@@ -1609,6 +1618,8 @@ cluster.state.changes.CHANGES:
   DeleteTask: ['8', false, null]
   DescribeNode: ['16', false, null]
   DisconnectTask: ['32', false, null]
+  ExpectUser: ['41', false, null]
+  ExpectVolume: ['42', false, null]
   ForgetStaleCopy: ['28', false, null]
   GrantImage: ['38', false, null]
   PutCertificate: ['22', false, null]
@@ -1664,6 +1675,11 @@ cluster.state.changes.DescribeNode:
 cluster.state.changes.DisconnectTask:
   id: [str, false, 0]
   network: [str, false, 0]
+cluster.state.changes.ExpectUser:
+  fingerprint: [str, false, 0]
+cluster.state.changes.ExpectVolume:
+  version: [int, false, 0]
+  volume: [str, false, 0]
 cluster.state.changes.ForgetStaleCopy:
   node: [str, false, 0]
   volume: [str, false, 0]
@@ -1764,6 +1780,7 @@ cluster.state.snapshot.Snapshot:
   services: [dict(str Service), true, 0]
   stale_copies: [dict(str dict(str str)), true, 0]
   tasks: [Tasks, true, 0]
+  volume_versions: [dict(str int), true, 2]
   volumes: [dict(str dict(str VolumeBinding)), true, 0]
 cluster.volumes.catalog.Volume:
   created_at: [float, false, null]
