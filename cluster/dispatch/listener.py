@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Annotated
 
-from aiohttp import web
+from aiohttp import web, web_app
 
 from cluster.aio.connection import Connection
 from cluster.aio.task_group import TaskGroup
@@ -181,6 +181,10 @@ class ControlPort:
             self._queue.close()
         await self._runner.cleanup()
         self._slots.close()
+        # aiohttp caches the last 1,024 handlers of the process. Through them, a node would keep the
+        # Raft log, the secrets and the CA key of each manager that it has run.
+        if handlers := getattr(web_app, "_cached_build_middleware", None):
+            handlers.cache_clear()
 
     def stats(self) -> PortStats:
         """Return the current connection counts and counters."""

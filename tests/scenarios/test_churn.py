@@ -6,8 +6,10 @@ import time
 from collections import Counter
 from itertools import pairwise
 
+from cluster.node.member.agent import Agent
+from cluster.store.replica import Replica
 from tests.clusters.simulated import SimulatedCluster, SimulatedNode
-from tests.simulator.heap import count_items
+from tests.simulator.heap import count_instances, count_items
 from tests.simulator.launcher import simulated
 from tests.simulator.world import World
 
@@ -62,3 +64,17 @@ def test_no_container_grows_in_every_round_without_a_bound(world: World) -> None
     series = {owner: [it[owner] for it in samples] for owner in samples[-1]}
     growing = {owner: it for owner, it in series.items() if all(a < b for a, b in pairwise(it))}
     assert not growing, f"remove the old items, or declare their limit in BOUNDS: {growing}"
+
+
+@simulated
+def test_former_manager_releases_the_cluster_state(world: World) -> None:
+    m1, m2 = SimulatedCluster.form(world, managers=2, workers=0).nodes
+    assert count_instances(Replica) == 2
+
+    m2.docker("node demote m1")  # its control port has served requests
+    time.sleep(SETTLE_S)
+    assert count_instances(Replica) == 1
+
+    m1.docker("swarm leave")
+    time.sleep(SETTLE_S)
+    assert count_instances(Agent) == 1

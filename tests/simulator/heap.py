@@ -1,4 +1,4 @@
-"""Measures the containers that the simulated daemons keep alive."""
+"""Counts the objects that the simulated daemons keep alive."""
 
 from __future__ import annotations
 
@@ -14,6 +14,13 @@ from tests.simulator.world import World
 
 PACKAGES = ("cluster", "dataplane", "gossip")
 CONTAINERS: tuple[type, ...] = (dict, list, tuple, set, frozenset, deque)
+
+
+def count_instances(kind: type) -> int:
+    """Return the number of objects of a class that anything keeps alive, including a library."""
+    gc.unfreeze()
+    gc.collect()
+    return sum(type(it) is kind for it in gc.get_objects())
 
 
 def count_items(world: World, skipped: Container[str]) -> Counter[str]:
@@ -48,13 +55,13 @@ def _children(owner: str, value: object) -> list[tuple[str, object]]:
     """Return the objects that `value` refers to, each with its owner."""
     kind = type(value)
     package = str(kind.__module__).partition(".")[0]
-    if package == "tests" and not issubclass(kind, asyncio.Future):
+    if package == "tests" and asyncio.Future not in kind.__mro__:
         return []
     if hasattr(kind, "cache_info") and vars(value)["cache_parameters"]()["maxsize"] is not None:
         return []
     if package in PACKAGES and not isinstance(value, CONTAINERS):
         names = [*getattr(value, "__dict__", ()), *getattr(kind, "__slots__", ())]
-        return [(f"{type(value).__name__}.{it}", getattr(value, it, None)) for it in names]
+        return [(f"{kind.__name__}.{it}", getattr(value, it, None)) for it in names]
     referents = gc.get_referents(value)
     if isinstance(value, CoroutineType):
         owner = value.__qualname__
