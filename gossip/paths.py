@@ -61,8 +61,12 @@ class Paths:
             return
         if _may_use_host(member, source[0]):
             path.source = source
-            if now >= path.round_at + self._core.config.probe_timeout_s:
+            due = path.round_at + self._core.config.probe_timeout_s
+            if now >= due:
                 self._start_rounds(member, now)
+            elif not path.misses:  # the member may have moved since it answered in this round
+                self._core.timers.cancel(path.timer)
+                path.timer = self._core.timers.at(due, partial(self._start_rounds, member))
             elif source not in path.challenges:
                 self._challenge(member, source, now)
 

@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from gossip.keys import parse_header_untrusted
 from gossip.members import Roaming
 from gossip.messages import Address, Hello, MemberState, PingRequest
 from gossip.views import AddressChanged, Event, MemberChanged
@@ -139,3 +140,25 @@ def test_honest_relay_at_a_candidate_address_is_not_validated(seed: int) -> None
 
     assert net.protocol("n1").counters.probes_relayed
     assert not seen
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_member_that_moves_just_after_a_challenge_is_followed(seed: int) -> None:
+    net = SimNetwork(2, seed=seed)
+    allow_roaming(net)
+    net.run(4)  # the next round is followed by a pause of eight seconds
+    seen = watch_victim(net)
+    challenged: set[str] = set()
+
+    def note(node: Node, data: bytes) -> None:
+        if parse_header_untrusted(data).is_direct:
+            challenged.add(node.name)
+
+    net.on_packet = note
+    assert net.run(20, lambda: VICTIM in challenged, every_s=0)
+    net.run(0.1)
+    net.translate(VICTIM, NEW_PORT)
+    net.attach(VICTIM, "net")  # it sends a packet at once
+    net.run(15)
+
+    assert seen == {("n1", NEW_PORT)}
