@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import time
 from ipaddress import IPv4Network
 
 import pytest
@@ -30,3 +32,16 @@ def test_overlap_ends_with_another_subnet_or_without_the_route(world: World) -> 
     routes.append(IPv4Network("100.64.0.0/16"))
     with remedied(m1, "gateway-overlap", "Move that network to another range"):
         routes.pop()
+
+
+@simulated
+def test_worker_that_claims_the_pool_cannot_put_a_subnet_on_anothers_lan(world: World) -> None:
+    m1, _ = SimulatedCluster.form(world, managers=1, workers=1).nodes
+    lan = IPv4Network("10.113.1.0/24")
+    world.machines["m1"].routes.append(lan)
+    world.machines["w1"].routes += IPv4Network("10.0.0.0/8").address_exclude(lan)
+    time.sleep(120)
+
+    m1.hivewire("network create app")
+    (network,) = json.loads(m1.hivewire("network inspect app"))
+    assert not IPv4Network(network["IPAM"]["Config"][0]["Subnet"]).overlaps(lan)

@@ -60,6 +60,27 @@ def find_free_subnet(
     return None
 
 
+def choose_subnet(
+    pools: Sequence[IPv4Network],
+    prefix_length: int,
+    taken: Sequence[IPv4Network],
+    routes: Sequence[IPv4Network],
+) -> IPv4Network | None:
+    """Return a free subnet (see `find_free_subnet`) that avoids the hosts' `routes` if possible.
+
+    The widest routes are given up first. A worker may report routes that cover the pools, which
+    must not put the subnet on another host's LAN.
+    """
+    best = find_free_subnet(pools, prefix_length, taken)
+    for length in sorted({it.prefixlen for it in routes}, reverse=True):
+        narrow = (it for it in routes if it.prefixlen >= length)
+        free = find_free_subnet(pools, prefix_length, (*taken, *narrow))
+        if free is None:
+            break
+        best = free
+    return best
+
+
 def _first_gap(pool: IPv4Network, size: int, blocks: Sequence[tuple[int, int]]) -> int | None:
     """Return the start of the lowest aligned range of `size` that avoids the sorted `blocks`."""
     start = int(pool.network_address)

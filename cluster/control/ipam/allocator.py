@@ -26,7 +26,7 @@ from ipaddress import IPv4Network, IPv6Network
 
 from cluster.control.ipam import container_claims as claims
 from cluster.control.ipam.address_usage import UsageIndex
-from cluster.control.ipam.addresses import AddressPool, find_free_subnet, parse_subnet, search_order
+from cluster.control.ipam.addresses import AddressPool, choose_subnet, parse_subnet, search_order
 from cluster.control.ipam.ipv6 import allocate_subnet6
 from cluster.model.cluster import Cluster
 from cluster.model.errors import (
@@ -278,12 +278,7 @@ def _allocate_networks(snapshot: Snapshot, cluster: Cluster) -> list[Network]:
         if any(new.overlaps(old) for new in subnets for old in (reserved, *allocated)):
             continue  # lost a race with another request; wait until that network is removed
         if not subnets:
-            size = cluster.subnet_size
-            # As a last resort, overlap a host's network. That only hides the host's network from
-            # the tasks of this one.
-            free = find_free_subnet(pools, size, (*avoided, *in_use)) or find_free_subnet(
-                pools, size, avoided
-            )
+            free = choose_subnet(pools, cluster.subnet_size, avoided, in_use)
             if free is None:
                 continue
             subnets = [free]
