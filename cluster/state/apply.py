@@ -45,7 +45,13 @@ from cluster.state.containers import with_container_change
 from cluster.state.guests import guest_ports, merged_guest, standalone_port_error
 from cluster.state.https import routing_conflict
 from cluster.state.local_images import changed_copies
-from cluster.state.ports import can_roll_back, check_guest_ports, clashing_port, has_lost_port
+from cluster.state.ports import (
+    can_roll_back,
+    check_guest_ports,
+    check_task_ports,
+    clashing_port,
+    has_lost_port,
+)
 from cluster.state.premises import check_premises
 from cluster.state.secrets_configs import changed_files, check_references
 from cluster.state.snapshot import Snapshot
@@ -384,6 +390,8 @@ class SnapshotDraft:
             )
         if error := standalone_port_error(self.snapshot(), service.spec.ports):
             raise FailedPreconditionError(error)
+        if self.level >= c.PREMISES.level:
+            check_task_ports(service.spec.ports, self.snapshot(), service.id)
         if conflict := routing_conflict(service.spec, self.snapshot()):
             raise FailedPreconditionError(conflict)
         for attachment in service.spec.task.networks:
@@ -469,8 +477,7 @@ class SnapshotDraft:
     def _allocate_service(self, change: c.AllocateService) -> None:
         service = self._services.get(change.id)
         if service is not None and service.meta.version == change.version:
-            ports = change.endpoint.ports
-            if self.level >= c.PREMISES.level and has_lost_port(self.snapshot(), service, ports):
+            if has_lost_port(self.snapshot(), change):
                 return
             endpoint = replace(change.endpoint, allocation=self._index)
             self._services = {
@@ -486,6 +493,12 @@ class SnapshotDraft:
             return
         merged = _merged_task(task, change, self._stamp(task.meta))
         if merged is task:
+            return
+        if (
+            isinstance(change, c.AssignTask)
+            and change.host_ports
+            and has_lost_port(self.snapshot(), change)
+        ):
             return
         if isinstance(change, c.AllocateTask) and task.guest is None:
             service = self._services.get(task.service)
@@ -514,6 +527,8 @@ class SnapshotDraft:
 
     def _change_container(self, change: c.ChangeContainer | c.RequestRun | c.BeginRun) -> None:
         if (task := self._tasks.get(change.id)) is not None:
+            if isinstance(change, c.BeginRun) and has_lost_port(self.snapshot(), change):
+                return
             changed = with_container_change(self.snapshot(), task, change)
             if changed is not task:
                 self._tasks.put(replace(changed, meta=self._stamp(task.meta)))

@@ -255,7 +255,7 @@ class BeginRun:
 
 @dataclass(frozen=True, slots=True)
 class AssignTask:
-    """Assign a PENDING task to a node, and advance it to ASSIGNED."""
+    """Assign a PENDING task to a node, unless a port that was chosen for it has been taken."""
 
     id: TaskId
     node: NodeId

@@ -11,8 +11,11 @@ from cluster.model.node import GOSSIP_PORT, Role
 from cluster.model.service import PortSpec, PublishMode, Service
 from cluster.model.syntax.host_port import split_host_port
 from cluster.model.task import Task, is_ended, is_standalone, task_name
+from cluster.state.changes import PREMISES, AllocateService, AssignTask, BeginRun
 from cluster.state.containers import is_container
 from cluster.state.guests import (
+    guest_ports,
+    guests,
     is_binding,
     may_publish,
     standalone_port_error,
@@ -87,11 +90,47 @@ def clashing_port(
     return None
 
 
-def has_lost_port(snapshot: Snapshot, service: Service, allocated: Iterable[PortSpec]) -> bool:
-    """Return whether a dynamic port was taken after the allocator chose it for a service."""
-    chosen = {(it.protocol, it.published_port) for it in allocated if it.published_port}
-    chosen -= {(it.protocol, it.published_port) for it in published_ports(service)}
+def port_holders(snapshot: Snapshot, task: Task) -> Iterator[tuple[tuple[str, int], str]]:
+    """Yield the ports that are in use on a container's node, each with a phrase for its user."""
+    for key in cluster_ports(snapshot, trusts_workers=False):
+        yield key, "the cluster's internal traffic"
+    everywhere = [(guest_ports(it), f"guest {it.service_name}") for it in guests(snapshot)]
+    for service in snapshot.services.values():
+        everywhere.append((published_ports(service), f"service {service.spec.name}"))
+        for number in (80, 443) if service.spec.https is not None else ():
+            yield ("tcp", number), f"the HTTPS hostname of service {service.spec.name}"
+    for ports, holder in everywhere:
+        for port in ports:
+            if port.mode is PublishMode.INGRESS:
+                yield (port.protocol, port.published_port), holder
+    for other in neighbors(snapshot, task):
+        for port in other.host_ports or ():
+            yield (port.protocol, port.published_port), task_name(other)
+
+
+def neighbors(snapshot: Snapshot, task: Task) -> list[Task]:
+    """Return the other unfinished tasks on a container's node."""
+    tasks = snapshot.tasks.by_node.get(task.node, NO_TASKS).values()
+    return [it for it in tasks if it.id != task.id and not is_ended(it.status.state)]
+
+
+def has_lost_port(snapshot: Snapshot, change: AllocateService | AssignTask | BeginRun) -> bool:
+    """Return whether a port was taken after the leader chose it. The change's object must exist."""
+    if snapshot.level < PREMISES.level:
+        return False
+    if isinstance(change, BeginRun):
+        holders = port_holders(snapshot, snapshot.tasks[change.id])
+        return not _numbers(change.host_ports).isdisjoint(port for port, _ in holders)
+    if isinstance(change, AssignTask):
+        before, after = snapshot.tasks[change.id].host_ports or (), change.host_ports
+    else:
+        before, after = published_ports(snapshot.services[change.id]), change.endpoint.ports
+    chosen = _numbers(after) - _numbers(before)
     return bool(chosen and chosen & used_ports(snapshot))
+
+
+def _numbers(ports: Iterable[PortSpec]) -> set[tuple[str, int]]:
+    return {(it.protocol, it.published_port) for it in ports if it.published_port}
 
 
 def can_roll_back(snapshot: Snapshot, service: Service) -> bool:

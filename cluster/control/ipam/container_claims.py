@@ -10,7 +10,7 @@ exhaust a subnet.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from itertools import chain
@@ -26,16 +26,18 @@ from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode
 from cluster.model.standalone import PortRequest
 from cluster.model.task import Task, is_ended, is_standalone, task_name
 from cluster.model.volume import mounted_volumes
-from cluster.state.guests import guest_ports, guests
-from cluster.state.ports import TASK_PORTS, cluster_ports, published_ports, used_ports
+from cluster.state.ports import (
+    TASK_PORTS,
+    neighbors,
+    port_holders,
+    used_ports,
+)
 from cluster.state.snapshot import Snapshot
-from cluster.state.tasks import NO_TASKS
 from cluster.state.volume_moves import locked_nodes
 from dataplane.access import IPV4, Access
 from dataplane.dual_stack import SubnetPair
 
 _GATEWAY_HOSTS = range(2, 255)
-_Port = tuple[str, int]
 
 
 def with_static_address(
@@ -185,7 +187,7 @@ def choose_gateway_host(snapshot: Snapshot, task: Task) -> int:
     Raises:
         FailedPreconditionError: If the node has reached its task limit.
     """
-    taken = {other.gateway_host for other in _neighbors(snapshot, task)}
+    taken = {other.gateway_host for other in neighbors(snapshot, task)}
     if len(taken) >= TASKS_PER_NODE_MAX:
         raise FailedPreconditionError(f"this node has reached its limit of {len(taken)} tasks")
     candidates: list[int] = [task.gateway_host, *_GATEWAY_HOSTS]
@@ -202,7 +204,7 @@ def choose_ports(snapshot: Snapshot, task: Task) -> tuple[PortSpec, ...]:
     if not requests:
         return ()
     _check_reachable(snapshot, task, requests)
-    holders = dict(_port_holders(snapshot, task))
+    holders = dict(port_holders(snapshot, task))
     avoided = used_ports(snapshot)
     # If a program on the host has the random port, the next start tries another one.
     start = crc32(f"{task.id}.{task.status.run}".encode()) % len(TASK_PORTS)
@@ -243,27 +245,3 @@ def _check_reachable(snapshot: Snapshot, task: Task, requests: tuple[PortRequest
                 f"{subject} has only IPv6 host addresses. They are served for TCP and UDP after "
                 "`hivewire swarm update --ipv6-clients`"
             )
-
-
-def _port_holders(snapshot: Snapshot, task: Task) -> Iterator[tuple[_Port, str]]:
-    """Yield the ports that are in use on a container's node, each with a phrase for its user."""
-    for key in cluster_ports(snapshot, trusts_workers=False):
-        yield key, "the cluster's internal traffic"
-    everywhere = [(guest_ports(it), f"guest {it.service_name}") for it in guests(snapshot)]
-    for service in snapshot.services.values():
-        everywhere.append((published_ports(service), f"service {service.spec.name}"))
-        for number in (80, 443) if service.spec.https is not None else ():
-            yield ("tcp", number), f"the HTTPS hostname of service {service.spec.name}"
-    for ports, holder in everywhere:
-        for port in ports:
-            if port.mode is PublishMode.INGRESS:
-                yield (port.protocol, port.published_port), holder
-    for other in _neighbors(snapshot, task):
-        for port in other.host_ports or ():
-            yield (port.protocol, port.published_port), task_name(other)
-
-
-def _neighbors(snapshot: Snapshot, task: Task) -> list[Task]:
-    """Return the other unfinished tasks on a container's node."""
-    tasks = snapshot.tasks.by_node.get(task.node, NO_TASKS).values()
-    return [it for it in tasks if it.id != task.id and not is_ended(it.status.state)]

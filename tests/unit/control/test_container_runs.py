@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from random import Random
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -10,7 +11,8 @@ from hypothesis import strategies as st
 
 from cluster.api.docker_json.run.spec import validate_container
 from cluster.api.swarm.port_checks import port_warnings
-from cluster.control import reaper
+from cluster.control import batch, reaper
+from cluster.control.ipam import allocator
 from cluster.control.standalone.containers import (
     NODE_PORTS_MAX,
     ContainerRequest,
@@ -21,13 +23,21 @@ from cluster.control.standalone.containers import (
 )
 from cluster.model.errors import ClusterError, ConflictError, NotFoundError, UnavailableError
 from cluster.model.https.settings import Https
-from cluster.model.ids import NetworkId, NodeId, TaskId
+from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Availability, NodeState
-from cluster.model.service import NetworkAttachmentSpec, ServiceSpec, TaskSpec
+from cluster.model.service import (
+    NetworkAttachmentSpec,
+    PortSpec,
+    PublishMode,
+    Service,
+    ServiceSpec,
+    TaskSpec,
+)
 from cluster.model.standalone import ContainerRestart, ContainerSettings, PortRequest, RestartMode
 from cluster.model.task import TaskState, TaskStatus, is_ended
-from cluster.state.changes import PutNetwork, PutNode, ReportStatus, SetNodeState
+from cluster.state.apply import apply
+from cluster.state.changes import PutNetwork, PutNode, PutService, ReportStatus, SetNodeState
 from cluster.state.snapshot import Snapshot
 from tests.unit.control.test_standalone import ME, OTHER, after
 from tests.unit.control.world import World
@@ -88,6 +98,32 @@ def test_only_one_of_two_concurrent_starts_wins(
     state = after(state, *(c for it in (A, B) for c in decide(state, ME, RunContainer(it, 0), 9.0)))
     assert {it.status.state for it in state.tasks.values()} == {TaskState.READY, TaskState.FAILED}
     assert state.tasks.by_node[ME].keys() == {A, B}
+
+
+def publishing(number: int) -> PutService:
+    spec = ServiceSpec("web", TaskSpec("nginx"), ports=(PortSpec("tcp", 80, number),))
+    return PutService(Service(ServiceId("web"), spec))
+
+
+def test_delayed_run_does_not_take_the_port_of_a_service(snapshot: Snapshot) -> None:
+    state = ask(snapshot, create(A, ports=WEB))
+    state = apply(state, decide(state, ME, RunContainer(A, 0), 9.0), state.index + 1)
+    changes = publishing(8080), *allocator.decide(state, 9.0)
+    assert "already allocated by service web" in after(state, *changes).tasks[A].status.error
+    assert after(replace(state, level=1), *changes).tasks[A].host_ports  # as in 0.4.0
+
+
+def test_replica_and_service_never_get_the_same_port_in_either_order(snapshot: Snapshot) -> None:
+    spec = ServiceSpec("game", TaskSpec("game"), ports=(PortSpec("tcp", 80, 0, PublishMode.HOST),))
+    state = apply(snapshot, [PutService(Service(ServiceId("game"), spec))], snapshot.index + 1)
+    late = batch.decide_all(state, 9.0, Random(2))
+    (task,) = after(state, *late).tasks.values()
+    (chosen,) = task.host_ports or ()
+    rival = publishing(chosen.published_port)
+    with pytest.raises(ClusterError, match="in use by task"):
+        after(state, *late, rival)
+    (other,) = after(state, rival, *late).tasks[task.id].host_ports or ()
+    assert other.published_port not in (0, chosen.published_port)
 
 
 def test_repeated_request_and_stale_report_are_ignored(snapshot: Snapshot) -> None:
