@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import sys
 from collections.abc import Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager
@@ -44,6 +46,15 @@ class LocalHost(Host):
     def start_daemon(self) -> None:
         """Start the daemon, without waiting for it."""
         send_request(self._layout.control_socket, ControlRequest(command="start", node=self.name))
+
+    @contextmanager
+    def daemon_hung(self) -> Generator[None]:
+        daemon = lab.daemon_of(self._layout, self._node)
+        os.kill(daemon, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(daemon, signal.SIGCONT)
 
     def change_address(self, address: str) -> None:
         """Change the IP address, as a DHCP server might."""

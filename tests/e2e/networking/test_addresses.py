@@ -110,8 +110,9 @@ def test_encrypted_cluster_recovers_when_running_nodes_change_address() -> None:
         with pytest.raises(ClusterError, match="already part of a swarm"):
             worker.call("POST", "/swarm/join", join_request)
 
-        w1.change_address("198.18.0.52")
-        m1.change_address("198.18.0.51")
+        with w1.daemon_hung():  # one packet between the two changes would reunite the nodes
+            w1.change_address("198.18.0.52")
+            m1.change_address("198.18.0.51")
         m1.wait_until_registered(m1)
         wait_until(
             "doctor names the remedy",
