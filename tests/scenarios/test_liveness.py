@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
 import time
@@ -12,6 +13,7 @@ from tests.clusters.scenario import (
     AnyLabNode,
     lab_scenario,
 )
+from tests.clusters.simulated import SimulatedNode
 from tests.e2e.lab import wait_until
 from tests.simulator.launcher import simulated
 from tests.simulator.specs import service_spec
@@ -78,6 +80,30 @@ def test_planned_restart_keeps_tasks_and_traffic(lab: AnyLab) -> None:
     deploy(lab)
     for name in ("w1", "m1"):
         check_planned_restart(lab, lab[name], lab["w2"])
+
+
+@simulated
+def test_restart_drops_no_endpoint_although_records_arrive_in_parts(world: World) -> None:
+    """A plan that lacks an endpoint resets the connections to it."""
+    m1, w1, w2 = machines = world.form_cluster(1, 2)
+    cli = SimulatedNode(m1)
+    cli.hivewire("network create -d overlay shop")
+    cli.hivewire("service create --name web --network shop --replicas 24 nginx")
+
+    async def watch() -> None:
+        while True:
+            for machine in machines:
+                (shop,) = machine.driver.plan.networks
+                assert len(shop.remotes) == 16, f"{machine} has {len(shop.remotes)} endpoints"
+                await asyncio.sleep(0.002)
+
+    world.start(watch())
+    for machine in (w1, w2) * 2:
+        with world.impairment(machine, loss=0, delay_s=0.04):
+            node = SimulatedNode(machine)
+            node.stop_daemon()
+            node.start_daemon()
+            time.sleep(4)
 
 
 @simulated

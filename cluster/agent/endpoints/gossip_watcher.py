@@ -309,8 +309,8 @@ class GossipWatcher:
     def _records(self, cached: GossipView) -> dict[str, tuple[RawRecord, ...]]:
         """Return the current records, omitting incomplete record sets of nodes that are cached.
 
-        After a start, the newest records arrive first. A partial set would replace the cached one
-        and remove the remaining endpoints.
+        After a start, the records arrive in several packets. A partial set would replace the cached
+        one and remove the remaining endpoints.
         """
         views = {scope: self._gossip.records(scope) for scope in sorted(self._scopes)}
         return self._memo.call("", _raw_records, self._memo, views, _partial(self._gossip, cached))
@@ -381,10 +381,12 @@ def _partial(gossip: Gossip, cached: GossipView) -> frozenset[tuple[str, str]]:
         return frozenset()  # the usual case; listing all logs is slow
     known = {(log.scope, log.owner): log.version for log in gossip.logs()}
     remembered = {(s, str(r.owner)) for s, found in cached.records.items() for r in found}
-    return frozenset(
+    # Only a signed checksum shows that no later records are missing.
+    unconfirmed = {(scope, owner) for scope in cached.records for owner in gossip.awaited(scope)}
+    with_gaps = {
         (scope, record.owner)
         for scope in cached.records
         for record in gossip.records(scope)
-        if (scope, record.owner) in remembered
-        and record.version > known.get((scope, record.owner), record.version)
-    )
+        if record.version > known.get((scope, record.owner), record.version)
+    }
+    return frozenset(remembered & (unconfirmed | with_gaps))

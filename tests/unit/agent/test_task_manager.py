@@ -582,6 +582,11 @@ async def test_first_plan_is_no_older_than_the_kernel_state(tmp_path: Path) -> N
         await asyncio.sleep(0.5)
         assert bench.driver.plans == []
         bench.ether.partial.clear()
+        bench.ether.awaited.add(B)  # no gap is left, but later records may be missing
+        bench.ether.wake()
+        await asyncio.sleep(0.5)
+        assert bench.driver.plans == []
+        bench.ether.awaited.clear()
         bench.ether.wake()
         took_s = await wait_until(lambda: bench.driver.plans)
         assert took_s < 0.1
