@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from cluster.model.faults import FaultKind
+from cluster.model.ids import ServiceId
 from cluster.model.problems import Problem
 from cluster.model.task import is_ended
 from cluster.state.snapshot import Snapshot
@@ -58,6 +59,7 @@ class Outages:
         self._world = world
         self._machines = machines
         self._current: dict[tuple[str, Machine], Outage] = {}
+        self._services: dict[str, ServiceId] = {}
         self._healthy_s = Counter[Machine]()
 
     def check(self, latest: Snapshot) -> None:
@@ -73,11 +75,14 @@ class Outages:
 
     def _send_requests(self, latest: Snapshot) -> None:
         has_loss = any(link.loss for link in self._world.network.links.values())
-        services = {it.spec.name for it in latest.services.values()}
+        services = {it.spec.name: it.id for it in latest.services.values()}
+        previous, self._services = self._services, services
         for machine in self._machines:
             for service, port in PORTS.items():
                 answers = (machine.request(port) for _ in range(REQUESTS))
-                is_expected = machine.is_on and service in services
+                # A removal ends the outage, even if a new service has taken the name since.
+                is_kept = service in services and services[service] == previous.get(service)
+                is_expected = machine.is_on and is_kept
                 if (any if has_loss else all)(answers) or not is_expected:
                     self._current.pop((service, machine), None)
                 elif (service, machine) not in self._current:
