@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from itertools import combinations, permutations
 
+from cluster.model.node import Role
 from cluster.runtime.base import RunSpec
 from cluster.state.snapshot import Snapshot
 from tests.simulator.machine import Machine
@@ -40,7 +41,7 @@ class Invariants:
     async def run(self) -> None:
         while True:
             self._check_addresses()
-            self._outages.check(self._states.get(max(self._states, default=0), Snapshot()))
+            self._outages.check(self._latest())
             self._check_leader()
             for machine in self._machines:
                 self._check_state(machine)
@@ -114,6 +115,9 @@ class Invariants:
                 assert due_at not in self._due_times.values(), f"two runs were due at {due_at}"
                 self._due_times[runs.task] = due_at
 
+    def _latest(self) -> Snapshot:
+        return self._states.get(max(self._states, default=0), Snapshot())
+
     def _check_leader(self) -> None:
         responsive = [it for it in self._machines if it.is_responsive]
         if any(it.is_leader for it in responsive) or not self._has_majority(responsive):
@@ -128,7 +132,10 @@ class Invariants:
             if it.node and not (it.disk.is_full or it.clock_offset_s)
         }
         views = {name: set(node.raft_view().reachability) for name, node in sound.items()}
-        voters = [name for name, node in sound.items() if node.membership().node in views[name]]
+        # A demoted manager may not have learned that the others have removed it.
+        workers = {it.id for it in self._latest().nodes.values() if it.spec.role is Role.WORKER}
+        removed = {worker for view in views.values() if view for worker in workers - view}
+        voters = [it for it, node in sound.items() if node.membership().node in views[it] - removed]
         quorum = len({voter for view in views.values() for voter in view}) // 2 + 1
         links = self._world.network.links
         return any(
