@@ -205,10 +205,12 @@ class LivenessMonitor:
         timers, sample = self._timers[node.id], inputs.samples.get(node.id)
         if sample is not None and sample.has_session:
             return False
-        if sample is None or timers.overdue_since is None or node.id in inputs.dead:
+        if node.message == NO_SESSION or timers.overdue_since is None:
             return node.message == NO_SESSION
+        if sample is None:  # its manager may have restarted, or may only be late with its report
+            return node.id in inputs.dead
         silent_s = now - sample.last_heartbeat_at
-        return node.message == NO_SESSION or silent_s >= CUT_OFF_PERIODS * timers.period_s
+        return silent_s >= CUT_OFF_PERIODS * timers.period_s
 
     def _state(self, node: Node, inputs: LivenessInputs, term_s: float) -> NodeState:
         timers, sample = self._timers[node.id], inputs.samples.get(node.id)

@@ -104,6 +104,8 @@ class Observations:
     """The IDs of the nodes that do not respond to gossip."""
     alive: frozenset[str] = frozenset()
     """The IDs of those that do. A node that gossip has not seen, or suspects, is in neither set."""
+    long_absent: frozenset[str] = frozenset()
+    """Those not seen alive for `CHANGE_TIMEOUT_S`. An update of a node does not restart that."""
     is_partial: bool = False
     """Whether the state is only a worker's part, as `worker_snapshot` builds it."""
     lacks_leader: bool = False
@@ -262,13 +264,14 @@ def _node_problems(
 ) -> Iterator[Problem]:
     about = node.id, node_name(node)
     is_settled = not seen.is_partial and _age_s(node.meta.updated_at, seen.now) > CHANGE_TIMEOUT_S
+    is_long_absent = not seen.is_partial and node.id in seen.long_absent
     if node.state is NodeState.DOWN:
         yield _of_node("no-report" if node.id in seen.alive else "node-down", *about)
     elif node.id in lost:
         yield _of_node("node-unreachable", *about)
     elif node.message == NO_SESSION or (is_settled and node.state is NodeState.UNKNOWN):
         yield _of_node("no-report", *about)
-    elif is_settled and node.state is NodeState.DISCONNECTED:
+    elif (is_settled or is_long_absent) and node.state is NodeState.DISCONNECTED:
         yield _of_node("daemon-stopped", *about)
     elif not seen.is_partial and _has_shut_down(node, snapshot):
         yield _of_node("node-shut-down", *about)

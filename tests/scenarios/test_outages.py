@@ -32,3 +32,39 @@ def test_outage_is_named_although_updates_replace_the_waiting_task(world: World)
         m1.hivewire("service update -d --force web")
         time.sleep(NAMED_S / 3)
     assert [it.kind for it in machine.problems()] == ["unschedulable"]
+
+
+@simulated
+def test_stopped_daemon_is_named_although_its_node_is_updated(world: World) -> None:
+    m1, w1 = SimulatedCluster.form(world, 1, 1).nodes
+    machine = world.machines["m1"]
+    time.sleep(NAMED_S)
+    w1.stop_daemon()
+    time.sleep(NAMED_S / 2)
+    assert not machine.problems()
+    time.sleep(NAMED_S / 2)
+    m1.hivewire("node update --label-add rack=1 w1")
+    assert [it.kind for it in machine.problems()] == ["daemon-stopped"]
+
+    m1.stop_daemon()
+    m1.start_daemon()  # its gossip has never seen w1
+    time.sleep(NAMED_S)
+    m1.hivewire("node update --label-add rack=2 w1")
+    assert [it.kind for it in machine.problems()] == ["daemon-stopped"]
+
+
+@simulated
+def test_restarted_manager_names_a_dead_node_while_the_leader_is_overloaded(world: World) -> None:
+    _, m2, _, w1 = SimulatedCluster.form(world, 3, 1).nodes
+    leader = world.machines["m1"]
+    time.sleep(2)
+    leader.pause_daemon()
+    time.sleep(4)
+    leader.resume_daemon()
+    w1.power_off()
+    time.sleep(NAMED_S / 2)
+    m2.stop_daemon()
+    m2.start_daemon()
+    time.sleep(NAMED_S / 3)
+    assert [it.kind for it in leader.problems()] == ["node-unreachable"]
+    assert [it.kind for it in world.machines["m2"].problems()] == ["no-report"]

@@ -27,6 +27,7 @@ def observe(backend: StoreAndLocal, snapshot: Snapshot) -> Observations:
         info=view.info if view else None,
         silent=frozenset(silent),
         alive=frozenset(alive),
+        long_absent=_long_absent(backend, snapshot),
         is_partial=not snapshot.index,
         lacks_leader=membership.is_manager and raft.leader is None,
         reachable_managers=frozenset(reachable),
@@ -46,3 +47,16 @@ def _gossip_states(backend: StoreAndLocal) -> tuple[list[str], list[str]]:
         or (it.state.name == "SUSPECT" and peer.unix_s(it.since) < limit)
     ]
     return [it.node_id for it in members if it.state.name == "ALIVE"], silent
+
+
+def _long_absent(backend: StoreAndLocal, snapshot: Snapshot) -> frozenset[str]:
+    """Return the IDs of the nodes that gossip has not seen alive for `CHANGE_TIMEOUT_S`."""
+    if (agent := backend.agent()) is None:
+        return frozenset()
+    peer, limit = agent.gossip().peer, backend.now() - CHANGE_TIMEOUT_S
+    members = peer.members()
+    recent = {it.node_id for it in members if peer.unix_s(it.since) >= limit}
+    if len(recent) == len(members):
+        return frozenset()  # this node is a member too, so its gossip has only just started
+    alive = {it.node_id for it in members if it.state.name == "ALIVE"}
+    return frozenset(snapshot.nodes.keys() - alive - recent)

@@ -106,9 +106,18 @@ def test_new_leader_waits_for_the_managers_reports() -> None:
 )
 def test_overdue_node_is_down_after_the_allowance(seen: LivenessInputs) -> None:
     monitor, state = LivenessMonitor(), snapshot(NodeState.READY)
-    assert monitor.decide(state, seen, NOW) == []
+    changes = monitor.decide(state, seen, NOW)
+    assert changes == ([SetNodeState(A, NodeState.READY, NO_SESSION, NOW)] if seen.dead else [])
+    state = apply(state, changes, 2)
     assert monitor.decide(state, replace(seen, samples={}), NOW + 19) == []
-    assert apply(state, monitor.decide(state, seen, NOW + 20), 2).nodes[A].state is NodeState.DOWN
+    assert apply(state, monitor.decide(state, seen, NOW + 20), 3).nodes[A].state is NodeState.DOWN
+
+
+def test_node_that_no_manager_reports_is_marked_only_if_it_is_dead() -> None:
+    state, seen = snapshot(NodeState.READY), replace(inputs(), allowance_s=99)
+    assert decide(state, seen, NOW) == []
+    marked = SetNodeState(A, NodeState.READY, NO_SESSION, NOW)
+    assert decide(state, replace(seen, dead=[A]), NOW) == [marked]
 
 
 def test_node_without_a_session_is_marked_during_the_allowance() -> None:
