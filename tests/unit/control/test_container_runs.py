@@ -118,11 +118,11 @@ def test_replica_and_service_never_get_the_same_port_in_either_order(snapshot: S
     state = apply(snapshot, [PutService(Service(ServiceId("game"), spec))], snapshot.index + 1)
     late = batch.decide_all(state, 9.0, Random(2))
     (task,) = after(state, *late).tasks.values()
-    (chosen,) = task.host_ports or ()
+    (chosen,) = list(task.host_ports or ())
     rival = publishing(chosen.published_port)
     with pytest.raises(ClusterError, match="in use by task"):
         after(state, *late, rival)
-    (other,) = after(state, rival, *late).tasks[task.id].host_ports or ()
+    (other,) = list(after(state, rival, *late).tasks[task.id].host_ports or ())
     assert other.published_port not in (0, chosen.published_port)
 
 
