@@ -2,19 +2,34 @@
 
 from __future__ import annotations
 
+import os
 import socket
+from collections import deque
 from contextlib import ExitStack, suppress
 from random import Random
 
+PORTS = range(20_000, 32_768)
+"""Linux assigns client ports from 32768 up (`ip_local_port_range`), so no client takes these."""
+_RESERVATIONS_MAX = 32
+"""More ports than one test uses."""
+_reservations = deque[int]()
+"""File descriptors, oldest first."""
 
-def free_port() -> int:
-    """Return a port that is free for TCP and UDP, and below the ephemeral range.
 
-    Linux assigns client ports from 32768 up (`ip_local_port_range`), so no client takes this one.
+def free_port(candidates: range = PORTS) -> int:
+    """Return a port that is free for TCP and UDP, and that no running test has been given.
+
+    The name of an abstract Unix socket reserves the port. Like a port, it is unique in the network
+    namespace, so it also excludes the tests of other processes and users.
     """
-    for port in Random().sample(range(20_000, 32_768), 100):
+    for port in Random().sample(candidates, min(100, len(candidates))):
         with suppress(OSError), ExitStack() as held:
+            reservation = held.enter_context(socket.socket(socket.AF_UNIX))
+            reservation.bind(f"\0hivewire-test-port-{port}")
             for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
                 held.enter_context(socket.socket(type=kind)).bind(("", port))
+            _reservations.append(reservation.detach())
+            if len(_reservations) > _RESERVATIONS_MAX:
+                os.close(_reservations.popleft())
             return port
     raise AssertionError("no port is free")
