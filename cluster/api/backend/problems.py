@@ -15,7 +15,7 @@ def observe(backend: StoreAndLocal, snapshot: Snapshot) -> Observations:
     membership, raft, agent = backend.membership(), backend.raft_view(), backend.agent()
     view = None if agent is None else agent.view()
     reachable = (key for key, it in raft.reachability.items() if it is Reachability.REACHABLE)
-    alive, silent = _gossip_states(backend)
+    alive, silent, long_absent = _gossip_states(backend, snapshot)
     return Observations(
         now=backend.now(),
         node=membership.node or "",
@@ -27,36 +27,26 @@ def observe(backend: StoreAndLocal, snapshot: Snapshot) -> Observations:
         info=view.info if view else None,
         silent=frozenset(silent),
         alive=frozenset(alive),
-        long_absent=_long_absent(backend, snapshot),
+        long_absent=frozenset(long_absent),
         is_partial=not snapshot.index,
         lacks_leader=membership.is_manager and raft.leader is None,
         reachable_managers=frozenset(reachable),
     )
 
 
-def _gossip_states(backend: StoreAndLocal) -> tuple[list[str], list[str]]:
-    """Return the IDs of the live nodes, and of those that are dead or have long been suspected."""
+def _gossip_states(
+    backend: StoreAndLocal, snapshot: Snapshot
+) -> tuple[set[str], set[str], set[str]]:
+    """Return the node IDs for the fields `alive`, `silent` and `long_absent` of `Observations`."""
     if (agent := backend.agent()) is None:
-        return [], []
-    peer, limit = agent.gossip().peer, backend.now() - CHANGE_TIMEOUT_S
-    members = peer.members()
-    silent = [
-        it.node_id
-        for it in members
-        if it.state.name in ("DEAD", "LEFT")
-        or (it.state.name == "SUSPECT" and peer.unix_s(it.since) < limit)
-    ]
-    return [it.node_id for it in members if it.state.name == "ALIVE"], silent
-
-
-def _long_absent(backend: StoreAndLocal, snapshot: Snapshot) -> frozenset[str]:
-    """Return the IDs of the nodes that gossip has not seen alive for `CHANGE_TIMEOUT_S`."""
-    if (agent := backend.agent()) is None:
-        return frozenset()
+        return set(), set(), set()
     peer, limit = agent.gossip().peer, backend.now() - CHANGE_TIMEOUT_S
     members = peer.members()
     recent = {it.node_id for it in members if peer.unix_s(it.since) >= limit}
-    if len(recent) == len(members):
-        return frozenset()  # this node is a member too, so its gossip has only just started
     alive = {it.node_id for it in members if it.state.name == "ALIVE"}
-    return frozenset(snapshot.nodes.keys() - alive - recent)
+    suspected = {it.node_id for it in members if it.state.name == "SUSPECT"}
+    gone = {it.node_id for it in members if it.state.name in ("DEAD", "LEFT")}
+    silent = gone | (suspected - recent)
+    if len(recent) == len(members):  # this node is a member too, so its gossip has just started
+        return alive, silent, set()
+    return alive, silent, set[str](snapshot.nodes) - alive - recent
