@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+from collections.abc import Callable
 from contextlib import suppress
 
 from cluster.aio.connection import wait_for_shutdown
@@ -43,6 +44,8 @@ class TlsBridge:
         self._tcp = tcp
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, host is None, host)
+        self.is_authorized: Callable[[], bool] = lambda: True
+        """Called before each piece of the peer's input is relayed. If false, `bridge` returns."""
 
     async def handshake(self) -> bytes:
         """Perform the TLS handshake and return the peer's DER certificate, or empty bytes.
@@ -85,6 +88,8 @@ class TlsBridge:
 
     async def _decrypt(self, plain: socket.socket) -> None:
         while True:
+            if not self.is_authorized():
+                raise ConnectionAbortedError("the peer is no longer authorized")
             data, is_last = self._read_all()
             # the reader has closed, but its response may still be in flight
             with suppress(ConnectionError):

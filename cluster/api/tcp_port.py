@@ -5,8 +5,8 @@ The list of users and the CA that signs their certificates are stored in the clu
 without a Raft leader. A node that has no such copy, such as a worker, closes every connection.
 
 Invariants: every request carries the role of the connection's user (see `http.access`). When a user
-is removed or the certificate expires, that user's connections are closed within
-`REVOCATION_CHECK_PERIOD_S`.
+is removed or the certificate expires, that user's connections accept no further input, and are
+closed within `REVOCATION_CHECK_PERIOD_S`.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ class TcpPort:
 
     async def _serve_http(self, tls: TlsBridge, fingerprint: bytes) -> None:
         server = web.Server(
-            self._handle,
+            partial(self._handle, tls, fingerprint),
             request_factory=partial(self._make_request, fingerprint),
             access_log=None,
             auto_decompress=False,
@@ -157,8 +157,12 @@ class TcpPort:
         make = cast("Callable[..., web.BaseRequest]", self._api.request_factory)
         return make(message._replace(headers=type(message.headers)(headers)), *rest)
 
-    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _handle(
+        self, tls: TlsBridge, fingerprint: bytes, request: web.BaseRequest
+    ) -> web.StreamResponse:
         if request.headers[USER_HEADER]:
+            # The body, or the input of an `exec`, can arrive after a revocation.
+            tls.is_authorized = lambda: self._user(fingerprint) is not None
             return await self._api.request_handler(request)
         response = error_response(403, _NO_USER)
         response.headers["Api-Version"] = API_VERSION  # else docker reports a version mismatch

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
+import ssl
 from collections.abc import AsyncGenerator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from contextvars import Context
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -210,6 +212,32 @@ async def test_write_in_flight_is_rejected_after_a_revocation(
     with pytest.raises(ApiError, match="revoked"):
         await asyncio.to_thread(site.client("ann").post, f"{prefix}/services/create", body=body)
     assert not site.backend.snapshot().services
+
+
+@pytest.mark.usefixtures("other_node")
+@pytest.mark.parametrize("prefix", ["", "/hivewire/nodes/w1"])
+async def test_node_receives_no_request_body_that_is_sent_after_a_revocation(
+    site: Site, monkeypatch: pytest.MonkeyPatch, prefix: str
+) -> None:
+    monkeypatch.setattr("cluster.api.tcp_port.REVOCATION_CHECK_PERIOD_S", 3600.0)
+    create = AsyncMock()
+    monkeypatch.setattr(site.backend.volumes, "create", create)
+    context = ssl.create_default_context(cafile=site.home / "ann/ca.pem")
+    context.load_cert_chain(site.home / "ann/cert.pem", site.home / "ann/key.pem")
+    body = b'{"Name": "late"}'
+    head = (
+        f"POST {prefix}/volumes/create HTTP/1.1\r\nHost: n1\r\nExpect: 100-continue\r\n"
+        f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"
+    )
+    reader, writer = await asyncio.open_connection("127.0.0.1", site.port, ssl=context)
+    with closing(writer):
+        writer.write(head.encode())
+        assert b"100 Continue" in await reader.readuntil(b"\r\n\r\n")
+        await site.shell.run("user", "rm", "ann")
+        writer.write(body)
+        response = await reader.readline()
+    create.assert_not_called()
+    assert not response
 
 
 async def test_manager_that_catches_up_shows_no_join_token_to_a_revoked_user(
