@@ -22,7 +22,7 @@ from cluster.model.labels import (
 from cluster.model.network import NetworkSpec, SubnetSpec
 from cluster.model.service import PortSpec, PublishMode, ServiceSpec
 from cluster.state.guests import standalone_port_error
-from cluster.state.ports import check_task_ports, clashing_port, cluster_ports
+from cluster.state.ports import clashing_port, cluster_ports, task_port_error
 from cluster.state.snapshot import Snapshot
 
 PREFIX_LENGTH_MAX = 29
@@ -105,7 +105,8 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
             f"port '{port.published_port}' is already in use by service "
             f"'{holder.spec.name}' ({holder.id}) as {_as_what(port, holder.spec.ports)} port"
         )
-    check_task_ports(spec.ports, snapshot, service_id)
+    if error := task_port_error(snapshot, service_id, spec.ports):
+        raise FailedPreconditionError(error)
 
 
 def check_ingress(spec: ServiceSpec, snapshot: Snapshot) -> None:

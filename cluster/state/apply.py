@@ -48,9 +48,9 @@ from cluster.state.local_images import changed_copies
 from cluster.state.ports import (
     can_roll_back,
     check_guest_ports,
-    check_task_ports,
     clashing_port,
     has_lost_port,
+    task_port_error,
 )
 from cluster.state.premises import check_premises
 from cluster.state.secrets_configs import changed_files, check_references
@@ -390,8 +390,9 @@ class SnapshotDraft:
             )
         if error := standalone_port_error(self.snapshot(), service.spec.ports):
             raise FailedPreconditionError(error)
-        if self.level >= c.PREMISES.level:
-            check_task_ports(service.spec.ports, self.snapshot(), service.id)
+        error = task_port_error(self.snapshot(), service.id, service.spec.ports)
+        if error and self.level >= c.PREMISES.level:
+            raise FailedPreconditionError(error)
         if conflict := routing_conflict(service.spec, self.snapshot()):
             raise FailedPreconditionError(conflict)
         for attachment in service.spec.task.networks:

@@ -140,9 +140,15 @@ def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
     must agree with the services that share its hostnames.
     """
     spec = service.previous_spec
+    if spec is None:
+        return False
+    if snapshot.level >= PREMISES.level and (
+        task_port_error(snapshot, service.id, spec.ports)
+        or _numbers(spec.ports) & cluster_ports(snapshot, trusts_workers=False)
+    ):
+        return False
     return (
-        spec is not None
-        and all(attachment.target in snapshot.networks for attachment in spec.task.networks)
+        all(attachment.target in snapshot.networks for attachment in spec.task.networks)
         and references(spec.task) <= snapshot.files.keys()
         and clashing_port(snapshot, service.id, spec.ports) is None
         and not standalone_port_error(snapshot, spec.ports)
@@ -172,16 +178,10 @@ def cluster_ports(snapshot: Snapshot, *, trusts_workers: bool = True) -> set[tup
     return held
 
 
-def check_task_ports(ports: Iterable[PortSpec], snapshot: Snapshot, service_id: ServiceId) -> None:
-    """Check that no ingress port is one that the scheduler chose for another service's task.
+def task_port_error(snapshot: Snapshot, service_id: ServiceId, ports: Iterable[PortSpec]) -> str:
+    """Return an error if the scheduler gave a requested ingress port to a task, or an empty string.
 
-    Args:
-        ports: The requested ports.
-        snapshot: The cluster state.
-        service_id: The service or guest that requests them.
-
-    Raises:
-        FailedPreconditionError: If a task has one of the ports.
+    The tasks of `service_id`, the requesting service or guest, are ignored.
     """
     ingress = (port for port in ports if port.mode is PublishMode.INGRESS)
     requested = {
@@ -192,17 +192,19 @@ def check_task_ports(ports: Iterable[PortSpec], snapshot: Snapshot, service_id: 
             continue
         for port in task.host_ports or ():
             if (port.protocol, port.published_port) in requested:
-                raise FailedPreconditionError(
+                return (
                     f"port '{port.published_port}' is already in use by task "
                     f"'{task_name(task)}' as a host-published port"
                 )
+    return ""
 
 
 def check_guest_ports(snapshot: Snapshot, task: Task, ports: tuple[PortSpec, ...]) -> None:
     """Raise ClusterError unless a guest may publish `ports`. This ignores other guests."""
     if any(port.mode is PublishMode.INGRESS for port in ports):
         _check_ingress(snapshot, task.node)
-        check_task_ports(ports, snapshot, task.service)
+        if error := task_port_error(snapshot, task.service, ports):
+            raise FailedPreconditionError(error)
         if error := standalone_port_error(snapshot, ports, among=is_container):
             raise FailedPreconditionError(error)
     local = snapshot.tasks.by_node.get(task.node, NO_TASKS).values()

@@ -10,8 +10,11 @@ from cluster.control.admission import check_ports
 from cluster.control.scheduler.filters import HostPortChooser
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import ServiceId
-from cluster.model.service import PortSpec
+from cluster.model.node import GOSSIP_PORT
+from cluster.model.service import PortSpec, UpdateState, UpdateStatus
 from cluster.model.task import Task
+from cluster.state.apply import apply
+from cluster.state.changes import PutService, RollBackService
 from cluster.state.ports import TASK_PORTS
 from tests.unit.control.world import World
 
@@ -46,6 +49,23 @@ def test_port_of_a_task_cannot_become_an_ingress_port() -> None:
     spec = replace(service.spec, ports=(PortSpec("tcp", 80, numbers(world)[0]),))
     with pytest.raises(FailedPreconditionError, match=r"in use by task 'web\.\d"):
         check_ports(spec, world.snapshot, ServiceId("other"))
+
+
+@pytest.mark.parametrize(("level", "is_restored"), [(1, True), (2, False)])
+@pytest.mark.parametrize("holder", ["task", "cluster"])
+def test_rollback_takes_no_port_that_is_in_use_from_level_2(
+    holder: str, level: int, *, is_restored: bool
+) -> None:
+    world = one_node()
+    world.handle(f"service front replicas=0\n{SERVICE}")
+    front = next(it for it in world.snapshot.services.values() if it.spec.name == "front")
+    number = numbers(world)[0] if holder == "task" else GOSSIP_PORT
+    previous = replace(front.spec, ports=(PortSpec("tcp", 80, number),))
+    update = PutService(replace(front, previous_spec=previous))
+    rollback = RollBackService(front.id, UpdateStatus(UpdateState.ROLLBACK_STARTED, 0.0, ""), None)
+    snapshot = replace(world.snapshot, level=level)
+    snapshot = apply(snapshot, [update, rollback], snapshot.index + 1)
+    assert snapshot.services[front.id].spec == (previous if is_restored else front.spec)
 
 
 def test_ports_of_services_and_of_other_tasks_are_skipped() -> None:
