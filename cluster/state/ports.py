@@ -90,11 +90,14 @@ def clashing_port(
     return None
 
 
-def port_holders(snapshot: Snapshot, task: Task) -> Iterator[tuple[tuple[str, int], str]]:
-    """Yield the ports that are in use on a container's node, each with a phrase for its user."""
+def port_holders(
+    snapshot: Snapshot, task: Task, *, with_guests: bool = True
+) -> Iterator[tuple[tuple[str, int], str]]:
+    """Yield the ports that are in use on a task's node, each with a phrase for its user."""
     for key in cluster_ports(snapshot, trusts_workers=False):
         yield key, "the cluster's internal traffic"
-    everywhere = [(guest_ports(it), f"guest {it.service_name}") for it in guests(snapshot)]
+    attached = guests(snapshot) if with_guests else ()
+    everywhere = [(guest_ports(it), f"guest {it.service_name}") for it in attached]
     for service in snapshot.services.values():
         everywhere.append((published_ports(service), f"service {service.spec.name}"))
         for number in (80, 443) if service.spec.https is not None else ():
@@ -104,12 +107,13 @@ def port_holders(snapshot: Snapshot, task: Task) -> Iterator[tuple[tuple[str, in
             if port.mode is PublishMode.INGRESS:
                 yield (port.protocol, port.published_port), holder
     for other in neighbors(snapshot, task):
-        for port in other.host_ports or ():
-            yield (port.protocol, port.published_port), task_name(other)
+        if with_guests or other.guest is None:
+            for port in other.host_ports or ():
+                yield (port.protocol, port.published_port), task_name(other)
 
 
 def neighbors(snapshot: Snapshot, task: Task) -> list[Task]:
-    """Return the other unfinished tasks on a container's node."""
+    """Return the other unfinished tasks on a task's node."""
     tasks = snapshot.tasks.by_node.get(task.node, NO_TASKS).values()
     return [it for it in tasks if it.id != task.id and not is_ended(it.status.state)]
 
@@ -207,12 +211,7 @@ def check_guest_ports(snapshot: Snapshot, task: Task, ports: tuple[PortSpec, ...
             raise FailedPreconditionError(error)
         if error := standalone_port_error(snapshot, ports, among=is_container):
             raise FailedPreconditionError(error)
-    local = snapshot.tasks.by_node.get(task.node, NO_TASKS).values()
-    running = (it for it in local if it.guest is None and not is_ended(it.status.state))
-    held = cluster_ports(snapshot, trusts_workers=False)
-    held |= {(p.protocol, p.published_port) for it in running for p in it.host_ports or ()}
-    if any(service.spec.https is not None for service in snapshot.services.values()):
-        held |= {("tcp", 80), ("tcp", 443)}
+    held = dict(port_holders(snapshot, task, with_guests=False))
     if clash := clashing_port(snapshot, task.service, ports):
         raise FailedPreconditionError(
             f"port '{clash[0].published_port}' is already in use by service '{clash[1].spec.name}'"
