@@ -67,7 +67,7 @@ def create_namespace(path: Path, *, has_user_namespace: bool = False) -> None:
     path.touch(mode=0o600, exist_ok=False)
 
     def create() -> None:
-        _check(_libc().unshare(CLONE_NEWNET), "unshare", path)
+        _check(libc().unshare(CLONE_NEWNET), "unshare", path)
         # The bind mount keeps the namespace alive after this thread exits.
         _mount_bind(_OWN, path)
 
@@ -140,9 +140,8 @@ def delete_namespace(path: Path) -> None:
 
     The kernel destroys the namespace once no process or socket uses it.
     """
-    libc = _libc()
     # Ignore errors. The path is a plain file (EINVAL) if its creator was killed before mounting.
-    libc.umount2(os.fsencode(path), _MNT_DETACH)
+    libc().umount2(os.fsencode(path), _MNT_DETACH)
     path.unlink(missing_ok=True)
 
 
@@ -185,7 +184,7 @@ def run_in_new_namespace(function: Callable[[], T]) -> T:
     """Like `run_in_namespace`, for a new network namespace that ends with the call."""
 
     def entered() -> T:
-        _check(_libc().unshare(CLONE_NEWNET), "unshare", Path(_OWN))
+        _check(libc().unshare(CLONE_NEWNET), "unshare", Path(_OWN))
         return function()
 
     return run_in_thread(entered)
@@ -305,7 +304,7 @@ def correct_sysctls(settings: Iterable[tuple[str, str]]) -> list[str]:
 def _enter(path: Path) -> None:
     descriptor = open_namespace(path)
     try:
-        _check(_libc().setns(descriptor, CLONE_NEWNET), "setns", path)
+        _check(libc().setns(descriptor, CLONE_NEWNET), "setns", path)
     finally:
         os.close(descriptor)
     if sandbox_of(path) is not None:
@@ -313,7 +312,7 @@ def _enter(path: Path) -> None:
 
 
 def _mount_bind(source: str, target: Path) -> None:
-    result = _libc().mount(os.fsencode(source), os.fsencode(target), b"none", _MS_BIND, None)
+    result = libc().mount(os.fsencode(source), os.fsencode(target), b"none", _MS_BIND, None)
     _check(result, "mount", target)
 
 
@@ -343,8 +342,9 @@ def run_in_thread(function: Callable[[], T]) -> T:
     return results[0]
 
 
-@cache
-def _libc() -> ctypes.CDLL:
+@cache  # each `CDLL` defines a class, which only the garbage collector frees
+def libc() -> ctypes.CDLL:
+    """Return the C library. Its calls save `errno` for `ctypes.get_errno`."""
     return ctypes.CDLL(None, use_errno=True)
 
 

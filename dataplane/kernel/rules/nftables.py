@@ -22,12 +22,11 @@ import signal
 import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache
 from typing import Protocol
 
 from dataplane.kernel.netlink import port_ids
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER
-from dataplane.kernel.netns import run_in_thread
+from dataplane.kernel.netns import libc, run_in_thread
 
 _LIBRARY = "libnftables.so.1"
 _SIGNALS = signal.valid_signals()
@@ -185,11 +184,6 @@ class CommandNft:
             raise NftError(shortened(finished.stderr))
 
 
-@cache  # each `CDLL` defines a class, which only the garbage collector frees
-def _libc() -> ctypes.CDLL:
-    return ctypes.CDLL(None, use_errno=True)
-
-
 def _take_own_descriptors() -> None:
     """Give the calling thread a private file descriptor table with only the standard streams.
 
@@ -198,7 +192,7 @@ def _take_own_descriptors() -> None:
     # A signal handler in this thread would miss the descriptor that wakes the event loop.
     signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     first, last = ctypes.c_uint(_FIRST_DESCRIPTOR), ctypes.c_uint(_LAST_DESCRIPTOR)
-    if _libc().syscall(_SYS_CLOSE_RANGE, first, last, ctypes.c_uint(_CLOSE_RANGE_UNSHARE)) != 0:
+    if libc().syscall(_SYS_CLOSE_RANGE, first, last, ctypes.c_uint(_CLOSE_RANGE_UNSHARE)) != 0:
         code = ctypes.get_errno()
         raise OSError(code, f"close_range: {os.strerror(code)}")
 
@@ -223,7 +217,7 @@ def release_memory() -> None:
 
     Without this, the per-thread malloc arenas would retain it.
     """
-    trim = getattr(_libc(), "malloc_trim", None)
+    trim = getattr(libc(), "malloc_trim", None)
     if trim is not None:  # glibc only
         trim(0)
 
