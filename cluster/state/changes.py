@@ -416,7 +416,7 @@ class MoveStep(StrEnum):
 class AdvanceMove:
     """Apply one step to a volume move.
 
-    If the move has already ended, INSTALL and COMPLETE are rejected and other steps are ignored.
+    If the move is not in progress, INSTALL and COMPLETE are rejected and other steps are ignored.
     """
 
     id: str

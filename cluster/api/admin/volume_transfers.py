@@ -242,7 +242,7 @@ async def install(backend: LocalNode, request: web.Request) -> web.Response:
 
     Raises:
         InvalidArgumentError: If the body is not valid volume metadata.
-        ConflictError: If the move has ended.
+        ConflictError: If the move was aborted or has timed out.
     """
     try:
         volume = msgspec.convert(await read_body_untrusted(request), Volume)

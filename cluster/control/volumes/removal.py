@@ -56,7 +56,7 @@ def decide_removal(
 
     Raises:
         ConflictError: If the volume is being moved, or holds the data of an existing service.
-            With `removal.move`, only if that move has ended.
+            With `removal.move`, only if that move was aborted or has timed out.
     """
     name = removal.volume
     if removal.move:
