@@ -216,9 +216,10 @@ def test_suggested_nft_command_resolves_the_conflict(place: Path) -> None:
     assert netns.run_in_namespace(place, repair) == []
 
 
-def test_preflight_leaves_no_mount() -> None:
-    listed = subprocess.run(["cat", "/proc/self/mounts"], capture_output=True, check=True)
-    assert b"hivewire-preflight" not in listed.stdout
+def test_preflight_leaves_no_mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # parallel tests run the check too
+    assert preflight.missing() == []
+    assert str(tmp_path) not in Path("/proc/self/mounts").read_text()
 
 
 def test_own_addresses_include_secondary_addresses(place: Path) -> None:
