@@ -20,6 +20,7 @@ from cluster.local import whoami
 from cluster.local.control import ControlRequest, send_request, send_request_with_socket
 from cluster.local.layout import Layout, LocalNode
 from cluster.local.lifecycle import start
+from cluster.model.confirmed_stream import RESET_ON_CLOSE
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from tests.e2e.lab import (
@@ -74,7 +75,13 @@ def get(connection: socket.socket) -> dict[str, str]:
 
 
 def fetch(layout: Layout, node: LocalNode) -> dict[str, str]:
+    """Send one request, and end it with a reset, so that the replica keeps no TIME_WAIT socket.
+
+    If the client port recurred through another node, that socket would cause a second SYN, which
+    advances the round robin again.
+    """
     with connect(layout, node, PORT) as connection:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
         return get(connection)
 
 
