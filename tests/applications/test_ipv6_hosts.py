@@ -24,7 +24,7 @@ import pytest
 from cluster.local import whoami
 from tests.applications.lab import IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
 from tests.clusters.base import HIVEWIRE, run
-from tests.e2e.lab import wait_until
+from tests.e2e.lab import wait_until, wait_until_writable
 from tests.support.recovery import assert_recovered
 from tests.unit.dataplane.proxy.authority import authority
 
@@ -238,8 +238,7 @@ def test_restarted_daemon_serves_remote_api_and_metrics(lab: Lab, tmp_path: Path
 def test_cluster_survives_power_cut_of_a_manager(lab: Lab) -> None:
     lab["m1"].power_off()
     wait_for_replicas(lab["m2"], 2)
-    network = {"Name": "more", "Driver": "overlay"}
-    wait_until("a write commits", lambda: lab["m2"].api.call("POST", "/networks/create", network))
+    wait_until_writable(lab["m2"].api)
     lab["m1"].power_on()
     wait_for_managers(lab["m1"])
     wait_for_replicas(lab["m2"], 3)

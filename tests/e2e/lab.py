@@ -210,6 +210,20 @@ def wait_until(
     )
 
 
+def wait_until_writable(api: Api, *, seconds: float = DEADLINE_S) -> str:
+    """Wait until a manager acknowledges the creation of a network, and return its name.
+
+    Each attempt uses a new name, because a write that fails during an election may still commit.
+    """
+
+    def create() -> str:
+        name = f"written-{uuid.uuid4().hex[:8]}"
+        api.call("POST", "/networks/create", {"Name": name, "Driver": "overlay"})
+        return name
+
+    return wait_until(f"{api.address} accepts a write", create, seconds=seconds)
+
+
 def create_web(
     api: Api,
     *,

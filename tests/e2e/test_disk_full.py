@@ -48,11 +48,10 @@ def test_manager_stops_and_recovers_when_disk_reserve_is_exhausted(layout: Layou
     before = {task.id for task in m1.running("web")}
     acknowledged: set[str] = set()
 
-    def write(api: Api, name: str) -> bool:
+    def write(api: Api, name: str) -> None:
         body = {"Name": name, "Driver": "overlay"}
         api.call("POST", "/networks/create", body)
         acknowledged.add(name)
-        return True
 
     def swarm_error() -> str:
         return str(json.loads(m1.call("GET", "/info"))["Swarm"]["Error"])
@@ -71,7 +70,7 @@ def test_manager_stops_and_recovers_when_disk_reserve_is_exhausted(layout: Layou
     assert "No space left on device" in reported
     with pytest.raises(ClusterError, match="No space left on device"):
         m1.call("GET", "/nodes")
-    lab.wait_until("m2 accepts a write", lambda: write(m2, "meanwhile"), seconds=PROMPT_S)
+    acknowledged.add(lab.wait_until_writable(m2, seconds=PROMPT_S))
     assert lab.leader(m2) in {"m2", "m3"}
     assert acknowledged <= lab.networks(m2)
 
@@ -85,7 +84,7 @@ def test_manager_stops_and_recovers_when_disk_reserve_is_exhausted(layout: Layou
 
     ballast.unlink()
     lab.wait_until("m1 has caught up", lambda: acknowledged <= lab.networks(m1))
-    lab.wait_until("m1 accepts a write", lambda: write(m1, "after"))
+    acknowledged.add(lab.wait_until_writable(m1))
     assert not swarm_error()
     assert acknowledged <= lab.networks(m2)
     reachable = json.loads(m2.call("GET", "/nodes"))

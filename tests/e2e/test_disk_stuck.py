@@ -58,13 +58,9 @@ def test_leader_is_replaced_and_recovers_when_its_disk_hangs(layout: Layout) -> 
     lab.wait_until("all nodes are ready", lambda: lab.states(m2) == all_ready)
     before = {task.id for task in m1.running("web")}
 
-    def write() -> bool:
-        m2.call("POST", "/networks/create", {"Name": "meanwhile", "Driver": "overlay"})
-        return True
-
     assert lab.leader(m1) == "m1"
     with frozen(layout.data_root(layout.node("m1"))):
-        lab.wait_until("m2 accepts a write", write, seconds=PROMPT_S)
+        written = lab.wait_until_writable(m2, seconds=PROMPT_S)
         assert lab.leader(m2) in {"m2", "m3"}
         lab.wait_until(
             "m1 closes its sessions", lambda: SESSIONS_CLOSED in log.read_text(), seconds=PROMPT_S
@@ -76,7 +72,7 @@ def test_leader_is_replaced_and_recovers_when_its_disk_hangs(layout: Layout) -> 
             lambda: lab.responding_task(layout, layout.node("m1")),
             seconds=PROMPT_S,
         )
-    lab.wait_until("m1 has caught up", lambda: "meanwhile" in lab.networks(m1))
+    lab.wait_until("m1 has caught up", lambda: written in lab.networks(m1))
     lab.wait_until("all replicas run", lambda: len(m1.running("web")) == 2 * REPLICAS)
     assert lab.states(m1) == all_ready
     assert before < {task.id for task in m1.running("web")}

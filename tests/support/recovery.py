@@ -54,7 +54,7 @@ def assert_recovered(
         },
         "EndpointSpec": {"Ports": [{"Protocol": "tcp", "TargetPort": 80}]},
     }
-    wait_until("the probe is created", partial(api.call, "POST", "/services/create", spec))
+    wait_until("the probe is created", partial(_create, api, name, spec))
     try:
         tasks = wait_until(
             "a new task runs on each node", partial(_tasks, api, name, addresses.keys())
@@ -96,6 +96,13 @@ def _addresses(api: Api, without: Collection[str]) -> Mapping[str, str]:
     if missing:
         raise ClusterError(f"not ready: {sorted(missing)}")
     return {node["ID"]: node["Status"]["Addr"] for node in ready}
+
+
+def _create(api: Api, name: str, spec: object) -> bytes:
+    """Create a service, unless an attempt that failed during an election has committed."""
+    with suppress(ClusterError):
+        return api.call("GET", f"/services/{name}")
+    return api.call("POST", "/services/create", spec)
 
 
 def _tasks(api: Api, service: str, nodes: Collection[str]) -> set[str]:
