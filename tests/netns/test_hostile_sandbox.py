@@ -191,8 +191,10 @@ async def test_sandbox_that_blocks_its_new_policy_is_disconnected(one: Lab) -> N
     await one.nodes[1].apply(plan_of(BEFORE, OPEN))
     place = one.sandbox(HOSTILE)
     with netfilter_socket(place) as owner:
-        create(owner, _INET, FILTER_TABLE, (2, b""), (_NEW_TABLE, be32(2, 2)))  # NFT_TABLE_F_OWNER
-        shell(place, "ip link set eth0 down; ip link set eth0 name hidden up")
+        with one.nodes[1].paused():  # a repair would delete eth0 first
+            owned = be32(2, 2)  # NFT_TABLE_F_OWNER
+            create(owner, _INET, FILTER_TABLE, (2, b""), (_NEW_TABLE, owned))
+            shell(place, "ip link set eth0 down; ip link set eth0 name hidden up")
         assert HOSTILE.name in await check_others_are_updated(one, Policy((Callers(),)))
         assert ports(one) == (2, 2)
     await one.nodes[1].apply(plan_of(AFTER, OPEN))
@@ -202,11 +204,12 @@ async def test_sandbox_that_blocks_its_new_policy_is_disconnected(one: Lab) -> N
 async def test_renamed_interface_is_disconnected_from_its_network(one: Lab) -> None:
     plan = plan_of(BEFORE)
     await one.nodes[1].apply(plan)
-    shell(
-        one.sandbox(HOSTILE),
-        r"""ip link set eth0 down; ip link set eth0 name "$(printf 'e\377\033')" up
-        for name in eth0 eth00 eth٣ eth99; do ip link add $name type bridge; done""",
-    )
+    with one.nodes[1].paused():  # a repair would take the name eth0 first
+        shell(
+            one.sandbox(HOSTILE),
+            r"""ip link set eth0 down; ip link set eth0 name "$(printf 'e\377\033')" up
+            for name in eth0 eth00 eth٣ eth99; do ip link add $name type bridge; done""",
+        )
     hostile = replace(plan.sandboxes[0], interfaces=(), numbers=(1,))
     await one.nodes[1].apply(replace(plan, sandboxes=(hostile, *plan.sandboxes[1:])))
     assert ports(one) == (1, 2)
