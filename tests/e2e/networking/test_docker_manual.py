@@ -19,7 +19,7 @@ from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from deploy.demo.traffic import fetch
 from tests.e2e.clients.test_docker_cli import Docker
-from tests.e2e.lab import api_of, wait_until
+from tests.e2e.lab import api_of, default_replacement_delay, wait_until
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow]
@@ -160,7 +160,9 @@ def test_standalone_containers_ping_each_other(manager: Host, worker: Host) -> N
     assert "permission denied" in worker("exec alpine2 ping -c 1 alpine1", code=1)
 
 
-def test_running_container_is_connected_and_disconnected(manager: Host, worker: Host) -> None:
+def test_running_container_is_connected_and_disconnected(
+    layout: Layout, manager: Host, worker: Host
+) -> None:
     before = worker.links("alpine2", "ifindex")
     worker("exec alpine2 sh -c '! timeout 1 wget -qO- http://192.168.10.7'")
     worker("network connect --alias db wide alpine2")
@@ -180,9 +182,10 @@ def test_running_container_is_connected_and_disconnected(manager: Host, worker: 
     assert "test-net" not in worker.networks()
     manager(f"exec alpine1 ping -c 1 -W 1 {ip_interface(address).ip}", code=1)
 
-    worker.restart_daemon()
-    wait_until("the daemon is back", lambda: worker.has_container("alpine2"))
-    worker("network connect test-net alpine2")  # returns after the new daemon has applied a plan
+    with default_replacement_delay(layout):
+        worker.restart_daemon()
+        wait_until("the daemon is back", lambda: worker.has_container("alpine2"))
+        worker("network connect test-net alpine2")  # returns after the daemon has applied a plan
     assert worker.links("alpine2", "ifindex").items() > connected.items()
     assert worker(f"exec alpine2 {FETCH} http://my-nginx")
 
