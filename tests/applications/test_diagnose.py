@@ -145,7 +145,7 @@ def test_service_without_running_tasks_is_named(lab: Lab) -> None:
     create = "service create -d --network front --name"
     lab["m1"].docker(f"{create} none --replicas 0 nginx")
     lab["m1"].docker(f"{create} pending --constraint node.hostname==absent nginx")
-    wait_until("the task is pending", lambda: lab["m1"].tasks("pending")[0].error)
+    wait_until("the task is pending", lambda: any(it.error for it in lab["m1"].tasks("pending")))
     step, text = failure(lab, "client none:80")
     assert (step, text.partition(".")[0]) == ("vip", "none has no tasks")
     step, text = failure(lab, "client pending:80")

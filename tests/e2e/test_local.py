@@ -446,7 +446,7 @@ def test_worker_reports_gossip_state(layout: Layout) -> None:
     assert {record["State"] for record in gossip("tables", "ingress")} <= {"Visible", "Deleted"}
     wait_until("m1 answers", lambda: [peer["Path"] for peer in gossip("rtt")] == ["Direct"])
     assert metric(layout, worker, 'hivewire_gossip_members{state="alive"}') == 2
-    assert metric(layout, worker, "hivewire_session_connected") == 1
+    wait_until("w1 is connected", lambda: metric(layout, worker, "hivewire_session_connected") == 1)
 
 
 def test_cli_shows_the_cluster(layout: Layout) -> None:

@@ -100,7 +100,7 @@ def test_sdk_raises_matching_exceptions(client: docker.DockerClient) -> None:
         client.services.get("nope")
     with pytest.raises(docker.errors.APIError, match="must be lowercase"):
         client.services.create("Alpine", "top")
-    assert client.containers.list() == []
+    wait_until("earlier tasks are gone", lambda: client.containers.list(sparse=True) == [])
     assert client.images.list() == []
 
 

@@ -10,6 +10,7 @@ import json
 import re
 import shlex
 import subprocess
+from functools import partial
 from ipaddress import ip_interface
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from cluster.local.layout import Layout
 from deploy.demo.traffic import fetch
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import api_of, default_replacement_delay, wait_until
+from tests.support.deadlines import PROMPT_S
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow]
@@ -134,7 +136,8 @@ def test_service_moves_to_a_network_with_several_subnets(manager: Host, worker: 
     for host in (manager, worker):
         (task,) = host.members("wide")
         for target in (*(ip_interface(it).ip for it in addresses), "my-nginx"):
-            assert host(f"exec {task} {FETCH} http://{target}")
+            request = f"exec {task} sh -c '{FETCH} http://{target} 2>/dev/null || true'"
+            wait_until(f"{target} answers", partial(host, request), seconds=PROMPT_S)
 
 
 def test_host_mode_port_is_chosen_for_each_task(manager: Host) -> None:
