@@ -49,6 +49,7 @@ from tests.netns.world import (
     World,
     lan6,
 )
+from tests.support.deadlines import PROMPT_S
 
 A, B, C = WEB = (Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13))
 CALLER = Replica("caller", 1, 21)
@@ -56,7 +57,7 @@ WORLD = World(3, (*WEB, CALLER), WEB, is_dual_stack=True)
 overlay6, pooled6 = SubnetPair(SUBNET, SUBNET6).to_ipv6, SubnetPair(GATEWAY_POOL, POOL6).to_ipv6
 VIP6 = overlay6(VIP)
 EACH_ONCE = {"a": 1, "b": 1, "c": 1}
-TIMEOUT_S = 10.0
+TIMEOUT_S = PROMPT_S
 
 
 def add_lan6(made: Lab) -> None:

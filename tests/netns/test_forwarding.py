@@ -39,6 +39,7 @@ from dataplane.sidecar.privileges import HAPROXY, TLS_PROXY, reset_connection, u
 from tests.netns.lab import Lab, lab
 from tests.netns.test_hostile import PORT, datagram, send_raw
 from tests.netns.world import CLIENT, PUBLISHED, VNI, Replica, World, lan6, underlay
+from tests.support.deadlines import PROMPT_S
 from tests.support.prerequisites import program, requires
 
 WEB, REMOTE_WEB = Replica("web", 1, 11), Replica("remote-web", 2, 12)
@@ -52,7 +53,7 @@ PROTOCOLS = (Protocol.TCP, Protocol.UDP)
 PRIVATE_HOST = IPv4Address("192.0.2.2")
 METADATA, NODE_LINK_LOCAL = IPv4Address("169.254.169.254"), IPv4Address("169.254.170.2")
 OTHER_METADATA = tuple(map(IPv4Address, ("100.100.100.200", "168.63.129.16", "192.0.0.192")))
-TIMEOUT_S = 10.0
+TIMEOUT_S = PROMPT_S
 QUIET_S = 0.1
 """Time for unexpected packets to arrive after all expected ones have."""
 

@@ -23,6 +23,7 @@ from tests.netns.test_dual_stack import overlay6, pooled6, shell
 from tests.netns.test_hostile import PORT, datagram, send
 from tests.netns.wire import encode_plan
 from tests.netns.world import PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, World, underlay
+from tests.support.deadlines import PROMPT_S
 
 DB, API, OTHER = Replica("db", 1, 11), Replica("api", 2, 21), Replica("other", 2, 22)
 NEIGHBOR = Replica("neighbor", 1, 23)
@@ -110,7 +111,7 @@ async def test_revoking_resets_idle_connections_and_keeps_others(tmp_path: Path)
             connection(made.sandbox(API), VIP, TCP_PORT) as (kept, writer),
             connection(made.sandbox(OTHER), VIP, TCP_PORT) as (first, _),
             connection(made.sandbox(NEIGHBOR), DB.address, TCP_PORT) as (second, _),
-            asyncio.timeout(10),
+            asyncio.timeout(PROMPT_S),
         ):
             for reader in (kept, first, second):
                 await reader.readline()
@@ -151,7 +152,7 @@ async def test_filters_are_adopted_after_a_restart_and_repaired(tmp_path: Path) 
         ):
             before = (await node.request(b"status\n")).operations
             run_nft(place, command)
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(PROMPT_S):
                 while (await node.request(b"status\n")).operations == before:
                     await asyncio.sleep(0.05)
             assert await is_refused(made.sandbox(OTHER), VIP)
@@ -261,7 +262,10 @@ async def test_policy_and_anti_spoofing_cover_ipv6(tmp_path: Path) -> None:
                 honest.sendto(b"honest", (str(db), PORT))
                 assert await loop.sock_recv(bound, 100) == b"honest"
 
-        async with connection(made.sandbox(API), db, TCP_PORT) as (reader, _), asyncio.timeout(5):
+        async with (
+            connection(made.sandbox(API), db, TCP_PORT) as (reader, _),
+            asyncio.timeout(PROMPT_S),
+        ):
             await reader.readline()
             await allow()
             with pytest.raises(ConnectionResetError):
