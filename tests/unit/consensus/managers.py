@@ -18,6 +18,7 @@ from cluster.consensus.members import Address
 from cluster.consensus.node import RaftNode
 from cluster.consensus.storage.files import Directory
 from tests.unit.consensus.certificates import CLUSTER, Authority, client_context, server_context
+from tests.unit.free_port import free_port
 
 KEY = bytes(range(32))
 FAST = RaftConfig(election_timeout_s_min=0.1, election_timeout_s_max=0.25, heartbeat_s=0.03)
@@ -84,9 +85,10 @@ class Cluster:
         certificate = self.certificates.setdefault(node_id, self.authority.issue(node_id))
         context: ssl.SSLContext = client_context(self.authority, certificate)
         machine = Register()
+        port = port or free_port()  # the others keep dialing it after this manager has stopped
         with ExitStack() as unless_started:
             listener = unless_started.enter_context(socket.create_server((host, port)))
-            address: Address = (host, listener.getsockname()[1])
+            address: Address = (host, port)
             node = RaftNode(
                 node_id=node_id,
                 cluster_id=CLUSTER,

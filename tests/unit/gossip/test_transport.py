@@ -15,6 +15,7 @@ from gossip.packets import encode, pack
 from gossip.transport import Sockets, Transport
 from gossip.views import Event, RecordsChanged
 from tests.sim.gossip_simulator.protocol import SimProtocol
+from tests.unit.free_port import free_port
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import make_protocol
 from tests.unit.gossip.peers import LOOPBACK, A, Z, contexts_of, send_stream
@@ -107,7 +108,7 @@ async def test_overdue_timer_runs_after_queued_datagrams(monkeypatch: pytest.Mon
 async def test_host_check_succeeds_without_the_daemon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing serves the sockets of the stalled node, and the port of the stopped one is closed."""
     protocol, sockets = make_protocol("a"), Sockets(LOOPBACK)
-    stalled, stopped = Sockets(LOOPBACK), Sockets(LOOPBACK)
+    stalled, stopped = Sockets(LOOPBACK), Sockets(("127.0.0.1", free_port()))
     checks = [{"stalled": ("127.0.0.1", stalled.port), "stopped": ("127.0.0.1", stopped.port)}]
     stopped.close()
     accepted: list[str] = []

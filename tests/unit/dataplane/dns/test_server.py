@@ -22,6 +22,7 @@ from dataplane.dns.server import DnsServer, open_listening_sockets
 from dataplane.plan import Name, NodePlan
 from tests.unit.dataplane.dns.names import names_of, received
 from tests.unit.dataplane.dns.test_zone import PLAN, RED, address
+from tests.unit.free_port import free_port
 from tests.unit.virtual_time import virtual
 
 LOOPBACK = ("127.0.0.1", 0)
@@ -111,7 +112,7 @@ async def serve(server: DnsServer, plan: NodePlan) -> dict[str, int]:
     server.set_names(names_of(plan))
     ports: dict[str, int] = {}
     for sandbox in plan.sandboxes:
-        udp, tcp = open_listening_sockets(LOOPBACK)
+        udp, tcp = open_listening_sockets(("127.0.0.1", free_port()))
         ports[sandbox.id] = udp.getsockname()[1]
         await server.serve(sandbox.id, udp, tcp)
     return ports
@@ -280,7 +281,7 @@ async def test_unresponsive_and_unreachable_upstreams_are_skipped(
 
 @virtual
 async def test_every_query_gets_the_whole_timeout_unless_it_is_oversized() -> None:
-    datagrams, connections = open_listening_sockets(LOOPBACK)
+    datagrams, connections = open_listening_sockets(("127.0.0.1", free_port()))
     with datagrams, connections:
         forwarder = Forwarder(fixed(datagrams.getsockname()), Random(1))
         for is_tcp in (False, False, True):

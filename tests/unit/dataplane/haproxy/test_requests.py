@@ -41,6 +41,7 @@ from tests.unit.dataplane.haproxy.node import (
     site_of,
 )
 from tests.unit.dataplane.proxy.site import LOOPBACK, answering, client_context, replica
+from tests.unit.free_port import free_port
 
 pytestmark = requires(HAPROXY)
 
@@ -89,8 +90,7 @@ async def replicas() -> AsyncGenerator[tuple[ProxyBackend, ...]]:
 
 
 def unused_backend() -> ProxyBackend:
-    with socket.create_server((LOOPBACK, 0)) as closed:
-        return ProxyBackend(IPv4Address(LOOPBACK), closed.getsockname()[1])
+    return ProxyBackend(IPv4Address(LOOPBACK), free_port())
 
 
 async def test_requests_follow_the_rules_of_their_own_hostname(

@@ -19,13 +19,14 @@ from dataplane.proxy.routes import UDP, ProtocolMode, ProxyBackend, ProxyPort, P
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX
 from tests.support.deadlines import DEADLINE_S
 from tests.unit.dataplane.proxy.site import LOOPBACK
+from tests.unit.free_port import free_port
 
 
-def bound(stack: ExitStack) -> socket.socket:
-    """Return a UDP socket bound to a free port."""
+def bound(stack: ExitStack, port: int = 0) -> socket.socket:
+    """Return a UDP socket bound to `port`, or else to an ephemeral port."""
     made = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     made.settimeout(5)
-    made.bind((LOOPBACK, 0))
+    made.bind((LOOPBACK, port))
     return made
 
 
@@ -34,9 +35,9 @@ class UdpSite:
 
     def __init__(self, proxy: ProxyClient, stack: ExitStack) -> None:
         self.proxy, self.stack = proxy, stack
-        self.listener = bound(stack)
+        self.listener = bound(stack, free_port())
         self.port = self.listener.getsockname()[1]
-        self.replicas = [bound(stack) for _ in range(2)]
+        self.replicas = [bound(stack, free_port()) for _ in range(2)]
         self.apply(*self.replicas)
 
     def apply(self, *replicas: socket.socket) -> None:

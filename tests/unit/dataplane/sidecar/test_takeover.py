@@ -27,6 +27,7 @@ from tests.support import previous_release
 from tests.unit.dataplane.dns.test_zone import PLAN
 from tests.unit.dataplane.proxy.authority import authority
 from tests.unit.dataplane.proxy.site import LOOPBACK, Site, answering, replica
+from tests.unit.free_port import free_port
 from tests.unit.polling import wait_until
 
 TIMEOUT_S = 30.0
@@ -79,7 +80,7 @@ def run_in(release: Path, script: str, directory: Path, *sockets: socket.socket)
 async def test_dns_sidecar_is_replaced_without_losing_a_query(
     release: Path, directory: Path
 ) -> None:
-    udp, tcp = open_listening_sockets((LOOPBACK, 0))
+    udp, tcp = open_listening_sockets((LOOPBACK, free_port()))
     with udp, tcp:
         port = udp.getsockname()[1]
         run_in(release, START_DNS, directory, udp, tcp)
@@ -87,7 +88,7 @@ async def test_dns_sidecar_is_replaced_without_losing_a_query(
 
     def open_sockets(sandbox_id: str) -> Sockets:
         opened.append(sandbox_id)
-        return open_listening_sockets((LOOPBACK, 0))
+        return open_listening_sockets((LOOPBACK, free_port()))
 
     async def resolve() -> None:
         query = dns.message.make_query("web", "A")  # one datagram, so a lost query times out

@@ -22,6 +22,7 @@ from dataplane.dns.sidecar.controller import DnsController
 from dataplane.plan import NodePlan
 from dataplane.sidecar.spawn import start_sidecar
 from tests.unit.dataplane.dns.test_zone import PLAN
+from tests.unit.free_port import free_port
 from tests.unit.polling import wait_until
 
 WAIT_S = 30.0
@@ -39,7 +40,7 @@ class Node:
     def open(self, sandbox_id: str) -> Sockets:
         if sandbox_id in self.gone:
             raise FileNotFoundError(sandbox_id)
-        udp, tcp = open_listening_sockets(("127.0.0.1", self.ports.get(sandbox_id, 0)))
+        udp, tcp = open_listening_sockets(("127.0.0.1", self.ports.get(sandbox_id) or free_port()))
         self.ports[sandbox_id] = udp.getsockname()[1]
         return udp, tcp
 
@@ -216,7 +217,7 @@ async def test_confined_process_forwards_to_the_resolvers_that_the_daemon_sends(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop, query = asyncio.get_running_loop(), dns.message.make_query("example.test", "A")
-    udp, tcp = open_listening_sockets(("127.0.0.1", 0))
+    udp, tcp = open_listening_sockets(("127.0.0.1", free_port()))
     udp.setblocking(False)
 
     def read_resolvers(_: object) -> tuple[tuple[str, int], ...]:
