@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 from pathlib import Path
 
@@ -16,19 +17,22 @@ from cluster.runtime.launcher import wait_for_exit
 from cluster.runtime.supervised import SupervisedRuntime, repair_lock_files
 from tests.unit.runtime.harness import Harness
 
+TASK = f"lease{os.getpid()}"
+"""A task's ID names its cgroup, so it must be unique on the host."""
+
 
 async def test_image_is_leased_until_task_exits(
     container_runtime: SupervisedRuntime, tmp_path: Path
 ) -> None:
-    directory = tmp_path / "tasks/t1"
-    run_spec = RunSpec("t1", "web.1", "tools", ("sleep", "1000"))
+    directory = tmp_path / "tasks" / TASK
+    run_spec = RunSpec(TASK, "web.1", "tools", ("sleep", "1000"))
     await container_runtime.prepare(run_spec)
     await container_runtime.start(run_spec, None)
     assert image_of(directory)
-    await container_runtime.stop("t1", signal="KILL", grace_s=5.0)
-    await container_runtime.wait("t1")
+    await container_runtime.stop(TASK, signal="KILL", grace_s=5.0)
+    await container_runtime.wait(TASK)
     assert image_of(directory) is None
-    assert container_runtime.image("t1"), "the image can still be inspected"
+    assert container_runtime.image(TASK), "the image can still be inspected"
     assert directory.is_dir(), "the log can still be read"
     assert await container_runtime.start(run_spec, None) == 0
 
@@ -36,11 +40,11 @@ async def test_image_is_leased_until_task_exits(
 async def test_task_is_removed_when_a_power_loss_truncated_its_files(
     container_runtime: SupervisedRuntime, tmp_path: Path
 ) -> None:
-    await container_runtime.prepare(RunSpec("t1", "web.1", "tools", ("true",)))
-    for path in filter(Path.is_file, (tmp_path / "tasks/t1").iterdir()):
+    await container_runtime.prepare(RunSpec(TASK, "web.1", "tools", ("true",)))
+    for path in filter(Path.is_file, (tmp_path / "tasks" / TASK).iterdir()):
         path.write_bytes(b"")
-    assert container_runtime.image("t1") is None
-    await container_runtime.remove("t1")
+    assert container_runtime.image(TASK) is None
+    await container_runtime.remove(TASK)
     assert await container_runtime.adopt() == []
 
 

@@ -205,7 +205,8 @@ async def test_start_fails_when_secret_target_is_directory(node: Node) -> None:
 @needs_root
 async def test_secrets_are_never_on_the_disk(node: Node, tmp_path: Path) -> None:
     task = RunSpec(
-        "task1", "web.1", node.image, ("sh", "-c", "cat /dev/zero >/dev/null"), user="0",
+        f"secrets{os.getpid()}", "web.1", node.image, ("sh", "-c", "cat /dev/zero >/dev/null"),
+        user="0",
         files=(TaskFile("/run/secrets/key", b"hush-hush"), TaskFile("/page", b"hush-hush")),
     )  # fmt: skip
     await node.runtime.prepare(task)
