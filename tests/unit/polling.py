@@ -13,6 +13,7 @@ async def wait_until(condition: Callable[[], object], *, timeout_s: float | None
 
     The result is accurate to 1 ms during the first 100 ms, and to 10 ms afterwards. The default
     timeout is 60 s, or 5 s on a `SteadyLoop`, where it need not allow for an overloaded host.
+    That clock keeps running while a thread or process works, so such waits need `timeout_s`.
 
     Raises:
         TimeoutError: If the timeout expires.

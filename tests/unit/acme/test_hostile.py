@@ -35,6 +35,7 @@ from cluster.store.replica import Replica
 from dataplane.proxy.routes import Credential, ProtocolMode
 from dataplane.proxy.tls import server_context
 from tests.fakes.consensus import LocalConsensus
+from tests.support.deadlines import DEADLINE_S
 from tests.unit.acme.directory import EXPIRES_AT, ISSUED_AT, Directory, issue, resolves
 
 NAMES = ("a.org",)
@@ -104,7 +105,7 @@ class Server:
         ])  # fmt: skip
         loop = AcmeCertificates(self.replica, proposer, lambda: self.now, has_record=resolves)
         with self.replica.watch() as changed:
-            async with asyncio.TaskGroup() as group, asyncio.timeout(20):
+            async with asyncio.TaskGroup() as group, asyncio.timeout(DEADLINE_S):
                 running = group.create_task(loop.run())
                 while not self.stored.error and self.stored.credential == b"old":
                     await changed.wait()

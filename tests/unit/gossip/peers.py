@@ -19,6 +19,7 @@ from cluster.ca.tls import TlsContexts, tls_contexts
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Role
 from gossip.peer import Address, GossipConfig, MemberEntry, MemberState, Peer, SecretKeys
+from tests.support.deadlines import DEADLINE_S
 from tests.unit.polling import wait_until
 
 A, B, C, Z = (name * 25 for name in "abcz")
@@ -86,7 +87,7 @@ async def running(
     *peers: Peer, also: Sequence[MemberEntry] = ()
 ) -> AsyncGenerator[list[MemberEntry]]:
     """Run the peers with a member list of each other plus `also`, and yield that list."""
-    async with asyncio.timeout(20), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
         tasks: list[asyncio.Task[None]] = []
         for peer in peers:
             tasks.append(group.create_task(peer.run(LOOPBACK, LOOPBACK), name=peer.node_id))

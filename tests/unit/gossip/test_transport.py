@@ -15,6 +15,7 @@ from gossip.packets import encode, pack
 from gossip.transport import Sockets, Transport
 from gossip.views import Event, RecordsChanged
 from tests.sim.gossip_simulator.protocol import SimProtocol
+from tests.support.deadlines import DEADLINE_S
 from tests.unit.free_port import free_port
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import make_protocol
@@ -52,7 +53,7 @@ async def test_transport_yields_to_event_loop_between_frames(tmp_path: Path) -> 
         pack([encode(Delta(u.scope, u.owner, u.stamp, 0, u.record.version, 0, (u.record,)))])
         for u in updates
     ]
-    async with asyncio.timeout(10), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
         serving = group.create_task(transport.run())
         data = b"".join(len(frame).to_bytes(4, "big") + frame for frame in frames)
         context = contexts_of(tmp_path, Z).gossip_client
@@ -80,7 +81,7 @@ async def _run_until(
         client_ssl=ssl.create_default_context,
         node_of_untrusted=lambda _: None,
     )
-    async with asyncio.timeout(10), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
         serving = group.create_task(transport.run())
         while not is_done():
             await asyncio.sleep(0)

@@ -17,6 +17,7 @@ from cluster.images.locks import locked
 from cluster.images.store import LOCK, ImageStore
 from cluster.linux.atomic_file import sync_directory, write_private
 from cluster.model.errors import ConflictError
+from tests.support.deadlines import DEADLINE_S
 from tests.support.prerequisites import IMAGES, requires
 from tests.unit.polling import wait_until
 from tests.unit.power_loss import SyncedFiles
@@ -145,7 +146,7 @@ async def test_collector_runs_periodically(
 ) -> None:
     monkeypatch.setattr("cluster.images.gc.PERIOD_S", 0.01)
     image = await image_store.ensure("nginx:1.27")
-    async with asyncio.timeout(10), TaskGroup() as group:
+    async with asyncio.timeout(DEADLINE_S), TaskGroup() as group:
         running = group.create_task(GarbageCollector(image_store).run(lambda: now() + 2 * KEEP_S))
         await wait_until(lambda: not is_whole(image))
         running.cancel()

@@ -17,6 +17,7 @@ from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.mount_points import MountPoints
 from cluster.runtime.stats import processes_of
+from tests.support.deadlines import DEADLINE_S
 from tests.support.prerequisites import OTHER_USERS, requires
 from tests.unit.runtime.harness import KINDS, Harness
 
@@ -62,7 +63,7 @@ async def test_fifo_as_account_file_does_not_block(harness: Harness, name: str) 
     fifo = harness.root / "etc" / name
     os.mkfifo(fifo)
     try:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(DEADLINE_S):
             task = await harness.start("container")
             assert await harness.execute(task, "echo ok", user="0") == "ok\n"
     finally:

@@ -11,6 +11,7 @@ import pytest
 
 from cluster.model.task import LogStream
 from cluster.runtime.base import Exit, LogLine, RunSpec, Runtime, TaskRuntimeError
+from tests.support.deadlines import DEADLINE_S
 
 _numbers = itertools.count(1)
 FOREVER = ("sh", "-c", "echo ready; sleep 1000")
@@ -99,8 +100,8 @@ async def test_stop_kills_after_the_grace_period(runtime: Runtime) -> None:
 
 async def test_stop_with_sigkill_does_not_wait(runtime: Runtime) -> None:
     task_id = await started(runtime, *STUBBORN)
-    async with asyncio.timeout(10):
-        await runtime.stop(task_id, signal="9", grace_s=30)
+    async with asyncio.timeout(DEADLINE_S):
+        await runtime.stop(task_id, signal="9", grace_s=3 * DEADLINE_S)
     assert await runtime.wait(task_id) == Exit(128 + signal.SIGKILL)
 
 

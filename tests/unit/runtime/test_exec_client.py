@@ -25,6 +25,7 @@ from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError
 from cluster.runtime.launcher import wait_for_exit
 from cluster.runtime.shim.config import ShimConfig, encode_exec
 from cluster.runtime.supervised import SupervisedRuntime
+from tests.support.deadlines import DEADLINE_S
 from tests.support.images import DirectoryImages, copy_programs, directory_image
 from tests.support.prerequisites import OTHER_USERS, requires
 from tests.unit.polling import wait_until
@@ -178,7 +179,7 @@ async def test_exec_is_killed_when_client_disconnects(task: Task) -> None:
     await command.close()
     ended = asyncio.Event()
     asyncio.get_running_loop().add_reader(pidfd, ended.set)
-    await asyncio.wait_for(ended.wait(), 5)
+    await asyncio.wait_for(ended.wait(), DEADLINE_S)
     asyncio.get_running_loop().remove_reader(pidfd)
     os.close(pidfd)
 

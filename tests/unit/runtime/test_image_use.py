@@ -15,6 +15,7 @@ from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.container import image_of
 from cluster.runtime.launcher import wait_for_exit
 from cluster.runtime.supervised import SupervisedRuntime, repair_lock_files
+from tests.support.deadlines import DEADLINE_S
 from tests.unit.runtime.harness import Harness
 
 TASK = f"lease{os.getpid()}"
@@ -73,7 +74,7 @@ async def test_task_whose_lock_file_is_gone_does_not_run_unnoticed(harness: Harn
     pidfd = syscalls.pidfd_open(harness.runtime.pid(lost.task_id))
     (tasks / lost.task_id / "alive").unlink()
     repair_lock_files(tasks)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(DEADLINE_S):
         await wait_for_exit(pidfd)
     assert harness.runtime.pid(other.task_id)
 
@@ -84,5 +85,5 @@ async def test_task_whose_directory_is_gone_does_not_run_unnoticed(harness: Harn
     remove_tree(harness.root.parent / "state/tasks" / lost.task_id)
     with pytest.raises(TaskRuntimeError, match="never been started"):
         await harness.runtime.wait(lost.task_id)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(DEADLINE_S):
         await wait_for_exit(pidfd)

@@ -12,6 +12,7 @@ from cluster.api.http.filters import read_filters_untrusted
 from cluster.model.node import NodeState
 from cluster.state.changes import SetNodeState
 from tests.fakes.backend import START, MemoryBackend
+from tests.support.deadlines import DEADLINE_S
 from tests.unit.api.caller import Caller, service_spec
 
 
@@ -75,7 +76,7 @@ async def test_stream_sends_live_and_past_events(api: Caller, backend: MemoryBac
         past = await _past(api, backend, since=str(START))
         assert [e["Type"] for e in past][:1] == ["network"]
         assert await _past(api, backend, since="0") == await _past(api, backend) == past
-        async with asyncio.timeout(10), api.client.get("/events?until=0") as stream:
+        async with asyncio.timeout(DEADLINE_S), api.client.get("/events?until=0") as stream:
             assert await stream.read() == b""
         assert "cannot be after" in await api.refused("GET", "/events", 400, since="2", until="1")
         watching.cancel()

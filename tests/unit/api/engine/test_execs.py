@@ -20,6 +20,7 @@ from cluster.api.server import serve
 from cluster.model.errors import ClusterError
 from cluster.model.task import Task
 from tests.fakes.backend import MemoryBackend
+from tests.support.deadlines import DEADLINE_S
 from tests.unit.api.caller import Caller, container
 
 HELLO = b"\1\0\0\0\0\0\0\6hello\n"
@@ -101,7 +102,7 @@ async def test_exec_is_killed_when_client_disconnects(
         async with hijacked(api, f"/exec/{exec_id}/start", {}, socket) as (_, writer):
             writer.write_eof()  # as with `docker exec < FILE`
             assert await is_running()
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(DEADLINE_S):
             while await is_running():
                 await asyncio.sleep(0.01)
 

@@ -20,6 +20,7 @@ from cluster.dispatch.connections import API_CONNECTIONS_MAX
 from cluster.model.errors import ForbiddenError
 from cluster.model.ids import NodeId
 from tests.fakes.backend import MemoryBackend
+from tests.support.deadlines import DEADLINE_S
 from tests.unit.api.caller import Caller, call_with, container, filters, service_spec, serving
 
 
@@ -100,7 +101,7 @@ async def test_worker_responds_like_docker_without_socket_mount(
 async def test_worker_streams_cluster_events(api: Caller, worker: Caller) -> None:
     wanted = filters(type=["service"], label=["a=b"])
     listening = worker.client.get("/events", params={"filters": wanted})
-    async with asyncio.timeout(5), listening as response:
+    async with asyncio.timeout(DEADLINE_S), listening as response:
         await api.post("/services/create", service_spec("other"), 201)
         await api.post("/services/create", service_spec("web", Labels={"a": "b"}), 201)
         event = msgspec.json.decode(await response.content.readline())

@@ -20,6 +20,7 @@ from dataplane.dns.codec import Rcode, decode_query_untrusted
 from dataplane.dns.forwarder import QUERY_BYTES_MAX, STAGGER_S, TIMEOUT_S, Forwarder
 from dataplane.dns.server import DnsServer, open_listening_sockets
 from dataplane.plan import Name, NodePlan
+from tests.support.deadlines import DEADLINE_S
 from tests.unit.dataplane.dns.names import names_of, received
 from tests.unit.dataplane.dns.test_zone import PLAN, RED, address
 from tests.unit.free_port import free_port
@@ -121,13 +122,13 @@ async def serve(server: DnsServer, plan: NodePlan) -> dict[str, int]:
 async def udp(port: int, name: str, type_: str = "A") -> dns.message.Message:
     query = dns.message.make_query(name, type_)
     return await dns.asyncquery.udp(
-        query, "127.0.0.1", port=port, timeout=5, raise_on_truncation=False
+        query, "127.0.0.1", port=port, timeout=DEADLINE_S, raise_on_truncation=False
     )
 
 
 async def tcp(port: int, name: str) -> dns.message.Message:
     query = dns.message.make_query(name, "A")
-    return await dns.asyncquery.tcp(query, "127.0.0.1", port=port, timeout=5)
+    return await dns.asyncquery.tcp(query, "127.0.0.1", port=port, timeout=DEADLINE_S)
 
 
 def count(message: dns.message.Message) -> int:

@@ -8,6 +8,7 @@ from ipaddress import IPv4Address
 import pytest
 
 from dataplane.kernel import pmtu
+from tests.support.deadlines import DEADLINE_S
 
 
 class Flooded(socket.socket):
@@ -17,7 +18,7 @@ class Flooded(socket.socket):
         return super().recvfrom(bufsize, flags | socket.MSG_PEEK)
 
 
-@pytest.mark.timeout(10)
+@pytest.mark.timeout(DEADLINE_S)
 def test_ping_ends_during_a_flood_of_other_packets(monkeypatch: pytest.MonkeyPatch) -> None:
     target = IPv4Address("127.0.0.2")
     with Flooded(socket.AF_INET, socket.SOCK_DGRAM) as flooded:

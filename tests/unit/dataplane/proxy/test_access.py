@@ -17,6 +17,7 @@ from dataplane.proxy import controller as controller_module
 from dataplane.proxy.client import ProxyClient
 from dataplane.proxy.controller import ProxyController
 from dataplane.proxy.routes import UDP, V6, ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
+from tests.support.deadlines import DEADLINE_S
 from tests.unit.dataplane.proxy.authority import authority
 from tests.unit.dataplane.proxy.site import LOOPBACK, Site, client_context, replica, running_site
 from tests.unit.free_port import free_port
@@ -115,7 +116,7 @@ async def test_udp_replies_from_the_address_asked_until_the_flow_is_denied(
     ):
         for sock, address in ((server, LOOPBACK), (friend, FRIEND), (stranger, STRANGER)):
             sock.bind((address, 0))
-            sock.settimeout(5)
+            sock.settimeout(DEADLINE_S)
         backend = ProxyBackend(IPv4Address(LOOPBACK), server.getsockname()[1])
         await controller.apply([plain(port + UDP, backend, OPEN)], {}, None)
         stranger.sendto(b"first", ("127.0.0.9", port))

@@ -20,6 +20,7 @@ from dataplane.proxy.proxy_protocol import (
     write_proxy_header,
 )
 from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyRoute
+from tests.support.deadlines import DEADLINE_S
 from tests.support.prerequisites import program, requires
 from tests.unit.dataplane.proxy.authority import authority
 from tests.unit.dataplane.proxy.site import (
@@ -154,7 +155,7 @@ async def test_proxy_protocol_interoperates_with_haproxy(
     haproxy = await asyncio.create_subprocess_exec("haproxy", "-db", "-f", file)
     try:
         answer = b""
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(DEADLINE_S):
             while not answer:
                 with contextlib.suppress(OSError):
                     reader, writer = await asyncio.open_connection(

@@ -13,6 +13,7 @@ from dataplane.proxy.client import ProxyClient
 from dataplane.proxy.controller import ProxyController
 from dataplane.proxy.routes import ProtocolMode, ProxyPort, ProxyRoute
 from dataplane.sidecar.spawn import kill, process_id
+from tests.support.deadlines import DEADLINE_S
 from tests.unit.dataplane.proxy.authority import authority
 from tests.unit.dataplane.proxy.site import LOOPBACK, Site, answering, replica
 from tests.unit.free_port import free_port
@@ -33,7 +34,7 @@ async def test_killed_proxy_is_restarted(tmp_path: Path, port: int) -> None:
         running = group.create_task(controller.run())
         first = process_id(tmp_path / client.SOCKET)
         kill(tmp_path / client.SOCKET)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(DEADLINE_S):
             while not await controller.stats() or process_id(tmp_path / client.SOCKET) == first:
                 await asyncio.sleep(0.01)
         running.cancel()

@@ -25,7 +25,7 @@ from tests.unit.free_port import free_port
 def bound(stack: ExitStack, port: int = 0) -> socket.socket:
     """Return a UDP socket bound to `port`, or else to an ephemeral port."""
     made = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
-    made.settimeout(5)
+    made.settimeout(DEADLINE_S)
     made.bind((LOOPBACK, port))
     return made
 
@@ -107,7 +107,7 @@ def test_replica_with_closed_port_is_skipped(udp_site: UdpSite) -> None:
 
 
 def exchange_after_loss(client: socket.socket, replica: socket.socket) -> bytes:
-    for _ in range(10):
+    for _ in range(50):
         client.send(b"question")
         replica.settimeout(0.2)
         try:

@@ -11,6 +11,7 @@ from random import Random
 
 import pytest
 
+from dataplane.proxy.connections import FIRST_REQUEST_S_MAX
 from dataplane.proxy.routes import ProtocolMode, ProxyRoute
 from dataplane.proxy.tls import RECORD_BYTES
 from tests.unit.dataplane.proxy.authority import authority
@@ -242,6 +243,6 @@ async def test_close_notify_is_propagated_when_it_arrives_with_data(site: Site) 
         with pytest.raises(ssl.SSLWantReadError):
             tls.unwrap()
         writer.write(outgoing.read())  # the TCP connection stays open
-        assert await asyncio.wait_for(received, 2) == RECORD_BYTES
+        assert await asyncio.wait_for(received, FIRST_REQUEST_S_MAX / 2) == RECORD_BYTES
         incoming.write(await reader.read())
         tls.unwrap()  # the proxy sends close_notify too

@@ -12,6 +12,7 @@ from cryptography.x509 import load_pem_x509_certificate
 
 from dataplane.proxy.client import ProxyClient
 from dataplane.proxy.routes import Credential, ProtocolMode, ProxyPort, ProxyRoute
+from tests.support.deadlines import DEADLINE_S
 from tests.unit.dataplane.proxy.authority import authority
 
 NAME = "app.test"
@@ -23,7 +24,7 @@ def certificate_at(port: int, *protocols: str) -> tuple[bytes | None, str | None
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols([*protocols])
     with (
-        socket.create_connection(("127.0.0.1", port), timeout=5) as plain,
+        socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_S) as plain,
         context.wrap_socket(plain, server_hostname=NAME) as client,
     ):
         return client.getpeercert(binary_form=True), client.selected_alpn_protocol()

@@ -25,6 +25,7 @@ from cluster.state.snapshot import Snapshot
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
 from tests.fakes.consensus import LocalConsensus
+from tests.support.deadlines import PROMPT_S
 from tests.unit.acme.directory import Directory, resolves
 from tests.unit.polling import wait_until
 
@@ -91,7 +92,7 @@ class Scene:
             records = any(it.txt_value for it in self.replica.snapshot().certificates.values())
             return self.actions().count("cleanup") == count and not records
 
-        await wait_until(is_done)
+        await wait_until(is_done, timeout_s=PROMPT_S)
 
 
 @pytest.fixture

@@ -28,6 +28,7 @@ from cluster.model.node import Condition, Feature, Resource, ResourceSample
 from cluster.node.manager import private_images
 from cluster.state.snapshot import Snapshot
 from tests.fakes.backend import MemoryBackend
+from tests.support.deadlines import DEADLINE_S
 from tests.support.image_archives import text_layer
 from tests.support.prerequisites import IMAGES, requires
 from tests.unit.api.caller import serving
@@ -114,7 +115,7 @@ async def test_spare_serves_only_the_nodes_of_its_service(manager: Manager) -> N
         return (await BlobRelay(manager).serve(request, NodeId(node))).status
 
     async with manager.keeping(entry.digest), serving(manager) as api:
-        await wait_until(manager.spares.stored)
+        await wait_until(manager.spares.stored, timeout_s=DEADLINE_S)
         await asyncio.to_thread(GarbageCollector(manager.images).prune, lambda _: True)
 
         for name in (entry.config, f"registry.example/web@{entry.digest}"):
@@ -139,7 +140,7 @@ async def test_spare_is_released_only_during_disk_pressure(
         return bool(complete_images(manager.spares, [digest]))
 
     async with manager.keeping(digest):
-        await wait_until(manager.spares.stored)
+        await wait_until(manager.spares.stored, timeout_s=DEADLINE_S)
         assert await survives_collection(2 * KEEP_S)
         assert not manager.spares.layers.names()
 
@@ -149,13 +150,13 @@ async def test_spare_is_released_only_during_disk_pressure(
         assert not await survives_collection(2 * KEEP_S)
 
         manager.report()
-        await wait_until(lambda: complete_images(manager.spares, [digest]))
+        await wait_until(lambda: complete_images(manager.spares, [digest]), timeout_s=DEADLINE_S)
 
 
 async def test_disk_usage_includes_spares(manager: Manager) -> None:
     digest = (await add(manager.images, text_layer("secret"))).digest
     async with manager.keeping(digest), serving(manager) as api:
-        await wait_until(manager.spares.stored)
+        await wait_until(manager.spares.stored, timeout_s=DEADLINE_S)
         await asyncio.to_thread(GarbageCollector(manager.images).prune, lambda _: True)
         usage = await api.get("/system/df")
         blobs = (manager.spares.directory / "blobs").glob("*/*")
@@ -177,7 +178,7 @@ async def test_download_stops_before_it_causes_disk_pressure(manager: Manager) -
     digest = (await add(manager.images, text_layer("secret"))).digest
     manager.is_image_huge = True
     async with manager.keeping(digest):
-        await wait_until(lambda: not manager.is_image_huge)
+        await wait_until(lambda: not manager.is_image_huge, timeout_s=DEADLINE_S)
         assert not manager.spares.stored()
         manager.disk_percent = 0
-        await wait_until(manager.spares.stored)
+        await wait_until(manager.spares.stored, timeout_s=DEADLINE_S)
