@@ -60,9 +60,10 @@ def test_a_late_wakeup_counts_as_lag_but_waiting_does_not(
 
     def starved(selector: selectors.EpollSelector, timeout: float | None) -> object:
         clocks.wall_s += timeout + 4 if timeout else 0
-        return select(selector, timeout)
+        return select(selector, 0)
 
     monkeypatch.setattr(selectors.EpollSelector, "select", starved)
+    monkeypatch.setattr(loop, "time", clocks.monotonic)
     loop.run_until_complete(asyncio.sleep(0.05))
     assert loop.stats().lag_s == pytest.approx(4)
     assert loop.stats().turn_cpu_s == 0

@@ -16,11 +16,14 @@ from cluster.runtime import stats
 from cluster.runtime.base import Throttling
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.stats import UsageReader, processes_of, usage_of
+from tests.unit.polling import wait_until
 
 
 def test_child_process_is_listed_and_measured() -> None:
     with subprocess.Popen(["sleep", "60"]) as child:
         try:
+            # Popen returns before execve(2) has set up the arguments.
+            asyncio.run(wait_until(lambda: psutil.Process(child.pid).cmdline() == child.args))
             found = {process.pid: process for process in processes_of(os.getpid())}
             assert found[child.pid].command == "sleep 60"
             assert found[child.pid].parent == os.getpid()

@@ -377,7 +377,8 @@ BAD_RESPONSES: dict[str, Callable[[TaskId, TaskId], bytes | None]] = {
 async def test_faulty_node_fails_only_its_own_tasks(
     cluster: Cluster, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_collector, "READ_TIMEOUT_S", 1.0)
+    if kind == "silent":  # the healthy node must respond within this time too
+        monkeypatch.setattr(log_collector, "READ_TIMEOUT_S", 5.0)
     bad, good = await cluster.deploy(1)
     cluster.write(good, 0, 1, 2)
     cluster.responses[W1] = BAD_RESPONSES[kind](bad.id, good.id)

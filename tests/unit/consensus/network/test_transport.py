@@ -215,8 +215,8 @@ async def test_connection_is_closed_after_handshake_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert HANDSHAKE_TIMEOUT_S > 1
-    monkeypatch.setattr("cluster.consensus.network.connections.HANDSHAKE_TIMEOUT_S", 0.05)
     async with running(tmp_path, 2) as (cluster, _):
+        monkeypatch.setattr("cluster.consensus.network.connections.HANDSHAKE_TIMEOUT_S", 0.05)
         caller = await call(cluster, certificate=cluster.certificates["n1"])
 
         assert await caller.is_closed()

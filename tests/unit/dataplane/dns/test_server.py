@@ -190,7 +190,10 @@ async def test_query_without_exactly_one_question_gets_an_error(
         assert (int(response.rcode()), response.question, response.edns) == (rcode, [], 0)
 
 
-async def test_unknown_name_gets_first_usable_upstream_response(upstreams: Upstreams) -> None:
+async def test_unknown_name_gets_first_usable_upstream_response(
+    upstreams: Upstreams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dataplane.dns.forwarder.STAGGER_S", DEADLINE_S)
     refusing, first = await upstreams.start(with_rcode(dns.rcode.REFUSED))
     knowing, second = await upstreams.start(with_rcode(dns.rcode.NXDOMAIN))
     idle, third = await upstreams.start(silence)

@@ -296,7 +296,10 @@ async def test_haproxy_outlives_the_daemon_and_is_restarted_when_it_dies(node: N
 
 @pytest.mark.slow
 async def test_clients_of_both_protocols_give_up_on_a_hung_replica(node: Node) -> None:
+    arrived: list[bytes] = []
+
     async def hanging(reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:
+        arrived.append(await reader.readuntil(b"\r\n\r\n"))
         await reader.read()
 
     async with replica(hanging) as backend:
@@ -304,6 +307,7 @@ async def test_clients_of_both_protocols_give_up_on_a_hung_replica(node: Node) -
         clients = [await node.front.connect(), await node.connect_http2()]
         clients[0][1].write(request())
         clients[1][1].write(h2_request(1, "/"))
+        await wait_until(lambda: len(arrived) == len(clients))
         await asyncio.sleep(GAVE_UP_S_MIN + 1)
         for _, writer in clients:
             writer.close()

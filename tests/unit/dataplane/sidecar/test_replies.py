@@ -27,6 +27,7 @@ from dataplane.sidecar import ipc
 from dataplane.sidecar.controller import RETRY_S
 from dataplane.wireguard import messages as wireguard
 from tests.unit.dataplane.dns.test_zone import PLAN
+from tests.unit.polling import wait_until
 
 KEY = base64.b64encode(bytes(32)).decode()
 PEER = {"key": KEY, "endpoint": ["text", 7], "last_handshake_s_ago": 1.5, "received_bytes": 7}
@@ -174,6 +175,8 @@ async def hostile_dns(
         async with asyncio.TaskGroup() as group:
             sidecar, checks = map(group.create_task, (serve(listener), controller.run()))
             await controller.apply(PLAN)
+            # A controller that is slow to send its request is disconnected, and tries again.
+            await wait_until(lambda: controller.stats().queries)
             yield controller, times
             checks.cancel()
             # A check that outlived the listener in its thread would start a real sidecar.
