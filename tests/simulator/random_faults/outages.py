@@ -43,6 +43,8 @@ class Outage:
         """Return whether a problem is about the service, or about a node that its requests need."""
         if problem.kind == FaultKind.NODE_CLONED:
             return False  # a clone disturbs nothing
+        if problem.kind == "no-leader":
+            return True  # also about the services that a new manager has yet to learn
         services = {
             it.id for it in state.services.values() if service_of(it.spec.name) == self.service
         }
