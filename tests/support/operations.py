@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -23,9 +24,12 @@ def count_calls() -> Generator[CallCount]:
     def on_event(_frame: object, event: str, _argument: object) -> None:
         count.total += event in ("call", "c_call")
 
-    previous = sys.getprofile()
+    previous, was_collecting = sys.getprofile(), gc.isenabled()
+    gc.disable()  # a collection would add the finalizers of earlier tests' objects
     sys.setprofile(on_event)
     try:
         yield count
     finally:
         sys.setprofile(previous)
+        if was_collecting:
+            gc.enable()

@@ -284,15 +284,19 @@ async def test_half_open_connections_do_not_lock_out_peers(
 
 async def test_half_open_connections_leave_no_memory_behind(world: World) -> None:
     """The memory must be freed without garbage collection: 1,000 connections hold 60 MB."""
+
+    def protocols() -> set[SSLProtocol]:
+        return {it for it in gc.get_objects() if type(it) is SSLProtocol}
+
+    of_earlier_tests = protocols()
     manager = Manager(world, limits=PortLimits(handshakes=16))
     async with running(manager):
-        gc.collect()
         gc.disable()
         try:
             async with half_open_connections(where(manager), FIVE_HOSTS, per_host=10):
                 await wait_until(lambda: manager.port.stats().handshakes == 16)
             await wait_until(lambda: manager.port.stats().handshakes == 0)
-            await wait_until(lambda: not any(isinstance(o, SSLProtocol) for o in gc.get_objects()))
+            await wait_until(lambda: protocols() <= of_earlier_tests)
         finally:
             gc.enable()
 
