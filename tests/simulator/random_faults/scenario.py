@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from random import Random
 
 from cluster.client.api import Client
+from cluster.model.problems import Problem
 from tests.simulator.machine import Machine
 from tests.simulator.random_faults.faults import Faults
 from tests.simulator.random_faults.invariants import Invariants
@@ -114,10 +115,16 @@ def undo_operations(machines: Sequence[Machine]) -> bool:
     return True
 
 
+def is_final(problem: Problem) -> bool:
+    """Return whether a full disk has failed a one-off job, which never runs again."""
+    return problem.subject.startswith("service db-job") and "No space left" in problem.cause
+
+
 def deviations(machines: Sequence[Machine]) -> Iterator[str]:
     """Yield the differences between the machines and the desired state."""
     for machine in machines:
-        yield from (f"{machine} shows {it.kind}: {it.text}" for it in machine.problems())
+        problems = (it for it in machine.problems() if not is_final(it))
+        yield from (f"{machine} shows {it.kind}: {it.text}" for it in problems)
     client = client_of(machines)
     if client.get("/swarm").flag("RootRotationInProgress"):
         yield "the CA rotation has not finished"
