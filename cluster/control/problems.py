@@ -259,7 +259,7 @@ def _services(tasks: Group) -> list[ServiceId]:
     return sorted({task.service for task in tasks.values() if is_live(task)})
 
 
-def _node_problems(
+def _liveness_problems(
     node: Node, snapshot: Snapshot, seen: Observations, lost: frozenset[str]
 ) -> Iterator[Problem]:
     about = node.id, node_name(node)
@@ -275,8 +275,17 @@ def _node_problems(
         yield _of_node("daemon-stopped", *about)
     elif not seen.is_partial and _has_shut_down(node, snapshot):
         yield _of_node("node-shut-down", *about)
+    elif is_long_absent and _age_s(node.meta.created_at, seen.now) > CHANGE_TIMEOUT_S:
+        yield _of_node("node-unreachable", *about)  # since before this daemon started
     if is_settled and node.spec.role is Role.MANAGER and node.id not in seen.reachable_managers:
         yield _of_node("manager-unreachable", *about)
+
+
+def _node_problems(
+    node: Node, snapshot: Snapshot, seen: Observations, lost: frozenset[str]
+) -> Iterator[Problem]:
+    about = node.id, node_name(node)
+    yield from _liveness_problems(node, snapshot, seen, lost)
     if seen.is_partial or node.state is NodeState.DOWN:
         return  # its report is unknown or outdated
     if node.id != seen.node:

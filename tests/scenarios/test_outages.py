@@ -68,3 +68,23 @@ def test_restarted_manager_names_a_dead_node_while_the_leader_is_overloaded(worl
     time.sleep(NAMED_S / 3)
     assert [it.kind for it in leader.problems()] == ["node-unreachable"]
     assert [it.kind for it in world.machines["m2"].problems()] == ["no-report"]
+
+
+@simulated
+def test_restarted_manager_names_a_dead_node_while_leaders_change(world: World) -> None:
+    """Each new leader waits anew for the node's session."""
+    *managers, w1 = SimulatedCluster.form(world, 3, 1).nodes
+    observer = world.machines["m3"]
+    time.sleep(NAMED_S)
+    w1.power_off()
+    managers[2].stop_daemon()
+    managers[2].start_daemon()  # its gossip has never seen w1
+    for _ in range(4):
+        world.wait_until("a leader", lambda: any(it.is_leader for it in world.machines.values()))
+        leader = next(it for it in world.machines.values() if it.is_leader)
+        leader.pause_daemon()
+        time.sleep(NAMED_S / 6)
+        leader.resume_daemon()
+        time.sleep(1)
+    kinds = [it.kind for it in observer.problems() if it.subject == "node w1"]
+    assert kinds == ["node-unreachable"]
