@@ -95,7 +95,8 @@ def run_briefly(world: World) -> None:
 
 
 def client_of(machines: Sequence[Machine]) -> Client:
-    return next((it for it in machines if it.is_leader), machines[0]).client
+    """Return the leader's client, or a manager's during the election after a CA rotation."""
+    return max(machines, key=lambda it: (it.is_leader, it.is_manager)).client
 
 
 def undo_operations(machines: Sequence[Machine]) -> bool:
