@@ -20,7 +20,6 @@ from cluster.local.bootstrap import CLUSTER_SPEC
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
 from cluster.local.lifecycle import start, stop
-from cluster.model.cluster import REPLACEMENT_DELAY_S
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from deploy.demo.traffic import fetch_whoami
@@ -65,10 +64,10 @@ def start_rootless(command: list[str], home: Path) -> subprocess.Popen[bytes]:
 
 
 @contextmanager
-def default_replacement_delay(layout: Layout) -> Generator[None]:
-    """Use the replacement delay of a real cluster during the block.
+def delayed_replacement(layout: Layout, delay_s: float = 600) -> Generator[None]:
+    """Keep the tasks of an absent node for `delay_s` during the block.
 
-    A local cluster replaces the tasks of a node sooner than a daemon restarts on a busy host.
+    On a busy host, a daemon's restart can take longer than even a real cluster's delay.
     """
 
     def update(spec: Mapping[str, object]) -> None:
@@ -76,7 +75,7 @@ def default_replacement_delay(layout: Layout) -> Generator[None]:
         api.call("POST", f"/swarm/update?version={version}", spec)
 
     api = api_of(layout, "m1")
-    update({"Orchestration": {"ReplacementDelay": int(REPLACEMENT_DELAY_S * 1e9)}})
+    update({"Orchestration": {"ReplacementDelay": int(delay_s * 1e9)}})
     try:
         yield
     finally:

@@ -14,12 +14,13 @@ from cluster.cli.main import main
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
+from cluster.model.cluster import REPLACEMENT_DELAY_S
 from deploy.demo.registry.server import Registry, write_registries_conf
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import (
     api_of,
     create_web,
-    default_replacement_delay,
+    delayed_replacement,
     local_cluster,
     managers,
     responding_task,
@@ -76,7 +77,10 @@ def layout(registry: Registry, tmp_path_factory: pytest.TempPathFactory) -> Gene
     write_registries_conf(conf, registry.address)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(REGISTRIES_CONF, str(conf))
-        with local_cluster(short_directory(), 3, 0) as made, default_replacement_delay(made):
+        with (
+            local_cluster(short_directory(), 3, 0) as made,
+            delayed_replacement(made, REPLACEMENT_DELAY_S),
+        ):
             create_web(api_of(made, "m1"), replicas=1, port=8080)
             hivewire(made, "m1", f"secret create password {conf}")
             hivewire(made, VICTIM, "volume create --label a=b idle")

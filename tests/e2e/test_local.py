@@ -26,7 +26,7 @@ from deploy.demo.api import Api
 from tests.e2e.lab import (
     create_web,
     daemon_of,
-    default_replacement_delay,
+    delayed_replacement,
     local_cluster,
     namespaces,
     resolve,
@@ -230,7 +230,7 @@ def test_tasks_and_connections_survive_the_daemon(layout: Layout, name: str) -> 
     node = layout.node(name)
     api = Api(layout.socket(layout.nodes[0]))
     before = {t.id for t in api.running("web")}
-    with default_replacement_delay(layout):
+    with delayed_replacement(layout):
         with connect(layout, node, PORT) as held:
             send_request(layout.control_socket, ControlRequest(command="kill", node=name))
             for _ in range(8):  # the kernel keeps forwarding

@@ -181,7 +181,7 @@ def cluster() -> Generator[Site]:
         patch.setenv(REGISTRIES_CONF, str(home / "registries.conf"))
         with (
             lab.local_cluster(lab.short_directory(), managers=1, workers=1) as layout,
-            lab.default_replacement_delay(layout),
+            lab.delayed_replacement(layout),
         ):
             made = Site(layout, home)
             assert made.succeeds(SETUP)

@@ -25,7 +25,7 @@ SUBNET, GATEWAY = "10.77.0.0/24", "10.77.0.1"
 def layout() -> Generator[Layout]:
     with (
         lab.local_cluster(lab.short_directory(), managers=1, workers=1) as made,
-        lab.default_replacement_delay(made),
+        lab.delayed_replacement(made),
     ):
         api = lab.api_of(made, MANAGER)
         ipam = {"Config": [{"Subnet": SUBNET}]}

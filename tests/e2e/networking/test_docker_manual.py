@@ -20,7 +20,7 @@ from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from deploy.demo.traffic import fetch
 from tests.e2e.clients.test_docker_cli import Docker
-from tests.e2e.lab import api_of, default_replacement_delay, wait_until
+from tests.e2e.lab import api_of, delayed_replacement, wait_until
 from tests.support.deadlines import PROMPT_S
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
@@ -185,7 +185,7 @@ def test_running_container_is_connected_and_disconnected(
     assert "test-net" not in worker.networks()
     manager(f"exec alpine1 ping -c 1 -W 1 {ip_interface(address).ip}", code=1)
 
-    with default_replacement_delay(layout):
+    with delayed_replacement(layout):
         worker.restart_daemon()
         wait_until("the daemon is back", lambda: worker.has_container("alpine2"))
         worker("network connect test-net alpine2")  # returns after the daemon has applied a plan

@@ -20,7 +20,7 @@ from tests.e2e import malicious_worker
 from tests.e2e.lab import (
     compromised_node,
     create_web,
-    default_replacement_delay,
+    delayed_replacement,
     local_cluster,
     short_directory,
     wait_until,
@@ -41,7 +41,7 @@ def layout() -> Generator[Layout]:
         # Every node must get a replica, because the malicious worker derives records from its own.
         wait_until("all nodes are ready", lambda: _ready(api) == REPLICAS)
         create_web(api, replicas=REPLICAS, port=PORT)
-        with default_replacement_delay(made):
+        with delayed_replacement(made):
             yield made
 
 

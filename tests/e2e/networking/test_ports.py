@@ -40,7 +40,7 @@ def layout() -> Generator[Layout]:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     with (
         lab.local_cluster(lab.short_directory(), managers=1, workers=1) as made,
-        lab.default_replacement_delay(made),
+        lab.delayed_replacement(made),
     ):
         api = Api(made.socket(made.nodes[0]))
         lab.create_web(api, replicas=2, port=8080)
