@@ -25,7 +25,7 @@ EXCEPTIONS = {
     # Status messages that are codes in the format (see `formats/test_frozen_texts.py`).
     "cluster.agent.tasks.local_task": "has_completed",
     "cluster.control.liveness": "_is_cut_off _message _should_delete decide",
-    "cluster.control.problems": "_node_problems",
+    "cluster.control.problems": "_liveness_problems",
     "cluster.model.task": "is_failed_start is_interruption is_not_listening is_restarting",
     # Only avoids printing Docker's gRPC prefix twice.
     "cluster.api.http.errors": "message_of",
