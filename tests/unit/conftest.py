@@ -14,9 +14,11 @@ from cluster.images.store import ImageStore
 from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
 from tests.support.prerequisites import NAMESPACES, require
 from tests.support.throwaway_root import throwaway_root
+from tests.unit.free_port import release_ports
 
 
 def pytest_runtest_teardown() -> None:
+    release_ports()
     # aiohttp caches 1,024 handlers with their applications. Those of earlier tests would add up to
     # millions of objects, and each full garbage collection would pause a test for seconds.
     web_app._cached_build_middleware.cache_clear()  # pyright: ignore[reportPrivateUsage]

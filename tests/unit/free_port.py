@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import os
 import socket
-from collections import deque
 from contextlib import ExitStack, suppress
 from random import Random
 
 PORTS = range(20_000, 32_768)
 """Linux assigns client ports from 32768 up (`ip_local_port_range`), so no client takes these."""
-_RESERVATIONS_MAX = 32
-"""More ports than one test uses."""
-_reservations = deque[int]()
-"""File descriptors, oldest first."""
+_reservations: list[int] = []
+"""File descriptors."""
 
 
 def free_port(candidates: range = PORTS) -> int:
@@ -29,7 +26,11 @@ def free_port(candidates: range = PORTS) -> int:
             for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
                 held.enter_context(socket.socket(type=kind)).bind(("", port))
             _reservations.append(reservation.detach())
-            if len(_reservations) > _RESERVATIONS_MAX:
-                os.close(_reservations.popleft())
             return port
     raise AssertionError("no port is free")
+
+
+def release_ports() -> None:
+    """End the reservations of this process, after a test."""
+    while _reservations:
+        os.close(_reservations.pop())

@@ -207,12 +207,13 @@ async def test_calls_on_one_connection_are_balanced_over_h2_replicas(
     program = find_haproxy()
     assert program
     with socket.create_server((LOOPBACK, 0)) as one, socket.create_server((LOOPBACK, 0)) as other:
+        descriptors = one.fileno(), other.fileno()
+        limit = max(descriptors) + 10  # HAProxy sizes its descriptor table by `maxconn`
         (tmp_path / "h2c").write_text(
-            f"global\n maxconn 10\nfrontend h2c\n mode http\n timeout client 9s\n"
+            f"global\n maxconn {limit}\nfrontend h2c\n mode http\n timeout client 9s\n"
             f" bind fd@{one.fileno()} proto h2\n bind fd@{other.fileno()} proto h2\n"
             " http-request return content-type application/grpc lf-string %[dst_port]\n"
         )
-        descriptors = one.fileno(), other.fileno()
         server = await asyncio.create_subprocess_exec(
             program.path, "-db", "-f", tmp_path / "h2c", pass_fds=descriptors
         )
