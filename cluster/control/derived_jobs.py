@@ -12,9 +12,9 @@ The parent therefore resumes without a client. It also resumes if no node fits t
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
-from cluster.control.slots import stop
+from cluster.control.slots import is_live, should_run, stop
 from cluster.model.service import RestartCondition, ServiceSpec
 from cluster.model.task import Task, TaskState
 from cluster.model.volume import exclusive_sources
@@ -36,6 +36,14 @@ def rival_tasks(snapshot: Snapshot, spec: ServiceSpec) -> Iterator[Task]:
             yield from (
                 t for t in tasks if sources & exclusive_sources(t.spec, other.spec.settings)
             )
+
+
+def is_interrupted(task: Task, rivals: Iterable[Task]) -> bool:
+    """Return whether a task is stopping while one of its `rival_tasks` waits to be assigned.
+
+    The standby of an update must then wait like any other replacement, or the job would never run.
+    """
+    return not should_run(task) and any(is_live(it) and not may_be_running(it) for it in rivals)
 
 
 def interrupt_parent(snapshot: Snapshot, job: ServiceSpec, now: float) -> list[Change]:

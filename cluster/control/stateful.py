@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
 
-from cluster.control.derived_jobs import rival_tasks
+from cluster.control.derived_jobs import is_interrupted, rival_tasks
 from cluster.control.slots import is_live, slots_of
 from cluster.model.container import Mount
 from cluster.model.ids import NodeId, ServiceId
@@ -381,15 +381,19 @@ class StatefulPlacement:
         """Return a task that must end before `task` starts on one of `nodes`, and its node."""
         slot = slot_name(task)
         siblings = self._snapshot.tasks.by_service[task.service].derive(_running_by_slot)
-        sibling = None if task.standby_for else siblings.get(slot)
+        sibling = siblings.get(slot)
+        service = self._snapshot.services.get(task.service)
+        rivals = list(rival_tasks(self._snapshot, service.spec)) if service else []
+        if sibling and task.standby_for and not is_interrupted(sibling[0], rivals):
+            sibling = None
         if found := self._assigned.get(slot) or sibling or self._leftovers.get(slot):
             return found
-        service = self._snapshot.services.get(task.service)
-        for rival in rival_tasks(self._snapshot, service.spec) if service else ():
-            if found := self._assigned.get(slot_name(rival)):
-                return found
+        for rival in rivals:
             if rival.node and may_be_running(rival):
                 return rival, rival.node
+        for rival in rivals:
+            if found := self._assigned.get(slot_name(rival)):
+                return found
         # The service may have been redeployed under another name or in another mode.
         volumes = set(written_volumes(task, service_settings(self._snapshot, task)))
         for other, node in self._leftovers.values():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from cluster.model.task import TaskState
 from cluster.state.volumes import all_bindings, may_be_running
 from tests.unit.control.world import World
 
@@ -35,6 +36,25 @@ def test_parent_pauses_while_its_job_writes_to_its_volume(world: World, end: str
     assert writers(world, f"{APP} image=v2") == ["job@a"]
     assert writers(world, end) == ["app@a"]
     assert [it.owner for it in all_bindings(world.snapshot)] == ["app.1"]
+
+
+@pytest.mark.parametrize("steps", range(6))
+@pytest.mark.parametrize("fits", [True, False])
+@pytest.mark.parametrize("is_job_first", [True, False])
+def test_job_and_update_of_its_parent_both_finish(
+    world: World, steps: int, *, fits: bool, is_job_first: bool
+) -> None:
+    job, update = f"{JOB} volumes=data{'' if fits else ' cpus=99'}", f"{APP} image=v2"
+    world.handle(job if is_job_first else update)
+    for _ in range(steps):
+        world.step()
+    world.handle(update if is_job_first else job)
+    world.handle("run")
+    if fits:
+        assert [it.service_name for it in world.tasks() if may_be_running(it)] == ["job"]
+        assert writers(world, "report job.1#1 complete") == ["app@a"]
+    (task,) = filter(may_be_running, world.tasks())
+    assert (task.spec.image, task.status.state) == ("v2", TaskState.RUNNING)
 
 
 def test_parent_resumes_if_no_node_fits_its_job(world: World) -> None:
