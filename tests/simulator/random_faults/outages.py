@@ -14,14 +14,18 @@ from cluster.model.faults import FaultKind
 from cluster.model.ids import ServiceId
 from cluster.model.problems import Problem
 from cluster.model.task import is_ended
+from cluster.model.thresholds import CHANGE_TIMEOUT_S
 from cluster.state.snapshot import Snapshot
 from tests.simulator.machine import Machine
 from tests.simulator.random_faults.workloads import DB_PORT, WEB_PORT
 from tests.simulator.world import World
 
 NAMED_S = 30.0
-RECOVERY_S = 15.0
-"""Time for which a manager may show no problem at all during an outage older than `NAMED_S`."""
+RECOVERY_S = CHANGE_TIMEOUT_S + 2
+"""Time for which a manager may show no problem at all during an outage older than `NAMED_S`.
+
+The second cause may be an announced restart, which is normal for `CHANGE_TIMEOUT_S`.
+"""
 REQUESTS = 6
 PORTS = {"web": WEB_PORT, "db": DB_PORT}
 
