@@ -268,7 +268,8 @@ def _liveness_problems(
     if node.state is NodeState.DOWN:
         yield _of_node("no-report" if node.id in seen.alive else "node-down", *about)
     elif node.id in lost:
-        yield _of_node("node-unreachable", *about)
+        is_awaited = _is_needed_for_quorum(node, snapshot, seen)
+        yield _of_node("node-unreachable", *about, snapshot.services if is_awaited else ())
     elif node.message == NO_SESSION or (is_settled and node.state is NodeState.UNKNOWN):
         yield _of_node("no-report", *about)
     elif (is_settled or is_long_absent) and node.state is NodeState.DISCONNECTED:
@@ -279,6 +280,14 @@ def _liveness_problems(
         yield _of_node("node-unreachable", *about)  # since before this daemon started
     if is_settled and node.spec.role is Role.MANAGER and node.id not in seen.reachable_managers:
         yield _of_node("manager-unreachable", *about)
+
+
+def _is_needed_for_quorum(node: Node, snapshot: Snapshot, seen: Observations) -> bool:
+    """Return whether a leader waits for a hung manager, so that the state may be outdated."""
+    if seen.lacks_leader or node.id not in seen.reachable_managers:
+        return False
+    managers = sum(it.spec.role is Role.MANAGER for it in snapshot.nodes.values())
+    return 2 * len(seen.reachable_managers - seen.silent) <= managers
 
 
 def _node_problems(

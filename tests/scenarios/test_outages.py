@@ -88,3 +88,21 @@ def test_restarted_manager_names_a_dead_node_while_leaders_change(world: World) 
         time.sleep(1)
     kinds = [it.kind for it in observer.problems() if it.subject == "node w1"]
     assert kinds == ["node-unreachable"]
+
+
+@simulated
+def test_no_service_looks_healthy_while_the_leader_waits_for_a_hung_majority(world: World) -> None:
+    m1, _, m3 = SimulatedCluster.form(world, 3, 0).nodes
+    leader = world.machines["m1"]
+    m1.hivewire("service create -d --name web --constraint node.hostname==m1 nginx")
+    time.sleep(5)
+    world.machines["m2"].pause_daemon()
+    time.sleep(NAMED_S - 2)
+    assert not any(it.services for it in leader.problems())
+    world.machines["m2"].resume_daemon()
+    time.sleep(5)
+    m3.stop_daemon()
+    world.machines["m2"].pause_daemon()
+    time.sleep(NAMED_S - 2)
+    assert leader.is_leader
+    assert [it.subject for it in leader.problems() if it.services] == ["node m2"]
