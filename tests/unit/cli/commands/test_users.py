@@ -15,6 +15,7 @@ from pathlib import Path
 from unittest.mock import AsyncMock
 
 import pytest
+from aiohttp import web
 
 from cluster.api.admin import users
 from cluster.api.admin.metrics import RequestStats
@@ -184,6 +185,9 @@ def revoke_before(site: Site, monkeypatch: pytest.MonkeyPatch, owner: object, st
 
     async def delayed(*arguments: object) -> object:
         monkeypatch.setattr(owner, step, function)
+        for argument in arguments:
+            if isinstance(argument, web.Request):
+                await argument.read()  # a body that arrives later only closes the connection
         async with asyncio.TaskGroup() as group:  # outside the context of ann's request
             group.create_task(site.backend.commit([revocation]), context=Context())
         return await function(*arguments)
@@ -192,7 +196,7 @@ def revoke_before(site: Site, monkeypatch: pytest.MonkeyPatch, owner: object, st
     monkeypatch.setattr("cluster.api.tcp_port.REVOCATION_CHECK_PERIOD_S", 3600.0)
 
 
-async def test_administrator_who_is_revoked_while_sending_the_body_adds_no_user(
+async def test_revoked_administrators_pending_request_adds_no_user(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     body = {"Name": "eve", "Role": "admin", "Expiry": 10**12, "CSR": new_request().csr.decode()}
