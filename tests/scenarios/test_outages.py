@@ -72,7 +72,7 @@ def test_restarted_manager_names_a_dead_node_while_the_leader_is_overloaded(worl
 
 @simulated
 def test_restarted_manager_names_a_dead_node_while_leaders_change(world: World) -> None:
-    """Each new leader waits anew for the node's session."""
+    """Each new leader restarts the wait for the node's session."""
     *managers, w1 = SimulatedCluster.form(world, 3, 1).nodes
     observer = world.machines["m3"]
     time.sleep(NAMED_S)
