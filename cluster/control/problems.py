@@ -19,6 +19,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Network
 
+from cluster.consensus.members import is_majority
 from cluster.control.certificates.acme_certificates import managers_without_dns_hook
 from cluster.control.clock import SKEW_S_MAX
 from cluster.control.ipam.overlaps import overlaps
@@ -287,7 +288,7 @@ def _is_needed_for_quorum(node: Node, snapshot: Snapshot, seen: Observations) ->
     if seen.lacks_leader or node.id not in seen.reachable_managers:
         return False
     managers = sum(it.spec.role is Role.MANAGER for it in snapshot.nodes.values())
-    return 2 * len(seen.reachable_managers - seen.silent) <= managers
+    return not is_majority(len(seen.reachable_managers - seen.silent), managers)
 
 
 def _node_problems(
