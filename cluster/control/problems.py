@@ -111,6 +111,8 @@ class Observations:
     """Whether the state is only a worker's part, as `worker_snapshot` builds it."""
     lacks_leader: bool = False
     reachable_managers: frozenset[str] = frozenset()
+    voter_count: int = 0
+    """The size of the Raft group, which follows a promotion or demotion with a delay."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,7 +271,7 @@ def _liveness_problems(
     if node.state is NodeState.DOWN:
         yield _of_node("no-report" if node.id in seen.alive else "node-down", *about)
     elif node.id in lost:
-        is_awaited = _is_needed_for_quorum(node, snapshot, seen)
+        is_awaited = _is_needed_for_quorum(node, seen)
         yield _of_node("node-unreachable", *about, snapshot.services if is_awaited else ())
     elif node.message == NO_SESSION or (is_settled and node.state is NodeState.UNKNOWN):
         yield _of_node("no-report", *about)
@@ -283,12 +285,11 @@ def _liveness_problems(
         yield _of_node("manager-unreachable", *about)
 
 
-def _is_needed_for_quorum(node: Node, snapshot: Snapshot, seen: Observations) -> bool:
+def _is_needed_for_quorum(node: Node, seen: Observations) -> bool:
     """Return whether a leader waits for a hung manager, so that the state may be outdated."""
     if seen.lacks_leader or node.id not in seen.reachable_managers:
         return False
-    managers = sum(it.spec.role is Role.MANAGER for it in snapshot.nodes.values())
-    return not is_majority(len(seen.reachable_managers - seen.silent), managers)
+    return not is_majority(len(seen.reachable_managers - seen.silent), seen.voter_count)
 
 
 def _node_problems(

@@ -31,6 +31,7 @@ def observe(backend: StoreAndLocal, snapshot: Snapshot) -> Observations:
         is_partial=not snapshot.index,
         lacks_leader=membership.is_manager and raft.leader is None,
         reachable_managers=frozenset(reachable),
+        voter_count=len(raft.reachability),
     )
 
 

@@ -262,3 +262,15 @@ def test_remedy_for_a_broken_tunnel_names_the_port_and_both_nodes(
     (found,) = problems(world, info=info)
     assert f"Allow {port}/udp in both directions between b and a" in found.remedy
     assert (found.node, found.services) == ("b", tuple(world.snapshot.services))
+
+
+@pytest.mark.parametrize(
+    ("managers", "voters", "is_needed"), [("abcd", "abc", False), ("a", "ab", True)]
+)
+def test_quorum_counts_voters_and_not_roles(managers: str, voters: str, *, is_needed: bool) -> None:
+    roles = {name: "manager" if name in managers else "worker" for name in "abcd"}
+    world = world_of(WEB + "\n".join(f"node {name} role={role}" for name, role in roles.items()))
+    (found,) = problems(
+        world, silent=frozenset("b"), reachable_managers=frozenset(voters), voter_count=len(voters)
+    )
+    assert (found.kind, bool(found.services)) == ("node-unreachable", is_needed)
