@@ -109,19 +109,6 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
         raise FailedPreconditionError(error)
 
 
-def check_ingress(spec: ServiceSpec, snapshot: Snapshot) -> None:
-    """Check that an ingress network exists if `spec` publishes ports in ingress mode.
-
-    Raises:
-        FailedPreconditionError: If there is no ingress network. The message is Docker-compatible.
-    """
-    is_needed = any(port.mode is PublishMode.INGRESS for port in spec.ports)
-    if is_needed and not any(n.spec.ingress for n in snapshot.networks.values()):
-        raise FailedPreconditionError(
-            "service needs ingress network, but no ingress network is present"
-        )
-
-
 def _as_what(port: PortSpec, held: tuple[PortSpec, ...]) -> str:
     hosts = {(p.protocol, p.published_port) for p in held if p.mode is PublishMode.HOST}
     is_host = (port.protocol, port.published_port) in hosts

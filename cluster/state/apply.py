@@ -42,15 +42,14 @@ from cluster.model.service import PublishMode, Service, host_ports
 from cluster.model.task import Reason, Task, TaskState, TaskStatus, is_ended
 from cluster.state import changes as c
 from cluster.state.containers import with_container_change
-from cluster.state.guests import guest_ports, merged_guest, standalone_port_error
+from cluster.state.guests import guest_ports, merged_guest
 from cluster.state.https import routing_conflict
 from cluster.state.local_images import changed_copies
 from cluster.state.ports import (
     can_roll_back,
     check_guest_ports,
-    clashing_port,
+    check_service_ports,
     has_lost_port,
-    task_port_error,
 )
 from cluster.state.premises import check_premises
 from cluster.state.secrets_configs import changed_files, check_references
@@ -381,18 +380,7 @@ class SnapshotDraft:
                     "rpc error: code = AlreadyExists desc = name conflicts with an existing "
                     f"object: service {other.spec.name} already exists"
                 )
-        clash = clashing_port(self.snapshot(), service.id, service.spec.ports)
-        if clash is not None:
-            port, holder = clash
-            raise FailedPreconditionError(
-                f"port '{port.published_port}' is already in use by service "
-                f"'{holder.spec.name}' ({holder.id}) as an ingress port"
-            )
-        if error := standalone_port_error(self.snapshot(), service.spec.ports):
-            raise FailedPreconditionError(error)
-        error = task_port_error(self.snapshot(), service.id, service.spec.ports)
-        if error and self.level >= c.PREMISES.level:
-            raise FailedPreconditionError(error)
+        check_service_ports(self.snapshot(), service)
         if conflict := routing_conflict(service.spec, self.snapshot()):
             raise FailedPreconditionError(conflict)
         for attachment in service.spec.task.networks:

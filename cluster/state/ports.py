@@ -8,7 +8,7 @@ from cluster.model.errors import FailedPreconditionError, ForbiddenError
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.labels import PUBLISH_LABEL
 from cluster.model.node import GOSSIP_PORT, Role
-from cluster.model.service import PortSpec, PublishMode, Service
+from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec
 from cluster.model.syntax.host_port import split_host_port
 from cluster.model.task import Task, is_ended, is_standalone, task_name
 from cluster.state.changes import PREMISES, AllocateService, AssignTask, BeginRun
@@ -137,6 +137,20 @@ def _numbers(ports: Iterable[PortSpec]) -> set[tuple[str, int]]:
     return {(it.protocol, it.published_port) for it in ports if it.published_port}
 
 
+def lacks_ingress(snapshot: Snapshot, ports: Iterable[PortSpec]) -> bool:
+    """Return whether one of the ports needs the ingress network, and the cluster has none."""
+    is_needed = any(port.mode is PublishMode.INGRESS for port in ports)
+    return is_needed and not any(network.spec.ingress for network in snapshot.networks.values())
+
+
+def check_ingress(spec: ServiceSpec, snapshot: Snapshot) -> None:
+    """Raise FailedPreconditionError, with Docker's message, if the service `lacks_ingress`."""
+    if lacks_ingress(snapshot, spec.ports):
+        raise FailedPreconditionError(
+            "service needs ingress network, but no ingress network is present"
+        )
+
+
 def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
     """Return whether a service's previous spec can be restored.
 
@@ -148,6 +162,7 @@ def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
         return False
     if snapshot.level >= PREMISES.level and (
         task_port_error(snapshot, service.id, spec.ports)
+        or lacks_ingress(snapshot, spec.ports)
         or _numbers(spec.ports) & cluster_ports(snapshot, trusts_workers=False)
     ):
         return False
@@ -203,10 +218,29 @@ def task_port_error(snapshot: Snapshot, service_id: ServiceId, ports: Iterable[P
     return ""
 
 
+def check_service_ports(snapshot: Snapshot, service: Service) -> None:
+    """Raise FailedPreconditionError unless a new or changed service may publish its ports."""
+    clash = clashing_port(snapshot, service.id, service.spec.ports)
+    if clash is not None:
+        port, holder = clash
+        raise FailedPreconditionError(
+            f"port '{port.published_port}' is already in use by service "
+            f"'{holder.spec.name}' ({holder.id}) as an ingress port"
+        )
+    if error := standalone_port_error(snapshot, service.spec.ports):
+        raise FailedPreconditionError(error)
+    if snapshot.level >= PREMISES.level:
+        if error := task_port_error(snapshot, service.id, service.spec.ports):
+            raise FailedPreconditionError(error)
+        old = snapshot.services.get(service.id)
+        if old is None or old.spec.ports != service.spec.ports:
+            check_ingress(service.spec, snapshot)
+
+
 def check_guest_ports(snapshot: Snapshot, task: Task, ports: tuple[PortSpec, ...]) -> None:
     """Raise ClusterError unless a guest may publish `ports`. This ignores other guests."""
     if any(port.mode is PublishMode.INGRESS for port in ports):
-        _check_ingress(snapshot, task.node)
+        _check_guest_ingress(snapshot, task.node, ports)
         if error := task_port_error(snapshot, task.service, ports):
             raise FailedPreconditionError(error)
         if error := standalone_port_error(snapshot, ports, among=is_container):
@@ -230,13 +264,15 @@ def check_guest_ports(snapshot: Snapshot, task: Task, ports: tuple[PortSpec, ...
             )
 
 
-def _check_ingress(snapshot: Snapshot, node: NodeId | None) -> None:
+def _check_guest_ingress(
+    snapshot: Snapshot, node: NodeId | None, ports: Iterable[PortSpec]
+) -> None:
     if not may_publish(snapshot, node):
         raise ForbiddenError(
             "this worker may not publish ports on other nodes: publish with mode=host, or run "
             f"`hivewire node update --label-add {PUBLISH_LABEL}=true {node}` on a manager"
         )
-    if not any(network.spec.ingress for network in snapshot.networks.values()):
+    if lacks_ingress(snapshot, ports):
         raise FailedPreconditionError(
             "guest needs ingress network, but no ingress network is present"
         )

@@ -38,7 +38,7 @@ from cluster.api.swarm.volume_bindings import (
     split_volume_warnings,
     update_order_warnings,
 )
-from cluster.control.admission import check_ingress, check_ports
+from cluster.control.admission import check_ports
 from cluster.control.constraints import parse_constraints
 from cluster.images.reference import is_same_registry
 from cluster.images.store import ImageStore
@@ -63,6 +63,7 @@ from cluster.model.service import (
 )
 from cluster.model.volume import exclusive_sources
 from cluster.state.changes import ABSENT, PutService
+from cluster.state.ports import check_ingress
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.control.admission import check_ingress, check_ports, validate_network
+from cluster.control.admission import check_ports, validate_network
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId
@@ -13,6 +13,7 @@ from cluster.model.node import Node, NodeDescription, NodeSpec, Role
 from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec, TaskSpec
 from cluster.state.apply import apply
 from cluster.state.changes import PutCluster, PutNetwork, PutNode, PutService
+from cluster.state.ports import check_ingress
 from cluster.state.snapshot import Snapshot
 
 CONSTRAINT = "hivewire.attach.constraint"

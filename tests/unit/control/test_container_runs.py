@@ -51,7 +51,7 @@ WEB = (PortRequest("tcp", 80, 8080, 8080),)
 @pytest.fixture
 def snapshot() -> Snapshot:
     world = World()
-    world.handle("cluster\nnode n1\nnode n2\ndecide")
+    world.handle("cluster\nnode n1\nnode n2\nnetwork ingress ingress=yes\ndecide")
     subnet = SubnetSpec("10.60.0.0/24", aux_addresses={"router": "10.60.0.9"})
     spec = NetworkSpec(
         "shop", attachable=True, subnets=(subnet,), is_dual_stack=True,

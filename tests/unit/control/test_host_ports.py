@@ -9,12 +9,12 @@ import pytest
 from cluster.control.admission import check_ports
 from cluster.control.scheduler.filters import HostPortChooser
 from cluster.model.errors import FailedPreconditionError
-from cluster.model.ids import ServiceId
+from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.node import GOSSIP_PORT
 from cluster.model.service import PortSpec, UpdateState, UpdateStatus
 from cluster.model.task import Task
 from cluster.state.apply import apply
-from cluster.state.changes import PutService, RollBackService
+from cluster.state.changes import DeleteNetwork, PutService, RollBackService
 from cluster.state.ports import TASK_PORTS
 from tests.unit.control.world import World
 
@@ -23,7 +23,7 @@ SERVICE = "service web replicas=3 ports=0:80/tcp/host\nrun"
 
 def one_node() -> World:
     world = World()
-    world.handle("cluster\nnode a")
+    world.handle("cluster\nnode a\nnetwork ingress ingress=yes")
     return world
 
 
@@ -66,6 +66,19 @@ def test_rollback_takes_no_port_that_is_in_use_from_level_2(
     snapshot = replace(world.snapshot, level=level)
     snapshot = apply(snapshot, [update, rollback], snapshot.index + 1)
     assert snapshot.services[front.id].spec == (previous if is_restored else front.spec)
+
+
+def test_service_publishes_no_port_after_the_ingress_network_is_removed() -> None:
+    world = one_node()
+    world.handle("service web ports=8080:80")
+    (published,) = world.snapshot.services.values()
+    web = replace(published, spec=replace(published.spec, ports=()), previous_spec=published.spec)
+    world.apply([PutService(web), DeleteNetwork(NetworkId("ingress"))])
+    status = UpdateStatus(UpdateState.ROLLBACK_STARTED, 0.0, "")
+    world.apply([RollBackService(web.id, status, None)])
+    assert world.snapshot.services[web.id].spec == web.spec
+    with pytest.raises(FailedPreconditionError, match="no ingress network"):
+        world.apply([PutService(published)])
 
 
 def test_ports_of_services_and_of_other_tasks_are_skipped() -> None:

@@ -173,7 +173,9 @@ def test_node_that_gossips_without_a_session_is_told_about_the_control_port(
 
 @pytest.mark.parametrize(("port", "name"), [("8080/tcp", "web"), ("8080/udp", ""), ("443/tcp", "")])
 def test_occupied_port_affects_the_service_that_publishes_it(port: str, name: str) -> None:
-    world = world_of("node a\nservice web ports=8080:80/tcp/ingress\nservice db\nrun")
+    world = world_of(
+        "node a\nnetwork ingress ingress=yes\nservice web ports=8080:80\nservice db\nrun"
+    )
     report(world, "a", Fault(FaultKind.PORT_TAKEN, port))
     (found,) = (it for it in problems(world) if it.kind == FaultKind.PORT_TAKEN)
     services = world.snapshot.services

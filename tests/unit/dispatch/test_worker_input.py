@@ -230,6 +230,7 @@ def initial_state() -> Snapshot:
         ),
         c.PutNetwork(Network(NETWORK, NetworkSpec("shop", attachable=True))),
         c.PutNetwork(Network(SPARE, NetworkSpec("spare", attachable=True, subnets=(SUBNET,)))),
+        c.PutNetwork(Network(NetworkId("z" * 25), NetworkSpec("ingress", ingress=True))),
         c.PutService(
             Service(SERVICE, ServiceSpec("web", ATTACHED, ports=(PortSpec("tcp", 80, 8080),)))
         ),
