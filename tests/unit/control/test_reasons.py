@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from cluster.control.problems import Observations, find_problems
 from cluster.control.scheduler import assign
 from cluster.model.problems import REMEDIES, task_remedy
 from cluster.model.protocol_level import check_features
@@ -20,7 +22,9 @@ from cluster.model.task import (
     is_out_of_memory,
     sanitized_status,
 )
+from cluster.state.apply import apply
 from cluster.state.changes import ReportStatus
+from cluster.state.snapshot import Snapshot
 from tests.unit.control.test_problems import LATER, problems, world_of
 
 WORDS = (
@@ -31,12 +35,19 @@ WORDS = (
 )  # fmt: skip
 
 
+@cache
+def pending_service() -> tuple[Snapshot, float]:
+    """Return a snapshot with one pending task, and a time at which that is a problem."""
+    world = world_of(f"node a\nservice web cpus=9\ndecide\n{LATER}")
+    return world.snapshot, world.now
+
+
 def diagnosis(status: TaskStatus) -> tuple[str, str]:
     """Return the kind and the remedy of the problem of a service whose only task has `status`."""
-    world = world_of(f"node a\nservice web cpus=9\ndecide\n{LATER}")
-    (task,) = world.snapshot.tasks.values()
-    world.apply([ReportStatus(task.id, task.node, status)])
-    (found,) = problems(world)
+    snapshot, now = pending_service()
+    (task,) = snapshot.tasks.values()
+    reported = apply(snapshot, [ReportStatus(task.id, task.node, status)], snapshot.index + 1)
+    (found,) = find_problems(reported, Observations(now))
     return found.kind, found.remedy
 
 
