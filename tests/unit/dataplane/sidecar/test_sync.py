@@ -93,24 +93,27 @@ def some(items: st.SearchStrategy[T]) -> st.SearchStrategy[tuple[T, ...]]:
 
 ADDRESS = st.integers(1, 3).map(IPv4Address("10.0.0.0").__add__)
 TEXT = st.sampled_from("abc")
+BACKENDS = st.sampled_from([(), ROUTE.backends])
+ROUTES = some(st.builds(ProxyRoute, TEXT, BACKENDS, st.just(ProtocolMode.HTTP), TEXT))
+NAMES = some(st.builds(Name, TEXT, some(ADDRESS), st.booleans(), some(ADDRESS)))
+POINTERS = some(st.builds(Pointer, ADDRESS, TEXT))
+SERVICES = some(st.builds(VirtualService, ADDRESS, st.just(())))
 
 
 @st.composite
 def networks(draw: st.DrawFn, base: Network) -> Network:
     return replace(
         base,
-        names=draw(some(st.builds(Name, TEXT, some(ADDRESS), st.booleans(), some(ADDRESS)))),
-        pointers=draw(some(st.builds(Pointer, ADDRESS, TEXT))),
-        services=draw(some(st.builds(VirtualService, ADDRESS, st.just(())))),
+        names=draw(NAMES),
+        pointers=draw(POINTERS),
+        services=draw(SERVICES),
         ipv4_only=draw(st.frozensets(ADDRESS)),
     )
 
 
 @st.composite
 def ports(draw: st.DrawFn) -> ProxyPort:
-    backends = st.sampled_from([(), ROUTE.backends])
-    route = st.builds(ProxyRoute, TEXT, backends, st.just(ProtocolMode.HTTP), TEXT)
-    routes = {it.name: it for it in draw(some(route))}
+    routes = {it.name: it for it in draw(ROUTES)}
     ordered = tuple(routes[name] for name in sorted(routes))
     return ProxyPort(draw(st.integers(1, 2)), ordered, is_listening=draw(st.booleans()))
 
