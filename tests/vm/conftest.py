@@ -95,16 +95,22 @@ def cluster(
 def debian(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Generator[Machine]:
-    """Yield a VM that runs the parametrized Debian release and contains `/hivewire.deb`."""
-    suite = str(request.param)
-    package = _build_package(suite)
+    """Yield a VM that runs the parametrized Debian release and contains `/hivewire.deb`.
+
+    It also has the package's bytecode, so only an upgrade compiles on the emulated CPU.
+    """
+    suite, directory = str(request.param), tmp_path_factory.mktemp("vm")
+    installed, root = directory / "installed", directory / "root"
+    _install_package(suite, installed)
+    subprocess.run(["cp", "-a", systems.fetch(suite), root], check=True)
+    for path in [installed / "hivewire.deb", *installed.glob("usr/lib/hivewire/**/__pycache__")]:
+        os.renames(path, root / path.relative_to(installed))
     kernel = kernels.fetch(kernels.releases()[0])
     lan_port = random.randrange(20000, 60000)
-    machine = Machine(1, tmp_path_factory.mktemp("vm"), lan_port, kernel, systems.fetch(suite))
+    machine = Machine(1, directory, lan_port, kernel, root)
     try:
         machine.power_on()
         machine.wait_until_booted()
-        machine.run(f"cp /host{package} /hivewire.deb")
         yield machine
     finally:
         machine.power_off()
@@ -115,11 +121,16 @@ def installed_system(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Path:
     """Return a Debian root with the package installed on the host, which is faster than in a VM."""
-    suite, root = str(request.param), tmp_path_factory.mktemp("system") / "root"
+    root = tmp_path_factory.mktemp("system") / "root"
+    _install_package(str(request.param), root)
+    return root
+
+
+def _install_package(suite: str, root: Path) -> None:
+    """Create a Debian system at `root`, and install the package from its `/hivewire.deb`."""
     subprocess.run(["cp", "-a", systems.fetch(suite), root], check=True)
     subprocess.run(["cp", _build_package(suite), root / "hivewire.deb"], check=True)
     subprocess.run(["chroot", root, "dpkg", "--install", "/hivewire.deb"], check=True)
-    return root
 
 
 def _build_package(suite: str) -> Path:
