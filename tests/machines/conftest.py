@@ -32,7 +32,7 @@ _PREREQUISITES = (
     Prerequisite("cgroup v2", "mount a cgroup2 file system", succeeds("findmnt -t cgroup2")),
     Prerequisite(
         "a host without hivewire, because the test machines share its files",
-        "run `tests/fresh root machines`",
+        "run `tests/fresh root test-machines`",
         succeeds("test ! -e /usr/lib/hivewire; test ! -e /var/lib/hivewire/node.json"),
     ),
 )
