@@ -108,12 +108,14 @@ async def replica(
         writer.close()
 
     async with await asyncio.start_server(accept, host, ssl=context) as server:
-        yield ProxyBackend(IPv4Address(host), server.sockets[0].getsockname()[1])
-        # Stop accepting, and let connections that were just accepted reach `accept`.
-        asyncio.get_running_loop().remove_reader(server.sockets[0].fileno())
-        for _ in range(_ACCEPT_ITERATIONS):
-            await asyncio.sleep(0)
-        await _close(writers)
+        try:
+            yield ProxyBackend(IPv4Address(host), server.sockets[0].getsockname()[1])
+        finally:  # since Python 3.12, the server waits for its connections
+            # Stop accepting, and let connections that were just accepted reach `accept`.
+            asyncio.get_running_loop().remove_reader(server.sockets[0].fileno())
+            for _ in range(_ACCEPT_ITERATIONS):
+                await asyncio.sleep(0)
+            await _close(writers)
 
 
 async def _close(writers: list[asyncio.StreamWriter]) -> None:

@@ -112,9 +112,10 @@ async def test_retired_proxy_serves_client_that_has_not_sent_its_hello(
         reader, writer = await site.connect_plain()
         assert await ask(await site.connect())  # so the earlier connection was accepted too
         site.proxy.retire()[site.port].close()
-        site.proxy = ProxyClient.start(tmp_path)
         await writer.start_tls(client_context(), server_hostname="app.test")
         assert await ask((reader, writer))
+    # The fixture stops this proxy. On a busy host, its start can take longer than `HELLO_S_MAX`.
+    site.proxy = ProxyClient.start(tmp_path)
 
 
 async def test_connections_survive_change_of_certificate_and_replicas(site: Site) -> None:
