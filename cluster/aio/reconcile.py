@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from cluster.aio.waiting import wait_for_event
-from cluster.model.errors import UnavailableError
+from cluster.model.errors import OutOfSequenceError, UnavailableError
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +87,7 @@ async def _perform(
         return True
     try:
         await perform(actions)
-    except UnavailableError as error:
+    except (UnavailableError, OutOfSequenceError) as error:
         logger.warning(
             "control loop request was rejected, will retry: loop=%s error=%s", name, error
         )

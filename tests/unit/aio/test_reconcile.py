@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from cluster.aio.reconcile import reconcile
-from cluster.model.errors import UnavailableError
+from cluster.model.errors import OutOfSequenceError, UnavailableError
 from tests.unit.virtual_time import virtual
 
 COOLDOWN_S = 0.5
@@ -65,18 +65,19 @@ async def test_loop_skips_cooldown_when_there_are_no_actions() -> None:
     assert workload.observations == [0.0, 1.0, 1.1]
 
 
+@pytest.mark.parametrize("error", [UnavailableError("there is no leader"), OutOfSequenceError()])
 @virtual
-async def test_unavailable_error_is_logged_without_traceback_and_retried(
-    caplog: pytest.LogCaptureFixture,
+async def test_expected_error_is_logged_without_traceback_and_retried(
+    caplog: pytest.LogCaptureFixture, error: Exception
 ) -> None:
     class Refused(_Workload):
         async def _work(self, actions: Sequence[int]) -> None:
             if asyncio.get_running_loop().time() < 1.0:
-                raise UnavailableError("there is no leader")
+                raise error
             await super()._work(actions)
 
     workload = Refused([0.95])
     await workload.run(5.0)
     assert len(workload.done) == 1
     assert [record.exc_info for record in caplog.records] == [None]
-    assert "there is no leader" in caplog.text
+    assert str(error) in caplog.text
