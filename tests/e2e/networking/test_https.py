@@ -107,7 +107,10 @@ def run_on_host_network(api: Api, script: str, *arguments: object) -> str:
     created = json.loads(api.call("POST", "/containers/create", {**body, "Tty": True}))
     path = f"/containers/{created['Id']}"
     api.call("POST", f"{path}/start")
-    api.call("POST", f"{path}/wait")
+    lab.wait_until(
+        "the script has exited",
+        lambda: json.loads(api.call("GET", f"{path}/json"))["State"]["Status"] == "exited",
+    )
     return api.call("GET", f"{path}/logs?stdout=1&stderr=1").decode().strip()
 
 
