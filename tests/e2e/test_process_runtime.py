@@ -263,7 +263,7 @@ async def test_daemon_umask_does_not_hide_files_from_tasks(tmp_path: Path) -> No
 async def test_background_processes_are_killed_when_command_exits(
     runtime: SupervisedRuntime,
 ) -> None:
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(DEADLINE_S):
         ended, lines = await run(runtime, script("(trap '' TERM; sleep 1000) & echo $$; exit 5"))
     assert (ended, lines) == (Exit(5), ["2"])
 
@@ -605,9 +605,9 @@ def test_abandoned_start_does_not_run_later(tmp_path: Path) -> None:
     with control, theirs:
         socket.send_fds(control, [b"\0"], [theirs.fileno()])
     with ours:
-        ours.settimeout(10)
+        ours.settimeout(DEADLINE_S)
         assert ours.recv(100) == b""  # no process holds the other end
-    assert zygote.wait(10) == 0
+    assert zygote.wait(DEADLINE_S) == 0
     assert list(tmp_path.iterdir()) == []
 
 

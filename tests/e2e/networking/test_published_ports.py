@@ -75,7 +75,8 @@ def layout() -> Generator[Layout]:
             add_addresses(lab.daemon_of(made, node), node.address, addresses)
         pair = authority().issue(NAME)
         secret = {"Name": "site", "Data": base64.b64encode(pair.chain + pair.key).decode()}
-        Api(made.socket(made.nodes[0])).call("POST", "/secrets/create", secret)
+        api = Api(made.socket(made.nodes[0]))
+        api.call("POST", "/secrets/create", secret)
         hivewire(
             made, "service", "create", "--detach", "--name=web", "--constraint=node.role==worker",
             *publish("8080:80", "127.0.0.1:8081:80", "198.51.100.0/24:8082:80"),
@@ -85,6 +86,7 @@ def layout() -> Generator[Layout]:
             *(f"--publish=published=8086,target=80,mode=host,protocol={it}" for it in PROTOCOLS),
             f"--publish=target=80,host={NAME},tls=site", *WHOAMI,
         )  # fmt: skip
+        lab.wait_until("the task is running", lambda: api.running("web"))
         yield made
 
 
