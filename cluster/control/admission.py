@@ -22,7 +22,7 @@ from cluster.model.labels import (
 from cluster.model.network import NetworkSpec, SubnetSpec
 from cluster.model.service import PortSpec, PublishMode, ServiceSpec
 from cluster.state.guests import standalone_port_error
-from cluster.state.ports import clashing_port, cluster_ports, task_port_error
+from cluster.state.ports import clashing_port, cluster_port_error, task_port_error
 from cluster.state.snapshot import Snapshot
 
 PREFIX_LENGTH_MAX = 29
@@ -82,7 +82,6 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
         InvalidArgumentError: If the spec publishes a port twice.
         FailedPreconditionError: If another service or the cluster itself uses one of the ports.
     """
-    held = cluster_ports(snapshot, trusts_workers=False)
     seen: set[tuple[str, int]] = set()
     for port in spec.ports:
         key = (port.protocol, port.published_port)
@@ -91,11 +90,8 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
                 f"published port {port.published_port}/{port.protocol} is specified more than once"
             )
         seen.add(key)
-        if key in held:
-            raise FailedPreconditionError(
-                f"port '{port.published_port}' ({port.protocol}) is already in use by the "
-                "nodes of the cluster for internal traffic: publish a different port"
-            )
+    if error := cluster_port_error(snapshot, spec.ports):
+        raise FailedPreconditionError(error)
     if error := standalone_port_error(snapshot, spec.ports):
         raise FailedPreconditionError(error)
     clash = clashing_port(snapshot, service_id, spec.ports)

@@ -47,6 +47,7 @@ from cluster.state.https import routing_conflict
 from cluster.state.local_images import changed_copies
 from cluster.state.ports import (
     can_roll_back,
+    check_encrypted_path_port,
     check_guest_ports,
     check_service_ports,
     has_lost_port,
@@ -342,6 +343,8 @@ class SnapshotDraft:
                 raise ConflictError(f"network with name {other.spec.name} already exists")
             if other.id != network.id and other.spec.ingress and network.spec.ingress:
                 raise ConflictError(f"ingress network ({other.id}) is already present")
+        if network.spec.is_encrypted:
+            check_encrypted_path_port(self.snapshot())
         stamped = replace(network, meta=self._stamp(network.meta))
         self._networks = {**self._networks, network.id: stamped}
 

@@ -43,9 +43,13 @@ def used_ports(snapshot: Snapshot) -> set[tuple[str, int]]:
 
     The host-mode ports of untrusted workers are omitted (see `guests.is_binding`).
     """
+    return cluster_ports(snapshot) | _workload_ports(snapshot)
+
+
+def _workload_ports(snapshot: Snapshot) -> set[tuple[str, int]]:
     held = [port for service in snapshot.services.values() for port in published_ports(service)]
     held += (port for task, port in standalone_ports(snapshot) if is_binding(snapshot, task, port))
-    return cluster_ports(snapshot) | {(port.protocol, port.published_port) for port in held}
+    return {(port.protocol, port.published_port) for port in held}
 
 
 def free_ports(snapshot: Snapshot, protocol: str, numbers: Iterable[int]) -> Iterator[int]:
@@ -163,7 +167,7 @@ def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
     if snapshot.level >= PREMISES.level and (
         task_port_error(snapshot, service.id, spec.ports)
         or lacks_ingress(snapshot, spec.ports)
-        or _numbers(spec.ports) & cluster_ports(snapshot, trusts_workers=False)
+        or cluster_port_error(snapshot, spec.ports)
     ):
         return False
     return (
@@ -195,6 +199,30 @@ def cluster_ports(snapshot: Snapshot, *, trusts_workers: bool = True) -> set[tup
         if node.manager_address:
             held.add(("tcp", split_host_port(node.manager_address)[1]))
     return held
+
+
+def cluster_port_error(snapshot: Snapshot, ports: Iterable[PortSpec]) -> str:
+    """Return an error if a requested port is one of the `cluster_ports`, or an empty string."""
+    held = _numbers(ports) & cluster_ports(snapshot, trusts_workers=False)
+    if not held:
+        return ""
+    protocol, number = min(held)
+    return (
+        f"port '{number}' ({protocol}) is already in use by the nodes of the cluster for "
+        "internal traffic: publish a different port"
+    )
+
+
+def check_encrypted_path_port(snapshot: Snapshot) -> None:
+    """Raise FailedPreconditionError if a first encrypted network would take a published port."""
+    if snapshot.cluster is None or snapshot.level < PREMISES.level:
+        return
+    number = snapshot.cluster.encrypted_path_port
+    if ("udp", number) in _workload_ports(snapshot) - cluster_ports(snapshot, trusts_workers=False):
+        raise FailedPreconditionError(
+            f"encrypted networks need port '{number}' (udp), which a service, container or guest "
+            "publishes: publish a different port there first"
+        )
 
 
 def task_port_error(snapshot: Snapshot, service_id: ServiceId, ports: Iterable[PortSpec]) -> str:
@@ -235,6 +263,8 @@ def check_service_ports(snapshot: Snapshot, service: Service) -> None:
         old = snapshot.services.get(service.id)
         if old is None or old.spec.ports != service.spec.ports:
             check_ingress(service.spec, snapshot)
+            if error := cluster_port_error(snapshot, service.spec.ports):
+                raise FailedPreconditionError(error)
 
 
 def check_guest_ports(snapshot: Snapshot, task: Task, ports: tuple[PortSpec, ...]) -> None:

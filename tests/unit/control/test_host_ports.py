@@ -8,13 +8,15 @@ import pytest
 
 from cluster.control.admission import check_ports
 from cluster.control.scheduler.filters import HostPortChooser
+from cluster.model.cluster import ENCRYPTED_PATH_PORT
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NetworkId, ServiceId
+from cluster.model.network import ENCRYPTED_OPTION, Network, NetworkSpec
 from cluster.model.node import GOSSIP_PORT
 from cluster.model.service import PortSpec, UpdateState, UpdateStatus
 from cluster.model.task import Task
 from cluster.state.apply import apply
-from cluster.state.changes import DeleteNetwork, PutService, RollBackService
+from cluster.state.changes import DeleteNetwork, PutNetwork, PutService, RollBackService
 from cluster.state.ports import TASK_PORTS
 from tests.unit.control.world import World
 
@@ -66,6 +68,25 @@ def test_rollback_takes_no_port_that_is_in_use_from_level_2(
     snapshot = replace(world.snapshot, level=level)
     snapshot = apply(snapshot, [update, rollback], snapshot.index + 1)
     assert snapshot.services[front.id].spec == (previous if is_restored else front.spec)
+
+
+@pytest.mark.parametrize("is_service_first", [True, False])
+def test_wireguard_port_goes_to_only_one_of_a_service_and_a_network_from_level_2(
+    *, is_service_first: bool
+) -> None:
+    world = one_node()
+    before = world.snapshot
+    world.handle(f"service vpn ports={ENCRYPTED_PATH_PORT}:80/udp")
+    (service,) = world.snapshot.services.values()
+    network = Network(NetworkId("safe"), NetworkSpec("safe", options={ENCRYPTED_OPTION: ""}))
+    changes = [PutService(service), PutNetwork(network)]
+    if not is_service_first:
+        changes.reverse()
+    with pytest.raises(FailedPreconditionError, match=f"port '{ENCRYPTED_PATH_PORT}'"):
+        apply(before, changes, before.index + 1)
+    # Managers of 0.4.0 accept both, and both must remain changeable after the upgrade.
+    both = apply(replace(before, level=1), changes, before.index + 1)
+    apply(replace(both, level=2), changes, both.index + 1)
 
 
 def test_service_publishes_no_port_after_the_ingress_network_is_removed() -> None:
