@@ -19,6 +19,16 @@ from cluster.runtime.stats import UsageReader, processes_of, usage_of
 from tests.unit.polling import wait_until
 
 
+@pytest.fixture(autouse=True)
+def hide_other_processes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the host's processes out of the task, whose shim and PID namespace are pytest's.
+
+    On a busy host, measuring the memory of all of them exceeds `READ_TIMEOUT_S`.
+    """
+    own = psutil.Process()
+    monkeypatch.setattr(psutil, "pids", lambda: [own.pid, *(it.pid for it in own.children())])
+
+
 def test_child_process_is_listed_and_measured() -> None:
     with subprocess.Popen(["sleep", "60"]) as child:
         try:
