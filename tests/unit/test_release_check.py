@@ -89,6 +89,12 @@ def test_record_of_a_new_version_has_a_row_for_every_stage(checkout: Path) -> No
     assert results == dict.fromkeys(STAGES, "not run") | {"good": "passed"}
 
 
+def test_record_claims_no_result_of_another_version() -> None:
+    records = (path.read_text() for path in (CHECKOUT / RECORD).parent.glob("*.md"))
+    commits = [commit for text in records for commit in set(re.findall(r"`[0-9a-f]{8}`", text))]
+    assert len(commits) == len(set(commits))
+
+
 def test_each_stage_replaces_only_its_own_row(checkout: Path) -> None:
     assert run_stage(checkout, "bad") == "failed"
     assert run_stage(checkout, "good") == "passed"
