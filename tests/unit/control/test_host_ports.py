@@ -79,7 +79,7 @@ def test_wireguard_port_goes_to_only_one_of_a_service_and_a_network_from_level_2
     world.handle(f"service vpn ports={ENCRYPTED_PATH_PORT}:80/udp")
     (service,) = world.snapshot.services.values()
     network = Network(NetworkId("safe"), NetworkSpec("safe", options={ENCRYPTED_OPTION: ""}))
-    changes = [PutService(service), PutNetwork(network)]
+    changes: list[PutService | PutNetwork] = [PutService(service), PutNetwork(network)]
     if not is_service_first:
         changes.reverse()
     with pytest.raises(FailedPreconditionError, match=f"port '{ENCRYPTED_PATH_PORT}'"):
