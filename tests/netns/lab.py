@@ -90,12 +90,17 @@ class Node:
         made, self.operations = answer.operations - self.operations, answer.operations
         return made
 
-    @contextlib.contextmanager
-    def paused(self) -> Generator[None]:
-        """Suspend the driver process, so that it repairs nothing until the block ends."""
+    @property
+    def pid(self) -> int:
         assert self._running is not None
         pid = self._running[0].pid
         assert pid is not None
+        return pid
+
+    @contextlib.contextmanager
+    def paused(self) -> Generator[None]:
+        """Suspend the driver process, so that it repairs nothing until the block ends."""
+        pid = self.pid
         os.kill(pid, signal.SIGSTOP)
         try:
             yield

@@ -31,6 +31,7 @@ from dataplane.kernel.netlink.codec import (
     pack_message,
     unpack_messages,
 )
+from dataplane.kernel.netlink.port_ids import PID_MASK
 from dataplane.kernel.repairs import BURST
 from dataplane.kernel.rules import confined_nft
 from dataplane.kernel.rules.nftables import LibraryNft
@@ -153,7 +154,8 @@ async def test_writable_sandbox_gets_its_rules_from_the_helper(one: Lab) -> None
             listener.bind((0, _NFTABLES_GROUP))
         await node.apply(after)
         helper, driver = (next(unpack_messages(it.recv(1 << 16))).port for it in (ours, good))
-    assert helper != driver
+    assert driver & PID_MASK == node.pid
+    assert helper & PID_MASK != node.pid
     await one.serve(LATE)
     assert (await tcp_request(one.sandbox(HOSTILE), VIP, TCP_PORT))[0] == LATE.name
     assert await node.apply(after) == 0
