@@ -1,8 +1,7 @@
 """The state of one WireGuard peer: sessions, pending handshake and queued packets (pure).
 
-A peer has up to three sessions. `current` encrypts outgoing packets. `previous` still decrypts late
-ones. `next` results from a handshake that this node responded to, and becomes current once the peer
-has used it.
+The `current` session encrypts outgoing packets. The `previous` ones only decrypt. `next` results
+from a handshake that this node responded to, and becomes current once the peer has used it.
 
 Source: the WireGuard whitepaper, 6; Linux, drivers/net/wireguard/noise.c (`add_new_keypair`).
 """
@@ -39,6 +38,12 @@ from dataplane.wireguard.timers import (
 
 QUEUED_MAX = 128
 """Maximum number of packets queued during a handshake. New packets displace the oldest."""
+PREVIOUS_MAX = 3
+"""Maximum number of sessions that only decrypt.
+
+If both ends initiate at once, each sends with its own session, so a rekey involves up to four.
+Linux keeps one previous session, and then loses the packets of one round trip.
+"""
 REKEY_DELAY_S = 1.0
 """Extra seconds that one of two WireGuard peers waits before it renews their session keys.
 
@@ -133,7 +138,7 @@ class Peer:
         self._shared = shared
         self._address: Address | None = None
         self._cookies = CookieGenerator(desired.key)
-        self._previous: Session | None = None
+        self._previous: list[Session] = []
         self._current: Session | None = None
         self._next: Session | None = None
         self._initiation: Initiation | None = None
@@ -167,9 +172,9 @@ class Peer:
     def close(self) -> None:
         """Discard all session keys, the pending handshake and the queued packets."""
         self._end_initiation()
-        for session in (self._previous, self._current, self._next):
+        for session in (*self._previous, self._current, self._next):
             self._delete_session(session)
-        self._previous = self._current = self._next = None
+        self._previous, self._current, self._next = [], None, None
         self._drop_queue()
 
     def state(self, now: float) -> PeerState:
@@ -221,9 +226,7 @@ class Peer:
         if has_data:
             self.timers.data_received(now)
         if session is self._next:
-            self._delete_session(self._previous)
-            self._previous, self._current, self._next = self._current, session, None
-            self._handshake_at = now
+            self._make_current(session, now)
             self._send_queued(now)
         last_minute = REJECT_AFTER_S - KEEPALIVE_TIMEOUT_S - REKEY_TIMEOUT_S
         if session.is_initiator and now - session.created_at > last_minute:
@@ -250,8 +253,6 @@ class Peer:
         self._address = source
         self.timers.received(now)
         self._delete_session(self._next)
-        self._delete_session(self._previous)
-        self._previous = None
         self._next = self._begin_session(keys, index, now, is_initiator=False)
         self._send_message(message, now)
 
@@ -273,18 +274,11 @@ class Peer:
         self._end_initiation()
         self._address = source
         self.timers.received(now)
-        if self._next is None:
-            self._delete_session(self._previous)
-            self._previous = self._current
-        else:
-            self._delete_session(self._previous)
-            self._delete_session(self._current)
-            self._previous, self._next = self._next, None
-        self._current = self._begin_session(keys, index, now, is_initiator=True)
-        self._handshake_at = now
+        session = self._begin_session(keys, index, now, is_initiator=True)
+        self._make_current(session, now)
         self.timers.handshake_ended()
         if not self._send_queued(now):
-            self._send_encrypted(self._current, _KEEPALIVE, now)  # confirms the session to the peer
+            self._send_encrypted(session, _KEEPALIVE, now)  # confirms the session to the peer
 
     def take_cookie_untrusted(self, reply: bytes, now: float) -> None:
         """Store the cookie from a cookie reply, for use in the next handshake message.
@@ -356,6 +350,15 @@ class Peer:
         self._shared.sessions[index] = (self, session)
         self.timers.session_derived(now)
         return session
+
+    def _make_current(self, session: Session, now: float) -> None:
+        """Send with `session`, and keep the latest of the others that have not expired."""
+        others = [it for it in (*self._previous, self._current, self._next) if it and it != session]
+        self._previous = [it for it in others[-PREVIOUS_MAX:] if it.is_usable(now)]
+        for discarded in set(others).difference(self._previous):
+            self._delete_session(discarded)
+        self._current, self._next = session, None
+        self._handshake_at = now
 
     def _delete_session(self, session: Session | None) -> None:
         if session is not None:

@@ -90,6 +90,25 @@ def test_active_session_is_rekeyed_every_two_minutes_without_loss() -> None:
     assert link.state(one).last_handshake_s_ago is not None
 
 
+@given(st.lists(st.sampled_from([119.9, 120.5, 122.0, 170.0]), min_size=1, max_size=4), st.data())
+def test_packets_in_flight_survive_a_rekey_after_crossed_handshakes(
+    pauses_s: list[float], data: st.DataObject
+) -> None:
+    """Both ends initiate at once, so each then sends with a different session."""
+    link, one, two = connected()
+    sent = 0
+    for pause_s in pauses_s:
+        link.run(pause_s - 1)
+        for is_reply in data.draw(st.lists(st.booleans(), min_size=10, max_size=20)):
+            sender, receiver = (two, one) if is_reply else (one, two)
+            link.send(sender, receiver, b"data")
+            link.run(DELAY_S / 3)
+            sent += 1
+        link.run(1)
+
+    assert len(one.received) + len(two.received) == sent
+
+
 def test_idle_session_sends_nothing_and_recovers_after_expiry() -> None:
     link, one, two = connected()
     link.run(60)
