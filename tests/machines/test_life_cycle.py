@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import itertools
 import json
+import re
 import socket
 import ssl
 import threading
@@ -179,6 +180,8 @@ def test_tutorial_works_from_fresh_servers_to_a_restored_database(world: World) 
         rows = _back_up(world, reader)
         _recover(world, reader)
         assert world.visitor.notes() == rows
+        _recover_after_migration(world, reader)
+        assert world.visitor.notes() == rows
         print(f"{len(rows)} of {len(rows)} rows were restored")  # noqa: T201
         for address in world.visitor.addresses:
             world.visitor.visit(address)
@@ -256,3 +259,15 @@ def _recover(world: World, reader: Walkthrough) -> None:
     reader.run("volume release")
     wait_until("the database runs", reader.poll("service ps"), seconds=180)
     reader.run("job run")
+
+
+def _recover_after_migration(world: World, reader: Walkthrough) -> None:
+    """Restore into empty tables, which a deployment to a new cluster leaves."""
+    world.laptop.run("hivewire exec notes_db -- psql -U postgres -c 'DELETE FROM notes_note'")
+    wait_until(
+        "a backup is refused",
+        lambda: "has no notes" in world.laptop.run("hivewire job run notes_backup 2>&1 || :"),
+    )
+    refusal = world.laptop.run("! hivewire job run notes_restore 2>&1")
+    (remedy,) = re.findall("ALTER SCHEMA .*;", refusal)
+    reader.run(remedy)

@@ -13,6 +13,7 @@ x-restic: &restic
   image: notes-backup
   environment:
     RESTIC_REPOSITORY: ${BACKUP_REPOSITORY:?set BACKUP_REPOSITORY to sftp:USER@HOST:DIRECTORY}
+    SNAPSHOT: ${RESTORE_SNAPSHOT:-latest}
   secrets: [db_password, restic_password, {source: ssh_key, mode: 0400}]
   volumes: ["./known_hosts:/etc/ssh/ssh_known_hosts:ro"]
 
