@@ -140,8 +140,8 @@ class Endpoint:
         if self._tls is None:
             return (
                 f"({error.strerror}). Is the daemon running? Set DOCKER_HOST to select a daemon, "
-                "or create a cluster with `hivewire machine init`. "
-                "`hivewire local status` lists the sockets of a local cluster."
+                "unset it to use your context, or create a cluster with `hivewire machine init`. "
+                "`hivewire local status --dir DIR` lists the sockets of a local cluster."
             )
         if not isinstance(error, ssl.SSLCertVerificationError):
             return (

@@ -26,7 +26,8 @@ _ACME = (
 
 REMEDIES: Mapping[str, str] = {
     Reason.IMAGE: (
-        "Check the image's name and registry. For a private image, deploy with --with-registry-auth"
+        "Check the image's name, and that the node can reach its registry. For a private image, "
+        "deploy with --with-registry-auth"
     ),
     Reason.BIND_SOURCE: (
         "Add a constraint for the node that has the data, and the service label "

@@ -126,7 +126,7 @@ def _check_all(*, is_rootless: bool) -> Iterator[tuple[str, Severity, str]]:
     else:
         text = (
             "memory and CPU limits are not enforced: the daemon cannot create cgroups. Restart it "
-            "as root, with write access to /sys/fs/cgroup"
+            "as root, with write access to /sys/fs/cgroup and its cpu and memory controllers"
         )
         yield "limits", Severity.WARNING, text
     if syscalls.is_clock_synchronized():
