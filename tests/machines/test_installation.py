@@ -114,8 +114,9 @@ def test_machine_is_added_runs_tasks_and_is_removed(site: Site, manager: Host) -
         manager.run(f"hivewire machine rm deployer@{new.address}")
         assert "new" not in nodes(manager)
         assert manager.run("hivewire service ls --format {{.Replicas}}") == "2/2"
-        left = "find /run /usr/bin /usr/lib /var/lib -maxdepth 1 -name 'hivewire*'; nft list tables"
-        assert new.run(left) == ""
+        # `find` would fail on a file that the real host has created below the overlay meanwhile.
+        assert "hivewire" not in new.run("ls /run /usr/bin /usr/lib /var/lib")
+        assert new.run("nft list tables") == ""
         new.run("test ! -L /run/docker.sock; ! grep -s stand-in /usr/bin/docker")
         assert "hw-" not in new.run("ip link")
         assert "nothing to do" in manager.run(f"hivewire machine rm root@{new.address}")
