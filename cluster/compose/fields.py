@@ -5,6 +5,7 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from decimal import Decimal
 
 from cluster.compose.merge import as_list, as_mapping
@@ -97,6 +98,14 @@ def size_bytes(text: str) -> int:
 def nano_cpus(text: str) -> int:
     """Parse a CPU count of a Compose file, or raise `ValueError`."""
     return parse_nano_cpus(re.sub(r"(\.\d{9})\d+", r"\1", _decimals(text)))
+
+
+def fraction(text: str) -> float:
+    """Parse a number from 0 to 1, or raise `ValueError`."""
+    with suppress(ValueError):
+        if 0 <= (value := float(text)) <= 1:
+            return value
+    raise ValueError(f"must be a number from 0 to 1, not {text!r}")
 
 
 def _decimals(text: str) -> str:

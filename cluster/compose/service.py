@@ -17,6 +17,7 @@ from cluster.compose.fields import (
     duration_ns,
     extra_hosts,
     file_name,
+    fraction,
     labels,
     nano_cpus,
     non_empty,
@@ -339,7 +340,7 @@ def _update(node: YamlNode) -> Json:
             Delay=_duration(node.at("delay")),
             FailureAction=node.at("failure_action").text(),
             Monitor=_duration(node.at("monitor")),
-            MaxFailureRatio=0 if ratio.is_null else float(ratio.text()),
+            MaxFailureRatio=0 if ratio.is_null else ratio.read(fraction),
             Order=node.at("order").text(),
         ),
     }

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -26,6 +27,7 @@ from cluster.compose.tree import ComposeError, plain
 from cluster.model.errors import ClusterError, UnimplementedError
 from cluster.model.secret_config import FileKind
 from docs.generate.compose import KeySupport, schema_keys, schema_variants
+from tests.unit.swarm_import.test_bundle import places
 
 FILES = {
     "/s/a.env": "A='a'",
@@ -141,6 +143,17 @@ def test_supported_key_has_an_effect(path: str) -> None:
     except (ComposeError, ClusterError):
         return  # other keys depend on this one
     assert objects != expected
+
+
+@pytest.mark.slow
+def test_malformed_text_in_any_place_is_accepted_or_gets_a_clear_error() -> None:
+    """The schema allows a string for most numbers, so that they can come from variables."""
+    document: object = json.loads(supported_json())
+    for holder, key in places(document):
+        original, holder[key] = holder[key], "10%"
+        with suppress(ComposeError, ClusterError):
+            deploy(document)
+        holder[key] = original
 
 
 @pytest.mark.parametrize("path", paths(KeySupport.IGNORED))
