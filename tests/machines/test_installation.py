@@ -245,18 +245,25 @@ def test_machine_add_upgrades_node_with_newer_package(
     python = manager.run("python3 -V").split()[1].rpartition(".")[0]
     package = previous_release.build_package(tmp_path / "old", python)
     shutil.copy(package, f"/proc/{manager.pid}/root/root/old.deb")
-    with site.host("old") as old:
-        add = f"hivewire machine add {old.address} --package"
-        assert f"installed {previous_release.RELEASE}" in manager.run(f"{add} /root/old.deb")
-        manager.run(f"hivewire service create --name kept --constraint node.hostname==old {WEB}")
-        tasks = manager.run("hivewire service ps -q kept")
+    with site.host("elder") as elder, site.host("old") as old:
+        add = f"machine add {old.address} --package"
+        refusal = manager.run(f"hivewire {add} /root/old.deb", status=1)
+        assert f"installed {previous_release.RELEASE}" in refusal
+        assert "upgrade the node" in refusal
+
+        # Only a cluster that still has the old protocol level admits the node.
+        shutil.copy(package, f"/proc/{elder.pid}/root/root/old.deb")
+        elder.run("apt-get install -y --no-install-recommends /root/old.deb; hivewire swarm init")
+        client = f"hivewire --host ssh://{elder.address}"
+        manager.run(f"{client} {add} /root/old.deb")
+        elder.run(f"hivewire service create --name kept --constraint node.hostname==old {WEB}")
+        tasks = elder.run("hivewire service ps -q kept")
         command = "hivewire exec kept -- echo hello"
-        assert manager.run(command) == "hello"
-        assert "upgraded" in manager.run(f"{add} {PACKAGES}")
-        assert manager.run(command) == "hello"
-        assert manager.run("hivewire service ps -q kept") == tasks
-        assert "downgraded" in manager.run(f"{add} /root/old.deb", status=1)
-        manager.run(f"hivewire service rm kept; hivewire machine rm {old.address}")
+        assert elder.run(command) == "hello"
+        assert "upgraded" in manager.run(f"{client} {add} {PACKAGES}")
+        assert elder.run(command) == "hello"
+        assert elder.run("hivewire service ps -q kept") == tasks
+        assert "downgraded" in manager.run(f"{client} {add} /root/old.deb", status=1)
 
 
 @pytest.mark.thorough
