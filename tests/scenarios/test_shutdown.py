@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable
 
@@ -12,7 +13,10 @@ from tests.clusters.scenario import (
     AnyLab,
     lab_scenario,
 )
+from tests.clusters.simulated import SimulatedCluster
 from tests.e2e.lab import leader, wait_until
+from tests.simulator.launcher import simulated
+from tests.simulator.world import World
 from tests.support.recovery import assert_recovered
 
 PORT = 8080
@@ -75,6 +79,23 @@ def test_last_replicas_move_before_their_node_stops(lab: AnyLab) -> None:
     wait_until_back(lab, m1, m2)
     m1.docker("service rm pair")
     assert_recovered(lab)
+
+
+@simulated
+def test_last_replicas_move_although_the_manager_responds_late(world: World) -> None:
+    lab = SimulatedCluster.form(world, 1, 2)
+    m1, w1, w2 = lab.nodes
+    with lab.scheduling_only_on("w1"):
+        lab.create_web(2)
+
+    async def stall() -> None:
+        with m1.daemon_hung():
+            await asyncio.sleep(20)
+
+    with w2.assert_no_outage():
+        world.start(stall())
+        w1.shut_down()
+        assert "w1" not in placement(m1, "web", 2)
 
 
 @pytest.mark.slow

@@ -51,11 +51,13 @@ class ShutdownState:
     """The progress of a shutdown, which the successive members of one daemon share."""
 
     has_begun: bool = False
+    had_session: bool = False
+    """Whether a manager was connected at the beginning. If so, its silence may be only a delay."""
     stops_tasks: bool = False
 
     def clear(self) -> None:
         """Let the next member start as a normal node."""
-        self.has_begun = self.stops_tasks = False
+        self.has_begun = self.had_session = self.stops_tasks = False
 
 
 class ShutdownCoordinator:
@@ -119,7 +121,7 @@ class ShutdownCoordinator:
         hook_handover_s = agent.floating.hook_handover_s
         if not self._state.has_begun:
             logger.info("preparing for shutdown")
-            self._state.has_begun = True
+            self._state.has_begun, self._state.had_session = True, self._has_session()
             agent.readiness.begin_stop()
             await agent.client.disconnect()  # the description is sent when a session begins
         if not await self._wait(self._is_announced, MANAGER_TIMEOUT_S):
@@ -154,6 +156,9 @@ class ShutdownCoordinator:
         self._agent.tasks.cancel_shutdown()
         await self._agent.client.disconnect()
 
+    def _has_session(self) -> bool:
+        return self._agent.client.stats().manager is not None
+
     def _is_announced(self) -> bool:
         return any(it.id == self._node and it.is_shutting_down for it in self._agent.info.nodes)
 
@@ -167,7 +172,7 @@ class ShutdownCoordinator:
 
     def _awaits_move(self) -> bool:
         tasks = self._agent.tasks
-        has_manager = self._agent.client.stats().manager is not None or self._is_announced()
+        has_manager = self._state.had_session or self._has_session() or self._is_announced()
         return bool(has_manager and self._remaining_nodes() and tasks.has_last_replica)
 
     async def _divert_traffic(self, hook_handover_s: float) -> None:
