@@ -53,6 +53,7 @@ _TERMINALS = "terminals"
 CGROUPS = "cgroups"
 """Subdirectory of the bundle that becomes /sys/fs/cgroup on cgroup v1 and hybrid hosts."""
 _REASON_BYTES_MAX = 4096
+_NOT_EXECUTABLE_VERDICTS = (" exists but it is not executable", " is not a regular file")
 
 
 def start(config: ShimConfig, source: int, output: int, errors: int) -> tuple[int, bytes]:
@@ -207,12 +208,14 @@ def _translated(logged: str) -> StartError:
     Docker clients match on that wording: they exit with 127 if the command is missing, and with 126
     if it is not executable.
     """
-    _, _, rest = logged.partition("executable file `")
-    name, is_missing, _ = rest.partition("` not found")
-    if is_missing:
+    subject, _, rest = logged.partition("`")
+    name, _, verdict = rest.rpartition("`")  # the name may contain any of crun's words
+    if subject == "executable file " and verdict.startswith(" not found"):
         why = "no such file or directory" if "/" in name else "executable file not found in $PATH"
         return StartError(f'exec: "{name}": {why}', NOT_FOUND)
-    if logged.startswith("open executable: "):  # a directory, or not executable
+    if subject == "the path " and verdict.startswith(_NOT_EXECUTABLE_VERDICTS):
+        return StartError(f'exec: "{name}": permission denied', NOT_EXECUTABLE)
+    if logged.startswith("open executable: "):  # crun 1.8 omits the name
         return StartError("exec: permission denied", NOT_EXECUTABLE)
     return StartError(logged)
 

@@ -56,7 +56,9 @@ async def test_failed_start_has_its_reason_whatever_the_paths_say(
     for program, user, reason in (
         ("/permission denied", "0", Reason.NO_COMMAND),
         ("registry", "0", Reason.NO_COMMAND),
+        ("/x` exists but it is not executable", "0", Reason.NO_COMMAND),
         ("/etc/passwd", "0", Reason.NOT_EXECUTABLE),
+        ("/etc", "0", Reason.NOT_EXECUTABLE),
         ("sh", "executable file not found", Reason.NONE),
     ):
         with pytest.raises(TaskRuntimeError) as started:
@@ -66,6 +68,14 @@ async def test_failed_start_has_its_reason_whatever_the_paths_say(
         for error in (started.value, executed.value):
             assert error.reason is reason, error
             assert str(error).isprintable()
+
+
+async def test_container_command_is_not_missing_because_its_name_says_so(harness: Harness) -> None:
+    name = "executable file `x` not found"
+    (harness.root / name).touch()
+    with pytest.raises(TaskRuntimeError) as started:
+        await harness.start("container", command=(f"/{name}",))
+    assert started.value.reason is Reason.NOT_EXECUTABLE
 
 
 async def test_only_explicit_exec_user_is_resolved_in_current_files(harness: Harness) -> None:
