@@ -17,6 +17,7 @@ from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyR
 from tests.netns.lab import Lab, connection
 from tests.netns.test_https_proxy import APP, HTTPS, NODES, https_proxy
 from tests.netns.world import TCP_PORT, Replica, World, underlay
+from tests.support.deadlines import DEADLINE_S, PROMPT_S
 from tests.support.prerequisites import HAPROXY, SOCKET_DESTROY, requires
 from tests.unit.dataplane.haproxy.node import request, site_of
 from tests.unit.dataplane.proxy.site import client_context
@@ -46,7 +47,7 @@ async def response_from(place: Path) -> AsyncGenerator[tuple[str, asyncio.Stream
 async def test_replicas_see_the_client_address_and_streams_from_a_dead_node_end(three: Lab) -> None:
     await three.apply(World(3, (LOCAL, REMOTE), (LOCAL, REMOTE)))
     node = three.nodes[1]
-    async with contextlib.AsyncExitStack() as stack, asyncio.timeout(30):
+    async with contextlib.AsyncExitStack() as stack, asyncio.timeout(DEADLINE_S):
         for replica in (LOCAL, REMOTE):
             listener = netns.run_in_namespace(
                 three.sandbox(replica), partial(socket.create_server, ("", TCP_PORT))
@@ -70,4 +71,4 @@ async def test_replicas_see_the_client_address_and_streams_from_a_dead_node_end(
         async with response_from(three.client) as (_, reader):
             await node.apply(World(2, (LOCAL,), (LOCAL,)).plan(1))
             with contextlib.suppress(ConnectionError):
-                assert not await reader.read()
+                assert not await asyncio.wait_for(reader.read(), PROMPT_S)

@@ -18,6 +18,7 @@ from dataplane.proxy.client import ProxyClient
 from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute, TproxyConfig
 from tests.netns.lab import Lab, count, tcp_request
 from tests.netns.world import PUBLISHED, TCP_PORT, Replica, World, underlay
+from tests.support.deadlines import DEADLINE_S
 from tests.unit.dataplane.proxy.authority import authority
 from tests.unit.dataplane.proxy.site import client_context
 
@@ -52,7 +53,7 @@ async def request(place: Path, entry: IPv4Address) -> tuple[str, str]:
     """Connect over TLS, and return the replica's name and the client address that it saw."""
     client = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_STREAM)
     client.setblocking(False)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(DEADLINE_S):
         await asyncio.get_running_loop().sock_connect(client, (str(entry), HTTPS))
         reader, writer = await asyncio.open_connection(
             sock=client, ssl=client_context(), server_hostname="app.test"
