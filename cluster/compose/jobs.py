@@ -11,9 +11,8 @@ from cluster.compose.job_policies import POLICY_LABELS, policies_in
 from cluster.compose.merge import as_mapping
 from cluster.compose.project import Project
 from cluster.compose.tree import Problems, YamlNode
-from cluster.model.label_names import SCHEDULE_LABEL
+from cluster.model.label_names import MANUAL, SCHEDULE_LABEL
 from cluster.model.labels import MISSED_RUNS_LABEL, TIMEZONE_LABEL
-from cluster.model.syntax.schedule import MANUAL
 
 _LABELS = {"cron": SCHEDULE_LABEL, "timezone": TIMEZONE_LABEL, "missed_fires": MISSED_RUNS_LABEL}
 _SERVICE_KEYS = (

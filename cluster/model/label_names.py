@@ -8,6 +8,8 @@ from __future__ import annotations
 DEVICES_LABEL = "hivewire.devices"
 HTTPS_LABEL = "hivewire.https"
 SCHEDULE_LABEL = "hivewire.schedule"
+MANUAL = "manual"
+"""Value of `SCHEDULE_LABEL` for a job that runs only on request."""
 STACK_LABEL = "com.docker.stack.namespace"
 """The label by which both Docker's client and hivewire identify the objects of a stack."""
 ZONE_LABEL = "zone"

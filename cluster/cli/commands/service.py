@@ -33,12 +33,12 @@ from cluster.cli.terminal.output import (
     with_problems,
 )
 from cluster.cli.terminal.progress import POLL_PERIOD_S, wait_until_converged
-from cluster.cli.terminal.service_status import is_scheduled
 from cluster.cli.terminal.target import find_task
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError, for_each
 from cluster.client.json_object import JsonObject
+from cluster.model.label_names import MANUAL, SCHEDULE_LABEL
 
 _HEADERS = {
     "ID": "ID", "Name": "NAME", "Mode": "MODE", "Replicas": "REPLICAS", "Image": "IMAGE",
@@ -99,8 +99,8 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
     desired = item.number("ServiceStatus.DesiredTasks")
     per_node = item.number("Spec.TaskTemplate.Placement.MaxReplicas")
     note = f" (max {per_node} per node)" if per_node else ""
-    if is_scheduled(item):
-        note = " (scheduled)"
+    if schedule := item.fields("Spec.Labels").get(SCHEDULE_LABEL):
+        note = " (manual)" if schedule == MANUAL else " (scheduled)"
     elif mode_of(item).endswith("job"):
         done = item.number("ServiceStatus.CompletedTasks")
         total = item.number("Spec.Mode.ReplicatedJob.TotalCompletions") or done + desired

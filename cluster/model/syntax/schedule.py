@@ -13,10 +13,9 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from cronsim import CronSim, CronSimError
 
+from cluster.model.label_names import MANUAL
 from cluster.model.syntax.label_values import Syntax
 
-MANUAL = "manual"
-"""The schedule of a job that runs only on request."""
 _FIELDS = 5
 """cronsim also accepts six fields, and reads the first one as seconds."""
 _SHORTHANDS = {

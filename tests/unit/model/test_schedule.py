@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.model.syntax.schedule import MANUAL, SCHEDULE, TIMEZONE, due_times
+from cluster.model.label_names import MANUAL
+from cluster.model.syntax.schedule import SCHEDULE, TIMEZONE, due_times
 
 
 def due_after(start: str, schedule: str) -> list[str]:

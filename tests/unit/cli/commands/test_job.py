@@ -63,6 +63,12 @@ async def test_run_prints_the_output_and_exits_with_the_code_of_the_command(
     assert (await run(shell, "job logs --last j")).count("hello") == 1
 
 
+async def test_paused_job_is_not_listed_as_scheduled(shell: Shell) -> None:
+    await run(shell, f"{CREATE} -l hivewire.schedule=@daily host true")
+    await run(shell, "service update --detach --label-add hivewire.schedule=manual j")
+    assert await run(shell, "service ls --format {{.Replicas}}") == "0/0 (manual)\n"
+
+
 async def test_run_prints_the_exact_output_or_fails(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
