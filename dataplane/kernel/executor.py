@@ -48,8 +48,6 @@ _OnSandbox = (
 )
 _Flush = diff.FlushFlows | diff.FlushRemovedBackends | diff.FlushUnbalanced
 _GONE = (errno.ENOENT,)
-_UNSUPPORTED = (errno.EINVAL, errno.EOPNOTSUPP)
-"""Error numbers from kernels that can list conntrack entries by filter but not delete by filter."""
 SUBJECTS: dict[type[diff.Operation], str] = {
     diff.CreateBase: "gateway and ingress devices",
     diff.RemoveBase: "gateway and ingress devices",
@@ -366,23 +364,12 @@ class Executor:
     def _flush(self, operation: diff.FlushFlows) -> None:
         def flush() -> None:
             with Channel(NETLINK_NETFILTER) as channel:
-                # Each flush scans the host's whole conntrack table, so skip those that cannot
-                # match.
-                flows = [f for f in operation.flows if f.protocol is not Protocol.UDP]
-                datagrams = {f for f in operation.flows if f.protocol is Protocol.UDP}
-                for family in {family_of(flow.backend) for flow in datagrams}:
+                for family in {family_of(flow.backend) for flow in operation.flows}:
+                    flows = {it for it in operation.flows if family_of(it.backend) == family}
+                    # Each flush scans the host's whole table, so skip those that cannot match.
                     if _is_empty(channel, nft.DATAGRAMS, family):
-                        continue
-                    if len(datagrams) <= conntrack.SCANS_MAX:
-                        flows += (f for f in datagrams if family_of(f.backend) == family)
-                        continue
-                    entries = channel.dump(conntrack.list_datagrams(family))
-                    stale = (e for e in entries if conntrack.matches_datagram(e, datagrams))
-                    channel.request(*map(conntrack.delete, stale), ignore=_GONE)
-                    self.flushed_flows += 1
-                for flow in flows:
-                    _flush_flow(channel, flow)
-                self.flushed_flows += len(flows)
+                        flows = {it for it in flows if it.protocol is not Protocol.UDP}
+                    self.flushed_flows += resets.flush_flows(channel, flows)
 
         run_in_namespace(self._sandbox_path(operation.sandbox), flush)
 
@@ -402,16 +389,6 @@ class Executor:
 
     def _sandbox_path(self, sandbox: str | None) -> Path | None:
         return None if sandbox is None else names.sandbox_path(self._directory, sandbox)
-
-
-def _flush_flow(channel: Channel, flow: diff.ConntrackFilter) -> None:
-    try:
-        channel.request(conntrack.flush(flow))
-    except OSError as error:
-        if error.errno not in _UNSUPPORTED:
-            raise
-        entries = channel.dump(conntrack.list_entries(flow))
-        channel.request(*map(conntrack.delete, entries), ignore=_GONE)
 
 
 def _is_needless(channel: Channel, operation: _Flush) -> bool:

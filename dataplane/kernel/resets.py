@@ -35,6 +35,8 @@ from dataplane.kernel.netlink.rtnetlink import family_of
 from dataplane.kernel.rules.family import node_families
 from dataplane.plan import Protocol
 
+_UNSUPPORTED = (errno.EINVAL, errno.EOPNOTSUPP)
+"""Error numbers from kernels that can list conntrack entries by filter but not delete by filter."""
 _SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 20, 21
 _SOCKET_ID = struct.Struct("!BB6xHH16s16s4x")
 """Layout of `inet_diag_req_v2` without its final field, the socket's cookie."""
@@ -50,15 +52,33 @@ _TCP_HEADER = struct.Struct("!HH8xH2xH2x")
 _OFFSET_AND_ACK = 0x5010
 
 
-def reset_flows(flows: Iterable[ConntrackFilter]) -> None:
+def reset_flows(flows: Collection[ConntrackFilter]) -> None:
     """Reset the current namespace's connections to the backends of `flows`.
 
     Raises:
         OSError: If conntrack entries cannot be listed or deleted.
     """
     with Channel(NETLINK_NETFILTER) as channel:
-        for flow in flows:
-            _reset(channel, channel.dump(conntrack.list_entries(flow)))
+        _reset(channel, _list_flows(channel, flows))
+
+
+def flush_flows(channel: Channel, flows: Collection[ConntrackFilter]) -> int:
+    """Delete the conntrack entries of `flows` without a reset, and return the number of flushes.
+
+    Raises:
+        OSError: If conntrack entries cannot be listed or deleted.
+    """
+    if conntrack.can_filter(flows):
+        try:
+            for flow in flows:
+                channel.request(conntrack.flush(flow))
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+        else:
+            return len(flows)
+    channel.request(*map(conntrack.delete, _list_flows(channel, flows)), ignore=(errno.ENOENT,))
+    return 1
 
 
 def reset_subnets(subnets: Collection[Prefix]) -> None:
@@ -150,6 +170,18 @@ def reclaim_ports(operation: ReclaimPorts) -> None:
                 if is_stale:
                     stale.append(entry)
             channel.request(*map(conntrack.delete, stale), ignore=(errno.ENOENT,))
+
+
+def _list_flows(channel: Channel, flows: Collection[ConntrackFilter]) -> list[Received]:
+    """Return the conntrack entries that `flows` select."""
+    selected, backends = set(flows), {flow.backend.packed for flow in flows}
+    return [
+        entry
+        for request in conntrack.list_candidates(flows)
+        for entry in channel.dump(request)
+        if any(backend in entry.body for backend in backends)  # much cheaper than parsing
+        and conntrack.matches(entry, selected)
+    ]
 
 
 def _list_ports(

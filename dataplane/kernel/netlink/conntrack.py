@@ -5,13 +5,16 @@ single request deletes all entries that match a filter (`CTA_FILTER`). Older ker
 request instead of flushing the whole table. There, the entries are listed with the same filter
 (Linux 5.8) and deleted individually by tuple and ID.
 
+Invariant: no filter contains an IPv6 address. Many kernels, including 6.18.44, invert its
+comparison in `ctnetlink_filter_match_tuple`, and so select the entries of all other addresses.
+
 Source: linux/netfilter/nfnetlink_conntrack.h, net/netfilter/nf_conntrack_netlink.c.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from enum import Enum
@@ -50,6 +53,7 @@ _MATCH_PROTO_DST_PORT = 32
 _HEADER = struct.Struct("=BB2x")
 """Layout of `nfgenmsg`: address family and version."""
 _NUMBERS = {Protocol.TCP: 6, Protocol.UDP: 17, Protocol.SCTP: 132}
+_PROTOCOLS = {number: protocol for protocol, number in _NUMBERS.items()}
 _CTA_PROTOINFO, _CTA_PROTOINFO_TCP, _CTA_PROTOINFO_TCP_STATE = 4, 1, 1
 _OPEN_TCP_STATES = (b"\x03", b"\x04", b"\x05")
 """The conntrack TCP states ESTABLISHED, FIN_WAIT and CLOSE_WAIT."""
@@ -97,19 +101,29 @@ def read_count(response: Received) -> int:
     return int.from_bytes(found[_CTA_STATS_GLOBAL_ENTRIES], "big")
 
 
+def can_filter(flows: Collection[ConntrackFilter]) -> bool:
+    """Return whether the kernel selects the entries of `flows` correctly, and cheaply enough."""
+    return len(flows) <= SCANS_MAX and all(family_of(it.backend) == AF_INET for it in flows)
+
+
 def flush(flow: ConntrackFilter) -> Message:
-    """Build a request that deletes all conntrack entries matching `flow`, if there are any."""
+    """Build a request that deletes the entries of an IPv4 flow, if there are any."""
     # With header version 0, the kernel ignores the address family and thus the addresses.
-    return Message(_DELETE, 0, _HEADER.pack(family_of(flow.backend), 1) + _filter(flow))
+    return Message(_DELETE, 0, _HEADER.pack(AF_INET, 1) + _filter(flow))
 
 
-def list_entries(flow: ConntrackFilter) -> Message:
-    """Build a dump request for the conntrack entries that match `flow`."""
-    return Message(_LIST, 0, _HEADER.pack(family_of(flow.backend), 0) + _filter(flow))
+def list_candidates(flows: Collection[ConntrackFilter]) -> list[Message]:
+    """Build dump requests for at least the entries of `flows`. Check each with `matches`."""
+    if can_filter(flows):
+        return [Message(_LIST, 0, _HEADER.pack(AF_INET, 0) + _filter(flow)) for flow in flows]
+    return [
+        list_all(family) if protocol is None else list_protocol(protocol, family)
+        for family, protocol in {(family_of(flow.backend), flow.protocol) for flow in flows}
+    ]
 
 
 def _filter(flow: ConntrackFilter) -> bytes:
-    source, destination = _CTA_IP[family_of(flow.backend)]
+    source, destination = _CTA_IP[AF_INET]
     reply_flags = _MATCH_IP_SRC
     reply = [nested(_CTA_TUPLE_IP, attribute(source, flow.backend.packed))]
     if flow.protocol is not None:
@@ -215,13 +229,13 @@ def is_unbalanced(entry: Received, operation: FlushUnbalanced) -> bool:
     return is_selected and flow.backend in {flow.destination, *REJECT_ADDRESSES}
 
 
-def matches_datagram(entry: Received, flows: AbstractSet[ConntrackFilter]) -> bool:
-    """Return whether one of the UDP filters in `flows` selects a UDP conntrack entry."""
-    it = read_connection(entry)
+def matches(entry: Received, flows: AbstractSet[ConntrackFilter]) -> bool:
+    """Return whether one of the filters in `flows` selects an entry."""
+    it, protocol = read_connection(entry), _PROTOCOLS.get(protocol_number(entry))
     return any(
-        ConntrackFilter(it.backend, vip, Protocol.UDP, port) in flows
+        ConntrackFilter(it.backend, vip, *transport) in flows
         for vip in (None, it.destination)
-        for port in (None, it.backend_port)
+        for transport in ((None, None), (protocol, None), (protocol, it.backend_port))
     )
 
 

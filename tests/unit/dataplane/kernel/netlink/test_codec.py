@@ -6,8 +6,9 @@ import contextlib
 import socket
 import struct
 from collections.abc import Callable
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -194,3 +195,12 @@ def test_conntrack_flush_filters_on_every_flow_field() -> None:
     assert unpack_attributes(reply[1]) == {1: bytes([10, 0, 0, 1])}
     assert unpack_attributes(reply[2]) == {1: b"\x11", 2: b"\x00\x35"}
     assert {kind: number(value) for kind, value in flags.items()} == {1: 2, 2: 1 | 8 | 16}
+
+
+@pytest.mark.parametrize("protocol", [None, *Protocol])
+def test_kernel_never_compares_the_ipv6_address_of_a_flow(protocol: Protocol | None) -> None:
+    """The network tests notice this only on a kernel that inverts the comparison."""
+    flow = ConntrackFilter(IPv6Address("fd00::1"), None, protocol)
+    assert not conntrack.can_filter([flow])
+    (request,) = conntrack.list_candidates([flow])
+    assert flow.backend.packed not in request.body
