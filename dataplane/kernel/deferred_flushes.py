@@ -9,6 +9,7 @@ priority, because a client is waiting for a reply.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from ipaddress import IPv6Address
 
 from dataplane.diff import (
     ConntrackFilter,
@@ -88,11 +89,17 @@ class DeferredFlushes:
 
         Flushes for UDP flows that began before their service had a backend come first, because a
         client is waiting. Flushes for connections to removed backends follow, one flow per call.
+        A sandbox's IPv6 flows are returned together, because each call lists all its IPv6 entries.
         """
         if self._unbalanced:
             return self._unbalanced.pop(next(iter(self._unbalanced)))
         if not self._flows:
             return None
         name, flow = next(iter(self._flows))
-        del self._flows[name, flow]
-        return FlushRemovedBackends(name, (flow,))
+        flows: tuple[ConntrackFilter, ...] = (flow,)
+        if isinstance(flow.backend, IPv6Address):
+            in_sandbox = (it for sandbox, it in self._flows if sandbox == name)
+            flows = tuple(it for it in in_sandbox if isinstance(it.backend, IPv6Address))
+        for taken in flows:
+            del self._flows[name, taken]
+        return FlushRemovedBackends(name, flows)

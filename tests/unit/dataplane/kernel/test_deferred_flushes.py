@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from ipaddress import IPv6Address
 
 from dataplane.diff import ConntrackFilter, FlushRemovedBackends, FlushUnbalanced
 from dataplane.kernel.deferred_flushes import DEFERRED_MAX, DeferredFlushes
@@ -67,3 +68,15 @@ def test_oldest_flushes_are_dropped_and_counted_when_queue_is_full() -> None:
 
     assert (len(queue), queue.dropped) == (DEFERRED_MAX, 2)
     assert queue.take() == FlushRemovedBackends(CLIENT.name, flows[2:3])
+
+
+def test_ipv6_flows_of_a_sandbox_share_one_scan() -> None:
+    queue = DeferredFlushes()
+    first, second = (ConntrackFilter(IPv6Address(it)) for it in ("fd00::1", "fd00::2"))
+    flushes = [FlushRemovedBackends(it.name, (first, FLOW, second)) for it in (A, CLIENT)]
+    queue.add(flushes, WITHOUT_B)
+    assert list(iter(queue.take, None)) == [
+        FlushRemovedBackends(it.name, flows)
+        for it in (A, CLIENT)
+        for flows in ((first, second), (FLOW,))
+    ]
