@@ -103,7 +103,9 @@ def read_count(response: Received) -> int:
 
 def can_filter(flows: Collection[ConntrackFilter]) -> bool:
     """Return whether the kernel selects the entries of `flows` correctly, and cheaply enough."""
-    return len(flows) <= SCANS_MAX and all(family_of(it.backend) == AF_INET for it in flows)
+    has_ipv6 = any(family_of(it.backend) == AF_INET6 for it in flows)
+    has_sctp = any(it.protocol is Protocol.SCTP for it in flows)  # the kernel ignores its ports
+    return len(flows) <= SCANS_MAX and not has_ipv6 and not has_sctp
 
 
 def flush(flow: ConntrackFilter) -> Message:

@@ -204,3 +204,9 @@ def test_kernel_never_compares_the_ipv6_address_of_a_flow(protocol: Protocol | N
     assert not conntrack.can_filter([flow])
     (request,) = conntrack.list_candidates([flow])
     assert flow.backend.packed not in request.body
+
+
+def test_kernel_never_selects_sctp_flows_because_it_ignores_their_ports() -> None:
+    assert not conntrack.can_filter(
+        [ConntrackFilter(IPv4Address("10.0.0.1"), None, Protocol.SCTP, 80)]
+    )
