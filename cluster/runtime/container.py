@@ -207,6 +207,7 @@ class ContainerDriver:
             arguments=_runtime(),
             environment=(("PATH", os.environ.get("PATH", os.defpath)),),
             container=msgspec.json.encode(configuration),
+            program=configuration["process"]["args"][0],
         )
 
     def exec_config(self, run_spec: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:

@@ -53,6 +53,7 @@ _TERMINALS = "terminals"
 CGROUPS = "cgroups"
 """Subdirectory of the bundle that becomes /sys/fs/cgroup on cgroup v1 and hybrid hosts."""
 _REASON_BYTES_MAX = 4096
+_NOT_FOUND_VERDICTS = (" not found", " in $PATH")
 _NOT_EXECUTABLE_VERDICTS = (" exists but it is not executable", " is not a regular file")
 
 
@@ -96,13 +97,13 @@ def start(config: ShimConfig, source: int, output: int, errors: int) -> tuple[in
     for group in groups:
         os.close(group)
     if not is_created:
-        return 0, _reason(log)
+        return 0, _reason(log, config.program)
     with open(f"{bundle}/pid", encoding="ascii") as file:
         pid = int(file.read())
     if failure := _secure_root(pid, bundle):
         return 0, failure
     if not _in_child(lambda: _exec([*crun, "start", name], environment, ())):
-        return 0, _reason(log)
+        return 0, _reason(log, config.program)
     if terminals:
         _forward_terminal(terminals, source)
     return pid, b""
@@ -190,7 +191,7 @@ def _exec(arguments: list[str], environment: dict[str, str], streams: tuple[int,
     os.execve(arguments[0], arguments, environment)  # noqa: S606
 
 
-def _reason(log: str) -> bytes:
+def _reason(log: str, program: str) -> bytes:
     """Return the last error message in crun's log."""
     try:
         with open(log, "rb") as file:
@@ -199,10 +200,10 @@ def _reason(log: str) -> bytes:
         lines = []
     if not lines:
         return b"failed to start the container: crun logged no error"
-    return _translated(lines[-1].decode(errors="replace")).encode()
+    return _translated(lines[-1].decode(errors="replace"), program).encode()
 
 
-def _translated(logged: str) -> StartError:
+def _translated(logged: str, program: str) -> StartError:
     """Translate crun's error for a command that cannot be executed into a code and runc's wording.
 
     Docker clients match on that wording: they exit with 127 if the command is missing, and with 126
@@ -210,11 +211,13 @@ def _translated(logged: str) -> StartError:
     """
     subject, _, rest = logged.partition("`")
     name, _, verdict = rest.rpartition("`")  # the name may contain any of crun's words
-    if subject == "executable file " and verdict.startswith(" not found"):
+    if subject in ("executable file ", "cannot find ") and verdict.startswith(_NOT_FOUND_VERDICTS):
         why = "no such file or directory" if "/" in name else "executable file not found in $PATH"
         return StartError(f'exec: "{name}": {why}', NOT_FOUND)
     if subject == "the path " and verdict.startswith(_NOT_EXECUTABLE_VERDICTS):
         return StartError(f'exec: "{name}": permission denied', NOT_EXECUTABLE)
+    if subject == "cannot open " and name.endswith(program):  # crun says this of other files too
+        return StartError(f'exec: "{program}"{verdict.lower()}', NOT_EXECUTABLE)
     if logged.startswith("open executable: "):  # crun 1.8 omits the name
         return StartError("exec: permission denied", NOT_EXECUTABLE)
     return StartError(logged)

@@ -64,6 +64,7 @@ class ShimConfig:
         "may_gain_privileges",
         "mounts",
         "oom_score_adjustment",
+        "program",
         "read_only_paths",
         "rlimits",
         "root",
@@ -101,6 +102,7 @@ class ShimConfig:
         files: TaskFiles = (),
         mounts: Mounts = (),
         container: bytes = b"",
+        program: str = "",
         layers: tuple[str, ...] = (),
         groups: tuple[str, ...] = (),
         rlimits: tuple[tuple[int, int, int], ...] = (),
@@ -142,6 +144,7 @@ class ShimConfig:
             mounts: Volumes, bind mounts and tmpfs mounts, parents before their children.
             container: OCI configuration, or empty if the task is not a container. If set,
                 `arguments` and `environment` are those of the OCI runtime.
+            program: First argument of a container's process, as in `container`.
             layers: Image layers of a container, topmost first.
             groups: Names or IDs of additional groups.
             rlimits: Resource, soft limit and hard limit, as `resource.setrlimit` takes them.
@@ -174,6 +177,7 @@ class ShimConfig:
         self.files = files
         self.mounts = mounts
         self.container = container
+        self.program = program
         self.layers = layers
         self.groups = groups
         self.rlimits = rlimits

@@ -70,12 +70,16 @@ async def test_failed_start_has_its_reason_whatever_the_paths_say(
             assert str(error).isprintable()
 
 
-async def test_container_command_is_not_missing_because_its_name_says_so(harness: Harness) -> None:
-    name = "executable file `x` not found"
-    (harness.root / name).touch()
+@pytest.mark.parametrize("program", ["/executable file `x` not found", "/file/program", "./loop"])
+async def test_container_command_that_cannot_be_opened_is_not_executable(
+    harness: Harness, program: str
+) -> None:
+    (harness.root / "executable file `x` not found").touch()
+    (harness.root / "loop").symlink_to("loop")
+    (harness.root / "file").touch()
     with pytest.raises(TaskRuntimeError) as started:
-        await harness.start("container", command=(f"/{name}",))
-    assert started.value.reason is Reason.NOT_EXECUTABLE
+        await harness.start("container", command=(program,))
+    assert started.value.reason is Reason.NOT_EXECUTABLE, started.value
 
 
 async def test_only_explicit_exec_user_is_resolved_in_current_files(harness: Harness) -> None:
