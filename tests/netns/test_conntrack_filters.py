@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import random
 import socket
-import subprocess
 from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 from itertools import product
@@ -24,6 +23,7 @@ from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netlink.rtnetlink import family_of
 from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import Protocol
+from tests.netns.test_forwarding import ip
 
 PREFIXES = ("198.18.0.", "fd00::")
 VIPS, BACKENDS, PORTS = (1, 2), (11, 12, 13), (53, 80)
@@ -56,24 +56,22 @@ FLOWS = dict(
 """Each flow by the VIP's port that leads to its backend."""
 
 
-def set_up_balancing() -> None:
+def set_up_balancing(place: Path) -> None:
     """Translate the ports of `FLOWS`. No backend answers, so the entries stay until deleted."""
-    commands = [
+    backends = {flow.backend for flow in FLOWS.values()}
+    ip(
+        place,
         "link add v0 up type veth peer name v1",
         "link set v1 up",
         "addr add 198.18.0.100/24 dev v0",
         "addr add fd00::100/64 dev v0 nodad",
-        *(
-            f"neigh add {it} lladdr 02:00:00:00:00:01 dev v0"
-            for it in {f[0] for f in FLOWS.values()}
-        ),
-    ]
-    subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
+        *(f"neigh add {it} lladdr 02:00:00:00:00:01 dev v0" for it in backends),
+    )
     rules = ["add table inet t", "add chain inet t c { type nat hook output priority -100; }"]
     for number, flow in FLOWS.items():
         target = f"ip to {flow.backend}" if flow.vip.version == 4 else f"ip6 to [{flow.backend}]"
         rules.append(f"add rule inet t c {flow.protocol} dport {number} dnat {target}:{flow.port}")
-    LibraryNft().run("\n".join(rules))
+    netns.run_in_namespace(place, lambda: LibraryNft().run("\n".join(rules)))
 
 
 def open_flows() -> None:
@@ -114,7 +112,6 @@ def test_only_the_selected_entries_are_deleted(
     tmp_path: Path, delete: Callable[[Sequence[ConntrackFilter]], None]
 ) -> None:
     def compare() -> None:
-        set_up_balancing()
         for seed in range(ROUNDS):
             open_flows()
             filters = random_filters(random.Random(seed))
@@ -123,8 +120,9 @@ def test_only_the_selected_entries_are_deleted(
             assert tracked_flows() == kept, filters
 
     place = tmp_path / "netns"
-    netns.ensure_namespace(place, (), lambda: None)
+    netns.create_namespace(place)
     try:
+        set_up_balancing(place)
         netns.run_in_namespace(place, compare)
     finally:
         netns.delete_namespace(place)
