@@ -55,7 +55,7 @@ RELEASE_SUITES = {
         f"{_PYTEST} tests/release --timeout 900",
     ),
     "tutorial": Suite(
-        "A deployment from source, with sshd, buildah and Chromium (root)",
+        "A deployment from source, with sshd, each builder and Chromium (root)",
         "setup-tutorial",
         f"{_PYTEST} tests/tutorial -n 3 --dist loadfile",
     ),
