@@ -81,7 +81,7 @@ def table(results: Sequence[MetricResult]) -> str:
             _value_cell(result),
             _peer_cell(result),
             f"{result.relative_speed:.2f}" if result.relative_speed else "",
-            result.run.release if result.run else "",
+            _version_cell(result),
         )
         lines.append(f"| {' | '.join(cells)} |")
     if notes:
@@ -103,9 +103,13 @@ def hosts(results: Sequence[MetricResult]) -> str:
 
 
 def _scale_table(results: Sequence[MetricResult]) -> str:
-    lines = ["| Metric | Result |", "|---|--:|"]
-    lines += [f"| {result.title} | {_value_cell(result)} |" for result in results]
+    lines = ["| Metric | Result | Version |", "|---|--:|---|"]
+    lines += [f"| {it.title} | {_value_cell(it)} | {_version_cell(it)} |" for it in results]
     return "\n".join(lines) + "\n"
+
+
+def _version_cell(result: MetricResult) -> str:
+    return result.run.release if result.run else ""
 
 
 def _value_cell(result: MetricResult) -> str:
