@@ -144,7 +144,7 @@ def _check_encryption() -> tuple[Severity, str]:
         return Severity.OK, "encrypted networks use kernel WireGuard"
     if encryption.can_encrypt():
         return Severity.WARNING, (
-            "encrypted networks use userspace WireGuard, which reaches about 0.5 Gbit/s. For "
+            "encrypted networks use userspace WireGuard, which reaches a few hundred Mbit/s. For "
             "more throughput, boot a kernel with WireGuard, such as that of Debian, Ubuntu "
             "or Fedora"
         )
