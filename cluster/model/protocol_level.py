@@ -27,7 +27,7 @@ from cluster.model.errors import FailedPreconditionError
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-LEVEL = 2
+LEVEL = 3
 """The level of this release. Raise it once in each release that adds to the cluster state."""
 LEVEL_MAX = 2**16
 
