@@ -10,10 +10,10 @@ import json
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from cluster.api.admission.service_warnings import missing_socket_warnings
 from cluster.api.docker_json.fields import Fields, Json, as_list
 from cluster.api.docker_json.ignored_settings import ignored_setting_warnings
 from cluster.api.docker_json.service_spec import read_service_spec
-from cluster.api.swarm.service_warnings import missing_socket_warnings
 from cluster.compose.plan import differences, without_empty_values
 from cluster.compose.project import load
 from cluster.compose.service import NODE_NETWORKS

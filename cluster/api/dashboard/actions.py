@@ -11,13 +11,13 @@ from typing import Literal
 
 import msgspec
 
+from cluster.api.admission.service_changes import update_change
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.fields import Json, as_object
 from cluster.api.docker_json.service_view import spec_view
 from cluster.api.http.lookup import find_node, find_service
 from cluster.api.http.request import fresh_snapshot
 from cluster.api.swarm.https_commit import commit_service
-from cluster.api.swarm.service_changes import update_change
 from cluster.model.access import loosened
 from cluster.model.errors import (
     ConflictError,

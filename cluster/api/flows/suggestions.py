@@ -10,8 +10,8 @@ from ipaddress import ip_address, ip_network
 
 from msgspec import Struct
 
+from cluster.api.admission.egress_checks import bypasses
 from cluster.api.flows.parties import Kind, Party
-from cluster.api.swarm.egress_checks import bypasses
 from cluster.model.access import service_names
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import ALLOWED_NAMES_MAX

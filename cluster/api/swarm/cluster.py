@@ -7,6 +7,8 @@ from dataclasses import replace
 
 from aiohttp import web
 
+from cluster.api.admission.hostnames import check_acme
+from cluster.api.admission.tls_checks import admission_warnings, check_tls_node_remains
 from cluster.api.backend.interfaces import Backend, StoreAndMembership
 from cluster.api.backend.local_node import assigned_tasks
 from cluster.api.backend.node_context import LocalState
@@ -34,9 +36,7 @@ from cluster.api.http.request import (
     require_cluster,
 )
 from cluster.api.http.routes import RouteTable
-from cluster.api.swarm.hostnames import check_acme
 from cluster.api.swarm.tls_info import desired_tls_info
-from cluster.api.swarm.tls_keys import admission_warnings, check_tls_node_remains
 from cluster.ca.rotation import next_root
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.cluster import JoinTokens

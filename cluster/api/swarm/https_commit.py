@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from cluster.api.admission.hostnames import check_hostnames, check_new_secret
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.request import fresh_snapshot, require_cluster
-from cluster.api.swarm.hostnames import check_hostnames, check_new_secret
 from cluster.model.errors import OutOfSequenceError, UnavailableError
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.state.changes import Change, PutCluster, PutService

@@ -8,6 +8,16 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
+from cluster.api.admission.tls_checks import (
+    admission_warnings,
+    check_tls_node_remains,
+    node_removal_warnings,
+)
+from cluster.api.admission.volume_checks import (
+    bound_volume_warnings,
+    check_unforced_removal,
+    left_path_warnings,
+)
 from cluster.api.backend.cluster_store import ClusterStore, RaftView, Reachability
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.problems import observe
@@ -26,16 +36,6 @@ from cluster.api.http.request import (
 )
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.swarm.tls_info import node_tls_info
-from cluster.api.swarm.tls_keys import (
-    admission_warnings,
-    check_tls_node_remains,
-    node_removal_warnings,
-)
-from cluster.api.swarm.volume_bindings import (
-    bound_volume_warnings,
-    check_unforced_removal,
-    left_path_warnings,
-)
 from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.control.problems import find_problems
 from cluster.model.errors import FailedPreconditionError, OutOfSequenceError

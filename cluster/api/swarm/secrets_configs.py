@@ -11,6 +11,8 @@ from dataclasses import replace
 
 from aiohttp import web
 
+from cluster.api.admission import rotation
+from cluster.api.admission.hostnames import check_new_secret
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.ignored_settings import ignored_file_warnings
 from cluster.api.docker_json.request_keys import SECRET_CONFIG_SPEC, warnings_field
@@ -33,8 +35,6 @@ from cluster.api.http.request import (
     read_body_untrusted,
 )
 from cluster.api.http.routes import RouteTable
-from cluster.api.swarm import rotation
-from cluster.api.swarm.hostnames import check_new_secret
 from cluster.api.swarm.https_commit import commit_file
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import FileId, Meta, new_id

@@ -20,6 +20,14 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
+from cluster.api.admission.egress_checks import running_task_warnings
+from cluster.api.admission.service_changes import (
+    consent_fields,
+    create_change,
+    spec_warnings,
+    update_change,
+)
+from cluster.api.admission.service_warnings import rollback_warnings
 from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
 from cluster.api.backend.problems import observe
 from cluster.api.docker_json.fields import Json
@@ -43,17 +51,9 @@ from cluster.api.http.request import (
 )
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.local_images.grants import with_grants
-from cluster.api.swarm.egress_checks import running_task_warnings
 from cluster.api.swarm.existing_volumes import find_existing_volumes
 from cluster.api.swarm.https_commit import commit_service
 from cluster.api.swarm.registries import registry_auth
-from cluster.api.swarm.service_changes import (
-    consent_fields,
-    create_change,
-    spec_warnings,
-    update_change,
-)
-from cluster.api.swarm.service_warnings import rollback_warnings
 from cluster.control.problems import find_problems
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.problems import by_object

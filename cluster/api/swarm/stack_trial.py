@@ -18,6 +18,15 @@ from pathlib import PurePosixPath
 
 from aiohttp import web
 
+from cluster.api.admission import rotation
+from cluster.api.admission.hostnames import check_new_secret
+from cluster.api.admission.service_changes import (
+    check_spec,
+    consent_fields,
+    create_change,
+    spec_warnings,
+    update_change,
+)
 from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.secret_config import check_file_name, read_file_spec
@@ -31,18 +40,9 @@ from cluster.api.http.request import (
     read_body_untrusted,
 )
 from cluster.api.http.routes import RouteTable
-from cluster.api.swarm import rotation
 from cluster.api.swarm.existing_volumes import find_existing_volumes
-from cluster.api.swarm.hostnames import check_new_secret
 from cluster.api.swarm.networks import new_network
 from cluster.api.swarm.secrets_configs import new_file
-from cluster.api.swarm.service_changes import (
-    check_spec,
-    consent_fields,
-    create_change,
-    spec_warnings,
-    update_change,
-)
 from cluster.control.constraints import meets
 from cluster.control.forecast import ROUNDS_MAX, Forecast
 from cluster.model.container import MountKind, is_engine_socket

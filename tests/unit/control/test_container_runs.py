@@ -9,8 +9,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from cluster.api.admission.port_checks import port_warnings
 from cluster.api.docker_json.run.spec import validate_container
-from cluster.api.swarm.port_checks import port_warnings
 from cluster.control import batch, reaper
 from cluster.control.ipam import allocator
 from cluster.control.standalone.containers import (

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.api.admission.hostnames import check_hostnames
 from cluster.api.docker_json.guest import read_guest
-from cluster.api.swarm.hostnames import check_hostnames
 from cluster.control import reaper
 from cluster.control.admission import check_ports
 from cluster.control.ipam import allocator

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.api.swarm.service_warnings import access_warnings
+from cluster.api.admission.service_warnings import access_warnings
 from cluster.dispatch.snapshot_view import view_of
 from cluster.model.access import access_policy, may_call, service_names
 from cluster.model.errors import InvalidArgumentError

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from cluster.api.swarm.service_warnings import socketcall_warnings
+from cluster.api.admission.service_warnings import socketcall_warnings
 from cluster.model.labels import ServiceSettings
 from cluster.model.service import ServiceSpec, TaskSpec
 from tests.support.prerequisites import OTHER_USERS, X86_CALLS, requires

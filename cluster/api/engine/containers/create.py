@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from aiohttp import web
 
+from cluster.api.admission.service_warnings import socket_warnings, trust_warnings
 from cluster.api.backend.local_node import LocalNode, assigned_tasks
 from cluster.api.docker_json.container import container_state
 from cluster.api.docker_json.fields import Fields
@@ -29,7 +30,6 @@ from cluster.api.engine.unsupported import reject_builder
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
-from cluster.api.swarm.service_warnings import socket_warnings, trust_warnings
 from cluster.control.standalone.containers import CreateContainer
 from cluster.images.inventory import is_id_prefix, is_image_id
 from cluster.model.container import is_container_image

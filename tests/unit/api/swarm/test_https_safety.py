@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from cluster.agent.plan.https_routes import plan_proxy_ports
-from cluster.api.swarm.tls_keys import admission_warnings
+from cluster.api.admission.tls_checks import admission_warnings
 from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.client.json_object import JsonObject
 from cluster.control.orchestrator import decide

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from cluster.api.admission.service_warnings import capability_warnings
 from cluster.api.docker_json.task import task_view
-from cluster.api.swarm.service_warnings import capability_warnings
 from cluster.dispatch.messages import MalformedMessageError, Registration, validated_registration
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Feature, ListeningPort, NodeDescription, Role, port_conflicts

@@ -183,7 +183,7 @@ async def test_pre_start_is_rejected_if_replicas_have_exclusive_volumes(shell: S
 async def test_run_refuses_to_be_a_second_writer(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, *, is_reported: bool
 ) -> None:
-    monkeypatch.setattr("cluster.api.swarm.volume_bindings.STOPS_PARENT", "has other words")
+    monkeypatch.setattr("cluster.api.admission.volume_checks.STOPS_PARENT", "has other words")
     monkeypatch.setattr("cluster.cli.commands.service_run._follow", Mock(return_value=0))
     if not is_reported:
         monkeypatch.setattr("cluster.api.swarm.services.consent_fields", Mock(return_value={}))

@@ -7,6 +7,26 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cluster.api.admission.egress_checks import check_egress, check_running_tasks
+from cluster.api.admission.hostnames import certificate_warnings, check_hostnames
+from cluster.api.admission.http_routing import routing_warnings
+from cluster.api.admission.port_checks import check_reachable, port_warnings
+from cluster.api.admission.service_warnings import (
+    access_warnings,
+    capability_warnings,
+    socket_warnings,
+    socketcall_warnings,
+    traefik_warnings,
+    trust_warnings,
+)
+from cluster.api.admission.tls_checks import admission_warnings
+from cluster.api.admission.volume_checks import (
+    bind_mount_warnings,
+    second_writer_warnings,
+    shared_volume_warnings,
+    split_volume_warnings,
+    update_order_warnings,
+)
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.node_context import EngineInfo
 from cluster.api.docker_json.fields import Json
@@ -18,26 +38,6 @@ from cluster.api.docker_json.service_spec import (
 from cluster.api.http.lookup import find_network
 from cluster.api.local_images.grants import unpinned_warnings
 from cluster.api.local_images.pinning import local_image_warnings, with_local_image
-from cluster.api.swarm.egress_checks import check_egress, check_running_tasks
-from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
-from cluster.api.swarm.http_routing import routing_warnings
-from cluster.api.swarm.port_checks import check_reachable, port_warnings
-from cluster.api.swarm.service_warnings import (
-    access_warnings,
-    capability_warnings,
-    socket_warnings,
-    socketcall_warnings,
-    traefik_warnings,
-    trust_warnings,
-)
-from cluster.api.swarm.tls_keys import admission_warnings
-from cluster.api.swarm.volume_bindings import (
-    bind_mount_warnings,
-    second_writer_warnings,
-    shared_volume_warnings,
-    split_volume_warnings,
-    update_order_warnings,
-)
 from cluster.control.admission import check_ports
 from cluster.control.constraints import parse_constraints
 from cluster.images.reference import is_same_registry

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.api.swarm.service_warnings import abbreviated
+from cluster.api.admission.service_warnings import abbreviated
 from cluster.control.certificates.tls_nodes import nodes_without_haproxy
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.https.settings import LABEL

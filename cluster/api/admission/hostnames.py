@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from cluster.api.swarm.http_routing import check_haproxy
-from cluster.api.swarm.key_pairs import check_key_pair
+from cluster.api.admission.http_routing import check_haproxy
+from cluster.api.admission.key_pairs import check_key_pair
 from cluster.control.certificates.acme_certificates import managers_without_dns_hook
 from cluster.model.cluster import LETS_ENCRYPT, ClusterSpec
 from cluster.model.errors import FailedPreconditionError
