@@ -37,6 +37,7 @@ from tests.applications.load import http_load
 from tests.chaos import traffic_faults
 from tests.clusters.base import COMMAND_TIMEOUT_S, HIVEWIRE, Cluster, Host, fetch_responses, run
 from tests.e2e.lab import short_directory, wait_until
+from tests.support import disks
 from tests.support.daemon_logs import kept_on_failure
 from tests.support.prerequisites import (
     CGROUPS,
@@ -156,6 +157,15 @@ class Node(Host):
         self.run(f"fallocate --length {usage.free - int(usage.total * free_share)} {ballast}")
         yield
         self.run(f"rm {ballast}")
+
+    def second_disk(
+        self, mount_point: str, *, is_remote: bool = False, size_bytes: int = disks.SIZE_BYTES
+    ) -> AbstractContextManager[disks.SecondDisk]:
+        """Give the node a disk with faults during the block. Only its /run is not the host's."""
+        require(disks.SECOND_DISK)
+        return disks.second_disk(
+            Path(mount_point), is_remote=is_remote, size_bytes=size_bytes, host_pid=lambda: self.pid
+        )
 
     def change_hostname(self, hostname: str) -> None:
         self.run(f"hostname {hostname}")
