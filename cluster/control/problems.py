@@ -34,7 +34,13 @@ from cluster.control.slots import (
     slot_key,
 )
 from cluster.model.assignment import ClusterInfo
-from cluster.model.faults import Fault, FaultKind, safe_identifier
+from cluster.model.faults import (
+    STORAGE_FAULTS,
+    Fault,
+    FaultKind,
+    safe_identifier,
+    split_storage_subject,
+)
 from cluster.model.https.settings import PORT
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.nat import may_nat_separate
@@ -77,6 +83,11 @@ SLOW_START_S = 300.0
 _STOPPING_DAMAGE = (FaultKind.IDENTITY_DAMAGED, FaultKind.RAFT_DAMAGED)
 _OF_SERVICES = (FaultKind.SERVER_ERRORS, FaultKind.NO_RESPONSES, FaultKind.TLS_SECRET_EXPIRED)
 _OF_ALL_TASKS = (FaultKind.DATA_PLANE_FAILED, FaultKind.FIREWALL_BLOCKS)
+_STORAGE_SYMPTOMS = (
+    "replica-failed", "replica-restarted", "replica-unhealthy", "replica-slow", "replica-stuck",
+    "job-failed", "job-stuck",
+)  # fmt: skip
+_STORAGE_REASONS = (Reason.NONE, Reason.EXITED, Reason.UNHEALTHY)
 _NO_DATA_PLANE = Fault(FaultKind.DATA_PLANE_FAILED)
 _Slots = list[tuple[Task, Task | None]]
 _UPDATES = {
@@ -148,6 +159,7 @@ def find_problems(
                 found.append(problem(f"guest-{state}", f"guest {name}", "", (key,), guest=name))
     if seen.info is not None:
         found += _ingress_problems(seen.info, snapshot, lost)
+    found = _with_storage_remedies(found)
     wrong = (it for it in _merged(found, snapshot) if it.severity is not Severity.OK)
     return sorted(wrong, key=lambda it: (it.severity is not Severity.ERROR, it.subject))
 
@@ -187,6 +199,21 @@ def _merged(problems: Iterable[Problem], snapshot: Snapshot) -> Iterator[Problem
             yield replace(first, subject=f"service {service.spec.name}", node="", cause=cause)
 
 
+def _with_storage_remedies(problems: list[Problem]) -> list[Problem]:
+    """Give a replica that fails on faulty storage the remedy of that storage.
+
+    Its own remedy, such as a longer start period, would treat a symptom.
+    """
+    of_storage = (it for it in problems if it.kind in STORAGE_FAULTS)
+    causes = {service: it for it in of_storage for service in it.services}
+    explained: list[Problem] = []
+    for it in problems:
+        is_symptom = it.kind in _STORAGE_SYMPTOMS and it.reason in _STORAGE_REASONS
+        cause = causes.get(it.services[0]) if is_symptom else None
+        explained.append(it if cause is None else replace(it, remedy=cause.remedy))
+    return explained
+
+
 def _of_node(
     kind: str, node: str, name: str, services: Iterable[str] = (), /, **values: object
 ) -> Problem:
@@ -222,7 +249,10 @@ def _reported(
     ports = {"vxlan_port": info.data_path_port, "wireguard_port": info.encrypted_path_port}
     if report.conditions:
         yield _of_node("low-resources", *about, shortages=describe_conditions(report.conditions))
+    yield from _storage_problems(about, report.faults, snapshot)
     for fault in report.faults:
+        if fault.kind in STORAGE_FAULTS:
+            continue
         peer = snapshot.nodes.get(NodeId(fault.subject))
         if peer and (peer.id in lost or _NO_DATA_PLANE in peer.description.faults):
             continue  # that node's own problem is the cause, and not the link to it
@@ -238,6 +268,24 @@ def _reported(
             kind = "nat-blocked"
             ports["gossip_port"] = peer.gossip_port
         yield _of_node(kind, *about, services, subject=subject, service=name, **ports)
+
+
+def _storage_problems(
+    about: tuple[str, str], faults: Iterable[Fault], snapshot: Snapshot
+) -> Iterator[Problem]:
+    """Yield one problem for each kind of storage fault and mount point of a node."""
+    # A worker must not change the remedy of a service that it has no task of.
+    tasks = snapshot.tasks.by_node.get(NodeId(about[0]), NO_TASKS)
+    affected: dict[tuple[FaultKind, str], set[str]] = {}
+    for fault in faults:
+        if fault.kind not in STORAGE_FAULTS:
+            continue
+        service, mount_point = split_storage_subject(fault.subject)
+        services = affected.setdefault((fault.kind, safe_identifier(mount_point)), set())
+        if any(task.service == service for task in tasks.values()):
+            services.add(service)
+    for (kind, mount_point), services in affected.items():
+        yield _of_node(kind, *about, sorted(services), subject=mount_point)
 
 
 def _resolve(subject: str, snapshot: Snapshot) -> tuple[str, list[ServiceId]]:

@@ -65,6 +65,11 @@ class FaultKind(StrEnum):
     DISK_READ_ONLY = "disk-read-only"
     BACKUP_FAILED = "backup-failed"
 
+    # The file systems that tasks and settings use. See `storage_fault` for the subject.
+    STORAGE_HUNG = "storage-hung"
+    STORAGE_FULL = "storage-full"
+    STORAGE_READ_ONLY = "storage-read-only"
+
     # The node's identity.
     NODE_CLONED = "node-cloned"
     """The subject is `ORIGINAL/COPY`, the IP addresses of both hosts."""
@@ -79,11 +84,18 @@ class FaultKind(StrEnum):
     @property
     def since(self) -> Since | None:
         """The protocol level that the managers need to understand this kind."""
+        if self in STORAGE_FAULTS:
+            return Since(3, "reports of storage faults")
         if self is FaultKind.FIREWALL_BLOCKS:
             return Since(2, "reports of blocking firewalls")
         if self is FaultKind.BACKUP_FAILED:
             return Since(2, "reports of failed backups")
         return RETAINED_VOLUMES if self is FaultKind.ANONYMOUS_VOLUME else None
+
+
+STORAGE_FAULTS = frozenset[str]({
+    FaultKind.STORAGE_HUNG, FaultKind.STORAGE_FULL, FaultKind.STORAGE_READ_ONLY,
+})  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -100,6 +112,22 @@ class Fault:
 
 
 FAULTS_MAX = FAULTS_PER_KIND_MAX * len(FaultKind)
+
+
+def storage_fault(kind: FaultKind, mount_point: str, service_id: str = "") -> Fault:
+    """Return one of the `STORAGE_FAULTS`, whose subject is `MOUNT_POINT` or `SERVICE:MOUNT_POINT`.
+
+    All faults of one kind and mount point form one problem, which affects the named services.
+    """
+    return Fault(kind, f"{service_id}:{mount_point}" if service_id else mount_point)
+
+
+def split_storage_subject(subject: str) -> tuple[str, str]:
+    """Return the service ID, or "", and the mount point in the subject of a `storage_fault`."""
+    if subject.startswith("/"):
+        return "", subject
+    service_id, _, mount_point = subject.partition(":")
+    return service_id, mount_point
 
 
 def safe_identifier(text: str) -> str:

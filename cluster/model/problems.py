@@ -233,6 +233,29 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "starts no tasks, because the file system of its data root is read-only",
         "Drain {node}, look for disk errors with `dmesg`, then repair and remount the file system",
     ),
+    # The file systems that tasks and settings use.
+    FaultKind.STORAGE_HUNG: (
+        ERROR,
+        "gets no response from the file system at {subject}",
+        (
+            "Restore the server or the disk behind {subject} on {node}, where `dmesg` may show the "
+            "cause. Its users continue once it responds. If it has lost its connection for good, "
+            "mount it again"
+        ),
+    ),
+    FaultKind.STORAGE_FULL: (
+        ERROR,
+        "has run out of space or inodes in the file system at {subject}",
+        "On {node}, enlarge the file system at {subject}, or free space in it",
+    ),
+    FaultKind.STORAGE_READ_ONLY: (
+        ERROR,
+        "cannot write to the file system at {subject}, which is read-only",
+        (
+            "On {node}, look for disk errors with `dmesg`. Then stop the users of {subject}, "
+            "repair it and mount it again. If a service only reads it, make its mount read-only"
+        ),
+    ),
     # The node's identity.
     FaultKind.NODE_CLONED: (
         ERROR,

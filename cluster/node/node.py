@@ -16,6 +16,7 @@ from pathlib import Path
 from random import Random
 
 from cluster.aio.local_events import LocalEvents
+from cluster.aio.storage import StorageGuard
 from cluster.api.backend.cluster_store import RaftView
 from cluster.api.backend.exposition import MetricFamily, collect
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
@@ -75,7 +76,8 @@ class Node:
         self._files_max = files_max
         self.local_events = LocalEvents()
         self.images = ImageStore(config.image_root, _registry(config.registry_relay))
-        self.volumes = VolumeStore(config.data_root, self.now, self.local_events)
+        self.storage = StorageGuard(config.data_root)
+        self.volumes = VolumeStore(config.data_root, self.now, self.local_events, self.storage)
         self._guard = CloneGuard(config, system, self.board)
         self._shutdown_state = ShutdownState()
         self._lifecycle = MembershipLifecycle(config, system, self._new_member, board=self.board)

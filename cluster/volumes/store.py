@@ -26,6 +26,7 @@ from weakref import WeakValueDictionary
 
 from cluster.aio.local_events import LocalEvents
 from cluster.aio.process_output import read_output
+from cluster.aio.storage import StorageGuard
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import measure_tree, remove_tree
 from cluster.model.errors import FailedPreconditionError
@@ -59,7 +60,11 @@ class VolumeStore:
     """Manages the named and anonymous volumes of a node. Methods raise OSError on disk errors."""
 
     def __init__(
-        self, data_root: Path, now: Callable[[], float], events: LocalEvents | None = None
+        self,
+        data_root: Path,
+        now: Callable[[], float],
+        events: LocalEvents | None = None,
+        storage: StorageGuard | None = None,
     ) -> None:
         """Use the node's state directory, lazily.
 
@@ -67,7 +72,9 @@ class VolumeStore:
             data_root: The node's state directory.
             now: Returns the Unix time in seconds.
             events: Receives an event for each volume that is created or deleted.
+            storage: Makes the calls to the volumes' file systems. By default, a new one is created.
         """
+        self.storage = storage or StorageGuard(data_root)
         self._events = events or LocalEvents()
         self._catalog = Catalog(data_root.resolve(), now)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="volumes")

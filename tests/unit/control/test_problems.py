@@ -21,6 +21,7 @@ from cluster.model.faults import (
     FaultKind,
     FaultTimer,
     bounded_faults,
+    storage_fault,
 )
 from cluster.model.https.acme_certificate import AcmeCertificate
 from cluster.model.https.settings import Https
@@ -202,6 +203,20 @@ def test_fault_affects_the_services_of_its_subject_while_both_nodes_are_up() -> 
         (found,) = problems(world)
         assert (found.subject, found.services) == ("node b", (task.service,))
     assert kinds(world, silent=frozenset("a")) == "node-unreachable replica-lost"
+
+
+def test_replica_on_faulty_storage_gets_the_remedy_of_that_storage() -> None:
+    world = world_of(WEB + "node b\nreport web.1#1 running error=timeout reason=unhealthy")
+    (service,) = world.snapshot.services
+    faults = [storage_fault(FaultKind.STORAGE_HUNG, "/mnt/a:b", it) for it in ("", service)]
+    report(world, "b", *faults)  # it has no task of the service
+    assert "start_period" in problems(world)[1].remedy
+    report(world, "b")
+    report(world, "a", *faults)
+    of_node, of_service = problems(world)
+    assert of_node.text == "node a gets no response from the file system at /mnt/a:b"
+    assert of_node.services == (service,)
+    assert (of_service.kind, of_service.remedy) == ("replica-unhealthy", of_node.remedy)
 
 
 def test_server_errors_on_several_nodes_are_one_problem_of_the_service() -> None:
