@@ -35,7 +35,7 @@ ENCRYPTION_OVERHEAD_BYTES = 30 + 16
 _HEADER = struct.Struct(">2s8s8s8sI")
 _MAGIC = b"hW"
 _DIRECT_MAGIC = b"hD"
-"""Starts a packet that no relay forwards. Release 0.4.0 drops it, also as its receiver."""
+"""Starts a packet that no relay forwards."""
 _COUNTER_MAX = 2**32 - 1
 _X25519_BYTES = 32
 _ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551

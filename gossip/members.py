@@ -147,11 +147,6 @@ class Member:
     notes: NoteState = field(default_factory=NoteState)
 
     @property
-    def is_legacy(self) -> bool:
-        """Whether the member runs release 0.4.0, the last one whose incarnations are odd."""
-        return self.incarnation % 2 == 1
-
-    @property
     def reached_at(self) -> Address:
         """The IP address and port to which packets for this member are sent."""
         return self.path.address or self.address

@@ -130,7 +130,7 @@ class Ack:
 
 
 INDIRECT = Ack(0)
-"""First message of a packet that may pass through a relay. Release 0.4.0 ignores it."""
+"""First message of a packet that may pass through a relay."""
 
 
 @dataclass(frozen=True, slots=True)

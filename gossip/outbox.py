@@ -103,8 +103,8 @@ class Outbox:
                 self._core.counters.oversized += 1
 
     def send_challenge(self, member: Member, challenge: Message, *, to: Address) -> None:
-        """Buffer a packet that no relay forwards, or an ordinary one for a member of 0.4.0."""
-        packet = self._encrypt(member, [encode(challenge)], is_direct=not member.is_legacy)
+        """Buffer a packet that no relay forwards."""
+        packet = self._encrypt(member, [encode(challenge)], is_direct=True)
         self.forwarded.append((packet, to))
 
     def send_encoded(self, member: Member, messages: Iterable[bytes]) -> None:

@@ -10,7 +10,7 @@ Invariants:
     An address that answers is given up only for a better one.
     No honest relay is validated, because it does not forward a challenge.
     No relay can make itself a candidate, because the packets that it gets are marked `INDIRECT`.
-    No member's addresses affect the choice for another member, unless that one runs 0.4.0.
+    No member's addresses affect the choice for another member.
 
 Source: QUIC's path validation (RFC 9000, section 8.2).
 """
@@ -87,14 +87,6 @@ class Paths:
         path.is_working, path.misses = True, 0
         self._reachability.answered(member.node_id, is_direct=True)
 
-    def _may_be_relayed(self, member: Member, address: Address) -> bool:
-        """Return whether a relay might forward a challenge, as it can to a member of 0.4.0."""
-        return member.is_legacy and any(
-            other.reached_at == address and other.path.misses < _MISSES_MAX
-            for other in self._core.members.all()
-            if other.is_live and other is not member
-        )
-
     def _start_rounds(self, member: Member, now: float) -> None:
         self._core.timers.cancel(member.path.timer)
         self._run_round(member, self._core.config.probe_timeout_s, now)
@@ -128,7 +120,7 @@ class Paths:
         path.timer = self._core.timers.at(now + pause_s, again)
 
     def _challenge(self, member: Member, address: Address, now: float) -> None:
-        if not _may_use_host(member, address[0]) or self._may_be_relayed(member, address):
+        if not _may_use_host(member, address[0]):
             return
         path, candidates = member.path, _candidates(member)
         path.challenges = {
@@ -141,8 +133,8 @@ class Paths:
 
 
 def _may_use_host(member: Member, host: str) -> bool:
-    """Return whether a member may move to an IP address. One of 0.4.0 changes only its port."""
-    return host == member.address[0] or (member.entry.roaming is not None and not member.is_legacy)
+    """Return whether a member may move to an IP address."""
+    return host == member.address[0] or member.entry.roaming is not None
 
 
 def _listed(member: Member) -> list[Address]:

@@ -82,7 +82,8 @@ class GossipProtocol:
         """
         core = self._core = Core(
             node_id=node_id,
-            incarnation=2 * (rng.getrandbits(62) | 1),  # see `Member.is_legacy`
+            # COMPAT(0.5): that release does not let a member with an odd incarnation roam.
+            incarnation=2 * (rng.getrandbits(62) | 1),
             config=config,
             keys=keys,
             rng=rng,

@@ -17,7 +17,7 @@ import ssl
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple, TypeVar, cast
+from typing import TypeVar, cast
 from urllib.parse import quote, urlencode
 
 from cluster.client.concurrency import map_concurrently
@@ -37,14 +37,6 @@ _Result = TypeVar("_Result")
 
 Query = Mapping[str, str | Mapping[str, list[str]]]
 """Query parameters. A value that is a mapping is encoded as Docker's JSON filters."""
-
-
-class Hijacked(NamedTuple):
-    """A connection that carries the streams of a task."""
-
-    connection: socket.socket
-    is_confirmed: bool
-    """Whether it has the format of `confirmed_stream`, which a node of release 0.4.0 lacks."""
 
 
 class Client:
@@ -210,7 +202,7 @@ class Client:
                 raise CliError(f"invalid response to {method} {path}: it is too large")
             return content + response.read()  # only this call notices a truncated body
 
-    def upgrade(self, path: str, query: Query | None = None, body: object = None) -> Hijacked:
+    def upgrade(self, path: str, query: Query | None = None, body: object = None) -> socket.socket:
         """Send a POST request with `Upgrade: tcp` and return the hijacked connection.
 
         The caller must close the socket. See `Client` for the arguments.
@@ -224,11 +216,11 @@ class Client:
         This lets an event loop wait for activity on an endless response such as `/events`. The
         chunked encoding is not removed. The caller must close the socket.
         """
-        return self._detach("GET", path, query, None, {}).connection
+        return self._detach("GET", path, query, None, {})
 
     def _detach(
         self, method: str, path: str, query: Query | None, body: object, headers: Mapping[str, str]
-    ) -> Hijacked:
+    ) -> socket.socket:
         """Send a request, read the response headers, and return the blocking socket."""
         connection = http.client.HTTPConnection("localhost")
         connection.response_class = _UnbufferedResponse
@@ -238,12 +230,14 @@ class Client:
                 with self._send(
                     connection, method, path, query, body=body, headers=headers
                 ) as head:
-                    is_confirmed = _successful(head).getheader("Content-Type") == CONTENT_TYPE
+                    kind = _successful(head).getheader("Content-Type")
             except (http.client.HTTPException, OSError) as error:
                 raise self._connection_lost(error) from error
             finally:
                 connection.close()
-            return Hijacked(detached.dup(), is_confirmed)  # `dup` also restores blocking mode
+            if "Upgrade" in headers and kind != CONTENT_TYPE:
+                raise CliError("failed to open a stream: the daemon does not mark its end")
+            return detached.dup()  # `dup` also restores blocking mode
 
     def _call(
         self,

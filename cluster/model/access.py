@@ -33,7 +33,7 @@ from cluster.model.task import Task, is_standalone
 from dataplane.access import Access, shortened
 
 LOOSENED_WARNING = "now allows connections that the previous spec denied"
-"""The end of the warning for each result of `loosened`, which clients of 0.4.0 match."""
+"""The end of the warning for each result of `loosened`."""
 
 
 @dataclass(frozen=True, slots=True)

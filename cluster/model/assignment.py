@@ -264,7 +264,7 @@ class ClusterInfo:
     key_authorizations: tuple[str, ...] = ()
     """The responses that nodes serve on port 80 for ACME http-01 challenges (RFC 8555, 8.3)."""
     node_addresses: tuple[str, ...] = ()
-    """Sorted IP addresses of all nodes' hosts. A manager of 0.4.0 sends them only for proxies."""
+    """Sorted IP addresses of all nodes' hosts."""
     gateway_pool: str = str(GATEWAY_POOL)
     heartbeat_period_s: float = 5.0
     ca: bytes = b""
@@ -285,8 +285,8 @@ class ClusterInfo:
     """Each network with attach constraints, and the indexes of the nodes that meet them."""
     level: int = 0
     """The cluster's protocol level (see `cluster.model.protocol_level`)."""
+    # COMPAT(0.5): without this, `doctor` on such a node reports unreachable ports only as warnings.
     reports_nat: bool = False
-    """Whether `nodes` tells which are behind NAT. A manager of 0.4.0 does not."""
 
     @property
     def ingress_mtu(self) -> int | None:

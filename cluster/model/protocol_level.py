@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 LEVEL = 3
 """The level of this release. Raise it once in each release that adds to the cluster state."""
+PREVIOUS_LEVEL = 2
+"""The level of the previous release, which is the only other one that this release talks to."""
 LEVEL_MAX = 2**16
 
 _Report = TypeVar("_Report", bound="DataclassInstance")
@@ -50,6 +52,24 @@ class Since:
 
 class NewerStateError(Exception):
     """The stored state has a higher level than this release, which must therefore not use it."""
+
+
+class SkippedReleaseError(Exception):
+    """The cluster has not finished its upgrade to the previous release."""
+
+
+def check_upgradable(level: int) -> None:
+    """Check that a node of this release may start in a cluster that has `level`, or none (0).
+
+    Raises:
+        SkippedReleaseError: If some node may still run a release before the previous one.
+    """
+    if 0 < level < PREVIOUS_LEVEL:
+        raise SkippedReleaseError(
+            f"the cluster has protocol level {level}, but an upgrade to this release needs level "
+            f"{PREVIOUS_LEVEL}: install the previous release on all nodes first, including this "
+            "one, and remove those that are gone with `hivewire node rm`"
+        )
 
 
 def check_readable(level: int) -> None:

@@ -26,8 +26,6 @@ RESTORED = "(restored)"
 
 No service can have this name, so it counts as a removed one, whose successors follow its volume.
 """
-STOPS_PARENT = "is stopped while this job runs"
-"""Part of the API's warning about a derived job, which clients of 0.4.0 match."""
 _NODE_PLACEHOLDERS = {"Node.ID": "{{.Node.ID}}"}
 _NOT_DATA = re.compile(
     r"/(dev|proc|sys|run|var/run|lib/modules|tmp/\.X11-unix)(/.*)?"

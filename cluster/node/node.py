@@ -53,7 +53,7 @@ from cluster.node.storage.backup import format_key
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
-from cluster.state.changes import PREMISES, Change
+from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot
 from cluster.volumes.store import VolumeStore
 
@@ -205,8 +205,6 @@ class Node:
         if member is None or member.agent is None:
             raise UnavailableError("this node is locked or still starting")
         if member.manager is None:
-            if removal.move and member.agent.info.level < PREMISES.level:
-                return RemovalPermit()  # an older manager would refuse it as a deletion
             return await member.agent.managers.request_removal(removal)
         permit, changes = decide_removal(await self.fresh_snapshot(), member.record.node, removal)
         if changes:

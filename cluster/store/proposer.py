@@ -13,9 +13,8 @@ from typing import Protocol
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.protocol_level import check_features
-from cluster.state.changes import PREMISES, Change, Premise
+from cluster.state.changes import Change
 from cluster.state.codec import encode_changes
-from cluster.state.premises import check_premises
 from cluster.store.replica import Replica, read_outcome
 
 COMMAND_BYTES_MAX = 1280 * 1024
@@ -58,9 +57,6 @@ class Proposer:
                 some node lacks. Nothing was changed.
         """
         changes = [*FENCE.get(), *changes]
-        if self._replica.level < PREMISES.level and any(isinstance(it, Premise) for it in changes):
-            check_premises(self._replica.snapshot(), changes)  # older managers cannot apply them
-            changes = [it for it in changes if not isinstance(it, Premise)]
         # `_replica` is this manager's copy of the state, and may be outdated. That can only reject
         # too much, because the protocol level never decreases.
         command = checked_command(changes, self._replica.level)

@@ -34,8 +34,7 @@ _REASONS = """
 
 The API shows a code for a task's error in `Status.Reason`, next to `Status.Err`. Scripts should use
 the code, because the error can quote paths and output. The reasons below have their own remedy,
-which replaces that of the problem. Any other non-zero exit has the reason `exited`. Managers store
-no reasons while a node runs release 0.4.0.
+which replaces that of the problem. Any other non-zero exit has the reason `exited`.
 """
 
 

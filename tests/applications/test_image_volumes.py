@@ -154,27 +154,27 @@ def test_data_survives_a_kill_an_update_and_a_reboot(tmp_path: Path) -> None:
 
 
 @pytest.mark.remedy("anonymous-volume")
-def test_data_survives_an_upgrade(tmp_path: Path) -> None:
-    old = previous_release.unpack(tmp_path / "old")
+def test_anonymous_volumes_survive_two_upgrades(tmp_path: Path) -> None:
+    old = previous_release.unpack(tmp_path / "old", previous_release.OLDEST_RELEASE)
+    previous = previous_release.unpack(tmp_path / "previous")
     with running_shop(tmp_path, PYTHONPATH=str(old)) as shop:
-        assert shop.shell("hivewire node ls").count(previous_release.RELEASE) == 2
+        assert shop.shell("hivewire node ls").count(previous_release.OLDEST_RELEASE) == 2
         override = shop.directory / "compose.override.yaml"
         override.write_text("services: {scratch: {image: redis}}")
         with shop.lab.scheduling_only_on("w1"):  # that release has no patience for a slow start
             shop.shell(f"PYTHONPATH={old} INTERVAL=30s hivewire stack deploy")
         shop.write()
-        for node in shop.lab.nodes:
-            refusal = shop.shell("hivewire stack deploy", status=1)
-            assert refusal.count("To keep it, upgrade all nodes first") == 5, refusal
-            node.stop_daemon()
-            node.environment.clear()
-            node.start_daemon()
-            shop.assert_has_data()
 
         def reported() -> int:
             return shop.shell("hivewire doctor || true").count("anonymous-volume")
 
-        wait_until("doctor names the volumes", lambda: reported() == 5)
+        for environment in ({"PYTHONPATH": str(previous)}, {}):
+            for node in shop.lab.nodes:
+                node.stop_daemon()
+                node.environment = environment
+                node.start_daemon()
+                shop.assert_has_data()
+            wait_until("doctor names the volumes", lambda: reported() == 5)
         # The data must also outlast its task, if that ends before the next deployment.
         shop.lab["m1"].docker("swarm update --task-history-limit 0")
         shop.kill("cache")

@@ -73,7 +73,7 @@ def test_each_port_is_served_by_the_replicas_that_listen(tmp_path: Path, *, is_m
         close_port(w2, "web")
         for entry in lab.nodes:
             wait_for_shares(lab, entry, 5005, "m1")
-        for entry in (w1, w2):
+        for entry in lab.nodes:
             wait_for_shares(lab, entry, 8080, "m1", "w1", "w2")
         close_port(w2, "web")
         wait_for_shares(lab, w1, 8080, "m1", "w1")

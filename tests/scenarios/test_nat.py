@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from dataclasses import replace
 
 import pytest
 
-from cluster.agent.state_file import StateFile
 from cluster.api.dashboard.sampling import Totals, read_links
 from cluster.model.node import GOSSIP_PORT
 from deploy.demo.traffic import PORT
@@ -120,34 +118,6 @@ def test_home_host_joins_a_manager_that_advertises_a_private_address(world: Worl
     in_cloud(world, "m1", 11)
     world.add_machine("h1", "192.168.1.11", Nat("home", HOME))
     assert_healthy(form(world))
-
-
-def forget_nat(file: StateFile) -> None:
-    """Remove the fields that a manager of the previous release does not send."""
-    state = file.load()
-    assert state.info is not None
-    nodes = tuple(replace(it, is_behind_nat=False, lan_addresses=()) for it in state.info.nodes)
-    file.save(replace(state, info=replace(state.info, nodes=nodes, reports_nat=False)))
-
-
-@simulated
-def test_doctor_only_warns_if_an_old_manager_does_not_report_nat(world: World) -> None:
-    """The worker restarts with the node list of such a manager, and cannot get a newer one."""
-    world.add_machine("m1")
-    world.add_machine("w1")
-    world.add_machine("h1", "192.168.1.11", Nat("home", HOME))
-    cluster = form(world)
-    world.converge(lambda: unreached(world))
-    w1 = cluster["w1"]
-    w1.stop_daemon()
-    forget_nat(StateFile(w1.data_root / "worker"))
-    with cluster["m1"].daemon_hung():
-        w1.start_daemon()
-        time.sleep(10)
-        found = [it for it in w1.get("/hivewire/doctor").items() if it.text("Node") == "h1"]
-        assert any("until all managers are upgraded" in it.text("Text") for it in found)
-        assert all(it.text("Severity") != "error" for it in found)
-    assert_healthy(cluster)
 
 
 @pytest.mark.slow

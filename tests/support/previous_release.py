@@ -12,8 +12,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-RELEASE = "0.4.0"
-"""The oldest release from which an upgrade is tested."""
+RELEASE = "0.5.0"
+"""The release that the current code must talk to."""
+OLDEST_RELEASE = "0.4.0"
+"""The oldest release whose files and tasks a cluster may still have."""
 CHECKOUT = Path(__file__).parents[2]
 
 
@@ -23,8 +25,8 @@ def is_released(checkout: Path, release: str) -> bool:
     return re.search(_dated_heading(release), changelog, re.MULTILINE) is not None
 
 
-def release_commit(checkout: Path = CHECKOUT) -> str:
-    """Return the commit of `RELEASE`.
+def release_commit(checkout: Path = CHECKOUT, release: str = RELEASE) -> str:
+    """Return the commit of a release.
 
     Raises:
         LookupError: If the history lacks that commit.
@@ -35,22 +37,23 @@ def release_commit(checkout: Path = CHECKOUT) -> str:
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
     # The first commit of a shallow clone has no parent, and seems to add every line.
-    search = ("--reverse", "--min-parents=1", "--format=%H", f"-G{_dated_heading(RELEASE)}")
+    search = ("--reverse", "--min-parents=1", "--format=%H", f"-G{_dated_heading(release)}")
     for commit in git("log", *search, "--", "CHANGELOG.md").split()[:1]:
-        if f'\nVERSION = "{RELEASE}"\n' in git("show", f"{commit}:cluster/model/version.py"):
+        if f'\nVERSION = "{release}"\n' in git("show", f"{commit}:cluster/model/version.py"):
             return commit
     raise LookupError(
-        f"failed to find release {RELEASE}: no commit with that version dates it in CHANGELOG.md. "
+        f"failed to find release {release}: no commit with that version dates it in CHANGELOG.md. "
         "Use a full clone, or run `git fetch --unshallow`"
     )
 
 
-def unpack(directory: Path) -> Path:
-    """Put the release's code into a new directory and return it.
+def unpack(directory: Path, release: str = RELEASE) -> Path:
+    """Put a release's code into a new directory and return it.
 
     The code of its sidecars always differs from the current code, so an upgrade replaces them.
     """
-    command = ["git", "-C", str(CHECKOUT), "archive", release_commit(), "--", ".", ":!bench"]
+    commit = release_commit(release=release)
+    command = ["git", "-C", str(CHECKOUT), "archive", commit, "--", ".", ":!bench"]
     archive = subprocess.run(command, capture_output=True, check=True)
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)

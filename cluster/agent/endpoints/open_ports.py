@@ -2,7 +2,7 @@
 
 In a record with published ports, bit N of this little-endian bitmap is set if the task listens on
 the target of port N. In the record of a network, any value says that the task listens on some port.
-If the field is empty, the phase applies to all ports. Release 0.4.0 knows only the phase.
+If the field is empty, the phase applies to all ports.
 """
 
 from __future__ import annotations

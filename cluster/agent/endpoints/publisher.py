@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -157,27 +157,15 @@ class Publisher:
         if desired == self._published:
             return
         todo = difference(self._published, desired)
-        is_first, self._published = not self._published.scopes, desired
+        self._published = desired
         for scope in todo.attach:
             self._try(scope, "")
-        if is_first:
-            self._skip_first_versions(desired)
         for record_key in todo.withdraw:
             self._gossip.withdraw(record_key.scope, record_key.key)
         for record_key, value in todo.publish:
             self._try(record_key.scope, record_key.key, value)
         for scope in todo.detach:
             self._gossip.detach(scope)
-
-    def _skip_first_versions(self, desired: Publication) -> None:
-        """Write a record in each scope that is replaced before it can be sent.
-
-        A node of 0.4.0 takes any records without a gap for all those of a restarted daemon, and
-        resets the connections to its other tasks. The gap makes it wait for the signed checksum.
-        """
-        for record_key in {it.scope: it for it in desired.records}.values():
-            with suppress(InvalidError):  # reported for the real value
-                self._gossip.publish(record_key.scope, record_key.key, b"replaced")
 
     def _try(self, scope: str, key: str, value: bytes = b"") -> None:
         try:

@@ -23,8 +23,6 @@ def check_hostnames(
     service_id: ServiceId,
     snapshot: Snapshot,
     now: float,
-    *,
-    is_dry_run: bool,
 ) -> None:
     """Check that a service's HTTPS hostnames, ports and certificates are usable in this cluster.
 
@@ -33,7 +31,6 @@ def check_hostnames(
         service_id: The service's ID, so that it does not conflict with its own current spec.
         snapshot: The cluster state.
         now: Current Unix time in seconds, for certificate expiry.
-        is_dry_run: Tolerate missing secrets, which `stack deploy` of release 0.4 creates later.
 
     Raises:
         InvalidArgumentError: If a TLS secret is missing or unusable.
@@ -81,7 +78,7 @@ def check_hostnames(
     known = snapshot.services.get(service_id)
     if known is None or known.spec.https != https:
         _check_name_conflict(spec, snapshot)
-        _check_secrets(https, snapshot, now, is_dry_run=is_dry_run)
+        check_key_pair(https, snapshot, now)
         check_haproxy(spec, known.spec if known else None, snapshot)
         _check_dns_hook(https, known.spec.https if known else None, snapshot)
 
@@ -114,11 +111,14 @@ def check_new_secret(new: SecretOrConfig, snapshot: Snapshot, now: float) -> Non
         return
     others = {i: f for i, f in snapshot.files.items() if (f.kind, f.name) != (new.kind, new.name)}
     after = replace(snapshot, files={**others, new.id: new})
+    secrets = {file.name for file in after.files.values() if file.kind is FileKind.SECRET}
     for service in snapshot.services.values():
-        https = service.spec.https
-        if https is not None and new.name in (https.secret, https.client_ca):
-            # If both of its secrets are missing, they are created one at a time.
-            _check_secrets(https, after, now, is_dry_run=True)
+        if (https := service.spec.https) is None:
+            continue
+        needed = {https.secret, https.client_ca} - {""}
+        # If both of its secrets are missing, they are created one at a time.
+        if new.name in needed and needed <= secrets:
+            check_key_pair(https, after, now)
 
 
 def _check_name_conflict(spec: ServiceSpec, snapshot: Snapshot) -> None:
@@ -135,14 +135,6 @@ def _check_dns_hook(https: Https, old: Https | None, snapshot: Snapshot) -> None
             f"{', '.join(managers)}: set it in the configuration file of every manager and restart "
             f"its daemon, or provide your own certificate with the label {LABEL}.tls=SECRET"
         )
-
-
-def _check_secrets(
-    https: Https, snapshot: Snapshot, now: float, *, is_dry_run: bool = False
-) -> None:
-    there = {file.name for file in snapshot.files.values() if file.kind is FileKind.SECRET}
-    if not is_dry_run or {https.secret, https.client_ca} - {""} <= there:
-        check_key_pair(https, snapshot, now)
 
 
 def check_acme(spec: ClusterSpec, snapshot: Snapshot) -> None:

@@ -52,7 +52,6 @@ from cluster.model.errors import (
 from cluster.model.ids import Meta, ServiceId, is_same_name, new_id
 from cluster.model.label_names import SCHEDULE_LABEL
 from cluster.model.service import (
-    DECLINED_INIT,
     Service,
     ServiceSpec,
     UpdateState,
@@ -73,8 +72,6 @@ def create_change(
     body: Json,
     snapshot: Snapshot,
     auth: str = "",
-    *,
-    is_dry_run: bool = False,
 ) -> PutService:
     """Validate a new service, and return the change that creates it. See `update_change`."""
     service_id = ServiceId(new_id(backend.rng))
@@ -84,7 +81,7 @@ def create_change(
     spec = _resolve(read_service_spec(body), snapshot)
     spec = with_local_image(spec, snapshot, backend.images)
     spec = _with_auth(spec, auth or _parent_auth(spec, snapshot))
-    check_spec(spec, service_id, snapshot, backend.now(), is_dry_run=is_dry_run)
+    check_spec(spec, service_id, snapshot, backend.now())
     now = backend.now()
     service = Service(id=service_id, spec=spec, meta=Meta(created_at=now, updated_at=now))
     return PutService(service, expect=ABSENT)
@@ -98,7 +95,6 @@ def update_change(
     *,
     auth: str = "",
     auth_from: str = "",
-    is_dry_run: bool = False,
     images: ImageStore | None = None,
 ) -> PutService:
     """Validate a service update or rollback, and return the change that applies it.
@@ -110,7 +106,6 @@ def update_change(
         now: Current Unix time in seconds.
         auth: New `X-Registry-Auth` credentials. If empty, existing credentials are kept.
         auth_from: Source of the kept credentials: `spec` (the default) or `previous-spec`.
-        is_dry_run: Tolerate HTTPS secrets that do not exist yet.
         images: This manager's image store, in which names of local images are also looked up.
 
     Raises:
@@ -123,7 +118,7 @@ def update_change(
         spec = replace(spec, task=with_order_of(service.spec.task, spec.task))
         spec = _with_auth(spec, auth or _kept_auth(service, auth_from, spec.task.image))
     _check_unchangeable(service.spec, spec)
-    check_spec(spec, service.id, snapshot, now, is_dry_run=is_dry_run)
+    check_spec(spec, service.id, snapshot, now)
     if body is not None:  # a rollback to a stricter spec must remain possible
         tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS)
         check_running_tasks(service.spec, spec, tasks.values())
@@ -235,8 +230,6 @@ def _resolve(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec:
     targets = [networks[str(a.target)].id for a in spec.task.networks]
     if len(targets) != len(set(targets)):
         raise InvalidArgumentError("invalid networks: the same network is listed more than once")
-    if snapshot.level < DECLINED_INIT.level:  # the Docker CLI sends it with every new service
-        spec = replace(spec, task=replace(spec.task, is_init_declined=False))
     return with_network_ids(spec, {name: network.id for name, network in networks.items()})
 
 
@@ -245,14 +238,10 @@ def check_spec(
     service_id: ServiceId,
     snapshot: Snapshot,
     now: float,
-    *,
-    is_dry_run: bool = False,
 ) -> None:
     """Raise an error if a spec conflicts with the cluster state."""
     parse_constraints(spec.task.placement.constraints)
-    # In its dry runs, `stack deploy` of release 0.4 omits the networks that it has yet to create.
-    has_overlay = bool(spec.task.networks) or (is_dry_run and spec.task.options.network is None)
-    check_label_requirements(spec, has_overlay=has_overlay)
+    check_label_requirements(spec, has_overlay=bool(spec.task.networks))
     check_egress(spec)
     for other in snapshot.services.values():
         if is_same_name(other.spec.name, spec.name) and other.id != service_id:
@@ -266,7 +255,7 @@ def check_spec(
         check_ports(spec, snapshot, service_id)
     except FailedPreconditionError as error:
         raise InvalidArgumentError(f"rpc error: code = InvalidArgument desc = {error}") from None
-    check_hostnames(spec, service_id, snapshot, now, is_dry_run=is_dry_run)
+    check_hostnames(spec, service_id, snapshot, now)
 
 
 def _check_unchangeable(old: ServiceSpec, new: ServiceSpec) -> None:

@@ -10,7 +10,6 @@ from cluster.model.node import Node, node_name
 from cluster.model.service import ServiceSpec, UpdateOrder
 from cluster.model.task import slot_name
 from cluster.model.volume import (
-    STOPS_PARENT,
     exclusive_sources,
     is_at_most_one,
     local_mounts,
@@ -82,7 +81,8 @@ def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot, peers: list[st
         return []
     if spec.settings.job_of:
         return [
-            f"service {spec.settings.job_of} {STOPS_PARENT}, because both write to {source}. If "
+            f"service {spec.settings.job_of} is stopped while this job runs, because both write "
+            f"to {source}. If "
             f"they can share it, set the service label {SHARED_VOLUMES_LABEL}=true"
             for source in sorted(exclusive_sources(spec.task, spec.settings))
         ]

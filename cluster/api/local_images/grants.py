@@ -18,7 +18,7 @@ from cluster.images.registry import Registry
 from cluster.model.container import is_container_image
 from cluster.model.errors import ForbiddenError
 from cluster.model.local_image import digest_of
-from cluster.model.service import IMAGE_GRANTS, Service, ServiceSpec
+from cluster.model.service import Service, ServiceSpec
 from cluster.state.local_images import grants_in_use, has_grant, spec_digests
 from cluster.state.snapshot import Snapshot
 
@@ -36,7 +36,7 @@ async def with_grants(
     spec = service.spec.task
     digest = digest_of(spec.image) if is_container_image(spec.image) else ""
     service = replace(service, granted_images=grants_in_use(snapshot, service))
-    if not digest or has_grant(service, digest) or snapshot.level < IMAGE_GRANTS.level:
+    if not digest or has_grant(service, digest):
         return service, []
     old = snapshot.services.get(service.id)
     is_new = old is None or digest not in spec_digests(old)

@@ -140,7 +140,7 @@ async def report_departure(backend: RemoteNodes, node: Node, volume: str, slots:
             if node.state is NodeState.READY:
                 await NodeApi(backend, node).post(path, {"Slots": slots})
     except* (ClusterError, OSError):
-        pass  # the node is unreachable, or runs release 0.4.0
+        pass  # the node is unreachable
 
 
 async def volume_names(node: NodeApi) -> set[str]:

@@ -42,7 +42,7 @@ async def commit_service(backend: ClusterStore, snapshot: Snapshot, change: PutS
         return
 
     def check(latest: Snapshot) -> None:
-        check_hostnames(service.spec, service.id, latest, backend.now(), is_dry_run=False)
+        check_hostnames(service.spec, service.id, latest, backend.now())
 
     await _serialize(backend, snapshot, [change], check)
 

@@ -74,12 +74,11 @@ async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     """Handle `POST /services/create`: create a service, or only validate it in a dry run."""
     body = await read_body_untrusted(request)
     snapshot = await fresh_snapshot(backend)
-    is_dry_run = query_flag(request, DRY_RUN)
-    change = create_change(backend, body, snapshot, registry_auth(request), is_dry_run=is_dry_run)
+    change = create_change(backend, body, snapshot, registry_auth(request))
     spec = change.service.spec
     warnings = spec_warnings(spec, snapshot, backend.engine_info(), _deployed_with(request))
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
-    if is_dry_run:
+    if query_flag(request, DRY_RUN):
         return _dry_run_response(spec, snapshot, warnings)
     warnings += await _commit(backend, request, snapshot, change)
     return json_response({"ID": change.service.id, "Warnings": warnings or None}, 201)
@@ -102,7 +101,6 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     snapshot = await fresh_snapshot(backend)
     service = find_service(snapshot, request.match_info["id"])
     check_version(service.meta, version)
-    is_dry_run = query_flag(request, DRY_RUN)
     change = update_change(
         service,
         None if rollback == "previous" else body,
@@ -110,7 +108,6 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
         backend.now(),
         auth=auth,
         auth_from=auth_from,
-        is_dry_run=is_dry_run,
         images=backend.images,
     )
     spec = change.service.spec
@@ -120,7 +117,7 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
         warnings += rollback_warnings(service.spec, spec)
         warnings += running_task_warnings(service.spec, spec, tasks)
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
-    if is_dry_run:
+    if query_flag(request, DRY_RUN):
         return _dry_run_response(spec, snapshot, warnings)
     warnings += await _commit(backend, request, snapshot, change)
     return json_response({"Warnings": warnings or None})

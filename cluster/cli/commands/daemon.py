@@ -19,7 +19,7 @@ from cluster.linux.user_namespace import lowest_port
 from cluster.model.errors import ClusterError
 from cluster.model.generic_resources import GenericResource, parse_offers
 from cluster.model.node import GOSSIP_PORT
-from cluster.model.protocol_level import NewerStateError
+from cluster.model.protocol_level import NewerStateError, SkippedReleaseError
 from cluster.model.syntax.host_port import PORT_MAX
 from cluster.node.process import log_format, memory_tuning, rootless
 from cluster.node.process.log_format import LogFormat
@@ -409,12 +409,12 @@ def _check_state(config: NodeConfig) -> None:
 
 
 def _check_level(config: NodeConfig) -> None:
-    """Exit with EX_DATAERR if the saved tasks have a higher protocol level than this release."""
+    """Exit with EX_DATAERR if this release does not support the saved protocol level."""
     from cluster.agent.state_file import check_level  # noqa: PLC0415  (slow to import)
 
     try:
         check_level(config.data_root / "worker")
-    except NewerStateError as error:
+    except (NewerStateError, SkippedReleaseError) as error:
         logger.critical("refusing to start: %s", error)
         sys.exit(os.EX_DATAERR)
 

@@ -6,7 +6,6 @@ import os
 import signal
 import sys
 from functools import partial
-from http import HTTPStatus
 
 import click
 
@@ -22,7 +21,7 @@ from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.service_status import JOB_ENDED
 from cluster.cli.terminal.task_wait import NodeDownError, UnschedulableError, wait_for_task
 from cluster.client.api import Client, segment
-from cluster.client.errors import ApiError, CliError
+from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 
 _PREFIX_LENGTH_MAX = 50
@@ -82,11 +81,7 @@ def run(
         **JsonObject(spec).fields("TaskTemplate"),
         "LogDriver": {"Name": "none"},
     }
-    stops_parent = daemon.post("/services/create", {"dryRun": "true"}, spec).get("StopsParent")
-    if stops_parent is None:
-        raise CliError(
-            "the manager is too old for `service run`: upgrade all nodes, or use `hivewire exec`"
-        )
+    stops_parent = daemon.post("/services/create", {"dryRun": "true"}, spec).flag("StopsParent")
     if stops_parent and not volumes:
         raise CliError(
             f"failed to run the command: {name} has a volume that allows only one writer. "
@@ -110,12 +105,7 @@ def _create(daemon: Client, spec: JsonObject) -> None:
     from cluster.model.labels import ATTACHED_LABEL  # noqa: PLC0415
 
     labels = {**spec.fields("Labels"), ATTACHED_LABEL: "true"}
-    try:
-        daemon.post("/services/create", body={**spec.fields(), "Labels": labels})
-    except ApiError as error:
-        if error.status == HTTPStatus.BAD_REQUEST:
-            error.add_note("If a node still runs release 0.4.0, upgrade it or use `hivewire exec`.")
-        raise
+    daemon.post("/services/create", body={**spec.fields(), "Labels": labels})
 
 
 def _follow(daemon: Client, job: str, parent: str, *, interactive: bool, has_tty: bool) -> int:

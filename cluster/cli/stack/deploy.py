@@ -78,7 +78,7 @@ def plan_deployment(
     drafts += services.draft(images)
 
     # 2. Try.
-    results = run_trial(daemon, stack.name, drafts, existing)
+    results = run_trial(daemon, stack.name, drafts)
 
     # 3. Review.
     steps: list[Step] = []

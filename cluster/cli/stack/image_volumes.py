@@ -115,12 +115,11 @@ class ServiceVolumes:
                 f"bound to its node. If it holds no data, use `tmpfs: [{json.dumps(path)}]` instead"
             )
 
-    def refusal(self, volumes: Sequence[AnonymousVolume], *, is_upgraded: bool) -> str:
+    def refusal(self, volumes: Sequence[AnonymousVolume]) -> str:
         """Return why the service cannot be deployed, with commands that keep or discard its data.
 
         Args:
             volumes: The volumes that would be hidden. Of two for a path and slot, the last wins.
-            is_upgraded: Whether their nodes can keep an anonymous volume after its task is removed.
         """
         slots = sorted({it.slot for it in volumes})
         replicas = JsonObject(self._spec).number("Mode.Replicated.Replicas") or 1
@@ -137,11 +136,11 @@ class ServiceVolumes:
                 f"hivewire volume restore --force --node {it.node} {new}"
             )
         remove = [f"volume rm --force --node {it.node} {it.name}" for it in volumes]
-        remedy = f"run:\n{_script(keep + remove)}" if is_upgraded else "upgrade all nodes first."
         return (
             f"{self.name} has data in an anonymous volume at "
             f"{', '.join(sorted({it.target for it in volumes}))}, which this deployment would hide."
-            f"\n  To keep it, {remedy}\n  To discard it, run:\n{_script(stop + remove)}"
+            f"\n  To keep it, run:\n{_script(keep + remove)}"
+            f"\n  To discard it, run:\n{_script(stop + remove)}"
             "\n  Then deploy again, which starts the service even if it has completed."
         )
 

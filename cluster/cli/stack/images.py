@@ -108,7 +108,7 @@ class ImageResolver:
     def volumes(self, image: str, headers: dict[str, str]) -> list[str] | None:
         """Return the `VOLUME` paths of a tag that `pinned` has found in a registry, or None."""
         if image not in self._volumes and (known := self._known.get(image)):
-            with suppress(ApiError):  # also from a manager of release 0.4.0
+            with suppress(ApiError):
                 found = self._daemon.get(f"/distribution/{known.image}/volumes", headers=headers)
                 self._volumes[image] = found.texts("Volumes")
         return self._volumes.get(image)

@@ -31,8 +31,6 @@ from cluster.model.syntax.text import printable
 RENEWAL_PERIOD_S = 5.0
 EXPIRY_S = 30.0
 """Time for which a waiting client must see no renewal before it takes the lock."""
-TRUSTED_S = EXPIRY_S / 2
-"""Time after a renewal for which the holder sends requests without checking its lock first."""
 REQUEST_TIMEOUT_S = 10.0
 POLL_PERIOD_S = 0.5
 WAIT_MAX_S = 3600.0
@@ -67,9 +65,8 @@ def _acquire(daemon: Client, stack: str) -> _Lease:
     }
     deadline = time.monotonic() + WAIT_MAX_S
     while time.monotonic() < deadline:
-        sent_at = _wall_time()
         try:
-            return _Lease(daemon, daemon.post("/configs/create", body=spec).text("ID"), sent_at)
+            return _Lease(daemon, daemon.post("/configs/create", body=spec).text("ID"))
         except ApiError as error:
             if error.status != HTTPStatus.CONFLICT:
                 raise
@@ -104,10 +101,6 @@ def _wait_for_holder(daemon: Client, stack: str, name: str, deadline: float) -> 
         time.sleep(POLL_PERIOD_S)
 
 
-def _wall_time() -> float:
-    return time.time()  # noqa: TID251  (the monotonic clock stops while a laptop sleeps)
-
-
 @contextmanager
 def _ignoring(status: HTTPStatus) -> Generator[None]:
     try:
@@ -120,11 +113,10 @@ def _ignoring(status: HTTPStatus) -> Generator[None]:
 class _Lease:
     """A lock that this client has acquired."""
 
-    def __init__(self, daemon: Client, lock_id: str, created_at: float) -> None:
+    def __init__(self, daemon: Client, lock_id: str) -> None:
         self._daemon = daemon
         self._id = lock_id
         self._path = f"/configs/{lock_id}"
-        self._renewed_at = created_at
         self._is_lost = False
         self._released = threading.Event()
 
@@ -134,9 +126,7 @@ class _Lease:
             raise CliError(LOCK_LOST)
 
     def headers(self) -> dict[str, str]:
-        """Return the header for a request. Check first, because a manager of 0.4.0 ignores it."""
-        if abs(_wall_time() - self._renewed_at) > TRUSTED_S:
-            self._renew(self._daemon)
+        """Return the header with which the manager fences a request."""
         self.check()
         return {LOCK_HEADER: self._id}
 
@@ -147,7 +137,6 @@ class _Lease:
                 self._renew(self._daemon.with_timeout(REQUEST_TIMEOUT_S))
 
     def _renew(self, daemon: Client) -> None:
-        sent_at = _wall_time()
         config = daemon.find(self._path)
         if config is None:
             if not self._released.is_set():
@@ -157,7 +146,6 @@ class _Lease:
         # Docker's status for an outdated version: another of our requests has just raised it.
         with _ignoring(HTTPStatus.INTERNAL_SERVER_ERROR):
             daemon.post(f"{self._path}/update", query, config.get("Spec"))
-        self._renewed_at = sent_at
 
     def release(self) -> None:
         """Delete the lock. If that fails, the next client lets it expire."""

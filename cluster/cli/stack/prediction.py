@@ -2,76 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from http import HTTPStatus
 
 from cluster.cli.stack.images import NODE_TIMEOUT_S, ImageResolver
-from cluster.cli.stack.old_managers import missing_fields, without_config_data
 from cluster.cli.stack.stages import Step
 from cluster.cli.terminal.output import echo
 from cluster.client.api import Client, segment
-from cluster.client.errors import ApiError, CliError
+from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
-from cluster.compose.plan import StackAction, StackChange
+from cluster.compose.plan import StackAction
 from cluster.model.problems import NEW_SOURCE_REMEDY, REMEDIES, task_remedy
 from cluster.model.syntax.text import printable
 from cluster.model.task import Reason, missing_source_reason
 
 
-def run_trial(
-    daemon: Client, stack: str, steps: Sequence[Step], existing: Mapping[str, JsonObject]
-) -> list[JsonObject]:
-    """Return the result that each step would have. This changes nothing.
+def run_trial(daemon: Client, stack: str, steps: Sequence[Step]) -> list[JsonObject]:
+    """Return the result that each of a stack's steps would have. This changes nothing.
 
     `cluster.api.swarm.stack_trial` describes a result. It is empty for a step without a request.
-
-    Args:
-        daemon: Client for a manager.
-        stack: Stack name.
-        steps: The steps in order.
-        existing: The stack's deployed services, by name.
     """
-    try:
-        results = _post_trial(daemon, stack, steps)
-    except ApiError as error:
-        if error.status != HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
-            raise
-        results = _post_trial(daemon, stack, [without_config_data(step) for step in steps])
-        if any("Spec" in result for result in results):
-            raise  # a current manager accepts as much as the cluster can store
-    if not any("Spec" in result or "Error" in result for result in results):  # release 0.4
-        errors = _errors_in_reverse(daemon, stack, steps)
-        for step, result in zip(steps, results, strict=True):
-            result["Error"] = errors[step.change]
-            result.update(missing_fields(daemon, step, existing))
-    return [JsonObject(result) for result in results]
-
-
-def _errors_in_reverse(
-    daemon: Client, stack: str, steps: Sequence[Step]
-) -> dict[StackChange, object]:
-    """Return the error of each step, if any, when the services are written in reverse order.
-
-    Stages can reorder updates, but release 0.4 lets a service take a port or hostname that an
-    earlier step frees.
-    """
-    writes = [step for step in steps if step.change.kind == "service" and step.body]
-    reordered = [without_config_data(step) for step in steps if step not in writes]
-    reordered += reversed(writes)
-    results = _post_trial(daemon, stack, reordered)
-    return {step.change: it.get("Error") for step, it in zip(reordered, results, strict=True)}
-
-
-def _post_trial(daemon: Client, stack: str, steps: Sequence[Step]) -> list[Json]:
     requests = [(index, it) for index, step in enumerate(steps) for it in _requests(step)]
     body = {"Stack": stack, "Steps": [request for _, request in requests]}
     answers = daemon.post("/hivewire/stacks/trial", body=body).items()
     results: list[Json] = [{} for _ in steps]
-    for (index, _), answer in zip(requests, answers, strict=False):  # 0.4 stops at some errors
+    for (index, _), answer in zip(requests, answers, strict=True):
         results[index].update(answer.fields())
-    return results
+    return [JsonObject(result) for result in results]
 
 
 def _requests(step: Step) -> Iterator[Json]:

@@ -15,7 +15,6 @@ from posixpath import normpath
 
 from cluster.cli.stack.image_volumes import AnonymousVolume, ServiceVolumes
 from cluster.cli.stack.images import NODE_TIMEOUT_S, ImageResolver
-from cluster.cli.stack.old_nodes import is_old, limit_defaults, omit_devices
 from cluster.cli.stack.relative_mounts import Deployed
 from cluster.cli.stack.releases import image_of
 from cluster.client.api import Client, segment
@@ -65,7 +64,6 @@ class VolumeSurvey:
         """Look up the volumes that the stack's images declare. `info` describes the manager."""
         self._daemon, self._deployed, self._images = daemon, deployed, images
         self._nodes = {it.text("ID"): it for it in nodes}
-        self._old = {key for key, it in self._nodes.items() if is_old(it)}
         self._own = info.text("Swarm.NodeID")
         self._answers: dict[tuple[str, str], JsonObject | None] = {}
         self._silent: set[str] = set()
@@ -80,8 +78,7 @@ class VolumeSurvey:
         """Add the images' volumes to a stack's specs, and return it with notes and warnings.
 
         Raises:
-            ComposeError: If that would, or might, hide the data in a volume, or from
-                `limit_defaults`, which applies during an upgrade.
+            ComposeError: If that would, or might, hide the data in a volume.
         """
         problems = Problems()
         notes, warnings = list(stack.notes), list(stack.warnings)
@@ -89,9 +86,6 @@ class VolumeSurvey:
             with problems.collect():
                 deployed = self._deployed.services.get(str(spec["Name"]))
                 service = ServiceVolumes(stack, spec, deployed)
-                if self._old:
-                    warnings += limit_defaults(spec, service.definition, deployed)
-                    warnings += omit_devices(spec, service.definition)
                 if service.name not in self._images.frozen:
                     warnings += self._resolve(service)
                 notes += service.notes()
@@ -112,8 +106,7 @@ class VolumeSurvey:
             )
         anonymous = self._anonymous(service, declared or [])
         if hidden := [it for it in anonymous if service.keeps(it.target)]:
-            is_upgraded = self._old.isdisjoint(it.node for it in hidden)
-            raise service.definition.error(service.refusal(hidden, is_upgraded=is_upgraded))
+            raise service.definition.error(service.refusal(hidden))
         yield from (
             f"{it.target} ({service.name}) has data in the anonymous volume {it.name}, which no "
             "new task will mount"
@@ -121,9 +114,6 @@ class VolumeSurvey:
         )
         self._remount(service, declared or [])
         yield from service.apply(declared or ())
-        if self._old:
-            for path in filter(service.is_enclosed, declared or ()):
-                yield f"{path} ({service.name}) loses its data until all nodes are upgraded"
 
     def _remount(self, service: ServiceVolumes, declared: list[str]) -> None:
         """Mount a service's bound volumes. Their nodes know the paths that are not `declared`."""

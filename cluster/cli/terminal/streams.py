@@ -8,16 +8,12 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from cluster.cli.terminal.logs import read_frames
-from cluster.client.api import Hijacked
 from cluster.client.errors import DaemonUnreachableError
 from cluster.model.confirmed_stream import END, INPUT_BYTES_MAX, STDIN, frame
 
-UNCONFIRMED = "warning: until the task's node is upgraded, a cut connection can go unnoticed"
 
-
-def send_input(hijacked: Hijacked, read: Callable[[int], bytes]) -> None:
+def send_input(connection: socket.socket, read: Callable[[int], bytes]) -> None:
     """Send the results of `read` until it returns no data. If it fails, cut the connection."""
-    connection, is_confirmed = hijacked
     with suppress(OSError):  # the task has exited, or `receive_output` reports the error
         while True:
             try:
@@ -29,29 +25,21 @@ def send_input(hijacked: Hijacked, read: Callable[[int], bytes]) -> None:
                 return
             if not data:
                 break
-            connection.sendall(frame(STDIN, data) if is_confirmed else data)
-        if is_confirmed:
-            connection.sendall(END)
-        else:
-            connection.shutdown(socket.SHUT_WR)
+            connection.sendall(frame(STDIN, data))
+        connection.sendall(END)
 
 
-def receive_output(hijacked: Hijacked, *, is_raw: bool) -> Iterator[tuple[bool, bytes]]:
-    """Yield (is_stderr, data) until the output ends. `is_raw` applies to an unconfirmed stream.
+def receive_output(connection: socket.socket) -> Iterator[tuple[bool, bytes]]:
+    """Yield (is_stderr, data) until the output ends.
 
     Raises:
         CliError: If the output is incomplete.
     """
-    connection, is_confirmed = hijacked
     with connection.makefile("rb") as output, suppress(ConnectionResetError):  # unread input
-        if is_raw and not is_confirmed:
-            yield from ((False, data) for data in iter(output.read1, b""))
-            return
         for is_stderr, data in read_frames(output):
             if not data:
                 return
             yield is_stderr, data
-    if is_confirmed:
-        raise DaemonUnreachableError(
-            "lost the connection to the task: its input or output is incomplete"
-        )
+    raise DaemonUnreachableError(
+        "lost the connection to the task: its input or output is incomplete"
+    )

@@ -14,7 +14,7 @@ from cluster.control.stateful import Restriction, StatefulPlacement
 from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.service import PortSpec
-from cluster.model.task import TASK_REASONS, Reason, Task, TaskState
+from cluster.model.task import Reason, Task, TaskState
 from cluster.state.changes import AssignTask, Change, ReportStatus
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
@@ -138,8 +138,6 @@ class _Scheduler:
         return self._ranking.best_node(task, self._heaps[key])
 
     def _reason(self, task: Task, restriction: Restriction | None) -> Reason:
-        if self._snapshot.level < TASK_REASONS.level:
-            return Reason.NONE
         nodes = eligible_nodes(task, self.candidates, restriction)
         reason = self._filters.reason(task, map(self.candidates.of, nodes))
         # A volume's node that only lacks memory must not get the advice to release the volume.

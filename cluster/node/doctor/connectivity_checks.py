@@ -85,19 +85,10 @@ async def check_cluster(member: ClusterMember, system: HostSystem) -> list[Findi
         if node.id in alive:
             probes = diagnose_stream(node, is_open=streams.result().get(node.id, True))
             probes += diagnose_path(node, paths, agent.info.data_path_port, device)
-            results += [_allow_for_unknown_nat(it, agent.info) for it in probes]
+            results += probes
             results += diagnose_tunnel(node, tunnels, agent.info.encrypted_path_port)
         found += summarize(node.hostname, results)
     return found
-
-
-def _allow_for_unknown_nat(result: CheckResult, info: ClusterInfo) -> CheckResult:
-    """Reduce an error that NAT may explain to a warning, so that it stops no `machine upgrade`."""
-    check, severity, text = result
-    if severity is Severity.OK or info.reports_nat or not info.is_ingress_encrypted:
-        return result
-    advice = "Across NAT, ignore this until all managers are upgraded"
-    return check, Severity.WARNING, f"{text}. {advice}"
 
 
 def _across_nat(info: ClusterInfo, own: NodeId, views: Mapping[str, MemberView]) -> set[int]:
@@ -209,7 +200,6 @@ def diagnose_path(
     peer_mtu = max((size for size in SIZES if size <= node.link_mtu), default=min(SIZES))
     required = min(paths.required, peer_mtu, NAT_LINK_MTU if node.is_behind_nat else peer_mtu)
     if longest >= required:
-        # `hivewire machine add` of release 0.4.0 waits for the words "bytes pass".
         return [("data", Severity.OK, f"packets of {longest} bytes pass")]
     if longest:
         remedy = f"ip link set {device or 'DEVICE'} mtu {longest}"

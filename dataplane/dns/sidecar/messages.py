@@ -72,7 +72,7 @@ class DnsRequest:
     lookups: Lookups = Lookups()
     """For RESTORE."""
     resolved_max: int = 1024
-    """For LOOKUPS, the number of pairs that the daemon accepts. The default is that of 0.4.0."""
+    """For LOOKUPS, the number of pairs that the daemon accepts."""
     options: tuple[str, ...] = ()
     """The options in the host's resolv.conf, which every request carries."""
 

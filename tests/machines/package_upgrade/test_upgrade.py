@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 
 from cluster.model.version import VERSION
-from tests.applications.test_image_volumes import remedies
 from tests.e2e.lab import wait_until
 from tests.machines.hosts import Site, system_python
 from tests.machines.package_upgrade.programs import ALLOWED, DENIED
@@ -40,18 +39,12 @@ logger = logging.getLogger(__name__)
 SERVICES = "notes_db notes_web notes_files notes_probe shop_cache"
 DEPLOY = "stack deploy --with-registry-auth notes"
 SHOP = "services: {cache: {image: test/volume}}"
-"""A stack whose data 0.4.0 puts into an anonymous volume."""
+"""A stack whose data is in a volume that its image declares."""
 DEPLOY_SHOP = "stack deploy -c ~/shop.yaml shop"
 EXTRA = """
 services:
   web: {image: "nginx:${TAG}", ports: ["8081:80"], deploy: {mode: global}}
 """
-NEW_FEATURES = {
-    "hivewire.balance": "service update -d --label-add hivewire.balance=zone extra_web",
-    "hivewire.devices": "service update -d --label-add hivewire.devices=/dev/null extra_web",
-    "service run": "service run notes_web -- true",
-}
-"""Commands that need the upgrade, by the name that their refusal must contain."""
 HOST_WARNINGS = (*OF_THE_TEST_HOST, "memory and CPU limits are not enforced")
 """The test hosts get no cgroup controllers."""
 
@@ -70,19 +63,16 @@ def test_machine_upgrade_keeps_requests_tasks_data_and_policies(world: World) ->
         before = observe(world)
         world.run("swarm backup ~/before-upgrade.backup", OLD_CLIENT)
         upgrade(world, "cloud")
-        check_new_features_are_refused(world, "cloud", "rented")
         check_both_clients(world, tag="mixed")
         upgrade(world, "rented")
-        check_new_features_are_refused(world, "rented")
         upgrade(world, "home")
         assert not visits.failures
         assert observe(world) == before
         check_both_clients(world, tag="upgraded")
-        for command in NEW_FEATURES.values():
-            world.run(command)
         check_each_due_time_ran_once(world)
         assert observe(world) == before
-        keep_anonymous_volume(world)
+        world.run(DEPLOY_SHOP)
+        assert world.run("exec shop_cache -- cat /data/row") == "precious"
         check_doctor(world)
     logger.info(
         "requests=%d failed=%d slowest_s=%.1f writes=%d",
@@ -105,8 +95,7 @@ def install_previous_release(world: World) -> None:
         f"add --manager admin@{rented}",
         f"add admin@{home}",
     ):
-        # The `doctor` of 0.4.0 fails across NAT.
-        world.run(f"machine {command} --force --package {OLD_PACKAGE}", OLD_CLIENT)
+        world.run(f"machine {command} --package {OLD_PACKAGE}", OLD_CLIENT)
     assert world.run("node ls", OLD_CLIENT).count(previous_release.RELEASE) == len(world.servers)
 
 
@@ -163,13 +152,6 @@ def through(world: World, manager: str, client: str) -> str:
     return f"{client} -H ssh://admin@{world.servers[manager].address}"
 
 
-def check_new_features_are_refused(world: World, *managers: str) -> None:
-    for manager in managers:
-        for name, command in NEW_FEATURES.items():
-            refusal = world.run(command, through(world, manager, NEW_CLIENT), status=1)
-            assert name in refusal
-
-
 def upgrade(world: World, name: str) -> None:
     output = world.run(f"machine upgrade admin@{world.servers[name].address}")
     logger.info("%s", output)
@@ -204,14 +186,6 @@ def check_each_due_time_ran_once(world: World) -> None:
     minutes = minutes_of_runs(world)
     logger.info("scheduled runs=%d", len(minutes))
     assert minutes == list(range(minutes[0], minutes[-1] + 1))
-
-
-def keep_anonymous_volume(world: World) -> None:
-    assert "anonymous-volume" in world.run("doctor || true")
-    refusal = world.run(DEPLOY_SHOP, status=1)
-    world.laptop.run(remedies(refusal, "keep")["cache"])
-    world.run(DEPLOY_SHOP)
-    assert world.run("exec shop_cache -- cat /data/row") == "precious"
 
 
 def check_doctor(world: World) -> None:

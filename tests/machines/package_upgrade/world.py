@@ -137,7 +137,6 @@ def running_world(site: Site, old_package: Path, directory: Path) -> Generator[W
         laptop = stack.enter_context(site.laptop("desk"))
         stack.enter_context(site.joined())
         internet = stack.enter_context(running_internet())
-        internet.home.drops_fragments = False  # 0.4.0 needs them
         internet.home.connect(laptop.pid, 100)
         registry = stack.enter_context(running_registry(images=images, host=GATEWAY))
         write_registries_conf(directory / "registries.conf", registry.address)

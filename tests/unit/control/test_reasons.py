@@ -10,9 +10,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cluster.control.problems import Observations, find_problems
-from cluster.control.scheduler import assign
 from cluster.model.problems import REMEDIES, task_remedy
-from cluster.model.protocol_level import check_features
 from cluster.model.task import (
     OUT_OF_MEMORY,
     SCHEDULER_REASONS,
@@ -25,7 +23,7 @@ from cluster.model.task import (
 from cluster.state.apply import apply
 from cluster.state.changes import ReportStatus
 from cluster.state.snapshot import Snapshot
-from tests.unit.control.test_problems import LATER, problems, world_of
+from tests.unit.control.test_problems import LATER, world_of
 
 WORDS = (
     "no suitable node (volume ", "/srv/registry", "manifest unknown", "pull", "No such image",
@@ -83,16 +81,6 @@ def test_words_of_other_reasons_change_neither_problem_nor_remedy(
 def test_scheduler_names_the_obstacle_on_the_best_node(script: str, reason: Reason) -> None:
     tasks = world_of(f"node a\n{script}\nrun").snapshot.tasks.values()
     assert [it.status.reason for it in tasks if it.status.state is TaskState.PENDING] == [reason]
-
-
-def test_scheduler_stores_no_reason_until_the_upgrade_is_complete() -> None:
-    world = world_of("node a\nservice web cpus=9\norchestrate\nallocate")
-    (change,) = assign.decide(replace(world.snapshot, level=1), world.now)
-    check_features(change, 1)
-    world.apply([change])
-    assert not assign.decide(replace(world.snapshot, level=1), world.now)
-    world.handle(f"schedule\n{LATER}")
-    assert [it.reason for it in problems(world)] == [Reason.RESOURCES]
 
 
 @pytest.mark.parametrize("reason", SCHEDULER_REASONS)

@@ -1,4 +1,4 @@
-"""The texts that release 0.4.0 stores as codes, or that its client matches, must not change."""
+"""The texts that are stored as codes must not change."""
 
 from __future__ import annotations
 
@@ -11,9 +11,6 @@ from cluster.control import liveness
 from cluster.model import task
 from cluster.model.task import TaskState, TaskStatus
 from cluster.runtime.base import Exit
-from tests.fakes.backend import MemoryBackend
-from tests.support.previous_release import CHECKOUT
-from tests.unit.api.caller import container, serving
 
 OOM_ERROR = "task: non-zero exit (137): out of memory: the task exceeded its memory limit"
 
@@ -47,37 +44,3 @@ def test_exit_is_worded_as_before() -> None:
     step = next_step(TaskView(TaskState.RUNNING, TaskState.RUNNING, is_started=True, exit=end))
     assert isinstance(step, Report)
     assert step.error == OOM_ERROR
-
-
-@pytest.mark.parametrize(
-    ("module", "text"),
-    [
-        ("model/errors", "update out of sequence"),
-        ("api/swarm/secrets_configs", 'desc = only updates to Labels are allowed"'),
-        ("node/doctor/connectivity_checks", "{longest} bytes pass"),
-        ("volumes/mounts", "bind source path does not "),
-        ("control/scheduler/filters", "scheduling constraints not satisfied"),
-        ("control/scheduler/filters", "insufficient resources"),
-        ("runtime/container", "No such image: "),
-        ("runtime/shim/rootfs", "no such file or directory"),
-    ],
-)
-def test_daemon_keeps_the_errors_that_the_old_client_matches(module: str, text: str) -> None:
-    assert text in (CHECKOUT / f"cluster/{module}.py").read_text()
-
-
-async def test_dry_run_keeps_the_warnings_for_which_the_old_client_asks() -> None:
-    async with serving(MemoryBackend()) as api:
-        await api.post("/swarm/init", {})
-        spec = container(Mounts=[{"Type": "volume", "Source": "data", "Target": "/data"}])
-        await api.post("/networks/create", {"Name": "back", "Driver": "overlay"}, 201)
-        spec["Networks"] = [{"Target": "back"}]
-        await api.post("/services/create", spec | {"Labels": {"hivewire.allow": "app"}}, 201)
-        version = str((await api.get("/services/web"))["Version"]["Index"])
-        opened = await api.post("/services/web/update", spec, dryRun="true", version=version)
-        spec |= {"Name": "job", "Labels": {"hivewire.job-of": "web"}, "Mode": {"ReplicatedJob": {}}}
-        job = await api.post("/services/create", spec, dryRun="true")
-    (subject,) = opened["LoosensAccess"]
-    assert f"{subject} now allows connections that the previous spec denied" in opened["Warnings"]
-    assert any("is stopped while this job runs" in it for it in job["Warnings"])
-    assert (job["StopsParent"], job["LoosensAccess"], opened["StopsParent"]) == (True, [], False)

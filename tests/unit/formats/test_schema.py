@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.model.protocol_level import LEVEL
+from cluster.model.protocol_level import LEVEL, PREVIOUS_LEVEL
 from cluster.model.version import VERSION
 from tests.formats import RECORDS, SCHEMA_FILE, recorded_versions, schema
 from tests.formats.schema import Member, Schema, incompatible
 from tests.formats.values import LEVEL_MODULE
 from tests.support import next_release
-from tests.support.previous_release import CHECKOUT, RELEASE
+from tests.support.previous_release import CHECKOUT, OLDEST_RELEASE, RELEASE
 
 PAGE = (CHECKOUT / "docs/reference/formats.md").read_text()
 VERSIONS = re.findall(r"^\|[^|]+\| `([^`]+)` \| `([\w.]+)\.(\w+)` \|", PAGE, re.MULTILINE)
@@ -77,9 +77,28 @@ def test_record_of_this_version_is_current() -> None:
     assert (RECORDS / VERSION / SCHEMA_FILE).read_text() == schema.dump(schema.describe())
 
 
-def test_every_release_since_the_pinned_one_has_a_record() -> None:
+def test_every_release_since_the_oldest_one_has_a_record() -> None:
     releases = re.findall(r"^## ([\d.]+)", (CHECKOUT / "CHANGELOG.md").read_text(), re.MULTILINE)
-    assert set(releases[: releases.index(RELEASE) + 1]) == set(recorded_versions())
+    assert set(releases[: releases.index(OLDEST_RELEASE) + 1]) == set(recorded_versions())
+
+
+def test_previous_release_is_the_predecessor_in_the_changelog() -> None:
+    releases = re.findall(r"^## ([\d.]+)", (CHECKOUT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert releases[:2] == [VERSION, RELEASE]
+    assert recorded(RELEASE)[LEVEL_MODULE]["LEVEL"].shape == str(PREVIOUS_LEVEL)
+
+
+def test_compatibility_code_exists_only_for_the_previous_release() -> None:
+    """If this fails, delete the marked code: no upgrade starts from its release any more."""
+    series = RELEASE.rpartition(".")[0]
+    expired = [
+        f"{path.relative_to(CHECKOUT)}: {marker}"
+        for package in ("cluster", "gossip", "dataplane")
+        for path in (CHECKOUT / package).rglob("*.py")
+        for marker in re.findall(r"\bCOMPAT\b\S*", path.read_text())
+        if marker != f"COMPAT({series}):"
+    ]
+    assert not expired
 
 
 def test_every_incompatible_change_is_documented() -> None:

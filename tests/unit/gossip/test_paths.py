@@ -20,11 +20,9 @@ RELAY = address("y")
 class Bench:
     """The node `a`, and its members `y` and `z`, which the test controls."""
 
-    def __init__(
-        self, roaming: Roaming | None, other: Address = RELAY, *, is_legacy: bool = False
-    ) -> None:
+    def __init__(self, roaming: Roaming | None, other: Address = RELAY) -> None:
         self.a, self.y = make_protocol("a", "yz"), Insider("y")
-        self.z = Insider(incarnation=51 if is_legacy else 50)
+        self.z = Insider(incarnation=50)
         self.y.meet(self.a)
         self.z.meet(self.a)
         self.now = 1.0
@@ -111,27 +109,18 @@ def test_wrong_or_withheld_answer_is_ignored(change: int, delay_s: float) -> Non
     assert bench.in_use() == HOME
 
 
-@pytest.mark.parametrize("is_legacy", [False, True])
-def test_member_that_may_not_roam_changes_only_its_port(*, is_legacy: bool) -> None:
-    bench = Bench(Roaming() if is_legacy else None, is_legacy=is_legacy)
+def test_member_that_may_not_roam_changes_only_its_port() -> None:
+    bench = Bench(None)
     translated = (HOME[0], 20440)
     for source, expected in ((MOVED, HOME), (translated, translated), (HOME, HOME)):
         bench.run(4, source, {source})
         assert bench.in_use() == expected
 
 
-@pytest.mark.parametrize("relay", [address("y"), LAN, (HOME[0], 7950)])
-def test_relay_is_no_candidate_for_a_legacy_member(relay: Address) -> None:
-    bench = Bench(Roaming(lan_hosts=(LAN[0],)), other=relay, is_legacy=True)
-    bench.run(8, relay, {relay})
-    assert bench.in_use() == HOME
-
-
-@pytest.mark.parametrize("is_legacy", [False, True])
-def test_only_a_legacy_member_gets_ordinary_packets_as_challenges(*, is_legacy: bool) -> None:
-    bench = Bench(Roaming(lan_hosts=(LAN[0],)), is_legacy=is_legacy)
+def test_challenges_are_packets_that_no_relay_forwards() -> None:
+    bench = Bench(Roaming(lan_hosts=(LAN[0],)))
     headers = [parse_header_untrusted(data) for data, _ in bench.a.datagrams_to_send()]
-    assert {it.is_direct for it in headers} == {not is_legacy}
+    assert {it.is_direct for it in headers} == {True}
 
 
 def test_relayed_probe_gets_a_marked_answer_and_no_challenge() -> None:

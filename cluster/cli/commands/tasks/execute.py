@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import sys
 import termios
 import threading
@@ -16,9 +17,9 @@ from typing import Any, TypeVar
 import click
 
 from cluster.cli.terminal.options import client
-from cluster.cli.terminal.streams import UNCONFIRMED, receive_output, send_input
+from cluster.cli.terminal.streams import receive_output, send_input
 from cluster.cli.terminal.target import container_path
-from cluster.client.api import Client, Hijacked
+from cluster.client.api import Client
 from cluster.client.errors import CliError, DaemonUnreachableError
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -118,12 +119,10 @@ def environment(env: tuple[str, ...], *, has_tty: bool) -> list[str]:
 
 
 def relay(
-    daemon: Client, path: str, streams: Hijacked, *, interactive: bool, has_tty: bool
+    daemon: Client, path: str, streams: socket.socket, *, interactive: bool, has_tty: bool
 ) -> None:
     """Connect the standard streams to the exec process or container at `path` until it exits."""
-    if not streams.is_confirmed and not os.isatty(1):
-        click.echo(UNCONFIRMED, err=True)
-    with streams.connection, ExitStack() as stack:
+    with streams, ExitStack() as stack:
         if has_tty:
             signal.signal(signal.SIGWINCH, lambda _number, _frame: resize(daemon, path))
         if has_tty and interactive:
@@ -131,7 +130,7 @@ def relay(
         if interactive:
             read = partial(os.read, 0)
             threading.Thread(target=send_input, args=(streams, read), daemon=True).start()
-        for is_stderr, data in receive_output(streams, is_raw=has_tty):
+        for is_stderr, data in receive_output(streams):
             click.echo(data, nl=False, err=is_stderr)
 
 

@@ -14,7 +14,7 @@ from cluster.cli.terminal.options import client
 from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.streams import receive_output, send_input
 from cluster.cli.terminal.target import container_path
-from cluster.client.api import Client, Hijacked
+from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
 from cluster.model.confirmed_stream import FINISH_ON_CLOSE, RESET_ON_CLOSE
 from cluster.model.syntax.host_port import PORT_MAX, host_port
@@ -87,7 +87,7 @@ class _Target:
         self._path = self._look_up()
         daemon.post(self._path, {"dryRun": "1"})
 
-    def connect(self, port: int) -> Hijacked:
+    def connect(self, port: int) -> socket.socket:
         with suppress(ApiError):
             return self._daemon.upgrade(self._path, {"port": str(port)})
         self._path = self._look_up()
@@ -121,18 +121,18 @@ def _forward(target: _Target, port: int, local: socket.socket, slots: threading.
         slots.release()
 
 
-def _relay(local: socket.socket, remote: Hijacked) -> None:
+def _relay(local: socket.socket, remote: socket.socket) -> None:
     sending = threading.Thread(target=send_input, args=(remote, local.recv), daemon=True)
     sending.start()
-    with remote.connection:
+    with remote:
         try:
-            for _, data in receive_output(remote, is_raw=True):
+            for _, data in receive_output(remote):
                 local.sendall(data)
             local.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, FINISH_ON_CLOSE)
             local.shutdown(socket.SHUT_WR)
         except (CliError, OSError):
             with suppress(OSError):  # wakes the thread, without an EOF for either peer
-                remote.connection.shutdown(socket.SHUT_RDWR)
+                remote.shutdown(socket.SHUT_RDWR)
             local.shutdown(socket.SHUT_RD)
             raise
         finally:

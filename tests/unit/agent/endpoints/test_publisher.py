@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from copy import deepcopy
 from dataclasses import replace
-from unittest.mock import Mock
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -98,17 +97,6 @@ def test_aliases_that_do_not_fit_are_left_out() -> None:
     wordy = task(1, aliases=tuple(f"{n:060}" for n in range(40)))
     kept = said(assignment(wordy), Phase.SERVING)[RecordKey(NET, wordy.id)]
     assert len(kept.aliases) >= 10
-
-
-def test_first_version_of_each_scope_is_replaced_at_once() -> None:
-    """Without that gap, a node of 0.4.0 takes the first packet for all records."""
-    gossip = Mock()
-    records = {RecordKey(scope, key): b"" for scope in "st" for key in "xy"}
-    Publisher(gossip).sync(Publication(frozenset("st"), records))
-    for scope in "st":
-        writes = [it.args[1:] for it in gossip.publish.call_args_list if it.args[0] == scope]
-        assert dict(writes) == {"x": b"", "y": b""}
-        assert writes[0] not in dict(writes).items()
 
 
 scopes = st.sampled_from(["s1", "s2", "s3"])

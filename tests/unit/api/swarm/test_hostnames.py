@@ -60,6 +60,6 @@ async def test_conflicting_balancer_lists_are_rejected(api: Caller) -> None:
     assert "service a has hivewire.https.balancers=10.0.0.0/8" in message
 
 
-async def test_dry_run_tolerates_missing_tls_secret(api: Caller) -> None:
-    await api.post("/services/create", web(), 200, dryRun="true")
+async def test_dry_run_rejects_a_missing_tls_secret_too(api: Caller) -> None:
+    await api.refused("POST", "/services/create", 400, web(), dryRun="true")
     assert "secret site of label" in await api.refused("POST", "/services/create", 400, web())

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from unittest.mock import patch
 
 import pytest
 
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import Feature, NodeState, Role
-from cluster.model.protocol_level import check_features
 from cluster.model.service import (
     EndpointMode,
     Platform,
@@ -512,15 +510,14 @@ async def test_dry_run_checks_and_changes_nothing(api: Caller) -> None:
     assert await api.get(f"/services/{service_id}") == stored
 
 
-async def test_init_false_is_accepted_during_an_upgrade_and_replaces_no_task_afterward(
+async def test_init_false_replaces_no_task_of_a_service_that_was_stored_without_it(
     api: Caller, backend: MemoryBackend
 ) -> None:
     container = {"Image": "host", "Command": ["sleep", "infinity"], "Init": False}
     spec = service_spec(TaskTemplate={"ContainerSpec": container})
-    with patch.object(backend, "fresh_snapshot", return_value=replace(backend.snapshot(), level=1)):
-        await api.post("/services/create", spec, 201)
+    stored = service_spec(TaskTemplate={"ContainerSpec": {**container, "Init": None}})
+    await api.post("/services/create", stored, 201)
     (before,) = backend.snapshot().services.values()
-    check_features(before, 1)
     tasks = set(backend.snapshot().tasks)
     await api.post("/services/web/update", spec, version=str(before.meta.version))
     assert set(backend.snapshot().tasks) == tasks

@@ -184,7 +184,6 @@ def test_path_mtu_is_recognized_by_the_name_of_its_check() -> None:
     passed = diagnose_path(NODE, PathMtus(1500, {NODE.index: 1500}), 4789, "eth0")
     (measured,) = summarize("web2", passed)
     (unmeasured,) = summarize("web2", [("gossip", Severity.OK, "bytes pass")])
-    assert "bytes pass" in measured.text  # a client of 0.4.0 waits for these words
     assert has_path_mtu([JsonObject({"Check": measured.check})])
     assert not has_path_mtu([JsonObject({"Check": unmeasured.check, "Text": unmeasured.text})])
 

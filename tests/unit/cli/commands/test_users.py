@@ -34,7 +34,6 @@ from cluster.model.service import TaskSpec
 from cluster.model.standalone import GuestKind, GuestSpec
 from cluster.model.task import Task
 from cluster.state.changes import PutCluster, PutNode, PutTask
-from cluster.state.codec import encode_snapshot
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.fakes.consensus import LocalConsensus
 from tests.unit.cli.conftest import Shell
@@ -250,19 +249,6 @@ async def test_manager_that_catches_up_shows_no_join_token_to_a_revoked_user(
     revoke_before(site, monkeypatch, site.backend, "fresh_snapshot")
     with pytest.raises(ApiError, match="revoked"):
         await site.get("ann", "/swarm")
-
-
-async def test_manager_checks_the_user_itself_during_an_upgrade(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    site.backend.replica.restore(encode_snapshot(replace(site.backend.snapshot(), level=1)))
-    await asyncio.to_thread(
-        site.client("ann").post, "/networks/create", body={"Name": "a", "Driver": "overlay"}
-    )
-    revoke_before(site, monkeypatch, site.backend, "propose")
-    with pytest.raises(ApiError, match="revoked"):
-        await asyncio.to_thread(site.client("ann").delete, "/networks/a")
-    assert site.backend.snapshot().level == 1
 
 
 async def test_administrator_can_revoke_their_own_certificate(

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.http import fencing
 from cluster.cli.stack import lock
 from cluster.client.api import Client
 from cluster.client.errors import CliError
@@ -86,14 +85,10 @@ async def test_lock_that_is_renewed_never_expires(
     await asyncio.to_thread(held.__exit__, None, None, None)
 
 
-@pytest.mark.parametrize("is_fenced", [True, False])
 async def test_silent_holder_loses_its_lock_and_changes_nothing(
-    shell: Shell, daemon: Client, monkeypatch: pytest.MonkeyPatch, *, is_fenced: bool
+    shell: Shell, daemon: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lock, "EXPIRY_S", 0.0)
-    if not is_fenced:  # like a manager of 0.4.0
-        monkeypatch.setattr(fencing, "LOCK_HEADER", "Unknown")
-        monkeypatch.setattr(lock, "TRUSTED_S", 0.0)
     held = lock.locked(daemon, "s")
     silent = await asyncio.to_thread(held.__enter__)
     assert "Waiting for process" in await shell.run(*DEPLOY)
@@ -134,7 +129,6 @@ async def test_every_write_of_a_stack_command_names_the_lock(
 
     monkeypatch.setattr(shell.backend, "propose", record)
     monkeypatch.setattr(lock, "RENEWAL_PERIOD_S", 3600.0)
-    monkeypatch.setattr(lock, "TRUSTED_S", 3600.0)
     await shell.run(*DEPLOY)
     (tmp_path / "compose.yaml").write_text("services: {web: {image: host, command: new}}")
     await shell.run(*DEPLOY)

@@ -179,21 +179,14 @@ async def test_pre_start_is_rejected_if_replicas_have_exclusive_volumes(shell: S
     assert not specs(shell)
 
 
-@pytest.mark.parametrize("is_reported", [True, False])
 async def test_run_refuses_to_be_a_second_writer(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch, *, is_reported: bool
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.admission.volume_checks.STOPS_PARENT", "has other words")
     monkeypatch.setattr("cluster.cli.commands.service_run._follow", Mock(return_value=0))
-    if not is_reported:
-        monkeypatch.setattr("cluster.api.swarm.services.consent_fields", Mock(return_value={}))
     await shell.run("service", "create", "-d", "--name=db", "--mount=src=data,dst=/d", "host", "db")
     refusal = await shell.run("service", "run", "db", "--", "ls", code=1)
-    assert ("--volumes read-only" in refusal) == is_reported  # an old manager rejects that too
+    assert "--volumes read-only" in refusal
     assert set(specs(shell)) == {"db"}
-    if not is_reported:
-        await shell.run("service", "create", "-d", "--name=web", "host", "web")
-        assert "too old" in await shell.run("service", "run", "web", "--", "ls", code=1)
 
 
 def job_spec(command: str) -> Json:

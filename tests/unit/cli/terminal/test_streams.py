@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 
 from cluster.api.engine import hijack
 from cluster.cli.terminal.streams import receive_output, send_input
-from cluster.client.api import Hijacked
 from cluster.client.errors import CliError
 from cluster.model.confirmed_stream import END, STDIN, STDOUT, frame
 
@@ -26,7 +25,7 @@ def output_of(sent: bytes) -> bytes:
     with theirs:
         theirs.sendall(sent)
     with ours:
-        chunks = receive_output(Hijacked(ours, is_confirmed=True), is_raw=False)
+        chunks = receive_output(ours)
         return b"".join(data for _, data in chunks)
 
 
@@ -64,12 +63,12 @@ async def test_any_input_is_decoded_or_rejected(sent: bytes) -> None:
 async def test_unreadable_input_has_no_eof(tmp_path: Path) -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        send_input(Hijacked(ours, is_confirmed=True), lambda _: tmp_path.read_bytes())
+        send_input(ours, lambda _: tmp_path.read_bytes())
         assert await input_of(theirs.recv(100)) is None
 
 
 def test_input_that_nohup_has_disabled_is_empty() -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs, Path(os.devnull).open("wb") as stdin:
-        send_input(Hijacked(ours, is_confirmed=True), partial(os.read, stdin.fileno()))
+        send_input(ours, partial(os.read, stdin.fileno()))
         assert theirs.recv(100) == END

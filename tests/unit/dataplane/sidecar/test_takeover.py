@@ -50,7 +50,7 @@ with client.DnsClient.start_at(client.socket_path(directory, "old")) as sidecar:
     sidecar.serve("in-red", [socket.socket(fileno=it) for it in descriptors])
 """
 START_PROXY = """
-module("ingress.client").ProxyClient.start(directory)
+module("proxy.client").ProxyClient.start(directory)
 """
 START_WIREGUARD = """
 module("wireguard.client").WireGuardClient.start(directory, *descriptors)

@@ -16,7 +16,7 @@ from cluster.cli.main import main
 from cluster.linux.state_version import FORMAT, StateVersionError
 from cluster.model.assignment import ClusterInfo
 from cluster.model.ids import ClusterId
-from cluster.model.protocol_level import LEVEL
+from cluster.model.protocol_level import LEVEL, PREVIOUS_LEVEL
 from cluster.node import cleanup
 from cluster.node.storage import directories
 from cluster.node.storage.config import NodeConfig
@@ -147,8 +147,9 @@ def test_daemon_refuses_old_state_and_changes_nothing(old_root: Path) -> None:
     assert "install the release that wrote it" in done.stderr
 
 
-def test_daemon_refuses_tasks_above_its_protocol_level(tmp_path: Path) -> None:
-    info = ClusterInfo(ClusterId("c"), level=LEVEL + 1)
+@pytest.mark.parametrize("level", [PREVIOUS_LEVEL - 1, LEVEL + 1])
+def test_daemon_refuses_an_unsupported_protocol_level(tmp_path: Path, level: int) -> None:
+    info = ClusterInfo(ClusterId("c"), level=level)
     StateFile(tmp_path / "worker").save(AgentState(info=info))
     arguments = ["daemon", "--config", os.devnull, "--data-root", str(tmp_path)]
     arguments += ["--run-root", str(tmp_path)]
@@ -160,7 +161,7 @@ def test_daemon_refuses_tasks_above_its_protocol_level(tmp_path: Path) -> None:
     command = [sys.executable, "-c", program]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == os.EX_DATAERR
-    assert f"protocol level {LEVEL + 1}" in done.stderr
+    assert f"protocol level {level}" in done.stderr
 
 
 def test_package_removal_leaves_old_state_alone(
