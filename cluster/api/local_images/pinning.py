@@ -21,7 +21,7 @@ from cluster.images.inventory import is_image_id
 from cluster.images.reference import Reference, parse_reference
 from cluster.images.store import ImageStore
 from cluster.model.container import is_container_image
-from cluster.model.errors import ConflictError, UnavailableError
+from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
 from cluster.model.local_image import ImageTag, taken_message, unconfirmed_message
 from cluster.model.node import node_name
@@ -40,12 +40,12 @@ class LocalImage:
 
 
 async def find_local(backend: StoreAndLocal, name: Reference) -> LocalImage | None:
-    """Resolve a name like `resolve_local`, with the most recent state that this node can get."""
-    try:
-        snapshot = await backend.fresh_snapshot()
-    except UnavailableError:
-        snapshot = backend.snapshot()
-    return resolve_local(name, snapshot, backend.images)
+    """Resolve a name like `resolve_local`, with the current cluster state.
+
+    Raises:
+        UnavailableError: If this manager has no leader. Its own state may lack the latest upload.
+    """
+    return resolve_local(name, await backend.fresh_snapshot(), backend.images)
 
 
 def check_pullable(backend: StoreAndLocal, name: Reference) -> None:

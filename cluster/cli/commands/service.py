@@ -139,7 +139,7 @@ def create(
     """
     daemon = client()
     spec = new_spec(image, command, with_references(daemon, options))
-    spec, headers = _with_pinned_image(daemon, spec, options, is_new=True)
+    spec, headers = _with_pinned_image(daemon, spec, options, is_update=False)
     response = daemon.post("/services/create", body=spec, headers=headers)
     service_id = response.text("ID")
     echo(service_id)
@@ -153,16 +153,28 @@ create.allow_interspersed_args = False
 
 
 def _with_pinned_image(
-    daemon: Client, spec: Spec, options: Options, *, is_new: bool
+    daemon: Client, spec: Spec, options: Options, *, is_update: bool
 ) -> tuple[Spec, dict[str, str]]:
-    """Return the spec with the digest of a new image, and the registry authentication headers."""
+    """Return the spec with the digest of a new image, and the registry authentication headers.
+
+    Raises:
+        CliError: If an update cannot look up its tag. The nodes would start the image that they
+            have stored under that tag, so the update would succeed with the old version.
+    """
     from cluster.cli.stack.images import ImageResolver, login_header  # noqa: PLC0415  (slow import)
 
     has_login = bool(options["with_registry_auth"])
-    if is_new and not options["no_resolve_image"]:
-        return ImageResolver(daemon, "always", has_login=has_login).pinned(spec)
-    image = JsonObject(spec).text("TaskTemplate.ContainerSpec.Image")
-    return spec, login_header(image) if has_login else {}
+    if options["no_resolve_image"] or (is_update and not options["image"]):
+        image = JsonObject(spec).text("TaskTemplate.ContainerSpec.Image")
+        return spec, login_header(image) if has_login else {}
+    images = ImageResolver(daemon, "always", has_login=has_login)
+    pinned, headers = images.pinned(spec)
+    if failure := images.lookup_failure(spec):
+        if is_update:
+            remedy = "To let each node pull the tag itself, pass `--no-resolve-image`."
+            raise CliError(f"{failure.message}\n{remedy}\nNothing was changed.")
+        echo(f"warning: {failure.message}\n  Each node will pull the tag itself", err=True)
+    return pinned, headers
 
 
 @service.command()
@@ -248,7 +260,7 @@ def update(*, name: str, rollback: bool, detach: bool, quiet: bool, **options: o
         _post_update(daemon, item, item.fields("Spec"), {"rollback": "previous"})
     else:
         spec = changed_spec(deepcopy(item.fields("Spec")), _prepare(daemon, options))
-        spec, headers = _with_pinned_image(daemon, spec, options, is_new=bool(options["image"]))
+        spec, headers = _with_pinned_image(daemon, spec, options, is_update=True)
         _post_update(daemon, item, spec, {}, headers)
         is_unchanged = without_empty_values(spec) == without_empty_values(item.get("Spec"))
     echo(name)

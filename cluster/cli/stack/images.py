@@ -20,6 +20,7 @@ from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode
 from cluster.compose.build import Build
 from cluster.compose.fields import IMAGE_LABEL, Json
+from cluster.images.inventory import is_image_id
 from cluster.images.reference import parse_reference
 from cluster.model.container import is_container_image
 from cluster.model.errors import InvalidArgumentError
@@ -41,6 +42,16 @@ class _Pinned:
 
     image: str
     platforms: object = None
+
+
+@dataclass(frozen=True, slots=True)
+class LookupFailure:
+    """A tag that a service would follow, and whose digest is unknown."""
+
+    message: str
+    """The tag and the registry's answer, followed by advice if the registry denied access."""
+    is_deployed: bool
+    """Whether the service already has this tag, so that it could keep its image."""
 
 
 class ImageResolver:
@@ -80,7 +91,8 @@ class ImageResolver:
         Args:
             spec: Desired service spec.
             stored: Spec of the service as currently deployed, if any. If it has the same image tag,
-                its digest is reused when the registry lookup is skipped or fails.
+                its digest is reused when the registry lookup is skipped or fails. Call
+                `lookup_failure` before deploying the result.
 
         Returns:
             The new spec, and the registry authentication headers for the create or update request.
@@ -88,22 +100,34 @@ class ImageResolver:
         document = JsonObject(spec)
         image = document.text("TaskTemplate.ContainerSpec.Image")
         headers = self._login(image)
-        before: _Pinned | None = None
-        requested = document.fields("Labels").get(IMAGE_LABEL)
-        if stored is not None and stored.fields("Labels").get(IMAGE_LABEL) == requested:
-            before = _Pinned(
-                stored.text("TaskTemplate.ContainerSpec.Image"),
-                stored.get("TaskTemplate.Placement.Platforms"),
-            )
+        before = _deployed_image(document, stored)
         if image in self.built:
             return _with_image(document, self._uploaded(image) or before or _Pinned(image)), {}
-        should_resolve = self._resolve == "always" or (self._resolve == "changed" and not before)
-        found = self._resolved(image, headers) if should_resolve else None
+        found = self._resolved(image, headers) if self._should_resolve(before) else None
         if found and before and stored and stored.text("Name") in self.frozen:
             if "@" in before.image and found.image != before.image:
                 self.held_back[stored.text("Name")] = image
             found = before
         return _with_image(document, found or before or _Pinned(image)), headers
+
+    def lookup_failure(self, spec: Json, stored: JsonObject | None = None) -> LookupFailure | None:
+        """Return why `pinned`, after a call with the same arguments, could not follow a tag.
+
+        A digest or an image ID cannot move, and a frozen service would ignore the answer.
+        """
+        document = JsonObject(spec)
+        image = document.text("TaskTemplate.ContainerSpec.Image")
+        before = _deployed_image(document, stored)
+        error = self._errors.get(image)
+        is_tag = "@" not in image and not is_image_id(image)
+        if error is None or not is_tag or not self._should_resolve(before):
+            return None
+        if before and stored and stored.text("Name") in self.frozen:
+            return None
+        message = f"failed to look up {image}: {error.reason}"
+        if error.status in _DENIALS:
+            message += "\n  For a private image, log in and pass --with-registry-auth"
+        return LookupFailure(message, is_deployed=before is not None)
 
     def volumes(self, image: str, headers: dict[str, str]) -> list[str] | None:
         """Return the `VOLUME` paths of a tag that `pinned` has found in a registry, or None."""
@@ -114,10 +138,9 @@ class ImageResolver:
         return self._volumes.get(image)
 
     def refusal(self, spec: Json, *, is_new: bool) -> str:
-        """Return why the registry does not serve the image of a `pinned` spec, or an empty string.
+        """Return why the registry does not serve the digest in a spec, or an empty string.
 
-        A registry that cannot be reached does not count. Neither does a missing tag if the spec has
-        kept the digest that is deployed.
+        A registry that cannot be reached does not count, because other nodes may have the image.
 
         Args:
             spec: A result of `pinned`.
@@ -126,9 +149,14 @@ class ImageResolver:
         image = JsonObject(spec).text("TaskTemplate.ContainerSpec.Image")
         error = self._errors.get(image)
         denials = _DENIALS if is_new or self._has_login else ()
-        if error is None or error.status not in (HTTPStatus.NOT_FOUND, *denials):
+        if "@" not in image or error is None:
+            return ""
+        if error.status not in (HTTPStatus.NOT_FOUND, *denials):
             return ""
         return f"failed to find {image} in its registry: {error.reason}"
+
+    def _should_resolve(self, deployed: _Pinned | None) -> bool:
+        return self._resolve == "always" or (self._resolve == "changed" and deployed is None)
 
     def _uploaded(self, image: str) -> _Pinned | None:
         """Pin a built image to the digest of this upload, even if another client moved its tag."""
@@ -149,14 +177,26 @@ class ImageResolver:
                 pinned = replace(reference, digest=response.text("Descriptor.digest"))
                 platforms = [_platform(it) for it in response.items("Platforms")]
                 self._known[image] = _Pinned(pinned.familiar(), platforms)
-            except (InvalidArgumentError, ApiError) as error:
-                if isinstance(error, ApiError):
-                    self._errors[image] = error
-                self._known[image] = None  # the nodes report the error when they pull the image
+            except InvalidArgumentError:
+                self._known[image] = None  # the manager rejects the spec
+            except ApiError as error:
+                self._errors[image] = error
+                self._known[image] = None
         return self._known[image]
 
     def _login(self, image: str) -> dict[str, str]:
         return login_header(image) if self._has_login else {}
+
+
+def _deployed_image(spec: JsonObject, stored: JsonObject | None) -> _Pinned | None:
+    """Return the image of the `stored` spec, if it was deployed with the same `image` key."""
+    requested = spec.fields("Labels").get(IMAGE_LABEL)
+    if stored is None or stored.fields("Labels").get(IMAGE_LABEL) != requested:
+        return None
+    return _Pinned(
+        stored.text("TaskTemplate.ContainerSpec.Image"),
+        stored.get("TaskTemplate.Placement.Platforms"),
+    )
 
 
 def _with_image(spec: JsonObject, pinned: _Pinned) -> Json:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 
 from cluster.cli.stack.derived_jobs import parent_of
-from cluster.cli.stack.images import ImageResolver
+from cluster.cli.stack.images import ImageResolver, LookupFailure
 from cluster.cli.stack.object_steps import ObjectPlanner
 from cluster.cli.stack.report import Report
 from cluster.cli.stack.service_writes import (
@@ -46,6 +46,11 @@ _WOULD_LOOP = (
     "it has completed, but with a `deploy` section it would run again and again. Add "
     "`restart: on-failure`, or that condition to its restart_policy. For a server, add "
     "`restart: always`"
+)
+_KEEP_IMAGES = "To deploy with the images that run now, pass `--resolve-image changed`."
+_SKIP_LOOKUPS = (
+    "To deploy without lookups, pass `--resolve-image never`. Unchanged tags then keep their "
+    "images, and each node pulls the new tags itself."
 )
 _RENAMED = (
     "service {} is no longer in the file, but still writes to the volume {}, and two servers "
@@ -94,7 +99,9 @@ class ServicePlanner:
 
     def draft(self, images: ImageResolver) -> list[Step]:
         """Return a step that creates or updates each service."""
-        return [self._draft(name, images) for name in self._specs]
+        steps = [self._draft(name, images) for name in self._specs]
+        self._check_lookups(images)
+        return steps
 
     def review(self, draft: Step, result: JsonObject, completed: Collection[str]) -> Step:
         """Return a step with its differences from the deployed service, given its trial's result.
@@ -160,6 +167,17 @@ class ServicePlanner:
         if source is None or source.fields("Spec.Labels").get(IMAGE_LABEL) != image:
             source = self._existing.get(name)
         return source.at("Spec") if source else None
+
+    def _check_lookups(self, images: ImageResolver) -> None:
+        """Reject the services whose tags may have moved, and name one remedy for all of them."""
+        failures: list[LookupFailure] = []
+        for name, spec in self._specs.items():
+            if failure := images.lookup_failure(spec.fields(), self._image_source(name)):
+                self._report.reject("service", name, failure.message)
+                failures.append(failure)
+        if failures:
+            can_keep_all = all(it.is_deployed for it in failures)
+            self._report.errors.append(_KEEP_IMAGES if can_keep_all else _SKIP_LOOKUPS)
 
     def _check_renamed(self, old: JsonObject) -> None:
         """Reject a new service that would write to a volume while its former self still does."""

@@ -132,7 +132,7 @@ volumes: {{uploads: {{}}}}
         return sorted(docker("stack", "ps", "-q", *filters, "up").split())
 
     refusal = deploy("missing/x:1", "--dry-run", mount=f"{tmp_path}/missing", code=1)
-    assert "failed to find missing/x:1 in its registry" in refusal
+    assert "failed to look up missing/x:1" in refusal
     errors = [it for it in refusal.splitlines() if "bind source path does not exist" in it]
     assert errors
     assert all("on any eligible node" in it for it in errors)

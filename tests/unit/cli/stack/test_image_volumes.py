@@ -60,8 +60,8 @@ async def test_volume_stays_until_the_file_mounts_something_else(client: Client)
     assert f"{VOLUME}.1, so the service is bound to its node" in output
     assert await client.mounts("db") == KEPT
     assert "update" not in await deploy(client, "--dry-run")
-    for image in ("nginx", "missing/image"):
-        await deploy(client, image=image, deploy={"replicas": 1})
+    for image, resolve in (("nginx", "always"), ("missing/image", "never")):
+        await deploy(client, f"--resolve-image={resolve}", image=image, deploy={"replicas": 1})
         assert await client.mounts("db") == KEPT
     assert "cannot find its data" in await deploy(client, deploy={"mode": "global"}, code=1)
     await deploy(client, tmpfs=json.loads(re.findall("`tmpfs: (.*)`", output)[0]))
@@ -114,7 +114,7 @@ async def test_failed_lookup_gets_a_warning_and_listed_volumes_are_kept(client: 
 async def test_volumes_of_an_uploaded_image_are_read_on_the_manager(client: Client) -> None:
     await client.shell.run("image", "pull", "test/volume")
     await client.shell.run("image", "tag", "test/volume", "missing/own:1")
-    await deploy(client, image="missing/own:1")
+    await deploy(client, "--resolve-image=never", image="missing/own:1")
     assert await client.mounts("db") == KEPT
 
 

@@ -237,7 +237,7 @@ async def test_missing_dockerfile_is_rejected(
 
 
 class Registry(Client):
-    """Fake client whose registry fails with the status that is the image's tag."""
+    """Fake client whose registry fails with the status that is the image's name."""
 
     def get(
         self,
@@ -246,18 +246,19 @@ class Registry(Client):
         headers: Mapping[str, str] | None = None,
     ) -> JsonObject:
         del query, headers
-        raise ApiError(int(path.removesuffix("/json").rpartition(":")[2]), "no")
+        raise ApiError(int(path.removeprefix("/distribution/").partition("@")[0]), "no")
 
 
 @pytest.mark.parametrize(
     ("status", "is_new", "is_refused"),
     [(404, False, True), (401, True, True), (401, False, False), (503, True, False)],
 )
-def test_image_is_refused_only_if_the_nodes_could_not_pull_it(
+def test_digest_is_refused_only_if_the_nodes_could_not_pull_it(
     status: int, is_new: bool, is_refused: bool
 ) -> None:
     images = ImageResolver(Registry("unix:///none"), "always", has_login=False)
-    spec, _ = images.pinned({"TaskTemplate": {"ContainerSpec": {"Image": f"web:{status}"}}})
+    image = f"{status}@sha256:{'a' * 64}"
+    spec, _ = images.pinned({"TaskTemplate": {"ContainerSpec": {"Image": image}}})
     assert bool(images.refusal(spec, is_new=is_new)) is is_refused
 
 

@@ -1,0 +1,191 @@
+"""A deployment that cannot look up a tag fails, instead of keeping the old image."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from base64 import b64encode
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import pytest
+
+from cluster.client.api import Client
+from cluster.client.errors import ApiError
+from cluster.images.registry import Registry
+from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
+from cluster.model.errors import UnavailableError
+from cluster.model.local_image import ImageTag
+from cluster.model.service import Platform, Service
+from cluster.state.changes import SetImageTag
+from cluster.state.snapshot import Snapshot
+from deploy.demo.registry.images import image_of
+from tests.unit.cli.conftest import Shell
+
+REGISTRY = "registry.example.com"
+IMAGE = f"{REGISTRY}/web:latest"
+DIGEST = f"sha256:{'a' * 64}"
+FAILURES = [
+    "toomanyrequests: You have reached your pull rate limit",
+    "unauthorized: authentication required",
+    "dial tcp 192.0.2.1:443: connect: connection refused",
+    "manifest unknown",
+]
+
+
+@dataclass
+class Shop:
+    """The stack `shop`, and the registry of its image in the place of skopeo."""
+
+    shell: Shell
+    version: str = "1"
+    """The content of every tag."""
+    failure: str = ""
+    """The registry's answer to every request, if it fails."""
+    is_private: bool = False
+    services: dict[str, object] = field(default_factory=lambda: {"web": {"image": IMAGE}})
+
+    async def skopeo(self, call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
+        del on_line
+        if self.failure:
+            return SkopeoResult(1, b"", self.failure)
+        if self.is_private and REGISTRY.encode() not in call.authfile:
+            return SkopeoResult(1, b"", "unauthorized: authentication required")
+        image = image_of("nginx", self.version)
+        assert image is not None
+        return SkopeoResult(0, image.index.content, "")
+
+    async def deploy(self, options: str = "", code: int = 0) -> str:
+        Path("compose.yaml").write_text(json.dumps({"services": self.services}))  # noqa: ASYNC240
+        return await self.shell.run("stack", "deploy", "-d", *options.split(), "shop", code=code)
+
+    async def refusal(self, options: str = "") -> str:
+        """Return the error of a deployment, which a dry run predicts and which changes nothing."""
+        before = self.shell.backend.snapshot()
+        predicted = await self.deploy(f"{options} --dry-run", code=1)
+        assert await self.deploy(options, code=1) == predicted
+        assert replace(self.shell.backend.snapshot(), index=before.index) == before
+        assert "unchanged" not in predicted
+        return predicted
+
+    def service(self, name: str = "web") -> Service:
+        services = self.shell.backend.snapshot().services.values()
+        return next(it for it in services if it.spec.name == f"shop_{name}")
+
+    def image(self, name: str = "web") -> str:
+        return self.service(name).spec.task.image
+
+
+def log_in(password: str) -> None:
+    login = {"auth": b64encode(f"ci:{password}".encode()).decode()}
+    Path("config.json").write_text(json.dumps({"auths": {REGISTRY: login}}))
+
+
+def named_option(error: str) -> str:
+    (option,) = re.findall(r"`(--resolve-image \w+)`", error)
+    return str(option)
+
+
+@pytest.fixture
+def shop(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shop:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    made = Shop(shell)
+    monkeypatch.setattr(shell.backend.images, "registry", Registry(made.skopeo))
+    return made
+
+
+@pytest.mark.parametrize("failure", FAILURES)
+async def test_failed_lookup_of_a_deployed_tag_fails_the_deployment(
+    shop: Shop, failure: str
+) -> None:
+    await shop.deploy()
+    running = shop.image()
+    shop.version = "2"
+    shop.failure = failure
+    error = await shop.refusal()
+    assert f"service shop_web: failed to look up {IMAGE}" in error
+    assert failure in error
+
+    shop.services["web"] = {"image": IMAGE, "command": "changed"}
+    await shop.deploy(named_option(error))
+    assert (shop.image(), shop.service().spec.task.command) == (running, ("changed",))
+
+    shop.failure = ""
+    await shop.deploy()
+    assert shop.image() != running
+
+
+async def test_omitted_login_fails_the_deployment(shop: Shop) -> None:
+    shop.is_private = True
+    log_in("first")
+    await shop.deploy("--with-registry-auth")
+    running = shop.image()
+    shop.version = "2"
+    assert "--with-registry-auth" in await shop.refusal()
+    await shop.deploy("--with-registry-auth")
+    assert shop.image() != running
+
+
+@pytest.mark.parametrize("options", ["", "--resolve-image changed"])
+async def test_one_remedy_covers_deployed_and_new_tags(shop: Shop, options: str) -> None:
+    await shop.deploy()
+    running = shop.image()
+    shop.failure = FAILURES[0]
+    shop.services["api"] = {"image": f"{REGISTRY}/api:2"}
+    option = named_option(await shop.refusal(options))
+    assert option == "--resolve-image never"
+    await shop.deploy(option)
+    assert (shop.image(), shop.image("api")) == (running, f"{REGISTRY}/api:2")
+
+
+async def test_digests_uploads_and_host_programs_need_no_registry(shop: Shop) -> None:
+    await upload(shop.shell)
+    shop.failure = FAILURES[0]
+    shop.services = {
+        "pinned": {"image": f"{IMAGE}@sha256:{'b' * 64}"},
+        "uploaded": {"image": "own:1"},
+        "program": {"image": "host", "command": "serve"},
+    }
+    await shop.deploy()
+    assert (await shop.deploy()).count("unchanged service") == 3
+    assert shop.image("uploaded") == f"own:1@{DIGEST}"
+
+
+async def upload(shell: Shell) -> None:
+    """Record the tag `own:1` as a manager does after an upload."""
+    node = next(iter(shell.backend.snapshot().nodes))
+    tag = ImageTag(DIGEST, node, Platform("linux", "amd64"))
+    await shell.backend.commit([SetImageTag("docker.io/library/own:1", tag)])
+
+
+async def test_manager_without_a_leader_does_not_resolve_an_upload_from_its_old_state(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def no_leader() -> Snapshot:
+        raise UnavailableError("no leader")
+
+    await upload(shop.shell)
+    monkeypatch.setattr(shop.shell.backend, "fresh_snapshot", no_leader)
+    daemon = Client(f"unix://{shop.shell.socket}")
+    with pytest.raises(ApiError):
+        await asyncio.to_thread(daemon.get, "/distribution/own:1/json")
+
+
+async def test_service_update_fails_if_it_cannot_look_up_its_tag(shop: Shop) -> None:
+    await shop.deploy()
+    running = shop.service()
+    shop.failure = FAILURES[0]
+    update = ("service", "update", "-d", "shop_web", "--image", IMAGE)
+    error = await shop.shell.run(*update, code=1)
+    assert FAILURES[0] in error
+    assert shop.service() == running
+    await shop.shell.run(*update, error.split("`")[1])
+    assert shop.image() == IMAGE
+
+
+async def test_service_create_warns_if_it_cannot_look_up_its_tag(shop: Shop) -> None:
+    shop.failure = FAILURES[0]
+    output = await shop.shell.run("service", "create", "-d", IMAGE)
+    assert f"warning: failed to look up {IMAGE}: {FAILURES[0]}" in output
