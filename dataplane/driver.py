@@ -361,6 +361,16 @@ class Driver(Protocol):
         """
         ...
 
+    def is_idle(self, sandbox_id: str) -> bool:
+        """Return whether a sandbox's sockets show that it has no client. This blocks briefly.
+
+        That requires no open TCP connection, and no open UDP or SCTP port.
+
+        Raises:
+            OSError: If the sandbox does not exist or its sockets cannot be listed.
+        """
+        ...
+
     def inspect_guest(self, path: Path) -> GuestTarget:
         """Describe a network namespace that is about to be attached. This blocks briefly.
 

@@ -49,11 +49,12 @@ from cluster.agent.tasks.local_task import LocalTask, Port
 from cluster.agent.tasks.own_node import OwnNode
 from cluster.agent.tasks.pacing import Pacing
 from cluster.agent.tasks.runner import TaskRunner
+from cluster.agent.tasks.stop_delay import StopDelay
 from cluster.agent.tasks.table import TaskTable, may_overlap
 from cluster.aio.task_group import TaskGroup
 from cluster.allocation.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
-from cluster.model.ids import FileId, NodeId, ServiceId, TaskId
+from cluster.model.ids import FileId, NodeId, TaskId
 from cluster.model.standalone import ProcessHistory
 from cluster.model.task import (
     NODE_RESTARTED,
@@ -424,9 +425,9 @@ class TaskManager:
         """See `TaskContext`."""
         return self._tasks.declared_ports(task)
 
-    def stop_delay_s(self, service: ServiceId) -> float:
+    def stop_delay(self, local: LocalTask) -> StopDelay:
         """See `TaskContext`."""
-        return self._tasks.stop_delay_s(service)
+        return self._tasks.stop_delay(local)
 
     def is_saved(self, task: TaskId, run: int = 0) -> bool:
         """See `TaskContext`."""

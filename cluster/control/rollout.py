@@ -189,7 +189,7 @@ class Rollout:
         if state >= TaskState.ASSIGNED:
             limit_s = START_MAX_S + (task.spec.health.start_period_s or 0.0)
             # A standby also waits for the old task to stop.
-            limit_s += task.spec.stop_grace_s + self._service.spec.settings.stop_delay_s
+            limit_s += task.spec.stop_grace_s + self._service.spec.settings.stop_delay_s_max
         return self._clock.is_past(creation_time(task) + limit_s)
 
     def _pause_or_roll_back(

@@ -194,6 +194,10 @@ class TrafficSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     ] = Balance.ROUND_ROBIN
 
 
+DEFAULT_STOP_DELAY_S = 2.0
+"""The longest stop delay of a service without `hivewire.stop-delay`, as in Docker Swarm."""
+
+
 class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     """The settings that reach the managers and the nodes that run the service's tasks."""
 
@@ -313,14 +317,15 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
         ),
     ] = 300.0
     stop_delay_s: Annotated[
-        float,
+        float | None,
         Label(
             STOP_DELAY_LABEL,
             DURATION,
             "Sets the time between a task's removal from load balancing and its stop signal. Use "
             "it with proxies that connect to task addresses directly.",
+            default="2s, or less once the task has no open connection",
         ),
-    ] = 0.0
+    ] = None
     schedule: Annotated[
         str,
         Label(
@@ -375,6 +380,11 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             requires=Requirement.SERIAL_JOB,
         ),
     ] = ""
+
+    @property
+    def stop_delay_s_max(self) -> float:
+        """The longest time between a task's removal from load balancing and its stop signal."""
+        return DEFAULT_STOP_DELAY_S if self.stop_delay_s is None else self.stop_delay_s
 
     @property
     def egress_policy(self) -> EgressPolicy | None:

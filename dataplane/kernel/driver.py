@@ -59,7 +59,13 @@ from dataplane.kernel.features import detect_features
 from dataplane.kernel.guests.namespaces import inspect_target
 from dataplane.kernel.host import conntrack_shares
 from dataplane.kernel.host.sandbox_shares import SandboxShares
-from dataplane.kernel.listeners import changed_listeners, open_ports, own_listeners, task_listeners
+from dataplane.kernel.listeners import (
+    changed_listeners,
+    has_tcp_connection,
+    open_ports,
+    own_listeners,
+    task_listeners,
+)
 from dataplane.kernel.netns import run_in_namespace, run_in_turn
 from dataplane.kernel.observe import observe
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
@@ -621,6 +627,12 @@ class KernelDriver:
         """
         found = open_ports(self.sandbox_path(sandbox_id))
         return {port for port in found if port[1] != names.RESOLVER_LISTENER[1]}
+
+    def is_idle(self, sandbox_id: str) -> bool:
+        """Return whether a sandbox has no client (see `Driver.is_idle`)."""
+        if any(protocol != "tcp" for protocol, _ in self.open_ports(sandbox_id)):
+            return False
+        return not run_in_namespace(self.sandbox_path(sandbox_id), has_tcp_connection)
 
     def inspect_guest(self, path: Path) -> GuestTarget:
         """Describe another program's network namespace (see `Driver.inspect_guest`)."""

@@ -40,6 +40,8 @@ _RESPONSE = struct.Struct("=BBBB2s2x16s44xI")
 inode.
 """
 _TCP_CLOSE, _TCP_LISTEN = 7, 10
+_CONNECTION_STATES = sum(1 << state for state in (1, 2, 3, 4, 5, 8, 9, 11))
+"""A mask of all TCP states except TIME_WAIT, CLOSE and LISTEN. In these, data may still flow."""
 _KINDS = (("tcp", IPPROTO_TCP, _TCP_LISTEN), ("udp", IPPROTO_UDP, _TCP_CLOSE))
 """The (protocol name, protocol number, socket state) triples to query. The kernel reports
 unconnected UDP sockets as closed.
@@ -60,6 +62,22 @@ def open_ports(namespace: Path | None) -> set[tuple[str, int]]:
         OSError: If the namespace does not exist, or the kernel lacks tcp_diag or udp_diag.
     """
     return {(it.protocol, it.port) for it in run_in_namespace(namespace, task_listeners)}
+
+
+def has_tcp_connection() -> bool:
+    """Return whether the current namespace has a TCP connection, even one that is not accepted yet.
+
+    Raises:
+        OSError: If the kernel lacks the tcp_diag module.
+    """
+    for family in (AF_INET, AF_INET6):
+        request = _REQUEST.pack(family, IPPROTO_TCP, 0, _CONNECTION_STATES)
+        with Channel(NETLINK_SOCK_DIAG) as channel:
+            if channel.dump(
+                Message(_SOCK_DIAG_BY_FAMILY, 0, request), must_exist=True, count_max=1
+            ):
+                return True
+    return False
 
 
 def has_sctp() -> bool:

@@ -52,6 +52,8 @@ class MemoryDriver:
         """Error message for each sandbox whose creation should fail, by sandbox ID."""
         self.listening: AbstractSet[tuple[str, int]] | None = None
         """The (protocol, port) pairs that every task listens on, or None if listing fails."""
+        self.busy: set[str] = set()
+        """The IDs of the sandboxes that have a client."""
         self.taken: AbstractSet[tuple[str, int]] = frozenset()
         """Ports that other programs on the host listen on."""
         self.has_reachable_ports = True
@@ -150,6 +152,11 @@ class MemoryDriver:
         if self.listening is None:
             raise OSError("failed to list listening sockets")
         return self.listening
+
+    def is_idle(self, sandbox_id: str) -> bool:
+        """See `Driver.is_idle`."""
+        self.run_in_sandbox(sandbox_id, bool)
+        return sandbox_id not in self.busy
 
     def task_listeners(self, sandbox_id: str) -> AbstractSet[Listener]:
         """See `Driver.task_listeners`. Tasks listen only on IPv4."""

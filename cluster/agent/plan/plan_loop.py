@@ -368,6 +368,13 @@ class PlanLoop:
         except OSError:
             return None  # the sandbox was removed, or the sock_diag kernel module is missing
 
+    async def is_idle(self, task: TaskId) -> bool:
+        """Return whether a task is known to have no client."""
+        try:
+            return await asyncio.to_thread(self._driver.is_idle, task)
+        except OSError:
+            return False  # the task uses the host's network, or sock_diag is missing
+
     async def guest_status(self, task: Task) -> GuestStatus | None:
         """Return the state of a guest, or None until its settings are in effect."""
         if task.guest is None or task.id not in self._applier.sandboxes:

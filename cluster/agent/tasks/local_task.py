@@ -14,9 +14,10 @@ from cluster.agent.tasks.files import Contents
 from cluster.agent.tasks.own_node import OwnNode
 from cluster.agent.tasks.pacing import Pacing
 from cluster.agent.tasks.state_machine import Failure
+from cluster.agent.tasks.stop_delay import StopDelay
 from cluster.allocation.records import Phase
 from cluster.model.container import NodeNetwork
-from cluster.model.ids import ServiceId, TaskId
+from cluster.model.ids import TaskId
 from cluster.model.service import RestartCondition
 from cluster.model.standalone import ProcessHistory
 from cluster.model.task import (
@@ -188,6 +189,10 @@ class TaskNetwork(Protocol):
         """Return the ports that a task listens on, or None if that is unknown."""
         ...
 
+    async def is_idle(self, task: TaskId) -> bool:
+        """Return whether a task is known to have no client."""
+        ...
+
     def port_conflict(self, task: Task) -> str:
         """Return an error if one of a task's host-mode ports is in use, or an empty string."""
         ...
@@ -231,8 +236,8 @@ class TaskContext(Protocol):
         """Return the ports that the task's service declares."""
         ...
 
-    def stop_delay_s(self, service: ServiceId) -> float:
-        """Return the delay between draining a task of the service and sending its stop signal."""
+    def stop_delay(self, local: LocalTask) -> StopDelay:
+        """Return the delay between draining a task and sending its stop signal."""
         ...
 
     def is_saved(self, task: TaskId, run: int = 0) -> bool:

@@ -68,6 +68,8 @@ This is longer than `DRAIN_TIMEOUT_S`, because those nodes are busy starting rep
 """
 DRAIN_GRACE_S = 0.1
 """Delay after the last drain acknowledgment, so that connections in flight reach the process."""
+CLIENTS_POLL_S = 0.2
+"""Interval for checking whether a drained task still has clients."""
 ADOPT_PROBE_S = 0.05
 """How long a restarted daemon waits for the exit status of a task that it found on the host.
 
@@ -609,14 +611,17 @@ class TaskRunner:
         local.is_drained = True
 
     async def _delay_stop(self) -> None:
-        """Give proxies that poll the API the time to notice that the task is to stop."""
-        local = self.local
+        """Let the task finish its requests, and let proxies that poll the API notice its stop."""
+        local, context = self.local, self._context
         clock = asyncio.get_running_loop().time
         begun = clock()
-        while local.has_process and is_ended(local.task.desired_state) and not local.is_deleted:
-            deadline = begun + self._context.stop_delay_s(local.task.service)
+        while local.has_process:
+            delay = context.stop_delay(local)
+            deadline = begun + delay.idle_s
             if clock() >= deadline:
-                return
+                deadline = min(begun + delay.busy_s, clock() + CLIENTS_POLL_S)
+                if clock() >= deadline or await context.network.is_idle(local.task.id):
+                    return
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
                     await self._wake.wait()

@@ -13,6 +13,7 @@ from cluster.agent.endpoints.open_ports import OpenPorts
 from cluster.agent.tasks.guest_runner import GuestRunner
 from cluster.agent.tasks.local_task import LocalTask
 from cluster.agent.tasks.runner import TaskRunner
+from cluster.agent.tasks.stop_delay import StopDelay, stop_delay
 from cluster.allocation.records import Phase
 from cluster.model.assignment import Assignment, ServiceInfo
 from cluster.model.ids import ServiceId, TaskId
@@ -84,13 +85,10 @@ class TaskTable:
         found = {(port.protocol, port.target_port) for port in ports}
         return found | ({("tcp", service.https_port)} if service and service.https_port else set())
 
-    def stop_delay_s(self, service_id: ServiceId) -> float:
-        """Return the seconds between draining a service's task and sending it the stop signal.
-
-        The result is 0 if the service was removed.
-        """
-        service = self._kept.services.get(service_id)
-        return 0.0 if service is None else service.settings.stop_delay_s
+    def stop_delay(self, local: LocalTask) -> StopDelay:
+        """Return the delay between draining a task and sending it the stop signal."""
+        service = self._kept.services.get(local.task.service)
+        return stop_delay(local.task, service, is_deleted=local.is_deleted)
 
     def forget(self, task: TaskId) -> None:
         """Drop a task from the table after it has been removed from the runtime."""

@@ -27,7 +27,7 @@ def timeout_s(daemon: Client, node: str) -> float:
         for service in daemon.get("/services").items()
         if service.text("ID") in used
     ]
-    longest_s = max((it.drain_timeout_s + it.stop_delay_s for it in settings), default=0.0)
+    longest_s = max((it.drain_timeout_s + it.stop_delay_s_max for it in settings), default=0.0)
     return longest_s + DRAIN_MARGIN_S
 
 

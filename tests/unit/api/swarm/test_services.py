@@ -340,7 +340,7 @@ async def test_settings_follow_updates_and_rollbacks_without_replacing_tasks(
 ) -> None:
     service_id = await create(api, service_spec(Labels={"hivewire.stop-delay": "3s"}))
     spec_version = backend.snapshot().services[service_id].spec_version
-    for rollback, expected_s in (("none", 0), ("previous", 3)):
+    for rollback, expected_s in (("none", None), ("previous", 3)):
         view = await api.get("/services/web")
         spec, version = {**view["Spec"], "Labels": {"a": "b"}}, str(view["Version"]["Index"])
         await api.post("/services/web/update", spec, version=version, rollback=rollback)
