@@ -59,7 +59,7 @@ CLUSTER = Rule(
         "*": "/services* /tasks* /nodes* /secrets* /configs* /swarm /swarm/update /swarm/unlockkey "
         "/hivewire/services/* /hivewire/nodes/* /hivewire/secrets/* /hivewire/configs/* "
         "/hivewire/users* /hivewire/backup* /hivewire/addresses* /hivewire/revocations "
-        "/hivewire/stacks/trial "
+        "/hivewire/stacks/trial /hivewire/raft-index "
         "/hivewire/volume-bindings /hivewire/volume-moves /hivewire/stale-volumes "
         "/hivewire/volume-restores "
         "/hivewire/tls-keys/* /hivewire/diagnose /hivewire/ui/actions /networks/create",

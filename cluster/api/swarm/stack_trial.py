@@ -110,6 +110,12 @@ async def run_trial(backend: StoreLocalAndRemote, request: web.Request) -> web.R
     return json_response(results)
 
 
+@routes.get("/hivewire/raft-index")
+async def raft_index(backend: StoreAndLocal, _request: web.Request) -> web.Response:
+    """Return the `Index` of the latest change, by which clients order their deployments."""
+    return json_response({"Index": (await fresh_snapshot(backend)).index})
+
+
 @routes.post("/hivewire/missing-paths")
 async def list_missing_paths(_backend: StoreAndLocal, request: web.Request) -> web.Response:
     """List the `Paths` in the request that do not exist on this node."""

@@ -17,7 +17,7 @@ import click
 from cluster.cli.commands.service import show_services
 from cluster.cli.commands.stack_logs import logs
 from cluster.cli.commands.tasks.task import show_tasks
-from cluster.cli.stack.lock import locked
+from cluster.cli.stack.lock import UNKNOWN_START, check_not_overtaken, locked, read_start
 from cluster.cli.terminal.options import client, detach_options, format_option, list_options
 from cluster.cli.terminal.output import Table, echo, image_name, show, time_fields
 from cluster.cli.terminal.values import filters as parse_filters
@@ -25,6 +25,7 @@ from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.label_names import STACK_LABEL
+from cluster.model.stack.release import RELEASE_LABEL
 
 if TYPE_CHECKING:
     from cluster.cli.stack.deploy import Deployment
@@ -154,16 +155,17 @@ def deploy(
     from cluster.cli.stack.progress import wait_until_up  # noqa: PLC0415
     from cluster.cli.stack.recording import Recorder  # noqa: PLC0415
 
+    start = UNKNOWN_START if dry_run else read_start(client())
     project = _load(files, env_files, profiles, name)
     desired = _translated(project)
-    daemon = client() if dry_run else _locked_client(desired.name)
+    daemon = client() if dry_run else _locked_client(desired.name, start)
     if not desired.services and not prune:
         raise CliError(
             "nothing to deploy: the Compose file has no services, or all of them belong to "
             "inactive profiles. To activate a profile, use --profile"
         )
     images = ImageResolver(daemon, resolve_image, has_login=with_registry_auth)
-    recorder = Recorder(daemon, desired, images, Path(project.directory))
+    recorder = Recorder(daemon, desired, images, Path(project.directory), start)
     builds = None
     if build is False:
         images.built = dict.fromkeys(images_to_keep(daemon, desired), "")
@@ -173,7 +175,7 @@ def deploy(
     plan = _planner(daemon, desired, project, images, prune=prune, detach=detach, quiet=quiet)
     deployment = plan()
     before = History(daemon, desired.name)
-    recorder.reject_rolled_back_images(before)
+    recorder.check_history(before)
     if dry_run:
         echo("\n".join([*(builds.lines() if builds else ()), *deployment.lines()]))
         deployment.report.print_warnings(is_dry_run=True)
@@ -245,8 +247,17 @@ def rollback(
     from cluster.cli.stack.history import History  # noqa: PLC0415
     from cluster.cli.stack.rollback import roll_back  # noqa: PLC0415
 
-    found = History(_locked_client(name), name)
-    roll_back(found, release, yes=yes, has_login=with_registry_auth, detach=detach, quiet=quiet)
+    start = read_start(client())
+    found = History(_locked_client(name, start), name)
+    roll_back(
+        found,
+        release,
+        start=start,
+        yes=yes,
+        has_login=with_registry_auth,
+        detach=detach,
+        quiet=quiet,
+    )
 
 
 @stack.command()
@@ -290,9 +301,9 @@ def _warn(warnings: Iterable[Problem]) -> None:
         echo(f"warning: {relative_location(warning)}", err=True)
 
 
-def _locked_client(name: str) -> Client:
+def _locked_client(name: str, start: int) -> Client:
     """Return a client that holds the lock of a stack until the command ends."""
-    return click.get_current_context().with_resource(locked(client(), name))
+    return click.get_current_context().with_resource(locked(client(), name, start))
 
 
 def _planner(
@@ -412,8 +423,11 @@ def remove(*, names: tuple[str, ...]) -> None:
     Removes the services, secrets, configs and networks of each stack. Volumes are kept.
     """
     failures: list[str] = []
+    start = read_start(client())
     for name in names:
-        with locked(client(), name) as daemon:
+        with locked(client(), name, start) as daemon:
+            releases = _members(daemon, "/configs", name, {"label": [RELEASE_LABEL]})
+            check_not_overtaken(name, start, releases)
             failures += _remove_members(daemon, name)
     if failures:
         raise CliError("\n".join(failures))

@@ -17,6 +17,7 @@ from dataclasses import replace
 from http import HTTPStatus
 
 from cluster.cli.stack.derived_jobs import parent_of
+from cluster.cli.stack.lock import UNKNOWN_START, check_not_overtaken, start_labels
 from cluster.cli.stack.releases import (
     RELEASES_MAX,
     Release,
@@ -99,16 +100,28 @@ class History:
             for it in self.services.values()
         )
 
+    def check_order(self, start: int) -> None:
+        """Raise `CliError` if a command that began after `start` has deployed or rolled back."""
+        check_not_overtaken(self.stack, start, (it.config for it in self.releases))
+
     def add(
-        self, result: Result, images: Sequence[str], user: str, commit: str, *, is_rolled_back: bool
+        self,
+        result: Result,
+        images: Sequence[str],
+        user: str,
+        commit: str,
+        *,
+        is_rolled_back: bool,
+        start: int = UNKNOWN_START,
     ) -> None:
-        """Store the stack's services as a new release."""
+        """Store the stack's services as a new release, with the `start` of its deployment."""
         specs = self.state.specs
         content = {"Images": images, "User": user, "Commit": commit}
         data = json.dumps({**content, "Specs": {name: it.raw() for name, it in specs.items()}})
         keeps = config_ids(*specs.values()) | {digest_of(image_of(it)) for it in specs.values()}
         labels = {STACK_LABEL: self.stack, RELEASE_KEEPS_LABEL: " ".join(sorted(keeps)).strip()}
         labels |= _outcome_labels(result, is_rolled_back=is_rolled_back)
+        labels |= start_labels(start)
         first = self.releases[-1].number + 1 if self.releases else 1
         for number in range(first, first + NUMBERS_TRIED_MAX):
             body = {
@@ -125,10 +138,14 @@ class History:
                 return
         raise CliError(f"other configs have the names from {self.stack}.release.{first} on")
 
-    def save(self, release: Release) -> None:
-        """Store the result of a release and whether it was rolled back, if they have changed."""
+    def save(self, release: Release, start: int = UNKNOWN_START) -> None:
+        """Store the result of a release and whether it was rolled back, if they have changed.
+
+        A command that records no release of its own also passes its `start`.
+        """
         config, old = release.config, release.config.fields("Spec.Labels")
         labels = old | _outcome_labels(release.result, is_rolled_back=release.is_rolled_back)
+        labels |= start_labels(start)
         if labels != old:
             query = {"version": str(config.number("Version.Index"))}
             body = {"Name": config.text("Spec.Name"), "Labels": labels}

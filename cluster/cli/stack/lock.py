@@ -1,12 +1,15 @@
-"""Lets one client at a time change a stack.
+"""Lets one client at a time change a stack, and never after a client that started later.
 
 The lock is a config: its name is unique, and its ID identifies one holder. The holder keeps raising
 its version. A waiting client deletes a lock whose version stands still, so no clocks are compared.
 
+A command's *start* is the Raft index when it first reaches a manager. Its lock and its release
+record that index, so that a command that was slower can see that it has been overtaken.
+
 Invariant: each request of the holder names the lock, and the manager commits it only if that config
 still exists (`cluster.api.http.fencing`).
 
-Source: decision 0077.
+Source: decisions 0077 and 0099.
 """
 
 from __future__ import annotations
@@ -17,13 +20,14 @@ import socket
 import threading
 import time
 from base64 import b64decode, b64encode
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 
 from cluster.cli.terminal.output import echo
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
+from cluster.client.json_object import JsonObject
 from cluster.client.termination import unwind_on_termination
 from cluster.model.stack.release import LOCK_HEADER, LOCK_LABEL, LOCK_LOST
 from cluster.model.syntax.text import printable
@@ -34,17 +38,59 @@ EXPIRY_S = 30.0
 REQUEST_TIMEOUT_S = 10.0
 POLL_PERIOD_S = 0.5
 WAIT_MAX_S = 3600.0
+UNKNOWN_START = 0
+"""The start of a command that is not ordered."""
+_START_LABEL = "com.docker.stack.start"
+
+
+def read_start(daemon: Client) -> int:
+    """Return the start of this command. Call it before anything that can be slow."""
+    found = daemon.find("/hivewire/raft-index")
+    # COMPAT(0.5): its managers lack this route.
+    return UNKNOWN_START if found is None else found.number("Index")
+
+
+def start_labels(start: int) -> dict[str, str]:
+    """Return the labels with which a lock or a release records the start of its command."""
+    return {} if start == UNKNOWN_START else {_START_LABEL: str(start)}
+
+
+def check_not_overtaken(stack: str, start: int, configs: Iterable[JsonObject]) -> None:
+    """Check that no later command has written one of a stack's `configs`: its releases or lock.
+
+    Equal starts cannot be ordered, so the command that comes second fails. A config without a
+    start counts from its last change, which is the latest time at which its command can have begun.
+
+    Raises:
+        CliError: If one has.
+    """
+    if start == UNKNOWN_START:
+        return
+    for config in configs:
+        recorded = str(config.fields("Spec.Labels").get(_START_LABEL, ""))
+        is_written_since = config.number("Version.Index") > start
+        is_by_earlier_command = recorded.isdecimal() and int(recorded) < start
+        if is_written_since and not is_by_earlier_command:
+            raise CliError(
+                f"failed to change stack {stack}: a command that may have started after this one "
+                f"came first. Check `hivewire stack history {stack}`, and run this command again "
+                "if it should replace the other's result.\nNothing was changed."
+            )
 
 
 @contextmanager
-def locked(daemon: Client, stack: str) -> Generator[Client]:
+def locked(daemon: Client, stack: str, start: int = UNKNOWN_START) -> Generator[Client]:
     """Wait for a stack's lock, and yield a client that works only while it holds the lock.
 
+    A later command may have come and gone, so pass the stack's releases to `check_not_overtaken`
+    before the first change.
+
     Raises:
-        CliError: If the wait exceeds `WAIT_MAX_S`, or the lock is lost before the block ends.
+        CliError: If a later command has the lock, the wait exceeds `WAIT_MAX_S`, or the lock is
+            lost before the block ends.
     """
     unwind_on_termination()  # releases the lock, stops a builder, and deletes its archives
-    lease = _acquire(daemon, stack)
+    lease = _acquire(daemon, stack, start)
     try:
         threading.Thread(target=lease.keep_alive, daemon=True).start()
         yield daemon.with_headers(lease.headers)
@@ -53,14 +99,14 @@ def locked(daemon: Client, stack: str) -> Generator[Client]:
     lease.check()
 
 
-def _acquire(daemon: Client, stack: str) -> _Lease:
+def _acquire(daemon: Client, stack: str, start: int) -> _Lease:
     # Docker accepts stack names that are too long to be a part of a config's name.
     name = f"stack-lock.{hashlib.sha256(os.fsencode(stack)).hexdigest()[:16]}"
     holder = f"process {os.getpid()} on {socket.gethostname()}"
     # Without the stack's own label, because `stack rm` deletes the configs that have it.
     spec = {
         "Name": name,
-        "Labels": {LOCK_LABEL: stack},
+        "Labels": {LOCK_LABEL: stack, **start_labels(start)},
         "Data": b64encode(holder.encode()).decode(),
     }
     deadline = time.monotonic() + WAIT_MAX_S
@@ -71,17 +117,20 @@ def _acquire(daemon: Client, stack: str) -> _Lease:
             if error.status != HTTPStatus.CONFLICT:
                 raise
         with _ignoring(HTTPStatus.NOT_FOUND):
-            _wait_for_holder(daemon, stack, name, deadline)
+            held = daemon.get(f"/configs/{name}")
+            # A holder that is killed records no release, so its lock is the only evidence.
+            if _START_LABEL in held.fields("Spec.Labels"):
+                check_not_overtaken(stack, start, [held])
+            _wait_for_holder(daemon, stack, held, deadline)
     raise CliError(f"failed to lock stack {stack}: it is still in use\nNothing was changed.")
 
 
-def _wait_for_holder(daemon: Client, stack: str, name: str, deadline: float) -> None:
+def _wait_for_holder(daemon: Client, stack: str, seen: JsonObject, deadline: float) -> None:
     """Watch a lock until a monotonic deadline, and delete it if it expires.
 
     Raises:
         ApiError: With status 404, as soon as another client has deleted it.
     """
-    seen = daemon.get(f"/configs/{name}")
     seen_at = time.monotonic()
     path = f"/configs/{seen.text('ID')}"
     holder = printable(b64decode(seen.text("Spec.Data")).decode(errors="replace"))

@@ -36,19 +36,33 @@ _CHOOSE = (
 class Recorder:
     """The part of one `stack deploy` that concerns releases."""
 
-    def __init__(self, daemon: Client, stack: Stack, images: ImageResolver, source: Path) -> None:
-        """Prepare the record of a deployment whose Compose file is in the directory `source`."""
-        self._daemon, self._stack, self._images, self._source = daemon, stack, images, source
+    def __init__(
+        self, daemon: Client, stack: Stack, images: ImageResolver, source: Path, start: int
+    ) -> None:
+        """Prepare the record of a deployment whose Compose file is in the directory `source`.
 
-    def reject_rolled_back_images(self, history: History) -> None:
-        """Check that no service's unchanged tag resolves to an image that was rolled back.
+        `start` is the result of `cluster.cli.stack.lock.read_start`.
+        """
+        self._daemon = daemon
+        self._stack = stack
+        self._images = images
+        self._source = source
+        self._start = start
+
+    def check_history(self, history: History) -> None:
+        """Check that the deployment undoes neither a later deployment nor a rollback.
 
         Call it after planning and before building, when built images and completed services still
         resolve to the image that they run.
 
         Raises:
-            CliError: If one does.
+            CliError: If it would.
         """
+        history.check_order(self._start)
+        self._reject_rolled_back_images(history)
+
+    def _reject_rolled_back_images(self, history: History) -> None:
+        """Check that no service's unchanged tag resolves to an image that was rolled back."""
         rejected = {image for it in history.releases if it.is_rolled_back for image in it.images}
         rejected -= {image for it in history.releases if it.is_good for image in it.images}
         selected = self._selected(history)
@@ -107,11 +121,16 @@ class Recorder:
         images = sorted(set(self._selected(before).values()))
         last = before.releases[-1] if before.releases else None
         if deployment.has_changes() or last is None:
-            after.add(result, images, _user(), _commit(self._source), is_rolled_back=is_rolled_back)
-        elif result is Result.SUCCEEDED and last is before.current and last.images == images:
-            last = replace(last, result=result)  # its services have recovered
-        if last:
-            before.save(last)
+            commit = _commit(self._source)
+            after.add(
+                result, images, _user(), commit, is_rolled_back=is_rolled_back, start=self._start
+            )
+            if last:
+                before.save(last)
+        else:
+            if result is Result.SUCCEEDED and last is before.current and last.images == images:
+                last = replace(last, result=result)  # its services have recovered
+            before.save(last, self._start)
         after.prune()
 
 

@@ -126,13 +126,21 @@ def perform_reverts(
 
 
 def roll_back(
-    history: History, number: int | None, *, yes: bool, has_login: bool, detach: bool, quiet: bool
+    history: History,
+    number: int | None,
+    *,
+    start: int,
+    yes: bool,
+    has_login: bool,
+    detach: bool,
+    quiet: bool,
 ) -> None:
     """Return a stack to a release, and mark all later releases as rolled back.
 
     Args:
         history: The stack.
         number: The release, or None for the last good one before the current one.
+        start: The start of the command (`cluster.cli.stack.lock.read_start`).
         yes: Consent to all risks without a question.
         has_login: Send the user's registry credentials.
         detach: Do not wait for the services.
@@ -141,6 +149,7 @@ def roll_back(
     Raises:
         CliError: If a check fails, consent is missing, or a service fails to start.
     """
+    history.check_order(start)
     target = _target(history, number)
     reverts = plan_reverts(history, target.specs, has_login=has_login)
     count = f"{len(reverts)} of {len(history.services)} services"
@@ -152,7 +161,7 @@ def roll_back(
         raise CliError("Nothing was rolled back.")
     for release in history.releases:  # first, because the user may interrupt the wait
         if release.number >= target.number:
-            history.save(replace(release, is_rolled_back=release is not target))
+            history.save(replace(release, is_rolled_back=release is not target), start)
     perform_reverts(history, accepted, detach=detach, quiet=quiet)
 
 

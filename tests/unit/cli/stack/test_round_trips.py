@@ -32,7 +32,6 @@ async def test_deployment_needs_one_request_per_changed_service(
 ) -> None:
     monkeypatch.setattr(pool, "IDLE_S_MAX", math.inf)
     monkeypatch.setattr(lock, "RENEWAL_PERIOD_S", 3600)
-    monkeypatch.setattr(lock, "TRUSTED_S", 3600)
     together = threading.Barrier(IMAGES, lookups := Mock(), timeout=60)
     real_get = Client.get
 
@@ -62,7 +61,7 @@ async def test_deployment_needs_one_request_per_changed_service(
         requests = len(sent.call_args_list)  # `call_count` is not thread-safe
         return requests - batched + batches.call_count + lookups.call_count
 
-    assert await count_round_trips() == 12 + SERVICES
+    assert await count_round_trips() == 13 + SERVICES
     services["s0"]["command"] = "new"
-    assert await count_round_trips() == 15 + 1
-    assert await count_round_trips() == 14
+    assert await count_round_trips() == 16 + 1
+    assert await count_round_trips() == 16
