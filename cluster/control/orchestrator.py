@@ -40,6 +40,7 @@ from cluster.control.slots import (
     stop,
 )
 from cluster.control.stateful import takes_bound_tasks
+from cluster.control.volumes.hidden_data import find_hidden_data, summary
 from cluster.model.access import loosened
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks
@@ -198,6 +199,8 @@ def _rollback_problem(snapshot: Snapshot, service: Service) -> str | None:
         return message
     if subjects := loosened(service.spec, previous):
         return f"{message}: {subjects[0]} would allow connections that are now denied"
+    if hidden := find_hidden_data(replace(service, spec=previous), snapshot):
+        return f"{message}: {summary(hidden[0])}"
     return None
 
 

@@ -74,7 +74,7 @@ def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> li
     return [
         PutVolumeBinding(binding)
         for service in (snapshot.services if services is None else services)
-        for binding in _unrecorded_bindings(snapshot, service)
+        for binding in unrecorded_bindings(snapshot, service)
     ]
 
 
@@ -310,7 +310,7 @@ class StatefulPlacement:
         """Return the bindings whose nodes the task is limited to, or an empty list for no limit."""
         if task.service not in self._adopted:
             self._adopted.add(task.service)
-            for binding in _unrecorded_bindings(self._snapshot, task.service):
+            for binding in unrecorded_bindings(self._snapshot, task.service):
                 self._added[binding.volume][binding.owner] = binding
         volume = volume_name(task, mount)
         stored, added = self._snapshot.volumes.get(volume, {}), self._added[volume]
@@ -477,7 +477,7 @@ def _last_scheduled(tasks: Group) -> list[Task]:
     return [slot.newest for slot in slots_of(scheduled).values()]
 
 
-def _unrecorded_bindings(snapshot: Snapshot, service: ServiceId) -> Iterator[VolumeBinding]:
+def unrecorded_bindings(snapshot: Snapshot, service: ServiceId) -> Iterator[VolumeBinding]:
     """Yield the volume bindings that a service's tasks imply but the snapshot lacks.
 
     A live task overrides an existing binding. An ended task only adds a missing one.

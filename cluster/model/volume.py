@@ -117,7 +117,12 @@ def unbound_paths(spec: TaskSpec, settings: ServiceSettings) -> list[str]:
     """
     mounts = spec.mounts if settings.node_bound is None else ()
     written = (it.source for it in mounts if it.kind is MountKind.BIND and not it.is_read_only)
-    return [path for path in written if not _NOT_DATA.fullmatch(path)]
+    return [path for path in written if not is_system_path(path)]
+
+
+def is_system_path(path: str) -> bool:
+    """Return whether a host path is a socket, a device or system information, rather than data."""
+    return _NOT_DATA.fullmatch(path) is not None
 
 
 def is_at_most_one(spec: TaskSpec, settings: ServiceSettings) -> bool:
@@ -144,10 +149,15 @@ def volume_name(task: Task, mount: Mount) -> str:
     Placeholders that refer to the node, such as `{{.Node.Hostname}}`, are left as they are. The
     result is therefore the same before and after the task is assigned to a node.
     """
-    if is_standalone(task) or not is_template(mount.source):
-        return mount.source
+    return expand_path(task, mount.source)
+
+
+def expand_path(task: Task, text: str) -> str:
+    """Expand the source or target of a task's mount, as `volume_name` describes."""
+    if is_standalone(task) or not is_template(text):
+        return text
     values = values_of(task, "{{.Node.Hostname}}", "{{.Node.Platform.Architecture}}")
-    return expand(mount.source, {**values, **_NODE_PLACEHOLDERS})
+    return expand(text, {**values, **_NODE_PLACEHOLDERS})
 
 
 def mounted_volumes(task: Task) -> set[str]:

@@ -276,6 +276,8 @@ def test_service_is_constrained_to_the_node_with_its_data(lab: Lab) -> None:
         m1.hivewire(f"service update --detach {changes} app")
     assert [task.node for task in m1.wait_running("app", 1)] == ["w1"]
     wait_until_ended(m1, *KINDS)
+    m1.hivewire("service scale app=0")
+    m1.hivewire("volume release --force /run/data")  # the other tests use the name too
 
 
 @pytest.mark.remedy("reason/time-zone-file")

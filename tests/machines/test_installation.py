@@ -227,8 +227,9 @@ def check_removal_protects_data(manager: Host, host: Host) -> None:
     assert "use another" in manager.run(f"hivewire machine rm {manager.address}", status=1)
     remove = f"hivewire machine rm {host.address}"
     assert "holds the volumes rows (db.1)" in manager.run(remove, status=1)
-    manager.run("hivewire service update -d --label-add hivewire.node-bound=false db")
+    manager.run("hivewire service scale db=0")
     manager.run("hivewire volume release --force rows")
+    manager.run("hivewire service update --label-add hivewire.node-bound=false --replicas 1 db")
     assert "no suitable node" in manager.run(f"{remove} --timeout 20s", status=1)
     assert "--availability active" in manager.run(f"hivewire machine add {host.address}")
     assert nodes(manager)[host.name] == "Ready Drain"

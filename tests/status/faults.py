@@ -205,6 +205,7 @@ def _excluded_volume(at: Target) -> Generator[None]:
             at.manager.wait_running("app", 1)
         at.manager.docker(f"service update -d --constraint-add node.hostname!={at.node.name} app")
         yield
+    at.manager.hivewire("volume release --force data")  # the other faults use the name `app` too
 
 
 def _of_service(description: str, arguments: str, kinds: str) -> Fault:

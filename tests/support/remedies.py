@@ -46,6 +46,17 @@ class Remedy:
         return node.hivewire(command.removeprefix("hivewire "), stdin=stdin, status=status)
 
 
+def printed_commands(output: str, heading: str) -> list[str]:
+    """Return the indented commands below the first `HEADING..., run:`, without `hivewire`.
+
+    A pipeline counts as one command.
+    """
+    script = re.search(rf"{heading}.*, run:\n((?: {{4}}hivewire .*\n?)+)", output)
+    assert script is not None, f"no {heading!r} in: {output}"
+    lines = script[1].splitlines()
+    return [it.strip().removeprefix("hivewire ").removesuffix(" &&") for it in lines]
+
+
 def findings(node: Host) -> list[tuple[str, str]]:
     """Return the check or kind, and the text, of each warning and error of `doctor`."""
     found = node.get("/hivewire/doctor").items()

@@ -23,7 +23,7 @@ from cluster.compose.reader import read_yaml
 from cluster.compose.tree import plain
 from cluster.images.reference import parse_reference
 from cluster.model.service import ServiceSpec
-from cluster.model.volume import VolumeBinding
+from cluster.model.volume import RESTORED, VolumeBinding
 from cluster.state.changes import PutVolumeBinding
 from cluster.swarm_import.bundle import ImportBundle, bundle_untrusted
 from tests.fakes.backend import MemoryBackend
@@ -224,7 +224,7 @@ async def test_import_preserves_fields(cluster: Cluster, row: Row) -> None:
     assert [note for note in bundle.notes if note.is_blocking or " -> " in note.text] == []
     await cluster.api.delete("/services/st_web")
     (node,) = cluster.shell.backend.snapshot().nodes
-    copied = VolumeBinding("data", "st_web", 1, node, "n1")  # an external volume must exist
+    copied = VolumeBinding("data", RESTORED, 1, node, "n1")  # an external volume must exist
     await cluster.shell.backend.commit([PutVolumeBinding(copied)])
     await cluster.deploy(bundle.files["st.yml"].decode())
     cluster.check(row)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cluster.api.admission.bound_data import check_bound_data, unmounted_volume_warnings
 from cluster.api.admission.egress_checks import check_egress, check_running_tasks
 from cluster.api.admission.hostnames import certificate_warnings, check_hostnames
 from cluster.api.admission.http_routing import routing_warnings
@@ -84,6 +85,7 @@ def create_change(
     check_spec(spec, service_id, snapshot, backend.now())
     now = backend.now()
     service = Service(id=service_id, spec=spec, meta=Meta(created_at=now, updated_at=now))
+    check_bound_data(service, snapshot)
     return PutService(service, expect=ABSENT)
 
 
@@ -133,6 +135,7 @@ def update_change(
         update_status=_requested_rollback(now) if has_rollout else None,
         meta=replace(service.meta, updated_at=now),
     )
+    check_bound_data(changed, snapshot, is_rollback=body is None)
     return PutService(changed, expect=service.meta.version)
 
 
@@ -165,6 +168,7 @@ def spec_warnings(
         *split_volume_warnings(spec, snapshot),
         *second_writer_warnings(spec, snapshot, peers),
         *bind_mount_warnings(spec),
+        *unmounted_volume_warnings(spec, snapshot),
         *capability_warnings(spec, snapshot, facts),
         *certificate_warnings(spec, snapshot),
         *routing_warnings(spec, snapshot),

@@ -15,14 +15,15 @@ from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.docker_json.fields import Json
 from cluster.api.http.request import fresh_snapshot, json_response
 from cluster.api.http.routes import RouteTable
-from cluster.api.swarm.existing_volumes import report_departure
+from cluster.api.swarm.existing_volumes import EXISTING, report_departure
 from cluster.control.replacement import down_node
 from cluster.control.slots import is_live
 from cluster.model.errors import FailedPreconditionError, NotFoundError
 from cluster.model.ids import NodeId
 from cluster.model.node import node_name
-from cluster.model.task import TaskState, slot_name
+from cluster.model.task import Task, TaskState, slot_name
 from cluster.model.volume import (
+    RESTORED,
     VolumeBinding,
     written_volumes,
 )
@@ -30,6 +31,7 @@ from cluster.state.changes import (
     Change,
     ExpectVolume,
     ForgetStaleCopy,
+    PutVolumeBinding,
     ReleaseVolume,
     SetDesiredState,
 )
@@ -104,22 +106,43 @@ def release_changes(snapshot: Snapshot, volume: str, node: NodeId) -> list[Chang
         node: The node that the volume is bound to.
 
     Raises:
-        FailedPreconditionError: If the node is up and a task writes to the volume.
+        FailedPreconditionError: If the node is up, a task writes to the volume, and none of the
+            volume's services is removed or stopped.
     """
-    stops: list[Change] = []
-    for task in filter(may_be_running, snapshot.tasks.by_node.get(node, NO_TASKS).values()):
-        if is_live(task) and volume in written_volumes(task, service_settings(snapshot, task)):
-            if down_node(snapshot, task) is None:
-                raise FailedPreconditionError(
-                    f"failed to release volume {volume}: {slot_name(task)} is using it. "
-                    "Scale that service to 0 or remove it first"
-                )
-            stops.append(SetDesiredState(task.id, TaskState.SHUTDOWN))
-    changes = [*stops, ReleaseVolume(volume, node)]
+    writers = [
+        task
+        for task in snapshot.tasks.by_node.get(node, NO_TASKS).values()
+        if may_be_running(task) and is_live(task)
+        if volume in written_volumes(task, service_settings(snapshot, task))
+    ]
+    if any(down_node(snapshot, task) is None for task in writers):
+        return _release_stopped_services(snapshot, volume, node, writers)
+    stops = [SetDesiredState(task.id, TaskState.SHUTDOWN) for task in writers]
+    changes: list[Change] = [*stops, ReleaseVolume(volume, node)]
     # A copy that becomes stale between this decision and its commit must stay marked.
     if node in snapshot.stale_copies.get(volume, {}):
         changes.append(ForgetStaleCopy(volume, node))
     return changes
+
+
+def _release_stopped_services(
+    snapshot: Snapshot, volume: str, node: NodeId, writers: list[Task]
+) -> list[Change]:
+    """Return the changes that unbind only the removed or stopped services from a volume in use.
+
+    One service can then stop sharing a volume, while the others stay with their data.
+    """
+    specs = (it.spec for it in snapshot.services.values())
+    active = {it.name for it in specs if it.mode.is_global or (it.replicas and not it.mode.is_job)}
+    active |= {task.service_settings.job_of or task.service_name for task in writers}
+    bindings = [it for it in bindings_of(snapshot, volume) if it.node == node]
+    kept = [it for it in bindings if it.service in (*active, RESTORED, EXISTING)]
+    if kept == bindings:
+        raise FailedPreconditionError(
+            f"failed to release volume {volume}: {slot_name(writers[0])} is using it. "
+            "Scale that service to 0 or remove it first"
+        )
+    return [ReleaseVolume(volume, node), *map(PutVolumeBinding, kept)]
 
 
 def _view(snapshot: Snapshot, binding: VolumeBinding) -> Json:

@@ -322,6 +322,9 @@ def release(*, name: str, node: str, force: bool) -> None:
     and deletes no files. Use it to start with an empty volume after a node is lost. If you have an
     export, use `hivewire volume restore` instead.
 
+    A service can stop mounting a volume only after this command. While other services use the
+    volume, only those that are removed or scaled to 0 are released.
+
     After `hivewire volume move`, the source node keeps an outdated copy that tasks may not use. To
     allow them to use it again, specify that node with --node.
     """
@@ -352,6 +355,9 @@ def release(*, name: str, node: str, force: bool) -> None:
             abort=True,
         )
     daemon.delete(BINDINGS_PATH, {"volume": name, "node": node_id})
+    remaining = (it for it in daemon.get(BINDINGS_PATH).items() if it.text("Name") == name)
+    if users := [it.text("Owner") for it in remaining if it.text("NodeID") == node_id]:
+        echo(f"The volume is in use, and stays bound to {', '.join(users)}.", err=True)
     echo(name)
 
 

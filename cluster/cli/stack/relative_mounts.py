@@ -39,8 +39,9 @@ _FILE_NAME = re.compile(
 _ON_NODE = "node.id=="
 _MISSING = "it does not exist. Create it, or use a named volume"
 _UNUSED = (
-    "the local files are not used. Copy them in with `hivewire cp` or, to ship them instead, "
-    "deploy once without this mount, run `hivewire volume release`, and add it again with `:ro`"
+    "the local files are not used. Copy them in with `hivewire cp`. To give up the volume's files "
+    "and ship these instead, scale the service to 0, run `hivewire volume release`, deploy once "
+    "without this mount, and add it again with `:ro`"
 )
 _REMEDY = (
     "copy it to a node and mount that absolute path, build it into an image, or use a named volume "

@@ -44,11 +44,11 @@ async def target(
     monkeypatch.setattr(manager, "connect_node", connect)
     monkeypatch.setattr(worker, "request_removal", manager.request_removal)
     (own,) = manager.snapshot().nodes
+    await shell.run("service", "create", "-d", "--name=db", "--replicas=0", "nginx")
     await manager.commit(
         [PutNode(WORKER), PutVolumeBinding(VolumeBinding("data", "db", 1, own, "n1"))]
     )
     await manager.volumes.create("data", {}, {})
-    await shell.run("service", "create", "-d", "--name=db", "--replicas=0", "nginx")
     with manager.watch() as changed:
         async with serve(worker, tmp_path / "w.sock"), asyncio.TaskGroup() as group:
             loop = group.create_task(

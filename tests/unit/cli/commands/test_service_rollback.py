@@ -34,7 +34,7 @@ async def test_only_a_change_of_update_settings_keeps_the_rollback_target(
     ("options", "change", "warning"),
     [
         ("", "--env-add A=1", ""),
-        ("", "--mount-add src=data,dst=/data", "changes the service's mounts"),
+        ("", "--mount-add src=data,dst=/data,ro", "changes the service's mounts"),
         ("", "--secret-add key", "changes the service's secrets"),
         ("--mode replicated-job", "--env-add A=1", "runs the job again"),
     ],

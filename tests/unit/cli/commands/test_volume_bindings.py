@@ -79,9 +79,9 @@ async def test_setting_without_effect_is_reported(
 async def test_scaling_warns_if_replicas_could_share_a_volume(
     shell: Shell, options: str, is_warned: bool
 ) -> None:
-    create = f"service create -d --name db --mount dst=/d,{options} nginx"
+    create = f"service create -d --name pg --mount dst=/d,{options} nginx"
     assert "same node" not in await shell.run(*create.split())
-    assert ("same node" in await shell.run("service", "scale", "-d", "db=2")) is is_warned
+    assert ("same node" in await shell.run("service", "scale", "-d", "pg=2")) is is_warned
 
 
 async def test_create_warns_if_another_service_writes_to_the_volume(shell: Shell) -> None:

@@ -24,6 +24,7 @@ from cluster.volumes.store import VolumeStore
 from deploy.demo.registry.server import Registry
 from tests.fakes.backend import make_node
 from tests.support.prerequisites import IMAGES, requires
+from tests.support.remedies import printed_commands
 from tests.unit.cli.conftest import Shell
 from tests.unit.cli.stack.test_relative_mounts import Client
 from tests.unit.cli.stack.test_stages import end, running, specs
@@ -64,7 +65,12 @@ async def test_volume_stays_until_the_file_mounts_something_else(client: Client)
         await deploy(client, f"--resolve-image={resolve}", image=image, deploy={"replicas": 1})
         assert await client.mounts("db") == KEPT
     assert "cannot find its data" in await deploy(client, deploy={"mode": "global"}, code=1)
-    await deploy(client, tmpfs=json.loads(re.findall("`tmpfs: (.*)`", output)[0]))
+    tmpfs = json.loads(re.findall("`tmpfs: (.*)`", output)[0])
+    await client.bind("db", "/data")
+    refusal = await deploy(client, tmpfs=tmpfs, code=1)
+    for command in printed_commands(refusal, "To give up the data"):
+        await client.shell.run(*command.split())
+    await deploy(client, tmpfs=tmpfs)
     assert await client.mounts("db") == {"/data": "tmpfs"}
 
 
@@ -85,7 +91,8 @@ async def test_volume_on_a_silent_node_is_not_left_out(client: Client) -> None:
     assert f"is the volume {VOLUME}.1" in await deploy(client, "--dry-run")
     listed = await deploy(client, "--dry-run", "--resolve-image=never", volumes=["/data"])
     assert f"is the volume {VOLUME}.1" in listed
-    await deploy(client, "--dry-run", "--resolve-image=never", tmpfs=["/data"])
+    replaced = await deploy(client, "--dry-run", "--resolve-image=never", tmpfs=["/data"], code=1)
+    assert "would start without its data" in replaced
     await client.shell.run(*re.findall("`hivewire (volume .*?)`", refusal)[0].split(), "--force")
     await deploy(client, "--resolve-image=never")
 
@@ -192,8 +199,9 @@ async def test_files_added_later_are_shipped_after_the_printed_steps(client: Cli
     volume = (await client.mounts("db"))["/dags"].split()[1]
     client.write({"dags/a.py": b"pass"})
     assert "deploy once without this mount" in await client.deploy(db="./dags:/dags")
-    await client.deploy(db="")
+    await client.shell.run("service", "scale", "--detach", "s_db=0")
     await client.shell.run("volume", "release", "--force", volume)
+    await client.deploy(db="")
     await client.deploy(db="./dags:/dags:ro")
     assert list(await client.files("db")) == ["/dags/a.py"]
 

@@ -78,7 +78,7 @@ class Client:
 
     async def bind(self, service: str, target: str) -> None:
         """Record the binding of a mount, as the scheduler does."""
-        source = (await self.mounts(service))[target].split()[1]
+        source = (await self.mounts(service))[target].split()[1].replace("{{.Task.Slot}}", "1")
         (node,) = self.shell.backend.snapshot().nodes
         binding = VolumeBinding(source, f"s_{service}", 1, node, "n1")
         await self.shell.backend.commit([PutVolumeBinding(binding)])

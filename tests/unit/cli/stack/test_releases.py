@@ -25,7 +25,14 @@ from cluster.client.json_object import JsonObject
 from cluster.images.store import ImageStore
 from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus
 from cluster.model.task import TaskState, TaskStatus
-from cluster.state.changes import Change, PutService, ReportStatus, RollBackService
+from cluster.model.volume import RESTORED, VolumeBinding
+from cluster.state.changes import (
+    Change,
+    PutService,
+    PutVolumeBinding,
+    ReportStatus,
+    RollBackService,
+)
 from deploy.demo.registry.images import image_of
 from deploy.demo.registry.packing import archive
 from deploy.demo.registry.server import Registry
@@ -279,6 +286,9 @@ async def test_rollback_keeps_mounts_secrets_placement_and_replicas(shop: Shop) 
     await shop.deploy(db=app(1, secrets=["key"], **VOLUME), api=app(1, secrets=["key"]))
     settings = {"replicas": 2, "placement": {"constraints": ["node.role==manager"]}}
     db = app(2, secrets=[{"source": "key2", "target": "key"}], volumes=["other:/data"])
+    (node,) = shop.shell.backend.snapshot().nodes
+    restored = VolumeBinding("shop_other", RESTORED, 1, node, "n1")
+    await shop.shell.backend.commit([PutVolumeBinding(restored)])
     await shop.deploy(db=db, api=app(2, deploy=settings))
     rotated = (await shop.run("secret update --detach shop_key -", stdin="rotated")).strip()
     before = shop.spec("db").task

@@ -1,0 +1,211 @@
+"""Rejects a spec that separates a bound replica from its data, and prints the remedies (pure).
+
+Invariants of a message:
+- The remedies that keep the data come first, and one that gives it up says so.
+- No printed command writes to a volume that has data.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Iterator
+from typing import assert_never
+
+from cluster.control.volumes.hidden_data import (
+    Cause,
+    HiddenData,
+    find_hidden_data,
+    find_other_views,
+    has_only_one_heir,
+    own_bindings,
+    replica_mounts,
+    summary,
+)
+from cluster.model.errors import FailedPreconditionError
+from cluster.model.labels import NODE_BOUND_LABEL
+from cluster.model.service import Service, ServiceMode, ServiceSpec
+from cluster.model.templates import is_template
+from cluster.model.volume import VolumeBinding, local_mounts
+from cluster.state.snapshot import Snapshot
+from cluster.state.volumes import bindings_of
+
+NEW_VOLUME = "NEW_VOLUME"
+"""The placeholder for a copy's destination. A binding does not record its volume's target."""
+
+
+def check_bound_data(service: Service, snapshot: Snapshot, *, is_rollback: bool = False) -> None:
+    """Check that all replicas of a new or changed service would start with their data.
+
+    Raises:
+        FailedPreconditionError: If one would not, or if a derived job would see other files than
+            its parent. The message has the remedies for one cause.
+    """
+    for view in find_other_views(service, snapshot):
+        raise FailedPreconditionError(
+            f"the job would not see the data of {view.binding.owner}: it would mount "
+            f"{view.successor} at {view.path}, instead of {view.binding.volume}"
+        )
+    found = find_hidden_data(service, snapshot)
+    if not found:
+        return
+    first = min(found, key=lambda it: it.cause.value)
+    found = [it for it in found if it.cause is first.cause]
+    lines = [
+        "; ".join(dict.fromkeys(map(summary, found))) + ".",
+        *_keeping_remedies(found, service, snapshot),
+        *_last_remedy(found, service, snapshot),
+    ]
+    if is_rollback:
+        lines.append(
+            "Use `service update` or `stack deploy` to return to the earlier settings, because "
+            "scaling replaces the spec that `service rollback` restores."
+        )
+    raise FailedPreconditionError("\n  ".join(lines))
+
+
+def unmounted_volume_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
+    """Return a warning for each volume that stays bound to a service which no longer mounts it.
+
+    It is the original of a copy, or was left by an update that an earlier release accepted.
+    """
+    stored = next((it for it in snapshot.services.values() if it.spec.name == spec.name), None)
+    if stored is None:
+        return []
+    service = Service(stored.id, spec)
+    unmounted = (
+        binding
+        for binding in own_bindings(service, snapshot)
+        if all(it.volume != binding.volume for it in replica_mounts(service, binding))
+    )
+    by_copy = {(it.volume, it.node): it for it in unmounted}
+    return [
+        f"{it.owner} does not mount its earlier data in {it.volume} on node {it.node_name}. To "
+        f"keep it, mount it at another path. To give it up, run `hivewire {_release(it)}`"
+        for it in by_copy.values()
+    ]
+
+
+def _keeping_remedies(
+    found: list[HiddenData], service: Service, snapshot: Snapshot
+) -> Iterator[str]:
+    cause = found[0].cause
+    match cause:
+        case Cause.UNMOUNTED | Cause.MOVED:
+            mounts = ", ".join(dict.fromkeys(map(_mount_text, found)))
+            is_volume = any("/" not in it.binding.volume for it in found)
+            hint = " In a Compose file, that is the `name` of a volume." if is_volume else ""
+            yield f"To keep the data, mount {mounts}.{hint}"
+            if copy := _copy_commands(found, service, snapshot):
+                yield f"To copy the data to the new volume instead, run:\n{_script(copy)}"
+        case Cause.UNBOUND:
+            yield (
+                "To keep the data, leave the volume's driver options and the service label "
+                f"{NODE_BOUND_LABEL} as they were. A bind mount needs the value true."
+            )
+        case Cause.OTHER_MODE if service.spec.mode.is_global:
+            yield "To keep the data, use constraints that the volume's node meets."
+        case Cause.OTHER_MODE:
+            yield "To keep the data, create the service with one replica, and scale it later."
+        case Cause.COVERED:
+            yield "To keep the data, leave out the inner mount."
+        case _:
+            assert_never(cause)
+
+
+def _last_remedy(found: list[HiddenData], service: Service, snapshot: Snapshot) -> Iterator[str]:
+    """Yield the remedy for an operator who does not need the data where it is now."""
+    name = service.spec.name
+    if found[0].cause in (Cause.MOVED, Cause.COVERED):
+        yield (
+            f"To give up the files at that path, run `hivewire service rm {name}`, and create the "
+            "service again. They remain in the volume, which stays bound."
+        )
+        return
+    for volume in sorted({it.successor for it in found}):
+        if bindings_of(snapshot, volume):
+            yield f"{volume} already has data of its own, which is not merged with this."
+    commands = [*_stop_commands(service, snapshot), *(_release(it.binding) for it in found)]
+    yield f"To give up the data, run:\n{_script(commands)}"
+    if others := [it.name for it in _writers(found, snapshot) if it.name != name]:
+        yield f"Keep {', '.join(others)} running meanwhile, or the volume is released there too."
+    yield "After these commands, apply the change again, with the replicas that you need."
+
+
+def _copy_commands(found: list[HiddenData], service: Service, snapshot: Snapshot) -> list[str]:
+    """Return the commands that fill each volume's successor, or none unless all of them can."""
+    if not all(it.cause is Cause.UNMOUNTED and _can_export(it, snapshot) for it in found):
+        return []
+    if service.id not in snapshot.services:
+        mounts = local_mounts(service.spec.task, service.spec.settings)
+        if len(found) > 1 or all(bindings_of(snapshot, it.source) for it in mounts):
+            return []
+        return [_copy(found[0].binding, NEW_VOLUME), _release(found[0].binding)]
+    can_restore = all(
+        _is_plain_name(it.successor)
+        and not bindings_of(snapshot, it.successor)
+        and has_only_one_heir(it, found, service)
+        for it in found
+    )
+    paths = {it.path for it in found}
+    has_options = any(
+        it.mount.driver_options and it.target in paths
+        for it in replica_mounts(service, found[0].binding)
+    )
+    if not can_restore or has_options or service.spec.mode is not ServiceMode.REPLICATED:
+        return []
+    writers = (it for it in _writers(found, snapshot) if it.mode is ServiceMode.REPLICATED)
+    stops = [f"service scale {it.name}=0" for it in writers]
+    return [*stops, *(_copy(it.binding, it.successor) for it in found)]
+
+
+def _writers(found: list[HiddenData], snapshot: Snapshot) -> list[ServiceSpec]:
+    """Return the existing services that are bound to the same copies, except for jobs."""
+    names = {it.binding.service for it in found} | {
+        other.service
+        for it in found
+        for other in bindings_of(snapshot, it.binding.volume)
+        if other.node == it.binding.node
+    }
+    specs = (it.spec for it in snapshot.services.values() if it.spec.name in names)
+    return sorted((it for it in specs if not it.mode.is_job), key=lambda it: it.name)
+
+
+def _can_export(hidden: HiddenData, snapshot: Snapshot) -> bool:
+    has_options = hidden.mount is not None and bool(hidden.mount.driver_options)
+    binding = hidden.binding
+    return _is_plain_name(binding.volume) and not has_options and binding.node in snapshot.nodes
+
+
+def _is_plain_name(volume: str) -> bool:
+    """Return whether a source is neither a host path, nor a name that depends on the node."""
+    return bool(volume) and "/" not in volume and not is_template(volume)
+
+
+def _stop_commands(service: Service, snapshot: Snapshot) -> list[str]:
+    name = service.spec.name
+    if service.id not in snapshot.services:
+        return []
+    if service.spec.mode is ServiceMode.REPLICATED:
+        return [f"service scale {name}=0"]
+    return [f"service rm {name}"]
+
+
+def _mount_text(hidden: HiddenData) -> str:
+    if hidden.mount is None:
+        return hidden.binding.volume
+    return f"{hidden.mount.source} at {hidden.mount.target}"
+
+
+def _copy(binding: VolumeBinding, successor: str) -> str:
+    return (
+        f"volume export --from {binding.node} {shlex.quote(binding.volume)} | "
+        f"hivewire volume restore --force --node {binding.node} {shlex.quote(successor)}"
+    )
+
+
+def _release(binding: VolumeBinding) -> str:
+    return f"volume release --force --node {binding.node} {shlex.quote(binding.volume)}"
+
+
+def _script(commands: Iterable[str]) -> str:
+    return " &&\n".join(f"    hivewire {it}" for it in dict.fromkeys(commands))

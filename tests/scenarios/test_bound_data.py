@@ -1,0 +1,93 @@
+"""A database keeps its rows through changes of its spec, and through the printed remedies."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from cluster.volumes.catalog import data_directory
+from tests.clusters.simulated import SimulatedCluster
+from tests.e2e.lab import wait_until
+from tests.simulator.launcher import simulated
+from tests.simulator.world import World
+from tests.support.remedies import printed_commands
+
+MOUNT = "src=data,dst=/data"
+
+
+def rows_file(cluster: SimulatedCluster, world: World) -> Path:
+    """Return the file of the rows in the volume that the running task of `db` has at /data."""
+    (task,) = cluster["m1"].wait_running("db", 1)
+    running = world.machines[task.node].runtime.running()
+    (spec,) = (it for it in running if it.name.startswith("db."))
+    (mount,) = (it for it in spec.mounts if it.target == "/data")
+    return data_directory(cluster[task.node].data_root, mount.source) / "rows"
+
+
+@simulated
+def test_rollback_keeps_the_volume_until_it_is_given_up(world: World) -> None:
+    cluster = SimulatedCluster.form(world, managers=1, workers=1)
+    m1 = cluster["m1"]
+    m1.hivewire("service create --name db nginx")
+    m1.hivewire(f"service update --mount-add {MOUNT} db")
+    rows = rows_file(cluster, world)
+    rows.write_text("precious")
+
+    refusal = m1.hivewire("service rollback db", status=1)
+    assert "scaling replaces the spec" in refusal
+    for change in ("--mount-rm /data", "--label-add hivewire.node-bound=false"):
+        assert "without its data" in m1.hivewire(f"service update {change} db", status=1)
+    m1.hivewire("service update --force db")
+    assert rows_file(cluster, world).read_text() == "precious"
+
+    for command in printed_commands(refusal, "To give up the data"):
+        m1.hivewire(command)
+    m1.hivewire("service update --mount-rm /data --replicas 1 db")
+    assert rows.read_text() == "precious", "giving up a volume deletes no file"
+
+
+@simulated
+def test_service_that_is_created_again_finds_its_rows(world: World) -> None:
+    cluster = SimulatedCluster.form(world, managers=1, workers=1)
+    m1 = cluster["m1"]
+    with cluster.scheduling_only_on("w1"):
+        m1.hivewire(f"service create --name db --mount {MOUNT} nginx")
+    rows_file(cluster, world).write_text("precious")
+
+    inner = "type=tmpfs,dst=/data/tmp"
+    refusal = m1.hivewire(f"service update --mount-add {inner} db", status=1)
+    m1.hivewire(refusal.split("`")[1].removeprefix("hivewire "))
+    assert "mount data" in m1.hivewire("service create --name db nginx", status=1)
+    m1.hivewire(f"service create --name db --mount {MOUNT} --mount {inner} nginx")
+    assert rows_file(cluster, world).read_text() == "precious"
+
+
+@simulated
+def test_database_keeps_its_rows_when_another_service_gives_up_its_volume(world: World) -> None:
+    cluster = SimulatedCluster.form(world, managers=1, workers=1)
+    m1 = cluster["m1"]
+    with cluster.scheduling_only_on("w1"):
+        for name in ("db", "worker"):
+            m1.hivewire(f"service create --name {name} --mount {MOUNT} nginx")
+    rows_file(cluster, world).write_text("precious")
+
+    refusal = m1.hivewire("service update --mount-rm /data worker", status=1)
+    outputs = [m1.hivewire(it) for it in printed_commands(refusal, "To give up the data")]
+    assert "stays bound to db.1" in outputs[-1]
+    m1.hivewire("service update --mount-rm /data --replicas 1 worker")
+    m1.hivewire("service scale db=0")
+    with cluster.scheduling_only_on("m1"):
+        m1.hivewire("service scale db=1")
+    assert rows_file(cluster, world).read_text() == "precious"
+
+
+@simulated
+def test_printed_copy_begins_after_a_slow_database_has_stopped(world: World) -> None:
+    (m1,) = SimulatedCluster.form(world, managers=1, workers=0).nodes
+    m1.hivewire(f"service create --name db --stop-grace-period 60s --mount {MOUNT} nginx")
+    runtime = world.machines["m1"].runtime
+    wait_until("db runs", runtime.running)
+    runtime.ignores_stop_signals = True
+    refusal = m1.hivewire("service update --mount-add src=new,dst=/data db", status=1)
+    stop, _ = printed_commands(refusal, "To copy the data")
+    m1.hivewire(stop)
+    assert not runtime.running()

@@ -1,0 +1,274 @@
+"""The managers' check of each spec against the bindings, with the real scheduler."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+from cluster.api.admission.bound_data import check_bound_data, unmounted_volume_warnings
+from cluster.api.swarm.volume_bindings import release_changes
+from cluster.model.container import Mount, MountKind
+from cluster.model.errors import FailedPreconditionError
+from cluster.model.ids import NodeId, ServiceId
+from cluster.model.labels import JOB_OF_LABEL, NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL, read_settings
+from cluster.model.service import Placement, Service, ServiceMode, ServiceSpec, TaskSpec
+from cluster.model.volume import RESTORED, VolumeBinding
+from cluster.state.changes import PutService, PutVolumeBinding
+from cluster.state.volumes import bindings_of
+from tests.support.remedies import printed_commands
+from tests.unit.control.world import World
+
+NODE = NodeId("a")
+NFS = (("type", "nfs"), ("device", ":/data"))
+BOUND = {NODE_BOUND_LABEL: "true"}
+
+
+def volume(source: str, target: str = "/db") -> Mount:
+    return Mount(MountKind.VOLUME, target, source)
+
+
+def bind(source: str, target: str = "/db") -> Mount:
+    return Mount(MountKind.BIND, target, source)
+
+
+DATA = volume("data")
+PER_SLOT = volume("data{{.Task.Slot}}")
+
+
+def service(
+    *mounts: Mount,
+    name: str = "db",
+    labels: dict[str, str] | None = None,
+    replicas: int = 1,
+    mode: ServiceMode = ServiceMode.REPLICATED,
+    constraints: tuple[str, ...] = (),
+) -> Service:
+    labels = labels or {}
+    task = TaskSpec("x", mounts=mounts, placement=Placement(constraints))
+    settings = read_settings(labels)
+    spec = ServiceSpec(name, task, labels=labels, settings=settings, replicas=replicas, mode=mode)
+    return Service(ServiceId(name), spec)
+
+
+def job(*mounts: Mount) -> Service:
+    return service(
+        *mounts, name="job", labels={JOB_OF_LABEL: "db"}, mode=ServiceMode.REPLICATED_JOB
+    )
+
+
+def deploy(world: World, *services: Service) -> World:
+    for it in services:
+        check_bound_data(it, world.snapshot)
+        world.apply([PutService(it)])
+        world.run()
+    return world
+
+
+def running(*services: Service, nodes: str = "a") -> World:
+    world = World()
+    world.handle("\n".join(["cluster", *(f"node {it}" for it in nodes)]))
+    return deploy(world, *services)
+
+
+def refusal(world: World, changed: Service) -> str:
+    with pytest.raises(FailedPreconditionError) as caught:
+        check_bound_data(changed, world.snapshot)
+    return str(caught.value)
+
+
+def restore(world: World, name: str, node: NodeId = NODE) -> None:
+    world.apply([PutVolumeBinding(VolumeBinding(name, RESTORED, 1, node, node))])
+
+
+LOST_VOLUMES = {
+    "no mount": (service(DATA), service()),
+    "other source": (service(DATA), service(volume("other"))),
+    "anonymous volume": (service(DATA), service(volume(""))),
+    "tmpfs": (service(DATA), service(Mount(MountKind.TMPFS, "/db"))),
+    "bind mount": (service(DATA), service(bind("/data"))),
+    "template added": (service(DATA), service(PER_SLOT)),
+    "volume per task": (service(DATA), service(volume("{{.Task.ID}}"))),
+    "template of one slot": (service(PER_SLOT, replicas=2), service(volume("data1"))),
+    "label in a template": (
+        service(volume("{{.Service.Labels.v}}"), labels={"v": "old"}),
+        service(volume("{{.Service.Labels.v}}"), labels={"v": "new"}),
+    ),
+    "remote driver options": (service(DATA), service(structs.replace(DATA, driver_options=NFS))),
+    "opt-out label": (service(DATA), service(DATA, labels={NODE_BOUND_LABEL: "false"})),
+    "other host path": (service(bind("/a"), labels=BOUND), service(bind("/b"), labels=BOUND)),
+    "label removed": (service(bind("/a"), labels=BOUND), service(bind("/a"))),
+    "global": (service(DATA, mode=ServiceMode.GLOBAL), service(mode=ServiceMode.GLOBAL)),
+    "job": (
+        service(DATA, mode=ServiceMode.REPLICATED_JOB),
+        service(mode=ServiceMode.REPLICATED_JOB),
+    ),
+}
+
+
+@pytest.mark.parametrize("meanwhile", ["running", "scaled to 0", "removed"])
+@pytest.mark.parametrize("case", LOST_VOLUMES)
+def test_spec_that_loses_a_bound_volume_is_rejected(case: str, meanwhile: str) -> None:
+    before, after = LOST_VOLUMES[case]
+    world = running(before)
+    if meanwhile == "scaled to 0":
+        deploy(world, replace(before, spec=replace(before.spec, replicas=0)))
+    elif meanwhile == "removed":
+        world.handle("delete service db\nrun")
+    message = refusal(world, after)
+    assert "would start without its data" in message
+    assert message.index("To keep the data") < message.index("To give up the data")
+    deploy(world, before)
+
+
+@pytest.mark.parametrize(
+    "mounts",
+    [
+        [volume("data", "/elsewhere")],
+        [volume("data", "/db/data")],
+        [DATA, volume("inner", "/db/data")],
+        [DATA, volume("", "/db/data")],
+        [DATA, Mount(MountKind.TMPFS, "/db/data")],
+        [DATA, bind("/srv/empty", "/db/data/")],
+    ],
+)
+def test_files_of_a_bound_volume_stay_at_their_path(mounts: list[Mount]) -> None:
+    world = running(service(DATA))
+    assert "`hivewire service rm db`" in refusal(world, service(*mounts))
+    world.handle("delete service db\nrun")
+    deploy(world, service(*mounts))
+
+
+@pytest.mark.parametrize(
+    "mounts",
+    [
+        [volume("data", "/db/")],
+        [volume("data{{/* a comment */}}")],
+        [structs.replace(DATA, is_read_only=True)],
+        [DATA, volume("other", "/db2"), volume("outer", "/")],
+        [DATA, structs.replace(bind("/etc/db.conf", "/db/conf"), is_read_only=True)],
+        [DATA, bind("/run/agent.sock", "/db/agent.sock")],
+    ],
+)
+def test_change_that_keeps_the_data_is_accepted(mounts: list[Mount]) -> None:
+    deploy(running(service(DATA)), service(*mounts))
+
+
+def test_name_with_the_service_id_does_not_survive_a_new_service() -> None:
+    first = service(volume("{{.Service.ID}}"))
+    world = running(first)
+    world.handle("delete service db\nrun")
+    assert "would not be mounted" in refusal(world, replace(first, id=ServiceId("second")))
+
+
+def test_new_mode_must_reach_the_node_of_the_volume() -> None:
+    world = running(service(DATA))
+    world.handle("node b\ndelete service db\nrun")
+    elsewhere = service(DATA, mode=ServiceMode.GLOBAL, constraints=("node.hostname==b",))
+    assert "in the new mode" in refusal(world, elsewhere)
+
+    world = running(service(DATA, mode=ServiceMode.GLOBAL))
+    world.handle("delete service db\nrun\nnode b")
+    assert "with one replica" in refusal(world, service(DATA, replicas=2))
+    assert [it.node for it in deploy(world, service(DATA)).tasks()] == [NODE]
+
+
+def test_restored_successor_is_accepted_and_the_way_back_is_not() -> None:
+    world = running(service(DATA))
+    restore(world, "data")
+    restore(world, "new")
+    deploy(world, service(volume("new")))
+    (warning,) = unmounted_volume_warnings(service(volume("new")).spec, world.snapshot)
+    assert "earlier data in data" in warning
+    message = refusal(world, service(DATA))
+    assert "data already has data of its own" in message
+    assert "volume restore" not in message
+
+
+def test_successor_must_be_restored_for_this_replica() -> None:
+    world = running(service(DATA), service(volume("uploads"), name="web"))
+    assert "volume restore" not in refusal(world, service(volume("uploads")))
+    restore(world, "uploads")
+    refusal(world, service(volume("uploads")))
+    world.handle("node b")
+    restore(world, "new", NodeId("b"))
+    refusal(world, service(volume("new")))
+
+
+def test_one_restored_volume_does_not_replace_those_of_two_replicas() -> None:
+    world = running(service(PER_SLOT, replicas=2))
+    assert "volume restore" not in refusal(world, service(volume("new"), replicas=2))
+    restore(world, "new")
+    refusal(world, service(volume("new"), replicas=2))
+    copies = refusal(world, service(volume("copy{{.Task.Slot}}"), replicas=2))
+    commands = printed_commands(copies, "To copy the data")
+    assert [it.split()[-1] for it in commands] == ["db=0", "copy1", "copy2"]
+
+
+def test_services_that_share_a_volume_switch_to_its_copy_one_by_one() -> None:
+    labels = {SHARED_VOLUMES_LABEL: "true"}
+    world = running(service(DATA, labels=labels, replicas=2), service(DATA, name="worker"))
+    switched = service(volume("new"), labels=labels, replicas=2)
+    commands = printed_commands(refusal(world, switched), "To copy the data")
+    assert commands[:2] == ["service scale db=0", "service scale worker=0"]
+    restore(world, "new")
+    deploy(world, switched, service(volume("new"), name="worker"))
+
+
+def test_one_service_stops_sharing_a_volume_while_the_other_stays_bound() -> None:
+    world = running(service(DATA), service(DATA, name="worker"))
+    assert "Keep db running" in refusal(world, service(name="worker"))
+    with pytest.raises(FailedPreconditionError, match="is using it"):
+        release_changes(world.snapshot, "data", NODE)
+    deploy(world, service(DATA, name="worker", replicas=0))
+    world.apply(release_changes(world.snapshot, "data", NODE))
+    assert [it.owner for it in bindings_of(world.snapshot, "data")] == ["db.1"]
+    deploy(world, service(name="worker"))
+    refusal(world, service())
+
+
+def test_volume_that_an_earlier_release_unmounted_blocks_no_update() -> None:
+    world = running(service(DATA))
+    world.apply([PutService(service(volume("new")))])
+    world.run()
+    deploy(world, service(volume("new"), replicas=0), service(volume("new")))
+    assert unmounted_volume_warnings(service(volume("new")).spec, world.snapshot)
+    both = service(volume("new"), volume("data", "/earlier"))
+    assert not unmounted_volume_warnings(both.spec, deploy(world, both).snapshot)
+
+
+@pytest.mark.parametrize("source", ["{{.Service.ID}}", "v{{.Service.Labels.v}}"])
+def test_derived_job_sees_the_volume_of_its_parent_or_is_rejected(source: str) -> None:
+    world = running(service(volume(source), labels={"v": "1"}))
+    assert "the job would not see the data of db.1" in refusal(world, job(volume(source)))
+
+
+def test_derived_job_switches_to_a_restored_volume_before_its_parent() -> None:
+    world = running(service(PER_SLOT, replicas=2))
+    check_bound_data(job(PER_SLOT), world.snapshot)
+
+    world = running(service(DATA))
+    refusal(world, job(volume("new")))
+    restore(world, "data")
+    restore(world, "new")
+    deploy(world, service(DATA, replicas=0), job(volume("new")), service(volume("new")))
+    refusal(world, job(DATA))
+
+
+def test_automatic_rollback_does_not_unmount_a_volume_that_was_used() -> None:
+    world = running()
+    world.handle("service db\nrun\nservice db volumes=data update=action:rollback\nrun")
+    world.handle("report db.1#2 failed\nrun\nat 60\nrun")
+    stored = world.snapshot.services[ServiceId("db")]
+    assert stored.spec.task.mounts
+    assert stored.update_status is not None
+    assert "db.1 would start without its data" in stored.update_status.message
+
+
+def test_automatic_rollback_removes_a_volume_whose_task_never_started() -> None:
+    world = running()
+    world.handle("service db\nrun\nservice db volumes=data update=action:rollback\ndecide")
+    assert bindings_of(world.snapshot, "data")
+    world.handle("report db.1#2 rejected\nrun")
+    assert not world.snapshot.services[ServiceId("db")].spec.task.mounts
