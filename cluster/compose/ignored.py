@@ -17,7 +17,7 @@ from cluster.compose.mounts import (
     read_tmpfs,
 )
 from cluster.compose.project import SECTIONS, Project
-from cluster.compose.service import is_written_for_compose
+from cluster.compose.service import always_pulls, is_written_for_compose
 from cluster.compose.tree import YamlNode
 
 _ONE_NODE = (
@@ -33,7 +33,7 @@ TRANSLATED: Mapping[str, str] = {
         "init labels logging mem_limit mem_reservation networks oom_score_adj pids_limit ports "
         "pre_start profiles read_only restart scale secrets security_opt shm_size stdin_open "
         "stop_grace_period stop_signal sysctls tmpfs tty ulimits user volumes working_dir "
-        "container_name devices links network_mode volumes_from"
+        "container_name devices links network_mode pull_policy volumes_from"
     ),
     "services.*.build": (
         "additional_contexts args cache_from cache_to context dockerfile dockerfile_inline "
@@ -100,7 +100,6 @@ ADVICE: Mapping[str, str] = {
     "services.*.ipc": "each container has its own IPC namespace",
     "services.*.pid": "each container has its own PID namespace",
     "services.*.mac_address": "the cluster assigns MAC addresses",
-    "services.*.pull_policy": "a node pulls an image when it does not have it",
     "services.*.platform": "use a constraint on node.platform.arch, or `build.platforms`",
     "services.*.depends_on.*.restart": "a service is updated only if its own spec changes",
     "services.*.isolation": "it applies only to Windows",
@@ -177,6 +176,8 @@ def _object_keys(node: YamlNode, section: str, prefix: str) -> Iterator[_Note]:
 
 def _values(service: YamlNode) -> Iterator[_Note]:
     """Yield the values of a service's translated keys that have no effect, or only a part of it."""
+    if service.has("pull_policy") and not always_pulls(service):
+        yield "pull_policy", "is ignored: a node pulls an image when it does not have it"
     for item in service.at("security_opt").items():
         if item.text().replace("=", ":") not in _NO_NEW_PRIVILEGES:
             yield f"security_opt: {item.text()}", _UNSUPPORTED

@@ -111,8 +111,13 @@ def is_written_for_compose(node: YamlNode) -> bool:
     return not node.has("deploy") or has_compose_defaults(labels(node.at("deploy").at("labels")))
 
 
+def always_pulls(node: YamlNode) -> bool:
+    """Return whether a service has `pull_policy: always`, the only value with an effect."""
+    return node.at("pull_policy").text() == "always"
+
+
 def with_compose_defaults(spec: Json, node: YamlNode) -> Json:
-    """Let a service that was written for Compose start slowly, and complete with status 0."""
+    """Let a service that was written for Compose start slowly, and not loop after status 0."""
     if not is_written_for_compose(node):
         return spec
     task = dict(cast("Json", spec["TaskTemplate"]))

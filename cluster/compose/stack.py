@@ -12,8 +12,6 @@ from cluster.compose.build import Build, build_only_secrets, read_build, used_fi
 from cluster.compose.dependencies import (
     Dependencies,
     Dependency,
-    as_job,
-    awaited_jobs,
     pre_start_name,
     read_dependencies,
     read_pre_start,
@@ -25,11 +23,11 @@ from cluster.compose.jobs import with_jobs_as_services
 from cluster.compose.merge import as_mapping
 from cluster.compose.mounts import external_name, is_external
 from cluster.compose.project import Project, ReadFile
+from cluster.compose.purpose import with_purpose
 from cluster.compose.service import (
     DEFAULT_NETWORK,
     network_name,
     read_service,
-    with_compose_defaults,
 )
 from cluster.compose.tree import ComposeError, Location, Problem, Problems, YamlNode
 from cluster.model.label_names import STACK_LABEL
@@ -123,13 +121,10 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
     problems.check()
     stack.externals.extend(_external_volumes(project, stack.services))
     dependencies = read_dependencies(project.services, name)
-    jobs = awaited_jobs(dependencies)
     return replace(
         stack,
         services=[
-            as_job(spec)
-            if spec["Name"] in jobs
-            else with_compose_defaults(spec, definitions["service"][str(spec["Name"])])
+            with_purpose(spec, definitions["service"][str(spec["Name"])], dependencies)
             for spec in stack.services
         ],
         notes=ignored_key_notes(project),

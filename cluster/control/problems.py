@@ -27,8 +27,8 @@ from cluster.control.liveness import NO_SESSION
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import (
     SlotKey,
-    completed_replicas,
     creation_time,
+    exited_replicas,
     is_live,
     should_run,
     slot_key,
@@ -58,6 +58,7 @@ from cluster.model.node import (
 from cluster.model.problems import KINDS, REMEDIES, Problem, problem, task_remedy
 from cluster.model.service import RestartCondition, Service, ServiceMode, ServiceSpec, UpdateState
 from cluster.model.stack.compose_defaults import default_start_period_s
+from cluster.model.stack.purpose import Purpose
 from cluster.model.task import (
     Reason,
     Task,
@@ -69,7 +70,7 @@ from cluster.model.task import (
     is_standalone,
     replica_name,
 )
-from cluster.model.thresholds import CHANGE_TIMEOUT_S, PERIOD_S_MIN, RECENT_S
+from cluster.model.thresholds import CHANGE_TIMEOUT_S, RECENT_S
 from cluster.state.https import acme_certificates
 from cluster.state.sites import sites
 from cluster.state.snapshot import Snapshot
@@ -430,8 +431,8 @@ def _service_problems(
     if seen.is_partial:
         return
     yield from _setting_problems(service, snapshot, seen.now)
-    if (spec.ports or spec.https) and (completed := completed_replicas(snapshot, service)):
-        yield _of_service("server-completed", service, replica=replica_name(completed[0]))
+    if spec.purpose is Purpose.UNKNOWN and (exited := exited_replicas(snapshot, service)):
+        yield _of_service("purpose-unknown", service, replica=replica_name(exited[0]))
     is_settled = _age_s(service.meta.updated_at, seen.now) > CHANGE_TIMEOUT_S and not by_kind
     missing = spec.replicas - _filled(spec, slots)
     if spec.mode is ServiceMode.REPLICATED and missing > 0 and is_settled:
@@ -541,9 +542,7 @@ def _has_crashed(spec: ServiceSpec, task: Task) -> bool:
     state = task.status.state
     if spec.mode.is_job and policy.condition is RestartCondition.NONE and is_ended(state):
         return state is not TaskState.COMPLETE  # a stopped or lost task is not replaced either
-    is_periodic = policy.delay_s >= PERIOD_S_MIN
-    may_exit = spec.may_complete or is_periodic
-    return has_failed(task) or (state is TaskState.COMPLETE and not may_exit)
+    return has_failed(task) or (state is TaskState.COMPLETE and spec.purpose is Purpose.SERVER)
 
 
 def _filled(spec: ServiceSpec, slots: _Slots) -> int:
@@ -561,6 +560,9 @@ def _serves(task: Task) -> bool:
 def _failure(task: Task) -> _Diagnosis:
     status = task.status
     kind = "image-unavailable" if status.reason is Reason.IMAGE else "replica-failed"
+    if status.state is TaskState.COMPLETE:
+        is_restarted = task.spec.restart.condition is RestartCondition.ANY
+        kind = "server-exits" if is_restarted else "server-completed"
     return _Diagnosis(kind, task, status.error or "it has exited", status.reason)
 
 

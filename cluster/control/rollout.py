@@ -29,12 +29,12 @@ from cluster.control.slots import (
 )
 from cluster.model.service import (
     FailureAction,
-    RestartCondition,
     Service,
     UpdateConfig,
     UpdateState,
     UpdateStatus,
 )
+from cluster.model.stack.purpose import Purpose
 from cluster.model.task import Task, TaskState, is_ended, is_interruption
 from cluster.model.volume import is_at_most_one, is_node_bound
 from cluster.state.changes import RollBackService, SetUpdateStatus
@@ -179,8 +179,8 @@ class Rollout:
         state = task.status.state
         if state in SELF_TERMINATED:
             is_done = state is TaskState.COMPLETE
-            if is_done and task.spec.restart.condition is not RestartCondition.ANY:
-                return False  # the restart policy allows the task to complete
+            if is_done and self._service.spec.purpose is not Purpose.SERVER:
+                return False
             served_s = task.status.timestamp - task.serving_since
             return not task.serving_since or served_s <= self._config.monitor_s
         if not task.is_update or not should_run(task) or task.serving_since or is_ended(state):

@@ -20,10 +20,10 @@ from cluster.model.service import (
     RestartPolicy,
     Service,
     ServiceSpec,
-    TaskSpec,
     host_ports,
 )
 from cluster.model.stack.compose_defaults import has_compose_defaults
+from cluster.model.stack.purpose import Purpose
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended
 from cluster.state.changes import Change, PutTask, ReportStatus, SetDesiredState
 from cluster.state.snapshot import Snapshot
@@ -148,6 +148,11 @@ def is_finished(task: Task) -> bool:
 
 
 def completed_replicas(snapshot: Snapshot, service: Service) -> list[Task]:
+    """Return the tasks of a declared one-off task that have succeeded. A job has no replicas."""
+    return exited_replicas(snapshot, service) if service.spec.purpose is Purpose.ONE_OFF else []
+
+
+def exited_replicas(snapshot: Snapshot, service: Service) -> list[Task]:
     """Return the tasks that exited with code 0 and are not replaced. A job has no replicas."""
     if service.spec.mode.is_job or not service.spec.may_complete:
         return []
@@ -156,9 +161,11 @@ def completed_replicas(snapshot: Snapshot, service: Service) -> list[Task]:
 
 
 def has_completed(snapshot: Snapshot, service: Service) -> bool:
-    """Return whether a service has completed replicas, and no task that still has to run."""
+    """Return whether a service may be a one-off task that has no task left to run."""
+    if service.spec.purpose is Purpose.SERVER:
+        return False
     tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
-    return bool(completed_replicas(snapshot, service)) and not any(map(is_live, tasks))
+    return bool(exited_replicas(snapshot, service)) and not any(map(is_live, tasks))
 
 
 def is_outdated(service: Service, task: Task) -> bool:
@@ -174,23 +181,32 @@ def is_outdated(service: Service, task: Task) -> bool:
     has_policy = service.spec.settings.egress is not None
     if has_policy and task.service_settings.allows_socketcall and not service.spec.mode.is_job:
         return True
-    if task.spec_version < service.spec_version and not _is_equivalent(task.spec, service.spec):
+    if task.spec_version < service.spec_version and not _is_equivalent(task, service.spec):
         return True
     return task.host_ports is not None and not _ports_match(
         host_ports(service.spec.ports), task.host_ports
     )
 
 
-def _is_equivalent(old: TaskSpec, spec: ServiceSpec) -> bool:
-    """Return whether a task with the `old` spec also satisfies its service's `spec`.
+def _is_equivalent(task: Task, spec: ServiceSpec) -> bool:
+    """Return whether a task with an earlier spec also satisfies its service's `spec`.
 
-    Platforms are ignored. They are derived from the image, and clients that do not query the
-    registry omit them. A change from Swarm's default restart policy to the default of a Compose
-    service is ignored too, because it results from deploying an unchanged file after an upgrade.
+    These differences are ignored:
+
+    - The platforms. They are derived from the image, and clients that do not query the registry
+      omit them.
+    - A change from Swarm's default restart policy to the default of a Compose service, which
+      results from deploying an unchanged file after an upgrade.
+    - The restart policy of a completed replica, if neither policy restarts it. Declaring a one-off
+      task must not run it again.
     """
+    old = task.spec
     new = spec.task
     defaults = RestartPolicy(), RestartPolicy(RestartCondition.ON_FAILURE)
     if has_compose_defaults(spec.labels) and (old.restart, new.restart) == defaults:
+        old = replace(old, restart=new.restart)
+    is_final = RestartCondition.ANY not in (old.restart.condition, new.restart.condition)
+    if task.status.state is TaskState.COMPLETE and is_final and not spec.mode.is_job:
         old = replace(old, restart=new.restart)
     if old.placement.platforms != new.placement.platforms:
         placement = replace(old.placement, platforms=new.placement.platforms)

@@ -67,11 +67,28 @@ NEW_SOURCE_REMEDY = (
     "[node.hostname==NODE]}, labels: [hivewire.node-bound=true]}`"
 )
 """The remedy for a bind source that is known to be on no node, so creating it hides no data."""
-CLEAN_EXIT_REMEDY = (
-    "Use a long-running command, or run it once with the restart condition `none` "
-    "(deploy.restart_policy.condition)"
+_DECLARE_ONE_OFF = (
+    "If it is a one-off task, add `restart: on-failure` (--restart-condition or "
+    "deploy.restart_policy.condition); it must have no published port, HTTPS hostname or "
+    "service_healthy dependent"
 )
-"""The remedy for a service whose tasks all exit with code 0, and are restarted."""
+CLEAN_EXIT_REMEDY = (
+    "If it is a server, read `hivewire service logs {service}`, and deploy it with `restart: "
+    "always` or run `hivewire service update --restart-condition any {service}`. "
+    f"{_DECLARE_ONE_OFF}"
+)
+"""The remedy for a service that has exited with code 0, but is not declared as a one-off task."""
+CLEAN_EXIT_LOOP_REMEDY = (
+    "If it is a server (`restart: always`), it needs a long-running command: read `hivewire "
+    f"service logs {{service}}`. {_DECLARE_ONE_OFF}. To run it periodically, use a scheduled job"
+)
+"""The same for a service that is restarted after each such exit."""
+RESTART_LOOP_REMEDY = (
+    "It keeps restarting, as a server does (`restart: always`). If it is a one-off task that must "
+    'not run again, add `restart: "no"` (--restart-condition or deploy.restart_policy.condition: '
+    "none)"
+)
+"""The addition to the remedy for a crash that may be that of an undeclared one-off task."""
 
 KINDS: Mapping[str, tuple[Severity, str, str]] = {
     # The data plane and its sidecars.
@@ -423,10 +440,23 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     "replica-unhealthy": (ERROR, "has a failing health check in {replica}: {error}", _LOGS),
     "server-completed": (
         ERROR,
-        "has a port or a hostname, but {replica} has exited with status 0 and is not restarted",
+        "is a server, but {replica} has exited with status 0 and is not restarted",
+        CLEAN_EXIT_REMEDY,
+    ),
+    "server-exits": (
+        ERROR,
+        "is a server, but {replica} has exited with status 0 and is restarted",
+        CLEAN_EXIT_LOOP_REMEDY,
+    ),
+    "purpose-unknown": (
+        WARNING,
         (
-            "Check `hivewire service logs {service}`. Deploy it with `restart: always`, or run "
-            "`hivewire service update --restart-condition any {service}`"
+            "may be down: {replica} has exited with status 0, and release 0.5 did not record "
+            "whether it is a server"
+        ),
+        (
+            "Deploy its stack again, with `restart: always` for a server, or `restart: on-failure` "
+            "for a one-off task. The latter runs nothing"
         ),
     ),
     "replica-slow": (

@@ -7,8 +7,6 @@ CHANGE_TIMEOUT_S = 20.0
 """How long a state that is normal during a change may last, such as a task without a node."""
 RECENT_S = 45.0
 """How long a restart or a rollback remains a problem, so that a crash loop never looks healthy."""
-PERIOD_S_MIN = RECENT_S
-"""Shortest restart delay of a cron-like service, for which an exit with code 0 is a success."""
 FAILURES_MAX = 3
 """Number of failed tasks of one replica after which a client stops waiting for it."""
 DEPENDENCY_WAIT_S = 60.0

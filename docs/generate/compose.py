@@ -127,6 +127,10 @@ _NOTES: Mapping[str, str] = {
         "An address or a CIDR. Requires `published`, and must be the same for TCP and UDP."
     ),
     "services.*.ports.protocol": "`tcp` or `udp`.",
+    "services.*.pull_policy": (
+        "`always` repeats a completed [one-off task](../guides/compose.md#one-off-tasks) when its "
+        "tag moves. Other values are ignored."
+    ),
     "services.*.read_only": _IMAGES_ONLY,
     "services.*.restart": (
         "`deploy.restart_policy` takes precedence. Without `deploy`, the "

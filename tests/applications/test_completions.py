@@ -1,4 +1,4 @@
-"""A seed runs once, and a server keeps running, in a file without `restart` and `deploy`."""
+"""A seed runs once, and a server keeps running, in a file without `deploy`."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from tests.e2e.lab import wait_until
 
 STACK = """
 services:
-  seed: {image: alpine, command: "true"}
+  seed: {image: alpine, command: "true", restart: on-failure}
   late:
     image: alpine
     command: sh -c 'until test -e /data/go; do sleep 0.2; done'
+    restart: on-failure
     volumes: [data:/data]
   server:
     image: alpine

@@ -96,6 +96,7 @@ def test_completed_server_is_restarted(world: World) -> None:
         remedy.run(m1, "service update")
     assert m1.responding_task(8080)
 
+    m1.hivewire("service rm shop_web")
     complete()
     with remedied(m1, "server-completed") as remedy:
         deploy(remedy.command("restart:"))

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
+from cluster.model.stack.purpose import PURPOSE_LABEL, Purpose
 from tests.simulator.launcher import simulated
 from tests.simulator.machine import Machine
 from tests.simulator.programs import RUN_S
@@ -103,7 +104,8 @@ def test_completed_service_is_not_repeated_by_a_drain_that_precedes_its_report(
     update = Workloads(world, machines).update
     container = {"Image": "host", "Command": ["sleep", "infinity"]}
     task = {"ContainerSpec": container, "RestartPolicy": {"Condition": "on-failure"}}
-    spec = service_spec("seed") | {"TaskTemplate": task, "Labels": {DEFAULTS_LABEL: COMPOSE}}
+    labels = {DEFAULTS_LABEL: COMPOSE, PURPOSE_LABEL: Purpose.ONE_OFF.value}
+    spec = service_spec("seed") | {"TaskTemplate": task, "Labels": labels}
     world.run(update("/nodes/m1", {"Availability": "pause"}))
     m1.client.post("/services/create", body=spec)
     (seed,) = world.wait_until("the service runs", w1.runtime.running)

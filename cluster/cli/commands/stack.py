@@ -317,25 +317,23 @@ def _planner(
     quiet: bool,
 ) -> Callable[[], Deployment]:
     """Return a function that plans with the current images, and prints each message only once."""
+    from cluster.cli.stack.completions import Completions  # noqa: PLC0415
     from cluster.cli.stack.deploy import plan_deployment  # noqa: PLC0415
     from cluster.cli.stack.local_sources import with_storage  # noqa: PLC0415
-    from cluster.cli.stack.service_writes import completed_services  # noqa: PLC0415
-    from cluster.compose.service import is_written_for_compose  # noqa: PLC0415
 
     shown: set[str] = set()
 
     def plan() -> Deployment:
         existing = {it.text("Spec.Name"): it for it in _members(daemon, "/services", desired.name)}
-        completed = completed_services(daemon, desired.name, existing.values())
-        services = desired.definitions["service"].items()
-        images.frozen = {name for name, it in services if is_written_for_compose(it)} & completed
-        deployment = attempt(existing, completed)
+        completions = Completions(daemon, desired, existing)
+        images.frozen = completions.with_fixed_image()
+        deployment = attempt(existing, completions)
         if images.frozen & deployment.restarted:  # those run anyway, and need their volumes
             images.frozen -= deployment.restarted
-            deployment = attempt(existing, completed)
+            deployment = attempt(existing, completions)
         return deployment
 
-    def attempt(existing: Mapping[str, JsonObject], completed: frozenset[str]) -> Deployment:
+    def attempt(existing: Mapping[str, JsonObject], completions: Completions) -> Deployment:
         stored = _checked(with_storage, daemon, desired, project, images, existing)
         notes = [] if quiet else [f"note: {it}" for it in stored.notes]
         for line in (*notes, *(f"warning: {it}" for it in stored.warnings)):
@@ -347,7 +345,7 @@ def _planner(
             stored,
             images,
             existing,
-            completed=completed,
+            completions=completions,
             is_pruned=prune,
             is_detached=detach,
         )

@@ -25,6 +25,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from cluster.cli.stack.completions import Completions
 from cluster.cli.stack.derived_jobs import parent_of
 from cluster.cli.stack.images import ImageResolver
 from cluster.cli.stack.object_steps import ObjectPlanner
@@ -48,7 +49,7 @@ def plan_deployment(
     images: ImageResolver,
     existing: Mapping[str, JsonObject],
     *,
-    completed: frozenset[str],
+    completions: Completions,
     is_pruned: bool,
     is_detached: bool,
 ) -> Deployment:
@@ -59,7 +60,7 @@ def plan_deployment(
         stack: Desired state, translated from the Compose files.
         images: Resolver that pins the services' images to digests.
         existing: The stack's deployed services, by name.
-        completed: The names of those that have done their work and exited.
+        completions: Those of them that have exited with status 0.
         is_pruned: Remove services that are no longer in the stack.
         is_detached: Only warn about services that could not start yet.
 
@@ -70,7 +71,7 @@ def plan_deployment(
     stack = with_pre_start_jobs(stack)
     report = Report(stack, is_detached=is_detached)
     objects = ObjectPlanner(daemon, stack, report)
-    services = ServicePlanner(daemon, stack, report, objects, existing)
+    services = ServicePlanner(daemon, stack, report, objects, existing, completions=completions)
 
     # 1. Draft. Removals free their ports first, and services follow the objects that they use.
     drafts = services.draft_removals(is_pruned=is_pruned)
@@ -86,7 +87,7 @@ def plan_deployment(
         if error := result.text("Error"):
             report.reject(draft.change.kind, draft.change.name, error)
         elif result.fields("Spec"):  # a service, in the form in which the manager would store it
-            step = services.review(draft, result, completed)
+            step = services.review(draft, result)
             report.add_warnings(step.change, result.texts("Warnings"))
             report.add_obstacles(step.change, obstacles(daemon, step, result, images))
             steps.append(step)

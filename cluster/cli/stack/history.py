@@ -27,7 +27,7 @@ from cluster.cli.stack.releases import (
     expired,
     image_of,
 )
-from cluster.cli.terminal.service_status import is_completion_expected, is_job, is_published
+from cluster.cli.terminal.service_status import is_job, purpose_of_spec
 from cluster.cli.terminal.service_watch import STOPPED_UPDATES, past_events
 from cluster.client.api import Client, Query
 from cluster.client.errors import ApiError, CliError
@@ -35,6 +35,7 @@ from cluster.client.json_object import JsonObject, decode
 from cluster.compose.fields import SOURCE_LABEL
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.local_image import digest_of
+from cluster.model.stack.purpose import Purpose
 from cluster.model.stack.release import RELEASE_KEEPS_LABEL, RELEASE_LABEL
 
 FORMAT = "1"
@@ -78,8 +79,8 @@ class History:
             name
             for name, it in self.services.items()
             if it.text("ID") in done
-            and is_completion_expected(it)
-            and not (is_job(it) or is_published(it))
+            and purpose_of_spec(it.at("Spec")) is not Purpose.SERVER
+            and not is_job(it)
         )
         self.state = StackState(
             {name: it.at("Spec") for name, it in self.services.items()}, finished

@@ -14,7 +14,7 @@ from cluster.cli.terminal.progress import (
     node_states,
     status_ages,
 )
-from cluster.cli.terminal.service_status import is_scheduled, is_stopping
+from cluster.cli.terminal.service_status import is_one_off, is_scheduled, is_stopping
 from cluster.cli.terminal.service_watch import Failure, ServiceWatch, StatusAges, Verdict
 from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client
@@ -206,9 +206,11 @@ def _may_be_awaited(watch: ServiceWatch) -> bool:
 
 
 def _is_result_unknown(watch: ServiceWatch) -> bool:
-    """Return whether a task that will not be restarted is still running."""
+    """Return whether a one-off task that will not be restarted is still running."""
+    if watch.status.is_job or not is_one_off(watch.service):
+        return False
     runs_once = watch.service.text("Spec.TaskTemplate.RestartPolicy.Condition") == "none"
-    return runs_once and not watch.status.is_job and "running" in watch.status.slots.values()
+    return runs_once and "running" in watch.status.slots.values()
 
 
 def _headline(watch: ServiceWatch, failure: Failure) -> str:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from cluster.cli.stack.derived_jobs import is_job_spec
+from cluster.cli.terminal.service_status import purpose_of_spec
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
 from cluster.compose.plan import differences
@@ -25,6 +26,7 @@ from cluster.model.labels import (
     NODE_BOUND_LABEL,
     SHARED_VOLUMES_LABEL,
 )
+from cluster.model.stack.purpose import PURPOSE_LABEL, Purpose
 
 RELEASES_MAX = 5
 """Number of releases that are kept for each stack."""
@@ -80,7 +82,7 @@ class StackState:
 
     specs: Specs
     finished: frozenset[str] = frozenset()
-    """Services that are not jobs, but have run to completion and are not restarted."""
+    """Services that are neither servers nor jobs, and have completed. A change would run them."""
 
     def restored(self, old: Specs, secret_ids: Mapping[str, str]) -> dict[str, Json]:
         """Return the new spec of each service that a rollback to `old` changes.
@@ -163,6 +165,9 @@ def _restored(old: JsonObject, live: JsonObject, secret_ids: Mapping[str, str]) 
     }
     labels = {key: it for key, it in old.fields("Labels").items() if key not in _STORAGE_LABELS}
     labels |= {key: it for key, it in live.fields("Labels").items() if key in _STORAGE_LABELS}
+    purpose = purpose_of_spec(live)
+    if purpose_of_spec(old) is Purpose.UNKNOWN and purpose is not Purpose.UNKNOWN:
+        labels[PURPOSE_LABEL] = purpose.value  # a release of 0.5 must not undo the declaration
     return old.fields() | {"Labels": labels, "Mode": live.get("Mode"), "TaskTemplate": task}
 
 

@@ -6,10 +6,11 @@ drafted as an update, and only the spec from the trial shows whether anything ch
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 
+from cluster.cli.stack.completions import Completions
 from cluster.cli.stack.derived_jobs import parent_of
 from cluster.cli.stack.images import ImageResolver, LookupFailure
 from cluster.cli.stack.object_steps import ObjectPlanner
@@ -19,7 +20,6 @@ from cluster.cli.stack.service_writes import (
     has_failed,
     must_recreate,
     with_run_count,
-    would_loop,
     write_service,
 )
 from cluster.cli.stack.shared_volumes import contested_volumes
@@ -39,13 +39,8 @@ _RECREATED = "Mode: changes to or from a job, so the service is removed and crea
 _REPEATED = "runs again, because its last run failed"
 _HELD_BACK = (
     "it has completed, and does not run again although {tag} has changed. To run it, use "
-    "`hivewire service update --image {tag} {service}`. A migration runs for each new image if "
-    "another service depends on it with service_completed_successfully"
-)
-_WOULD_LOOP = (
-    "it has completed, but with a `deploy` section it would run again and again. Add "
-    "`restart: on-failure`, or that condition to its restart_policy. For a server, add "
-    "`restart: always`"
+    "`hivewire service update --image {tag} {service}`. To run it for each new image, add "
+    "`pull_policy: always`"
 )
 _KEEP_IMAGES = "To deploy with the images that run now, pass `--resolve-image changed`."
 _SKIP_LOOKUPS = (
@@ -73,7 +68,10 @@ class ServicePlanner:
         report: Report,
         objects: ObjectPlanner,
         existing: Mapping[str, JsonObject],
+        *,
+        completions: Completions,
     ) -> None:
+        self._completions = completions
         self._daemon = daemon
         self._report = report
         self._objects = objects
@@ -103,11 +101,8 @@ class ServicePlanner:
         self._check_lookups(images)
         return steps
 
-    def review(self, draft: Step, result: JsonObject, completed: Collection[str]) -> Step:
-        """Return a step with its differences from the deployed service, given its trial's result.
-
-        `completed` has the names of the services that would run again if they got new tasks.
-        """
+    def review(self, draft: Step, result: JsonObject) -> Step:
+        """Return a step with its differences from the deployed service, given a trial's result."""
         name = draft.change.name
         if result.flag("StopsParent"):
             self._check_interruptible(name)
@@ -122,11 +117,13 @@ class ServicePlanner:
             desired = self._objects.with_ids(result.fields("Spec"))
             contents = self._objects.new_contents(desired)
             lines = [*differences(stored, desired), *contents]
-            if contents or _replaces_tasks(stored, desired):
+            if contents or _replaces_tasks(stored, self._completions.compared(desired)):
                 self.restarted.add(name)
         lines += draft.change.differences
-        if name in self.restarted and name in completed:
+        if name in self.restarted and name in self._completions.one_off_tasks:
             lines.append("runs again, although it has completed")
+        elif name not in self.restarted and (warning := self._completions.outage(name)):
+            self._report.warnings.append((name, warning))
         if not lines:
             return Step(StackChange(StackAction.UNCHANGED, "service", name))
         return replace(draft, change=replace(draft.change, differences=tuple(lines)))
@@ -142,8 +139,8 @@ class ServicePlanner:
         elif is_recreated:
             change = StackChange(StackAction.UPDATE, "service", name, (_RECREATED,))
         else:
-            if would_loop(self._daemon, existing, spec):
-                self._report.reject("service", name, _WOULD_LOOP)
+            if refusal := self._completions.refusal(name):
+                self._report.reject("service", name, refusal)
             is_awaited_job = name in self._awaited and is_job(existing)
             is_repeated = is_awaited_job and has_failed(self._daemon, existing)
             spec = with_run_count(spec, existing.at("Spec"), is_repeated=is_repeated)

@@ -6,21 +6,14 @@ read, or on the name being free, so only one of several clients with the same sp
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
-from cluster.cli.terminal.service_status import (
-    is_completion_expected,
-    is_job,
-    is_published,
-    status_of,
-)
+from cluster.cli.terminal.service_status import is_job, status_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
 from cluster.compose.plan import differences
-from cluster.model.label_names import STACK_LABEL
-from cluster.model.stack.compose_defaults import has_compose_defaults
 
 _ACTIVE = ("assigned", "accepted", "preparing", "ready", "starting", "running")
 _RUNS = "TaskTemplate.ForceUpdate"
@@ -40,33 +33,6 @@ def has_failed(daemon: Client, job: JsonObject) -> bool:
     """Return whether the latest run of a job has ended without success."""
     query = {"filters": {"service": [job.text("ID")], "_up-to-date": ["true"]}}
     return bool(status_of(job, daemon.get("/tasks", query).items(), {}).failure)
-
-
-def completed_services(
-    daemon: Client, stack: str, services: Collection[JsonObject]
-) -> frozenset[str]:
-    """Return the names of a stack's services that have done their work and are not jobs."""
-    filters = {"label": [f"{STACK_LABEL}={stack}"], "_up-to-date": ["true"]}
-    tasks = daemon.get("/tasks", {"filters": filters}).items() if services else []
-    names: set[str] = set()
-    for it in services:
-        status = status_of(it, [t for t in tasks if t.text("ServiceID") == it.text("ID")], {})
-        is_final = it.text("Spec.TaskTemplate.RestartPolicy.Condition") in ("none", "on-failure")
-        is_done = status.desired and set(status.slots.values()) == {"complete"}
-        if is_final and is_done and not (is_job(it) or is_published(it)):
-            names.add(it.text("Spec.Name"))
-    return frozenset(names)
-
-
-def would_loop(daemon: Client, service: JsonObject, spec: Json) -> bool:
-    """Return whether a new `deploy` section would make a completed service restart forever."""
-    new = JsonObject({"Spec": spec})
-    if is_completion_expected(new) or new.text("Spec.TaskTemplate.RestartPolicy.Condition"):
-        return False
-    if not has_compose_defaults(service.fields("Spec.Labels")):
-        return False
-    query = {"filters": {"service": [service.text("ID")], "_up-to-date": ["true"]}}
-    return "complete" in status_of(service, daemon.get("/tasks", query).items(), {}).slots.values()
 
 
 def must_recreate(service: JsonObject, spec: Json) -> bool:

@@ -6,11 +6,10 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.client.json_object import JsonObject
 from cluster.model.label_names import SCHEDULE_LABEL
+from cluster.model.stack.purpose import Purpose, purpose_of
 from cluster.model.syntax.text import printable
-from cluster.model.thresholds import PERIOD_S_MIN
 
 FAILED = ("failed", "rejected")
 JOB_FAILED = (*FAILED, "shutdown", "orphaned")
@@ -35,8 +34,7 @@ class ServiceProgress:
     running: int
     """Number of tasks that count toward the desired number.
 
-    Running tasks count, except in a job. Completed tasks count if the service is meant to exit (see
-    `is_completion_expected`).
+    Running tasks count, except in a job. Completed tasks count only for a one-off task.
     """
     desired: int
     slots: Mapping[str, str]
@@ -77,13 +75,14 @@ def status_of(
         return ServiceProgress(0, 0, {}, is_job=True)  # its runs are not part of an update
     newest: dict[str, JsonObject] = {}
     failures: Counter[str] = Counter()
+    failed_states = failure_states(service)
     for task in sorted(tasks, key=lambda t: t.text("CreatedAt")):
         state = task.text("Status.State")
         is_desired = task.text("DesiredState") in ("running", "ready", "accepted", "complete")
         if is_desired or state in ("complete", *FAILED):
             newest[slot_of(service, task)] = task
-            failures[slot_of(service, task)] += state in FAILED
-    is_done_once_complete = is_completion_expected(service)
+            failures[slot_of(service, task)] += state in failed_states
+    is_done_once_complete = is_one_off(service)
     failures_max = failure_limit(service)
     slots: dict[str, str] = {}
     running = 0
@@ -93,7 +92,7 @@ def status_of(
         error = printable(task.text("Status.Err"))
         is_up = state == "running" and nodes.get(task.text("NodeID"), "") != "down"
         running += is_done_once_complete if state == "complete" else is_up and not is_job(service)
-        if state in FAILED and 0 < failures_max <= failures[key]:
+        if state in failed_states and 0 < failures_max <= failures[key]:
             failure = error or task.text("Status.Message") or state
         slots[key] = state if state in ("running", *BEFORE_RUNNING) else error or state
     for task in tasks:
@@ -135,23 +134,24 @@ def is_scheduled(service: JsonObject) -> bool:
     return SCHEDULE_LABEL in service.fields("Spec.Labels")
 
 
-def is_published(service: JsonObject) -> bool:
-    """Return whether a service has a port or a hostname, so that clients expect it to run."""
-    return bool(service.items("Spec.EndpointSpec.Ports") or format_hostnames(service, full=True))
+def purpose_of_spec(spec: JsonObject) -> Purpose:
+    """Return whether a service spec in Docker's JSON is that of a server or of a one-off task."""
+    return purpose_of(
+        spec.fields("Labels"),
+        spec.text("TaskTemplate.RestartPolicy.Condition"),
+        is_job=is_job(JsonObject({"Spec": spec.raw()})),
+        has_ports=bool(spec.items("EndpointSpec.Ports")),
+    )
 
 
-def is_completion_expected(service: JsonObject) -> bool:
-    """Return whether a service's tasks are meant to exit, so that exit code 0 counts as a success.
+def is_one_off(service: JsonObject) -> bool:
+    """Return whether a service is declared as a one-off task, so that exit code 0 is a success."""
+    return purpose_of_spec(service.at("Spec")) is Purpose.ONE_OFF
 
-    That is true of:
 
-    - jobs;
-    - services whose restart condition is `none` or `on-failure`;
-    - cron-like services, whose restart delay is at least `PERIOD_S_MIN`.
-    """
-    policy = service.at("Spec.TaskTemplate.RestartPolicy")
-    is_last = policy.text("Condition") in ("none", "on-failure")
-    return is_job(service) or is_last or policy.number("Delay") >= PERIOD_S_MIN * 1e9
+def failure_states(service: JsonObject) -> tuple[str, ...]:
+    """Return the states of a service's task that has ended by itself without success."""
+    return FAILED if is_one_off(service) else (*FAILED, "complete")
 
 
 def failure_limit(service: JsonObject) -> int:

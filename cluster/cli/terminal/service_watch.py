@@ -8,20 +8,21 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum, auto
 
 from cluster.cli.terminal.service_status import (
     FAILED,
     ServiceProgress,
     failure_limit,
-    is_completion_expected,
-    is_published,
+    failure_states,
+    is_one_off,
     slot_of,
     status_of,
 )
 from cluster.client.json_object import JsonObject
 from cluster.model.stack.compose_defaults import START_PERIOD_S, has_compose_defaults
+from cluster.model.stack.purpose import FINAL_CONDITIONS
 from cluster.model.thresholds import CHANGE_TIMEOUT_S, DEPENDENCY_WAIT_S, FAILURES_MAX, RECENT_S
 
 _PAUSED_UPDATES = ("paused", "rollback_paused")
@@ -90,8 +91,6 @@ class ServiceWatch:
         self.service = service
         self.tasks = tasks
         self.status = status_of(service, tasks, nodes, outdated)
-        if self._has_server_completed():
-            self.status = replace(self.status, running=0)
         self._converged_since = _since(self._converged_since, now, holds=self.status.is_converged)
         self._pending_since = _since(self._pending_since, now, holds=bool(self._unscheduled()))
         for task in self._failures(tasks):
@@ -140,9 +139,9 @@ class ServiceWatch:
         """
         if self._is_update_stopped():
             return Failure(Verdict.UPDATE_STOPPED, self.service.text("UpdateStatus.Message"))
-        if self._has_server_completed():
-            error = "it has a port, but its command exited with code 0"
-            return Failure(Verdict.SERVER_COMPLETED, error)
+        if task := self._exited_server_task():
+            error = "its command exited with code 0, but it is not declared as a one-off task"
+            return Failure(Verdict.SERVER_COMPLETED, error, task)
         if self.status.failure:
             return Failure(Verdict.NOT_RESTARTED, self.status.failure)
         if self._pending_since is not None and now - self._pending_since >= CHANGE_TIMEOUT_S:
@@ -163,7 +162,7 @@ class ServiceWatch:
 
     def _failures(self, tasks: Iterable[JsonObject]) -> list[JsonObject]:
         """Return the tasks that have ended unexpectedly, oldest first."""
-        states = FAILED if is_completion_expected(self.service) else _ENDED
+        states = failure_states(self.service)
         failed = (task for task in tasks if task.text("Status.State") in states)
         return sorted(failed, key=lambda task: task.text("Status.Timestamp"))
 
@@ -171,12 +170,20 @@ class ServiceWatch:
         is_harmless = _update_of(self.service) in self._past and self.status.is_converged
         return self.service.text("UpdateStatus.State") in self._stopped_states and not is_harmless
 
-    def _has_server_completed(self) -> bool:
-        """Return whether a server has exited, and only Compose's defaults keep it stopped."""
-        service = self.service
-        is_server = has_compose_defaults(service.fields("Spec.Labels")) and is_published(service)
-        has_exited = self.status.desired > 0 and "complete" in self.status.slots.values()
-        return is_server and has_exited and is_completion_expected(service)
+    def _exited_server_task(self) -> JsonObject | None:
+        """Return a server's task that has exited with code 0, unless a restart is imminent."""
+        if is_one_off(self.service) or self.status.is_converged:
+            return None
+        policy = self.service.at("Spec.TaskTemplate.RestartPolicy")
+        is_final = policy.text("Condition") in FINAL_CONDITIONS or bool(self.status.failure)
+        is_delayed = policy.number("Delay") / 1e9 > CHANGE_TIMEOUT_S
+        if not (is_final or is_delayed):
+            return None
+        for task in reversed(self._failures(self.tasks)):
+            slot_state = self.status.slots.get(slot_of(self.service, task))
+            if slot_state == task.text("Status.State") == "complete":
+                return task
+        return None
 
     def _unscheduled(self) -> list[JsonObject]:
         """Return the needed tasks for which the scheduler has found no node."""

@@ -11,11 +11,12 @@ from contextlib import suppress
 from itertools import islice
 
 from cluster.cli.terminal.logs import read_frames
-from cluster.cli.terminal.service_status import slot_of
+from cluster.cli.terminal.service_status import failure_limit, is_job, slot_of
 from cluster.cli.terminal.service_watch import Failure, ServiceWatch, Verdict
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
+from cluster.model.stack.purpose import FINAL_CONDITIONS
 from cluster.model.syntax.text import loggable
 
 LOG_LINES_MAX = 10
@@ -38,18 +39,31 @@ def failure_lines(daemon: Client, watch: ServiceWatch, failure: Failure) -> list
     last = watch.last_failed_task(tasks)
     lines = _task_lines(daemon, service, last) if last else []
     cause = failure.task or last or JsonObject(None)
-    return [*lines, f"  {_remedy(failure.verdict, cause, service.text('Spec.Name'))}"]
+    return [*lines, *(f"  {it}" for it in _remedies(failure.verdict, cause, service))]
 
 
-def _remedy(verdict: Verdict, task: JsonObject, service: str) -> str:
+def _remedies(verdict: Verdict, task: JsonObject, service: JsonObject) -> list[str]:
     from cluster.model import problems  # noqa: PLC0415  (it would slow down every command's start)
 
-    if verdict is Verdict.SERVER_COMPLETED:
-        return problems.problem("server-completed", "", service=service, replica="").remedy
-    if task.text("Status.State") == "complete":
-        return problems.CLEAN_EXIT_REMEDY
-    is_pending = verdict is Verdict.UNSCHEDULABLE
-    return problems.task_remedy(task.text("Status.Reason"), service, is_pending=is_pending)
+    name = service.text("Spec.Name")
+    state = task.text("Status.State")
+    if state == "complete":
+        is_final = task.text("Spec.RestartPolicy.Condition") in FINAL_CONDITIONS
+        remedy = problems.CLEAN_EXIT_REMEDY if is_final else problems.CLEAN_EXIT_LOOP_REMEDY
+        return [remedy.format(service=name)]
+    reason = task.text("Status.Reason")
+    remedies = [problems.task_remedy(reason, name, is_pending=verdict is Verdict.UNSCHEDULABLE)]
+    if state == "failed" and reason not in problems.REMEDIES and _keeps_restarting(service):
+        remedies.append(problems.RESTART_LOOP_REMEDY)
+    return remedies
+
+
+def _keeps_restarting(service: JsonObject) -> bool:
+    """Return whether the managers replace a service's crashed task without limit."""
+    update_state = service.text("UpdateStatus.State")
+    is_start_first = service.text("Spec.UpdateConfig.Order") == "start-first"
+    has_old_task = update_state.startswith("rollback") or (update_state and is_start_first)
+    return not (is_job(service) or failure_limit(service) or has_old_task)
 
 
 def _task_lines(daemon: Client, service: JsonObject, task: JsonObject) -> list[str]:

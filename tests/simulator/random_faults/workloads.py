@@ -17,6 +17,7 @@ import aiohttp
 
 from cluster.client.json_object import JsonObject, decode
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
+from cluster.model.stack.purpose import PURPOSE_LABEL, Purpose
 from tests.simulator.machine import Machine
 from tests.simulator.specs import service_spec
 from tests.simulator.world import World
@@ -79,7 +80,8 @@ def seed_spec(secret_id: str) -> dict[str, object]:
     secret = secret_reference(secret_id, "password")
     container = {"Image": "host", "Command": ["true"], "Secrets": [secret]}
     task = {"ContainerSpec": container, "RestartPolicy": {"Condition": "on-failure"}}
-    return service_spec("seed") | {"TaskTemplate": task, "Labels": {DEFAULTS_LABEL: COMPOSE}}
+    labels = {DEFAULTS_LABEL: COMPOSE, PURPOSE_LABEL: Purpose.ONE_OFF.value}
+    return service_spec("seed") | {"TaskTemplate": task, "Labels": labels}
 
 
 class Workloads:

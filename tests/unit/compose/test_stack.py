@@ -17,6 +17,7 @@ from cluster.compose.reader import write_yaml
 from cluster.compose.stack import Stack, translate
 from cluster.compose.tree import ComposeError
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
+from cluster.model.stack.purpose import PURPOSE_LABEL
 from tests.unit.compose.record import HOME, NAME, RECORDED, STACKS
 
 FILES = sorted(path.stem for path in STACKS.glob("*.yml"))
@@ -59,6 +60,10 @@ def test_requests_equal_those_of_dockers_client(name: str) -> None:
         if not stack.definitions["service"][service].has("deploy"):  # a deliberate difference
             spec["Labels"][DEFAULTS_LABEL] = COMPOSE
             task = spec["TaskTemplate"]
+            condition = (task.get("RestartPolicy") or {}).get("Condition", "")
+            has_ports = bool(spec.get("EndpointSpec", {}).get("Ports"))
+            if condition in ("", "on-failure") and not has_ports:
+                spec["Labels"][PURPOSE_LABEL] = "one-off" if condition else "server"
             task["RestartPolicy"] = task.get("RestartPolicy") or {"Condition": "on-failure"}
 
     for kind in ("networks", "secrets", "configs", "services"):

@@ -37,6 +37,8 @@ FILES = {
 SCHEMAS = {path: schema for path, _, schema in schema_keys()}
 ONLY_DEFAULT = {"networks.*.driver", "networks.*.ipam.driver", "services.*.pre_start.per_replica"}
 """Supported keys that accept only their default value."""
+OF_THE_CLIENT = {"services.*.pull_policy"}
+"""Supported keys that change no request of a first deployment. They have their own tests."""
 REJECTED_VALUES: dict[str, object] = {
     "services.*.networks.*.driver_opts": {"a": "b"},
     "services.*.volumes.volume.subpath": "a",
@@ -127,7 +129,9 @@ def test_supported_keys_produce_no_note() -> None:
     assert baseline()[1] == []
 
 
-@pytest.mark.parametrize("path", sorted({*paths(KeySupport.SUPPORTED)} - {"version"}))
+@pytest.mark.parametrize(
+    "path", sorted({*paths(KeySupport.SUPPORTED)} - {"version", *OF_THE_CLIENT})
+)
 def test_supported_key_has_an_effect(path: str) -> None:
     expected, _ = baseline()
     if path in ONLY_DEFAULT:
@@ -143,6 +147,12 @@ def test_supported_key_has_an_effect(path: str) -> None:
     except (ComposeError, ClusterError):
         return  # other keys depend on this one
     assert objects != expected
+
+
+def test_only_the_pull_policy_always_produces_no_note() -> None:
+    assert deploy(with_key("services.*.pull_policy", "always"))[1] == []
+    (note,) = deploy(with_key("services.*.pull_policy", "never"))[1]
+    assert note.startswith("pull_policy")
 
 
 @pytest.mark.slow

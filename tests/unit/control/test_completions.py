@@ -16,7 +16,9 @@ from tests.unit.control.test_problems import kinds, world_of
 from tests.unit.control.world import World
 
 COMPOSE = "label.com.docker.stack.defaults=compose"
-SEED = f"restart=on-failure {COMPOSE}"
+UNRECORDED = f"restart=on-failure {COMPOSE}"
+SEED = f"{UNRECORDED} label.com.docker.stack.purpose=one-off"
+SERVER = f"{UNRECORDED} label.com.docker.stack.purpose=server"
 COMPLETE = "report seed.1#1 complete"
 EVENTS = (
     "node a", "node a availability=drain", "node a state=down", "node a state=disconnected",
@@ -35,7 +37,8 @@ def live(world: World) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    "options", [SEED, f"{SEED} volumes=data", "restart=none", f"{SEED} mode=replicated-job"]
+    "options",
+    [SEED, UNRECORDED, f"{SEED} volumes=data", "restart=none", f"{SEED} mode=replicated-job"],
 )
 @given(events=st.lists(st.sampled_from(EVENTS), max_size=6))
 @example(events=["remove a"])
@@ -82,9 +85,10 @@ def test_server_runs_again_after_a_failure_or_a_drain(event: str) -> None:
     assert live(world) not in ([], before)
 
 
-def test_update_runs_once_more_and_is_not_rolled_back() -> None:
-    world = started(SEED)
-    world.handle(f"{COMPLETE}\nservice seed {SEED} image=y update=action:rollback\nrun")
+@pytest.mark.parametrize("options", [SEED, UNRECORDED])
+def test_update_runs_once_more_and_is_not_rolled_back(options: str) -> None:
+    world = started(options)
+    world.handle(f"{COMPLETE}\nservice seed {options} image=y update=action:rollback\nrun")
     assert "update completed" in world.handle("report seed.1#2 complete\ndecide")
     assert not live(world)
 
@@ -102,10 +106,42 @@ def test_server_of_an_earlier_deployment_runs_again_after_status_0() -> None:
     assert live(world)
 
 
-def test_completed_service_with_a_port_is_a_problem() -> None:
-    world = started(f"{SEED} ports=80:80/tcp/host")
-    world.handle(f"{COMPLETE}\nrun")
-    assert kinds(world) == "server-completed"
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        (SEED, ""),
+        ("restart=on-failure", ""),
+        (f"restart=none {COMPOSE}", ""),
+        (UNRECORDED, "purpose-unknown"),
+        (SERVER, "server-completed"),
+        (f"{SERVER} mode=global", "server-completed"),
+        (f"{SEED} ports=80:80/tcp/host", "server-completed"),
+    ],
+)
+def test_status_0_is_a_problem_unless_a_one_off_task_is_declared(
+    options: str, expected: str
+) -> None:
+    world = world_of(f"node a\nservice seed {options}\nrun")
+    (task,) = world.tasks()
+    world.apply([ReportStatus(task.id, task.node, replace(task.status, state=TaskState.COMPLETE))])
+    world.handle("run\nat 999\nrun")
+    assert kinds(world) == expected
+    assert not live(world)
+
+
+@pytest.mark.parametrize(("condition", "runs"), [("none", 1), ("any", 2)])
+def test_new_restart_condition_repeats_a_replica_only_if_it_is_any(
+    condition: str, runs: int
+) -> None:
+    world = started(SERVER)
+    world.handle(f"{COMPLETE}\nservice seed restart={condition} {COMPOSE}\nrun\nat 99\nrun")
+    assert len(world.tasks()) == runs
+
+
+def test_update_of_a_server_that_exits_with_status_0_is_rolled_back() -> None:
+    world = started(SERVER)
+    world.handle(f"service seed {SERVER} image=y update=action:rollback\nrun")
+    assert "rolled back" in world.handle("report seed.1#2 complete\ndecide")
 
 
 @pytest.mark.parametrize(

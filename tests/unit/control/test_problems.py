@@ -76,9 +76,12 @@ def report(world: World, name: str, *faults: Fault) -> None:
         ("node a\nservice web\ndecide\nreport web.1#1 accepted error=x\n" + LATER, "replica-stuck"),
         ("node a\nservice web\ndecide\nreport web.1#1 rejected reason=image", "image-unavailable"),
         (WEB + "report web.1#1 running error=timeout", "replica-unhealthy"),
-        ("node a\nservice web delay=3600\nrun\nreport web.1#1 complete\ndecide\n" + LATER, ""),
+        (
+            "node a\nservice web delay=3600\nrun\nreport web.1#1 complete\ndecide\n" + LATER,
+            "server-exits",
+        ),
         (WEB + "report web.1#1 failed\ndecide", "replica-failed"),
-        (WEB + "report web.1#1 complete\ndecide", "replica-failed"),
+        (WEB + "report web.1#1 complete\ndecide", "server-exits"),
         (WEB + "report web.1#1 failed\ndecide\nat 6\nrun", "replica-restarted"),
         (WEB + f"report web.1#1 failed\ndecide\nat 6\nrun\nat {RECENT_S + 7}", ""),
         (

@@ -100,7 +100,7 @@ def row_of(snapshot: Snapshot, *lost: str) -> ServiceRow:
         ([RUNNING], "ok: "),
         (
             [TaskStatus(TaskState.COMPLETE)],
-            "critical: is missing web.1 on w1, which has failed: it has exited",
+            "critical: is a server, but web.1 on w1 has exited with status 0 and is restarted",
         ),
         ([], "warning: has no task for 1 of its replicas"),
         (

@@ -5,7 +5,11 @@ from __future__ import annotations
 import pytest
 
 from cluster.api.dashboard.state import ServiceRows
+from cluster.compose.fields import Json
+from cluster.compose.service import with_compose_defaults
+from cluster.compose.tree import YamlNode
 from cluster.model.service import RestartCondition
+from cluster.model.stack.purpose import PURPOSE_LABEL, Purpose
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import PutVolumeBinding
 from tests.unit.cli.conftest import Shell
@@ -18,10 +22,13 @@ services:
   app: {image: host, command: serve, depends_on: [seed]}
 configs: {rows: {content: a}}
 """
+DEFAULTS = "com.docker.stack.defaults=compose"
+PASSTHROUGH = "hivewire.https=a.test, hivewire.https.tls=passthrough, hivewire.https.port=443"
 
 
 async def complete(shell: Shell, keys: str = "") -> None:
-    await deploy(shell, SEEDED, keys, meanwhile=end(shell, "x_seed"))
+    await deploy(shell, SEEDED, keys, "--detach")
+    await end(shell, "x_seed")
 
 
 @pytest.mark.parametrize(
@@ -33,7 +40,7 @@ async def test_default_restart_condition(shell: Shell, keys: str, condition: str
     assert specs(shell)["x_seed"].task.restart.condition is RestartCondition(condition)
 
 
-@pytest.mark.parametrize("keys", ["", "restart: 'no'", "restart: on-failure"])
+@pytest.mark.parametrize("keys", ["restart: 'no'", "restart: on-failure"])
 async def test_completed_service_is_shown_and_left_alone(shell: Shell, keys: str) -> None:
     await complete(shell, keys)
     assert "1/1  complete" in await deploy(shell, SEEDED, keys)
@@ -55,10 +62,72 @@ async def test_rotation_skips_a_completed_service(shell: Shell) -> None:
     assert specs(shell) == before
 
 
+async def test_rotation_reaches_a_stopped_server_but_no_service_that_may_be_a_seed(
+    shell: Shell,
+) -> None:
+    await complete(shell)
+    await shell.run("config", "update", "--detach", "x_rows", "-", stdin="b")
+    await end(shell, "x_seed")  # it was started with the new value
+    await shell.run("service", "update", "--detach", "--label-rm", PURPOSE_LABEL, "x_seed")
+    before = specs(shell)
+    await shell.run("config", "update", "--detach", "x_rows", "-", stdin="c")
+    assert specs(shell) == before
+
+
+@pytest.mark.parametrize(
+    ("keys", "purpose"),
+    [
+        ("", Purpose.SERVER),
+        ("restart: unless-stopped", Purpose.SERVER),
+        ("restart: 'on-failure:3'", Purpose.ONE_OFF),
+        ("restart: on-failure, ports: ['80:80']", Purpose.SERVER),
+        ("deploy: {restart_policy: {condition: none}}", Purpose.ONE_OFF),
+        ("deploy: {mode: replicated-job}, ports: []", Purpose.ONE_OFF),
+        (f"restart: 'no', deploy: {{labels: [{PASSTHROUGH}]}}", Purpose.SERVER),
+        (f"deploy: {{labels: [{DEFAULTS}]}}", Purpose.SERVER),
+        (f"deploy: {{labels: [{DEFAULTS}, {PURPOSE_LABEL}=one-off]}}", Purpose.SERVER),
+        (
+            f"deploy: {{labels: [{DEFAULTS}], restart_policy: {{condition: on-failure}}}}",
+            Purpose.ONE_OFF,
+        ),
+    ],
+)
+async def test_managers_see_the_purpose_that_the_file_declares(
+    shell: Shell, keys: str, purpose: Purpose
+) -> None:
+    await deploy(shell, SEEDED, keys, "--detach")
+    assert specs(shell)["x_seed"].purpose is purpose
+
+
+async def test_stopped_server_is_named_by_a_deployment_that_does_not_wait(shell: Shell) -> None:
+    await complete(shell)
+    for flag in ("--dry-run", "--detach"):
+        assert "x_seed: it has exited with status 0" in await deploy(shell, SEEDED, "", flag)
+    rows = ServiceRows()
+    rows.update(shell.backend.snapshot(), frozenset(), shell.backend.now(), {})
+    (seed,) = (it for it in rows.services.values() if it.name == "x_seed")
+    assert (seed.ready, seed.activity) == (0, "")
+
+
+async def test_rollback_to_a_release_of_the_previous_client_keeps_the_purpose(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def as_release_0_5(spec: Json, node: YamlNode, _dependencies: object) -> Json:
+        return with_compose_defaults(spec, node)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("cluster.compose.stack.with_purpose", as_release_0_5)
+        await deploy(shell, SEEDED, "")
+    assert specs(shell)["x_seed"].purpose is Purpose.UNKNOWN
+    await deploy(shell, SEEDED, "environment: [A=1]")
+    assert "(1 of 2 services)" in await shell.run("stack", "rollback", "x")
+    assert specs(shell)["x_seed"].purpose is Purpose.SERVER
+
+
 @pytest.mark.parametrize("scaled", ["x_app", "x_seed"])
 async def test_completed_service_is_no_second_server(shell: Shell, scaled: str) -> None:
     text = SEEDED.replace("depends_on: [seed]", "VERSION") + "volumes: {data: {}}"
-    await deploy(shell, text, "volumes: ['data:/data']", "--detach")
+    await deploy(shell, text, "volumes: ['data:/data'], restart: on-failure", "--detach")
     (node,) = shell.backend.snapshot().nodes
     await shell.backend.commit(
         [PutVolumeBinding(VolumeBinding("x_data", it, 1, node, "n1")) for it in specs(shell)]

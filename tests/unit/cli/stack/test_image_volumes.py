@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import example, given
@@ -126,21 +128,21 @@ async def test_volumes_of_an_uploaded_image_are_read_on_the_manager(client: Clie
 
 
 async def test_completed_service_gets_its_volume_only_with_another_change(client: Client) -> None:
-    await deploy(client, "--resolve-image=never")
+    await deploy(client, "--resolve-image=never", restart="on-failure")
     await end(client.shell, "s_db")
     before = specs(client.shell)
-    assert "warning" not in await deploy(client)
+    assert "warning" not in await deploy(client, restart="on-failure")
     assert specs(client.shell) == before
-    assert "runs again" in await deploy(client, "--dry-run", command="new")
-    await deploy(client, command="new")
+    assert "runs again" in await deploy(client, "--dry-run", command="new", restart="on-failure")
+    await deploy(client, command="new", restart="on-failure")
     assert await client.mounts("db") == KEPT
 
 
 async def test_retained_volume_of_a_completed_service_blocks_only_a_new_run(client: Client) -> None:
-    await deploy(client, "--resolve-image=never")
+    await deploy(client, "--resolve-image=never", restart="on-failure")
     await end(client.shell, "s_db")
     await client.shell.backend.volumes.create("a" * 64, LABELS, {})
-    await deploy(client)
+    await deploy(client, restart="on-failure")
     assert not running(client.shell, "s_db")
     assert "which this deployment would hide" in await deploy(client, restart="always", code=1)
 
@@ -157,20 +159,91 @@ async def test_retained_volume_can_be_removed_once_its_task_has_ended(client: Cl
     await shell.run("volume", "rm", "b" * 64)
 
 
+@pytest.fixture
+def move_tag(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], str]:
+    """Return a function that moves the default tag to another image, and returns its digest."""
+
+    def move(repository: str) -> str:
+        moved = registry.manifest(repository, "latest")
+        assert moved
+        for name in ("test/volume:latest", "docker.io/test/volume:latest"):
+            monkeypatch.setitem(registry.pushed, name, moved)
+        return moved.digest
+
+    return move
+
+
+def running_digests(client: Client, name: str = "s_db") -> list[str]:
+    return [it.spec.image.partition("@")[2] for it in running(client.shell, name)]
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"restart": "on-failure"},
+        {"deploy": {"restart_policy": {"condition": "none"}}},
+        {"deploy": {"mode": "replicated-job"}},
+    ],
+    ids=["restart", "restart-policy", "job"],
+)
 async def test_completed_service_keeps_its_image_when_the_tag_moves(
-    client: Client, registry: Registry, monkeypatch: pytest.MonkeyPatch
+    client: Client, move_tag: Callable[[str], str], keys: dict[str, Any]
+) -> None:
+    await deploy(client, **keys)
+    await end(client.shell, "s_db")
+    before = specs(client.shell)
+    digest = move_tag("library/nginx")
+    output = await deploy(client, **keys)
+    assert specs(client.shell) == before
+    await client.shell.run(*re.findall("`hivewire (service .*?)`", output)[0].split(), "--detach")
+    assert digest in await client.shell.run("service", "inspect", "s_db")
+
+
+@pytest.mark.parametrize("restart", ["on-failure", "no"])
+async def test_declaring_a_seed_runs_nothing_although_its_tag_has_moved(
+    client: Client, move_tag: Callable[[str], str], restart: str
 ) -> None:
     await deploy(client)
     await end(client.shell, "s_db")
-    before = specs(client.shell)
-    moved = registry.manifest("library/nginx", "latest")
-    assert moved
-    for name in ("test/volume:latest", "docker.io/test/volume:latest"):
-        monkeypatch.setitem(registry.pushed, name, moved)
-    output = await deploy(client)
-    assert specs(client.shell) == before
-    await client.shell.run(*re.findall("`hivewire (service .*?)`", output)[0].split(), "--detach")
-    assert moved.digest in await client.shell.run("service", "inspect", "s_db")
+    digest = move_tag("library/nginx")
+    plan = await deploy(client, "--dry-run", restart=restart)
+    assert "`pull_policy: always`" in plan
+    assert "runs again" not in plan
+    await deploy(client, restart="on-failure")
+    assert not running(client.shell, "s_db")
+    assert "runs again" in await deploy(client, restart=restart, pull_policy="always")
+    assert running_digests(client) == [digest]
+
+
+async def test_awaited_migration_follows_its_tag(
+    client: Client, move_tag: Callable[[str], str]
+) -> None:
+    awaited = {"db": {"condition": "service_completed_successfully"}}
+    services = {"db": {"image": "test/volume"}, "web": {"image": "nginx", "depends_on": awaited}}
+    client.write({"compose.yaml": json.dumps({"services": services}).encode()})
+    command = ("stack", "deploy", "--detach", "s")
+    await asyncio.gather(client.shell.run(*command), end(client.shell, "s_db"))
+    digest = move_tag("library/nginx")
+    await asyncio.gather(client.shell.run(*command), end(client.shell, "s_db"))
+    assert specs(client.shell)["s_db"].task.image.endswith(digest)
+
+
+async def test_server_that_has_exited_with_status_0_follows_its_tag_to_the_fix(
+    client: Client, move_tag: Callable[[str], str]
+) -> None:
+    await deploy(client)
+    good = running_digests(client)
+    move_tag("library/busybox")
+    await deploy(client)
+    await end(client.shell, "s_db")
+    assert "`restart: always`" in await client.shell.run("stack", "deploy", "s", code=1)
+    await client.shell.run("stack", "rollback", "--detach", "--yes", "s", "1")
+    assert running_digests(client) == good
+
+    await end(client.shell, "s_db")
+    fixed = move_tag("library/nginx")
+    await deploy(client)
+    assert running_digests(client) == [fixed]
 
 
 async def test_deployment_is_refused_while_a_retained_volume_exists(client: Client) -> None:

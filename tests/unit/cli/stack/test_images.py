@@ -64,6 +64,15 @@ def test_stored_digest_and_platforms_are_kept_when_not_resolved(image: str, reso
     assert found == stored
 
 
+def test_completed_one_off_task_follows_the_image_that_its_stack_builds() -> None:
+    images = ImageResolver(Registry("unix:///none"), "always", has_login=False)
+    images.frozen = {"seed"}
+    images.built = {"app:latest": DIGEST}
+    stored = spec(f"app:latest@sha256:{'b' * 64}") | {"Name": "seed"}
+    found, _ = images.pinned(spec("app:latest"), JsonObject(stored))
+    assert JsonObject(found).text("TaskTemplate.ContainerSpec.Image") == f"app:latest@{DIGEST}"
+
+
 @pytest.mark.parametrize("image", ["host", "/srv/root", "gone", "No Image"])
 def test_unresolvable_image_has_no_platform_constraint(image: str) -> None:
     found, _ = ImageResolver(Registry("unix:///none"), "always", has_login=False).pinned(

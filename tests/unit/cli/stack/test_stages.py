@@ -235,7 +235,7 @@ async def test_write_detects_a_change_since_the_trial(shell: Shell) -> None:
 
 
 async def test_plan_says_that_a_new_device_replaces_tasks(shell: Shell) -> None:
-    file = "services: {app: {image: host, command: a, devices: [VERSION]}}"
+    file = "services: {app: {image: host, command: a, restart: on-failure, devices: [VERSION]}}"
     await deploy(shell, file, "")
     await end(shell, "x_app")
     assert "runs again" in await deploy(shell, file, "/dev/fuse")

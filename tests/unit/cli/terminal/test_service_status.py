@@ -74,7 +74,7 @@ HOUR_NS = 3600 * 10**9
         (restarting("none"), True),
         (restarting("on-failure"), True),
         (restarting("any"), False),
-        (restarting("any", Delay=HOUR_NS), True),  # runs once an hour
+        (restarting("any", Delay=HOUR_NS), False),  # a delay declares nothing
     ],
 )
 def test_completed_task_converges_when_not_restarted(service: JsonObject, *, is_done: bool) -> None:
