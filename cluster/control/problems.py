@@ -559,7 +559,8 @@ def _serves(task: Task) -> bool:
 
 def _failure(task: Task) -> _Diagnosis:
     status = task.status
-    kind = "image-unavailable" if status.reason is Reason.IMAGE else "replica-failed"
+    lacks_image = status.reason in (Reason.IMAGE, Reason.DISK_FULL)
+    kind = "image-unavailable" if lacks_image else "replica-failed"
     if status.state is TaskState.COMPLETE:
         is_restarted = task.spec.restart.condition is RestartCondition.ANY
         kind = "server-exits" if is_restarted else "server-completed"

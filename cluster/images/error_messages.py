@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import re
 
 from cluster.images.image import (
@@ -22,6 +23,7 @@ _CONTEXT = re.compile(
 _UNAUTHORIZED = ("unauthorized", "authentication required", "invalid username/password")
 _DENIED = ("denied", "forbidden")
 _UNKNOWN = ("manifest unknown", "name unknown", "name invalid", "repository name not known")
+_DISK_FULL = {"no space left on device": errno.ENOSPC, "disk quota exceeded": errno.EDQUOT}
 _OTHER_PLATFORM = "no image found in"
 _INVALID_REFERENCE = "invalid reference format"
 
@@ -46,6 +48,13 @@ def explain(error: str, reference: Reference) -> ImageError:
     if _OTHER_PLATFORM in lowered:
         return ImageNotFoundError(f"no matching manifest for this host's CPU architecture: {text}")
     return ImageError(text)
+
+
+def check_disk_full(error: str) -> None:
+    """Raise the `OSError` of a full disk if skopeo's error output reports one."""
+    for message, number in _DISK_FULL.items():
+        if message in error:
+            raise OSError(number, message)
 
 
 def explain_login(error: str, domain: str) -> ImageError:

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import logging
 import shutil
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from cluster.images.image import ImageError
@@ -74,8 +74,13 @@ class GarbageCollector:
                 names = " ".join(removed.names)
                 logger.info("images removed: freed_bytes=%d names=%s", removed.freed_bytes, names)
 
-    def collect(self, now: float) -> RemovalResult:
-        """Remove expired images and unreferenced files. `now` is the Unix time in seconds."""
+    def collect(self, now: float, *, is_disk_full: bool = False) -> RemovalResult:
+        """Remove expired images and unreferenced files.
+
+        Args:
+            now: Unix time in seconds.
+            is_disk_full: Whether a write has failed, so that the disk's usage does not matter.
+        """
         if not self._store.directory.is_dir():
             return RemovalResult()
         self._remove_abandoned(now)
@@ -84,7 +89,31 @@ class GarbageCollector:
         for image in images:
             if image.id in used:  # the retention period starts when its last task exits
                 self._store.catalog.touch(image.names[0].reference)
-        return self._remove_all(expired(images, used, now, self._disk_used()))
+        disk_used = 1.0 if is_disk_full else self._disk_used()
+        return self._remove_all(expired(images, used, now, disk_used))
+
+    def evictable(self) -> list[StoredImage]:
+        """Return the unused images that can be pulled again, least recently used first."""
+        used = self._used()
+        images = (it for it in self._store.stored() if it.is_pullable and it.id not in used)
+        return sorted(images, key=lambda image: image.used_at)
+
+    def evict(self, chosen: Collection[StoredImage], now: float) -> RemovalResult:
+        """Remove the images that are still evictable and unchanged, and all unreferenced files.
+
+        The caller holds `LOCK` exclusively. `now` is the Unix time in seconds.
+        """
+        store = self._store
+        self._remove_abandoned(now)
+        images = [it for it in self.evictable() if it in chosen]
+        entries = [entry for image in images for entry in image.names]
+        blobs = set[str]()
+        for entry in entries:
+            with contextlib.suppress(ImageError, FileNotFoundError):
+                blobs.update(store.blobs_of(entry, with_layers=True))
+            store.catalog.remove(entry.reference)
+        names = tuple(entry.reference.familiar() for entry in entries)
+        return RemovalResult(names, tuple(it.id for it in images), self._sweep_locked(blobs))
 
     def remove(self, name: str, *, is_forced: bool) -> RemovalResult:
         """Remove an image name like `docker rmi`, and delete the image if it has no other name.
@@ -136,28 +165,30 @@ class GarbageCollector:
 
     def sweep(self) -> int:
         """Delete files that no reference or task needs, and return the bytes freed."""
+        with try_locked(self._store.directory / LOCK, WAIT_S) as is_locked:
+            return self._sweep_locked() if is_locked else 0
+
+    def _sweep_locked(self, evicted_blobs: Collection[str] = ()) -> int:
+        """Sweep the store. While a pull runs, no blobs are deleted except `evicted_blobs`."""
         store = self._store
-        with try_locked(store.directory / LOCK, WAIT_S) as is_locked:
-            if not is_locked:
-                return 0
-            store.leases.remove_stale()
-            in_use = (path for lease in store.leases.current() for path in lease.image.layers)
-            layers = {path.rpartition("/")[2] for path in in_use}
-            blobs = set[str]()
-            has_space = self._disk_used() <= DISK_FULL_RATIO
-            for entry, _ in store.catalog.entries():
-                try:
-                    layers.update(chains(store.describe(entry).diff_ids))
-                    # needed to send it to other nodes, or to unpack it again
-                    with_layers = has_space or entry.is_local or store.image(entry) is None
-                    blobs.update(store.blobs_of(entry, with_layers=with_layers))
-                    blobs.add(entry.digest)  # the index, with which other nodes verify the image
-                except (ImageError, FileNotFoundError):
-                    store.catalog.remove(entry.reference)  # corrupt; the next pull restores it
-            freed = sum(store.layers.remove(name) for name in store.layers.names() - layers)
-            if self._remove_interrupted_pulls():
-                freed += self._remove_blobs(blobs)
-            return freed
+        store.leases.remove_stale()
+        in_use = (path for lease in store.leases.current() for path in lease.image.layers)
+        layers = {path.rpartition("/")[2] for path in in_use}
+        needed = set[str]()
+        has_space = self._disk_used() <= DISK_FULL_RATIO
+        for entry, _ in store.catalog.entries():
+            try:
+                layers.update(chains(store.describe(entry).diff_ids))
+                # needed to send it to other nodes, or to unpack it again
+                with_layers = has_space or entry.is_local or store.image(entry) is None
+                needed.update(store.blobs_of(entry, with_layers=with_layers))
+                needed.add(entry.digest)  # the index, with which other nodes verify the image
+            except (ImageError, FileNotFoundError):
+                store.catalog.remove(entry.reference)  # corrupt; the next pull restores it
+        freed = sum(store.layers.remove(name) for name in store.layers.names() - layers)
+        is_idle = self._remove_interrupted_pulls()
+        removable = self._stored_blobs() if is_idle else set(evicted_blobs)
+        return freed + self._remove_blobs(removable - needed)
 
     def _remove_interrupted_pulls(self) -> bool:
         """Delete the files of interrupted pulls, and return whether no pull is in progress."""
@@ -170,14 +201,15 @@ class GarbageCollector:
                 is_idle &= is_locked
         return is_idle
 
-    def _remove_blobs(self, needed: set[str]) -> int:
-        """Delete all blobs except `needed`.
+    def _stored_blobs(self) -> set[str]:
+        paths = (self._store.directory / "blobs").glob("*/*")
+        return {f"{path.parent.name}:{path.name}" for path in paths}
 
-        A pull that starts meanwhile fetches missing ones again.
-        """
+    def _remove_blobs(self, blobs: Iterable[str]) -> int:
+        """Delete blobs, and return the bytes freed. A pull that needs one fetches it again."""
         freed = 0
-        for path in (self._store.directory / "blobs").glob("*/*"):
-            if f"{path.parent.name}:{path.name}" not in needed:
+        for path in map(self._store.blob, blobs):
+            with contextlib.suppress(FileNotFoundError):
                 freed += path.stat().st_size
                 path.unlink()
         return freed

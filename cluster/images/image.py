@@ -16,6 +16,10 @@ class ImageError(Exception):
     """
 
 
+class DiskFullError(ImageError):
+    """An image does not fit on the disk, or exceeds its inodes or a quota."""
+
+
 class ImageNotFoundError(ImageError):
     """The image does not exist in the registry, or is not visible to this user."""
 

@@ -70,6 +70,16 @@ class StoredImage:
         return tuple(it.reference for it in self.names if it.is_local and it.reference.tag)
 
     @property
+    def is_pullable(self) -> bool:
+        """Whether the image was pulled from the repository of each of its names.
+
+        A pull also records a reference by digest, which `docker tag` does not.
+        """
+        is_local = any(it.is_local for it in self.names)
+        pulled_from = {it.repository for it in self.digests}
+        return not is_local and all(tag.repository in pulled_from for tag in self.tags)
+
+    @property
     def size_bytes(self) -> int:
         """Total size of the files in all layers of the image."""
         return sum(layer.size_bytes for layer in self.layers)

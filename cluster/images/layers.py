@@ -27,6 +27,7 @@ from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
 from cluster.linux.damage import read_derived
 from cluster.linux.file_tree import remove_tree
+from cluster.linux.free_space import check_helper_status
 
 UNPACK_TIMEOUT_S = 3600.0
 _SIZE = r"([0-9]{1,15})"
@@ -124,8 +125,8 @@ class Layers:
             source: The layer's archive and expected digests.
 
         Raises:
-            ImageError: If the archive is invalid or does not fit on the disk. Partially unpacked
-                files are deleted.
+            ImageError: If the archive is invalid. Partially unpacked files are deleted.
+            OSError: If it does not fit on the disk.
         """
         async with locked(self._directory / f"{chain}.lock") as lock:
             if self.is_verified(chain, source.blob):
@@ -152,6 +153,7 @@ async def unpack_draft(archive: Path, directory: Path) -> Draft | None:
 
     Raises:
         ImageError: If the archive is invalid or exceeds a limit.
+        OSError: If it does not fit on the disk.
     """
     await asyncio.to_thread(_recreate, directory)
     output = await _run_helper(archive, ("draft", str(directory)))
@@ -211,6 +213,7 @@ async def _run_helper(source: Path, arguments: Sequence[str], locks: Sequence[in
             await process.communicate()  # `wait` would hang on a full pipe
     if process.returncode != 0:
         stderr = (error.decode(errors="replace").strip().splitlines() or ["killed"])[-1]
+        check_helper_status(process.returncode, stderr)
         raise ImageError(f"failed to unpack layer: {stderr}")
     return output.decode(errors="replace").strip()
 

@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from cluster.images import skopeo
-from cluster.images.error_messages import explain, explain_login, explain_push
+from cluster.images.error_messages import check_disk_full, explain, explain_login, explain_push
 from cluster.images.image import ImageError
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
@@ -159,6 +159,7 @@ class Registry:
 
         Raises:
             ImageError: If the image is not found, access is denied or the download fails.
+            OSError: If the disk is full.
         """
         options = [
             "--preserve-digests",  # conversion to OCI would drop Docker's health checks
@@ -227,6 +228,7 @@ class Registry:
 
         Raises:
             ImageError: If a layer cannot be decompressed.
+            OSError: If the disk is full.
         """
         arguments = ["--dest-decompress", "oci:/in", "dir:/out"]
         call = SkopeoCall("copy", arguments, access=Access(layout, str(target)))
@@ -251,6 +253,8 @@ class Registry:
     async def _perform(self, call: SkopeoCall, reference: Reference, on_line: OnLine) -> bytes:
         outcome = await self._run(call, on_line)
         if outcome.code != 0:
+            if call.access.output:
+                check_disk_full(outcome.error)
             raise explain(outcome.error, reference)
         return outcome.output
 

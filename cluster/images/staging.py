@@ -26,6 +26,7 @@ from cluster.images.image import ImageError
 from cluster.images.layer_archive import LAYER_BYTES_MAX
 from cluster.images.locks import locked, try_locked
 from cluster.images.manifest import is_digest
+from cluster.images.space import DiskSpace
 from cluster.linux import syscalls
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
@@ -54,18 +55,21 @@ class BlobWriter:
         return f"sha256:{self._hash.hexdigest()}"
 
     def write(self, data: bytes | bytearray) -> None:
-        """Append data, blocking.
+        """Append data, blocking. After an `OSError`, the call can be repeated.
 
         Raises:
             ImageError: If the blob exceeds its size limit.
             OSError: If the disk is nearly full.
         """
-        self.size_bytes += len(data)
-        if self.size_bytes > self._size_bytes_max:
+        if self.size_bytes + len(data) > self._size_bytes_max:
             raise ImageError(f"invalid blob: expected at most {self._size_bytes_max} bytes")
         check_space(self._directory, len(data))
+        written = 0
+        while written < len(data):
+            remainder = memoryview(data)[written:]
+            written += os.pwrite(self._file.fileno(), remainder, self.size_bytes + written)
         self._hash.update(data)
-        self._file.write(data)
+        self.size_bytes += len(data)
 
 
 class Staging:
@@ -132,22 +136,30 @@ class Staging:
         return writer.digest
 
     async def receive(
-        self, digest: str, chunks: AsyncIterable[bytes], size_bytes_max: int = LAYER_BYTES_MAX
+        self,
+        digest: str,
+        chunks: AsyncIterable[bytes],
+        size_bytes_max: int = LAYER_BYTES_MAX,
+        space: DiskSpace | None = None,
     ) -> None:
         """Stage an untrusted blob from a stream. The caller limits the time between chunks.
+
+        Args:
+            space: Retries each write, for a stream that cannot be read again.
 
         Raises:
             ImageError: If the blob is too large or does not match `digest`.
         """
         self.path(digest)
+        in_thread = asyncio.to_thread if space is None else space.retrying_in_thread
         with self.writer(digest, size_bytes_max) as writer:
             pending = bytearray()
             async for chunk in chunks:
                 pending += chunk
                 if len(pending) >= min(_WRITE_BYTES, size_bytes_max + 1):
-                    await asyncio.to_thread(writer.write, pending)
+                    await in_thread(writer.write, pending)
                     pending = bytearray()
-            await asyncio.to_thread(writer.write, pending)
+            await in_thread(writer.write, pending)
 
     async def adopt(self, digest: str, directory: Path, name: str, size_bytes_max: int) -> None:
         """Stage a copy of the blob `name` from a sandbox's output, unless it is staged already.

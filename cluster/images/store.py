@@ -25,8 +25,9 @@ import contextlib
 import hashlib
 import logging
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -37,6 +38,7 @@ from cluster.images.download import Download, supervise
 from cluster.images.drafts import Drafts, drafting
 from cluster.images.image import (
     AccessDeniedError,
+    DiskFullError,
     Image,
     ImageError,
     LoginRequiredError,
@@ -60,6 +62,7 @@ from cluster.images.manifest import (
 )
 from cluster.images.reference import UNNAMED, Reference, parse_reference
 from cluster.images.registry import Registry
+from cluster.images.space import DiskSpace
 from cluster.images.staging import StagingArea, open_output
 from cluster.linux import syscalls
 from cluster.linux.file_tree import measure_tree, remove_tree
@@ -87,9 +90,19 @@ def _ignore(_progress: Progress) -> None:
 class ImageStore:
     """Pulls, unpacks and looks up the container images in one directory."""
 
-    def __init__(self, directory: Path, registry: Registry | None = None) -> None:
-        """Use `directory`, which is created by the first pull."""
+    def __init__(
+        self,
+        directory: Path,
+        registry: Registry | None = None,
+        evict: Callable[[ImageStore], Awaitable[bool]] | None = None,
+    ) -> None:
+        """Use `directory`, which is created by the first pull.
+
+        Args:
+            evict: Frees space for an image that does not fit (`eviction.evict_unused`).
+        """
         self.directory = directory
+        self.space = DiskSpace(directory, evict and partial(evict, self))
         self.registry = registry or Registry()
         self.catalog = Catalog(directory / "names")
         self.layers = Layers(directory / "layers")
@@ -169,20 +182,23 @@ class ImageStore:
             return None
         if found := self.image(entry):
             return found
-        layout = self.directory / "pulls" / _key(entry.reference)
         try:
-            async with (
-                locked(layout.with_suffix(".lock")),
-                self._pulls,
-                locked(self.directory / LOCK, is_shared=True),
-            ):
-                try:
-                    await self.unpack(entry.manifest, layout, on_progress)
-                finally:
-                    await asyncio.to_thread(remove_tree, layout, ignore_errors=True)
+            await self.space.retrying(partial(self._unpack_again, entry, on_progress))
         except (ImageError, OSError) as error:
             logger.warning("failed to unpack a stored image: image=%s error=%s", reference, error)
         return self.image(entry)
+
+    async def _unpack_again(self, entry: Entry, on_progress: OnProgress) -> None:
+        layout = self.directory / "pulls" / _key(entry.reference)
+        async with (
+            locked(layout.with_suffix(".lock")),
+            self._pulls,
+            locked(self.directory / LOCK, is_shared=True),
+        ):
+            try:
+                await self.unpack(entry.manifest, layout, on_progress)
+            finally:
+                await asyncio.to_thread(remove_tree, layout, ignore_errors=True)
 
     async def _entry(self, name: str) -> Entry | None:
         """Return the catalog entry for a reference, an image ID or a unique prefix of an ID."""
@@ -292,6 +308,7 @@ class ImageStore:
                     requested, auth, on_progress, is_stored=found is not None
                 )
             except ImageError as error:
+                found = self.find(str(requested))  # the pull may have evicted it
                 if found is None:
                     raise
                 logger.warning(
@@ -306,11 +323,15 @@ class ImageStore:
         """Pull with a stored login. Registries reject an expired one even for a public image."""
         try:
             return await self.pull(name, auth, on_progress, is_stored=is_stored)
-        except (LoginRequiredError, AccessDeniedError):
-            if auth:
-                with contextlib.suppress(ImageError):
-                    return await self.pull(name, "", on_progress, is_stored=is_stored)
-            raise
+        except (LoginRequiredError, AccessDeniedError) as denial:
+            if not auth:
+                raise
+            try:
+                return await self.pull(name, "", on_progress, is_stored=is_stored)
+            except DiskFullError:
+                raise
+            except ImageError:
+                raise denial from None
 
     async def hold(self, task: str, image: Image, record: Path) -> None:
         """Protect an image from removal while a task needs it.
@@ -345,6 +366,7 @@ class ImageStore:
             is_stored: Whether a stored image can stand in, so that a silent registry fails early.
 
         Raises:
+            DiskFullError: If the image does not fit, even after an eviction.
             ImageError: If the image cannot be downloaded, unpacked or stored.
         """
         try:
@@ -356,18 +378,13 @@ class ImageStore:
     async def _pull(
         self, requested: Reference, auth: str, on_progress: OnProgress, *, is_stored: bool
     ) -> Image:
-        self.create_directories()
         loaded = self.local(requested)
         limit = self.registry.unless_silent if is_stored else contextlib.nullcontext
         async with limit(requested.domain):
             digest = requested.digest or await self.registry.digest(requested, auth)
         pinned = replace(requested, tag="", digest=digest)
-        queue = self._queues.setdefault(_key(pinned), asyncio.Lock())
-        async with queue, locked(self.directory / "pulls" / f"{_key(pinned)}.lock"):
-            entry = self.catalog.find(pinned)
-            if entry is None or self.image(entry) is None:
-                async with self._pulls:
-                    entry = await self._pull_pinned(pinned, auth, on_progress)
+        async with self._queues.setdefault(_key(pinned), asyncio.Lock()):
+            entry = await self.space.retrying(partial(self._obtain, pinned, auth, on_progress))
         if requested.tag and (not requested.digest or self.catalog.find(requested.tagged) is None):
             entry = msgspec.structs.replace(entry, name=str(requested.tagged), is_local=False)
             is_superseded = self.local(requested) not in (None, loaded)  # loaded during the pull
@@ -377,6 +394,16 @@ class ImageStore:
         if found is None:
             raise ImageError(f"image {requested.familiar()} was removed during the pull")
         return found
+
+    async def _obtain(self, pinned: Reference, auth: str, on_progress: OnProgress) -> Entry:
+        """Return the entry of a reference by digest, and pull its image unless it is stored."""
+        self.create_directories()
+        async with locked(self.directory / "pulls" / f"{_key(pinned)}.lock"):
+            entry = self.catalog.find(pinned)
+            if entry is not None and self.image(entry) is not None:
+                return entry
+            async with self._pulls:
+                return await self._pull_pinned(pinned, auth, on_progress)
 
     async def _pull_pinned(self, pinned: Reference, auth: str, on_progress: OnProgress) -> Entry:
         layout = self.directory / "pulls" / _key(pinned)

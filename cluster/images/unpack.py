@@ -46,7 +46,7 @@ from cluster.linux.confinement import (
     image_root,
 )
 from cluster.linux.file_tree import remove_tree
-from cluster.linux.free_space import check_space
+from cluster.linux.free_space import check_space, exiting_if_disk_full
 from cluster.linux.image_xattrs import CAPABILITY, is_allowed
 
 ENTRIES_MAX = 2_000_000
@@ -73,6 +73,7 @@ _FIRST_USER_NAMESPACE = 0xEFFFFFFD
 """Inode of the initial user namespace (PROC_USER_INIT_INO in the kernel's proc_ns.h)."""
 
 
+@exiting_if_disk_full()
 def main(verb: str, layer: str, lower: str = "", diff_id: str = "", lock: str = "") -> None:
     """Unpack standard input into `layer`/diff and print the size of its files in bytes.
 

@@ -29,6 +29,11 @@ REMEDIES: Mapping[str, str] = {
         "Check the image's name, and that the node can reach its registry. For a private image, "
         "deploy with --with-registry-auth"
     ),
+    Reason.DISK_FULL: (
+        "Free space or inodes in the node's data root, or raise its quota: see `hivewire doctor` "
+        "and `docker system df` there. Unused pulled images are already deleted. `hivewire image "
+        "prune --all` also deletes the unused images that were loaded or built, for good"
+    ),
     Reason.BIND_SOURCE: (
         "Add a constraint for the node that has the data, and the service label "
         "hivewire.node-bound=true. Do not create the path on other nodes, where the service would "

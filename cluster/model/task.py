@@ -117,6 +117,8 @@ class Reason(StrEnum):
     NONE = ""
     """No error, an error without a code, or a status that was stored below protocol level 2."""
     IMAGE = "image"
+    DISK_FULL = "disk-full"
+    """The task's image does not fit on the node's disk."""
     BIND_SOURCE = "bind-source"
     TIME_ZONE_FILE = "time-zone-file"
     """A missing bind source that only sets the time zone. Many Compose files have one."""
@@ -132,6 +134,11 @@ class Reason(StrEnum):
     VOLUME = "volume"
     NO_NODE = "no-node"
     """The scheduler finds no suitable node, and none of the three reasons above applies."""
+
+    @property
+    def since(self) -> Since | None:
+        """The protocol level that the managers need to understand this reason."""
+        return Since(3, "reports of full disks") if self is Reason.DISK_FULL else None
 
 
 SCHEDULER_REASONS = (Reason.CONSTRAINTS, Reason.RESOURCES, Reason.VOLUME, Reason.NO_NODE)
@@ -174,6 +181,12 @@ class TaskStatus:
     """
     reason: Annotated[Reason, TASK_REASONS] = Reason.NONE
     """The code of `error`."""
+
+
+def status_for_level(status: TaskStatus, level: int) -> TaskStatus:
+    """Return a status without its reason, if that needs a higher protocol level than `level`."""
+    since = status.reason.since
+    return replace(status, reason=Reason.NONE) if since and since.level > level else status
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ import contextlib
 import socket
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -26,6 +27,7 @@ from cluster.ca.tokens import new_token
 from cluster.control.standalone.guests import StandaloneRequest, decide
 from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch.http_client import StreamedResponse
+from cluster.images.eviction import evict_unused
 from cluster.images.registry import Registry
 from cluster.images.relay import Relay
 from cluster.images.store import ImageStore
@@ -75,8 +77,10 @@ class Node:
         self.board = FaultBoard()
         self._files_max = files_max
         self.local_events = LocalEvents()
-        self.images = ImageStore(config.image_root, _registry(config.registry_relay))
         self.storage = StorageGuard(config.data_root)
+        self.images = ImageStore(
+            config.image_root, _registry(config.registry_relay), partial(evict_unused, self.now)
+        )
         self.volumes = VolumeStore(config.data_root, self.now, self.local_events, self.storage)
         self._guard = CloneGuard(config, system, self.board)
         self._shutdown_state = ShutdownState()

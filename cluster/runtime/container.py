@@ -21,7 +21,7 @@ from typing import Protocol
 
 import msgspec
 
-from cluster.images.image import Image, ImageError, OnProgress
+from cluster.images.image import DiskFullError, Image, ImageError, OnProgress
 from cluster.images.inventory import is_image_id
 from cluster.linux.atomic_file import write_private
 from cluster.linux.damage import read_derived
@@ -133,6 +133,8 @@ class ContainerDriver:
             prepare.check_groups(image.layers, run_spec.options.groups)
             await asyncio.to_thread(write_private, directory / IMAGE, encode_json(image))
             await self._images.hold(run_spec.task_id, image, directory / IMAGE)
+        except DiskFullError as error:
+            raise TaskRuntimeError(str(error), Reason.DISK_FULL) from error
         except ImageError as error:
             raise TaskRuntimeError(str(error), Reason.IMAGE) from error
 

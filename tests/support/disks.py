@@ -39,7 +39,7 @@ _SERVE = """
 bindfs -f -o attr_timeout=0,entry_timeout=0,negative_timeout=0 "$1" "$2" </dev/null >&2 &
 echo $!
 read -r _ || true
-kill -KILL $!
+kill -KILL $! 2>/dev/null || true
 wait
 """
 _STOP_SERVER = """

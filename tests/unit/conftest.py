@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Generator
+from functools import partial
 from pathlib import Path
 
 import pytest
 from aiohttp import web_app
 
+from cluster.images.eviction import evict_unused
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
 from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
@@ -36,7 +39,7 @@ def image_store(tmp_path: Path, registry: Registry, monkeypatch: pytest.MonkeyPa
     conf = tmp_path / "registries.conf"
     write_registries_conf(conf, registry.address)
     monkeypatch.setenv(REGISTRIES_CONF, str(conf))
-    return ImageStore(tmp_path / "images")
+    return ImageStore(tmp_path / "images", evict=partial(evict_unused, time.time))  # noqa: TID251
 
 
 @pytest.fixture

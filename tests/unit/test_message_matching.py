@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 EXCEPTIONS = {
     # The messages of other programs and libraries, where they are called.
     "cluster.compose.tree": "read",
-    "cluster.images.error_messages": "_registry_message explain",
+    "cluster.images.error_messages": "_registry_message check_disk_full explain",
     "cluster.images.transfer.archive": "_explain",
     "cluster.images.transfer.tar_file": "open_untrusted",
     "cluster.runtime.shim.bundle": "_translated",

@@ -39,7 +39,7 @@ from cluster.api.http.streaming import stream, while_connected
 from cluster.api.local_images.pinning import check_archive_tag, check_pullable
 from cluster.api.local_images.tags import publish_pull, publish_tags
 from cluster.api.swarm.registries import api_error_for, registry_auth
-from cluster.images.image import ImageError, ImageNotFoundError, OnProgress, Progress
+from cluster.images.image import DiskFullError, ImageError, ImageNotFoundError, OnProgress, Progress
 from cluster.images.reference import Reference
 from cluster.images.staging import Staging
 from cluster.images.transfer import export
@@ -112,8 +112,8 @@ async def load_images(backend: StoreLocalAndRemote, request: web.Request) -> web
             if progress.status == "Extracting" and not query_flag(request, "quiet"):
                 report(layer_message("Loading layer", progress.layer))
 
-        async with _using(_create_staging(backend)) as staging:
-            images, layers = await stage_archive(staging, _body(request))
+        async with _using(await _create_staging(backend)) as staging:
+            images, layers = await stage_archive(staging, _body(request), backend.images.space)
             await _load(backend, staging, images, layers, on_progress)
         for image in images:
             for line in [f": {it.familiar()}" for it in image.names] or [f" ID: {image.id}"]:
@@ -197,8 +197,9 @@ async def start_upload(backend: StoreLocalAndRemote, request: web.Request) -> we
         UnavailableError: If the disk is nearly full, or there are too many transfers.
     """
     configs = (await _read(request, _Start)).configs
-    async with _using(_create_staging(backend), is_last=False) as staging:
-        ids = [await asyncio.to_thread(staging.put, config) for config in configs]
+    space = backend.images.space
+    async with _using(await _create_staging(backend), is_last=False) as staging:
+        ids = [await space.retrying_in_thread(staging.put, config) for config in configs]
         layers = await asyncio.to_thread(stage_stored_layers, backend.images, staging, ids)
     return json_response({"ID": staging.id, "Layers": layers}, 201)
 
@@ -214,9 +215,10 @@ async def put_blob(backend: StoreLocalAndRemote, request: web.Request) -> web.Re
         InvalidArgumentError: If the body is too large or has another digest.
         UnavailableError: If the disk is nearly full.
     """
+    space = backend.images.space
     async with _using(_find_upload(backend, request), is_last=False) as staging:
-        check_space(staging.directory, request.content_length or 0)
-        await staging.receive(request.match_info["digest"], _body(request))
+        await space.retrying_in_thread(check_space, staging.directory, request.content_length or 0)
+        await staging.receive(request.match_info["digest"], _body(request), space=space)
     return web.Response(status=201)
 
 
@@ -274,14 +276,20 @@ async def _load(
     ]
 
 
-def _create_staging(backend: StoreLocalAndRemote) -> Staging:
-    area = backend.images.staging
-    if area.count() >= TRANSFERS_MAX:
-        raise UnavailableError(
-            f"too many image transfers: the limit is {TRANSFERS_MAX} per node; try again later"
-        )
+async def _create_staging(backend: StoreLocalAndRemote) -> Staging:
+    store = backend.images
+
+    async def create() -> Staging:
+        if store.staging.count() >= TRANSFERS_MAX:
+            raise UnavailableError(
+                f"too many image transfers: the limit is {TRANSFERS_MAX} per node; try again later"
+            )
+        store.create_directories()
+        check_space(store.directory)
+        return store.staging.create()
+
     with _api_errors():
-        return area.create()
+        return await store.space.retrying(create)
 
 
 def _find_upload(backend: StoreLocalAndRemote, request: web.Request) -> Staging:
@@ -309,6 +317,8 @@ async def _using(staging: Staging, *, is_last: bool = True) -> AsyncGenerator[St
 def _api_errors() -> Generator[None]:
     try:
         yield
+    except DiskFullError as error:
+        raise api_error_for(error) from error
     except ImageError as error:
         raise InvalidArgumentError(str(error)) from error
     except OSError as error:

@@ -22,6 +22,7 @@ HEADLINE = KeyTree()
 """Marks a message of the form `TEXT` or `TEXT: ERROR`, whose `TEXT` quotes only listed fields."""
 SUMMARIES: Mapping[str, str] = {
     Reason.IMAGE: "image not available",
+    Reason.DISK_FULL: "no space for the image",
     Reason.BIND_SOURCE: "bind source path does not exist",
     Reason.TIME_ZONE_FILE: "bind source path does not exist",
     Reason.PORT: "port already in use",

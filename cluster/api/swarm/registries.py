@@ -20,6 +20,7 @@ from cluster.api.http.routes import RouteTable
 from cluster.api.local_images.pinning import find_local
 from cluster.images.image import (
     AccessDeniedError,
+    DiskFullError,
     ImageError,
     ImageNotFoundError,
     LoginRequiredError,
@@ -35,7 +36,9 @@ from cluster.model.errors import (
     UnavailableError,
     UnimplementedError,
 )
+from cluster.model.problems import REMEDIES
 from cluster.model.service import Platform
+from cluster.model.task import Reason
 
 _AUTH_HEADER = "X-Registry-Auth"
 
@@ -151,6 +154,8 @@ def api_error_for(failure: ImageError) -> ClusterError:
             return ForbiddenError(str(failure))
         case ImageNotFoundError():
             return NotFoundError(str(failure))
+        case DiskFullError():
+            return UnavailableError(f"{failure}. {REMEDIES[Reason.DISK_FULL]}")
         case _:
             return UnavailableError(str(failure))
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Sequence
+from functools import partial
 from typing import Protocol
 
 from cluster.aio.task_group import TaskGroup, ungrouped
@@ -95,20 +96,27 @@ class PeerFetcher:
         Raises:
             ImageError: If no node provides the image, or it cannot be stored.
         """
-        store, name = self._store, reference.pinned
+        name = reference.pinned
+        attempt = partial(self._fetch, name, on_progress, is_local=is_local, is_repair=is_repair)
         try:
-            store.create_directories()
-            async with locked(store.directory / "pulls" / f"{name.digest}.lock"):
-                if not is_repair and (found := store.find(str(name))):
-                    return found  # another task has fetched it
-                async with self._fetches, store.staging.temporary() as staging:
-                    blobs = _ImageDownload(store, staging, self._peers, name.digest, on_progress)
-                    manifest = await blobs.stage_image(self._architecture, is_repair=is_repair)
-                    if blobs.has_received or not (store.local(name) and store.find(str(name))):
-                        image = NewImage(manifest, (name,), is_local)
-                        await add_images(store, staging, [image], on_progress)
+            return await self._store.space.retrying(attempt)
         except OSError as error:
             raise ImageError(f"failed to store image {name.familiar()}: {error}") from error
+
+    async def _fetch(
+        self, name: Reference, on_progress: OnProgress, *, is_local: bool, is_repair: bool
+    ) -> Image:
+        store = self._store
+        store.create_directories()
+        async with locked(store.directory / "pulls" / f"{name.digest}.lock"):
+            if not is_repair and (found := store.find(str(name))):
+                return found  # another task has fetched it
+            async with self._fetches, store.staging.temporary() as staging:
+                blobs = _ImageDownload(store, staging, self._peers, name.digest, on_progress)
+                manifest = await blobs.stage_image(self._architecture, is_repair=is_repair)
+                if blobs.has_received or not (store.local(name) and store.find(str(name))):
+                    image = NewImage(manifest, (name,), is_local)
+                    await add_images(store, staging, [image], on_progress)
         if blobs.has_received:
             logger.info(
                 "image fetched from other nodes: image=%s received_bytes=%d",

@@ -16,6 +16,7 @@ from pathlib import Path
 from cluster.aio.task_group import TaskGroup
 from cluster.images.image import (
     AccessDeniedError,
+    DiskFullError,
     Image,
     ImageError,
     LoginRequiredError,
@@ -82,6 +83,8 @@ class ClusterImages:
         try:
             found = self._store.find(str(name))
             return found or await self._fetcher.fetch(name, on_progress, is_local=True)
+        except DiskFullError:
+            raise
         except ImageError as error:
             raise ImageError(
                 f"failed to fetch image {name.tagged.familiar()}, which is in no registry: "
@@ -134,5 +137,6 @@ async def _outcome(work: Awaitable[Image]) -> _Outcome:
 
 
 def _is_final(task: asyncio.Task[_Outcome]) -> bool:
-    """Return whether a task has produced the image, or an error that forbids other attempts."""
-    return task.done() and isinstance(task.result(), Image | LoginRequiredError | AccessDeniedError)
+    """Return whether a task has produced the image, or an error that rules out other sources."""
+    final = Image | LoginRequiredError | AccessDeniedError | DiskFullError
+    return task.done() and isinstance(task.result(), final)

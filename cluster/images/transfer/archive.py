@@ -17,11 +17,13 @@ import re
 import signal
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import AsyncIterable, Sequence
+from functools import partial
 
 import msgspec
 
 from cluster.aio.process_output import read_output
 from cluster.images import sandbox, skopeo
+from cluster.images.error_messages import check_disk_full
 from cluster.images.image import ImageError
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
@@ -29,6 +31,7 @@ from cluster.images.manifest import (
     read_manifest_untrusted,
 )
 from cluster.images.reference import Reference
+from cluster.images.space import DiskSpace
 from cluster.images.staging import Staging, open_output
 from cluster.images.transfer import extractor, tar_file
 from cluster.images.transfer.layout import (
@@ -42,7 +45,7 @@ from cluster.images.transfer.layout import (
 from cluster.images.transfer.load import StagedImage, own_architecture
 from cluster.linux.confinement import ERROR_CHARS_MAX, helper_command
 from cluster.linux.file_tree import remove_tree
-from cluster.linux.free_space import check_space
+from cluster.linux.free_space import check_helper_status, check_space
 
 WATCH_S = 0.1
 """Interval at which the free disk space is checked while a helper runs."""
@@ -68,19 +71,22 @@ class _Tags(msgspec.Struct, rename="pascal"):
 
 
 async def stage_archive(
-    staging: Staging, chunks: AsyncIterable[bytes]
+    staging: Staging, chunks: AsyncIterable[bytes], space: DiskSpace
 ) -> tuple[list[StagedImage], dict[str, str]]:
     """Stage an untrusted archive, and return the arguments `images` and `layers` for `load`.
 
+    Args:
+        space: Retries the steps that run out of disk space.
+
     Raises:
         ImageError: If the archive is invalid or exceeds a limit, or skopeo is not installed.
-        OSError: If the disk is nearly full.
+        DiskFullError: If it does not fit on the disk.
     """
     program = skopeo.find_program()
     with staging.writer() as writer:
         async for chunk in chunks:
-            await asyncio.to_thread(writer.write, chunk)
-    reader = _Reader(staging, program, tar_file.expanded_bytes_max(writer.size_bytes))
+            await space.retrying_in_thread(writer.write, chunk)
+    reader = _Reader(staging, space, program, tar_file.expanded_bytes_max(writer.size_bytes))
     try:
         async with asyncio.timeout(sandbox.TIMEOUT_S):
             await reader.read(writer.digest)
@@ -97,8 +103,11 @@ async def stage_archive(
 class _Reader:
     """Copies the images of one archive into a staging directory."""
 
-    def __init__(self, staging: Staging, program: str, size_bytes_max: int) -> None:
+    def __init__(
+        self, staging: Staging, space: DiskSpace, program: str, size_bytes_max: int
+    ) -> None:
         self._staging = staging
+        self._space = space
         self._program = program
         self._size_bytes_max = size_bytes_max
         self._in, self._out = staging.directory / "in", staging.directory / "out"
@@ -109,19 +118,26 @@ class _Reader:
 
     async def read(self, received: str) -> None:
         """Stage all images of the staged archive with the digest `received`, and delete it."""
-        self._in.mkdir()
+        await self._space.retrying_in_thread(self._in.mkdir)
         archive = self._staging.path(received).rename(self._in / extractor.ARCHIVE)
         archive.chmod(0o644)
         with archive.open("rb") as file:
             is_zstd = file.read(len(ZSTD_MAGIC)) == ZSTD_MAGIC  # which Python cannot decompress
-        extract = helper_command(extractor.__name__, str(self._in), str(self._size_bytes_max))
-        if is_zstd or (await self._run(extract)).strip() == extractor.DOCKER.encode():
+        if is_zstd or await self._space.retrying(self._extract) == extractor.DOCKER.encode():
             await self._read_docker_archive()
         else:
             await asyncio.to_thread(archive.unlink)
             await self._read_layout()
         for directory in (self._in, self._out):
             await asyncio.to_thread(remove_tree, directory)
+
+    async def _extract(self) -> bytes:
+        """Run the extractor, and return the archive's format."""
+        for path in tuple(self._in.iterdir()):
+            if path.name != extractor.ARCHIVE:  # left by an attempt that ran out of space
+                await asyncio.to_thread(remove_tree, path)
+        command = helper_command(extractor.__name__, str(self._in), str(self._size_bytes_max))
+        return (await self._run(command)).strip()
 
     async def _read_docker_archive(self) -> None:
         listed = await self._skopeo("list-tags", _DOCKER_ARCHIVE)
@@ -172,9 +188,14 @@ class _Reader:
 
     async def _stage(self, digest: str, size_bytes_max: int) -> None:
         name = f"image/{self._staging.path(digest).name}"
-        await self._staging.adopt(digest, self._out, name, size_bytes_max)
+        await self._space.retrying(
+            partial(self._staging.adopt, digest, self._out, name, size_bytes_max)
+        )
 
     async def _skopeo(self, *arguments: str) -> bytes:
+        return await self._space.retrying(partial(self._run_skopeo, arguments))
+
+    async def _run_skopeo(self, arguments: Sequence[str]) -> bytes:
         await asyncio.to_thread(remove_tree, self._out)
         self._out.mkdir()
         access = sandbox.Access({".": str(self._in)}, str(self._out), False, self._size_bytes_max)
@@ -197,7 +218,10 @@ class _Reader:
                     os.killpg(process.pid, signal.SIGKILL)
             (output, error), code = await ended  # the pipes close with the sandbox's last process
         if code != 0:
-            raise ImageError(_explain(error.decode(errors="replace")))
+            message = error.decode(errors="replace")
+            check_helper_status(code, message.strip())
+            check_disk_full(message)
+            raise ImageError(_explain(message))
         return output
 
 

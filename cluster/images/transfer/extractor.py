@@ -19,7 +19,7 @@ import tarfile
 from cluster.images.transfer import tar_file
 from cluster.linux.allowed_calls import file_filter
 from cluster.linux.confinement import confine, image_root
-from cluster.linux.free_space import check_space
+from cluster.linux.free_space import check_space, exiting_if_disk_full
 
 ARCHIVE = "archive"
 DOCKER, OCI = "docker", "oci"
@@ -36,7 +36,8 @@ def main(directory: str, size_bytes_max: str) -> None:
     os.umask(0o022)
     confine(image_root(directory), 0, seccomp=file_filter())
     try:
-        print(_prepare(int(size_bytes_max)))  # noqa: T201
+        with exiting_if_disk_full():
+            print(_prepare(int(size_bytes_max)))  # noqa: T201
     except tar_file.ArchiveError as error:
         sys.exit(f"invalid image archive: {error}")
     except OSError as error:

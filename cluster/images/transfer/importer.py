@@ -21,6 +21,7 @@ from cluster.images.reference import UNNAMED, Reference
 from cluster.images.staging import Staging
 from cluster.images.store import LOCK, ImageStore
 from cluster.linux import syscalls
+from cluster.linux.free_space import is_disk_full
 from cluster.model.local_image import taken_message
 
 
@@ -58,8 +59,9 @@ async def add_images(
         For each image, a catalog entry that names it by digest.
 
     Raises:
-        ImageError: If an image is incomplete or invalid, does not fit on the disk, or has an
-            unconfirmed name that belongs to another image.
+        ImageError: If an image is incomplete or invalid, or has an unconfirmed name that belongs to
+            another image.
+        OSError: If an image does not fit on the disk. The call can be repeated.
     """
     try:
         store.create_directories()
@@ -78,7 +80,7 @@ async def add_images(
     except BaseException as error:
         with contextlib.suppress(OSError):  # the next collection tries again
             await asyncio.to_thread(GarbageCollector(store).sweep)
-        if isinstance(error, OSError):
+        if isinstance(error, OSError) and not is_disk_full(error):
             raise ImageError(f"failed to store image: {error.strerror or error}") from error
         raise
     return [names[0] for names in entries]

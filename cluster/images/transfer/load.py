@@ -7,11 +7,11 @@ stored keeps its manifest, and therefore its digest: loading it again restarts n
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 
@@ -95,7 +95,7 @@ async def load(
 
     Raises:
         ImageError: If an image is incomplete, invalid or for another platform.
-        OSError: If the disk is nearly full.
+        DiskFullError: If they do not fit on the disk.
     """
 
     def prepare() -> list[NewImage]:
@@ -112,7 +112,8 @@ async def load(
             for image in images
         ]
 
-    return await add_images(store, staging, await asyncio.to_thread(prepare), on_progress)
+    prepared = await store.space.retrying_in_thread(prepare)
+    return await store.space.retrying(partial(add_images, store, staging, prepared, on_progress))
 
 
 def oci_manifest(staging: Staging, config: str, layers: Sequence[str]) -> bytes:

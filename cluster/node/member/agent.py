@@ -44,7 +44,7 @@ from cluster.model.errors import UnavailableError
 from cluster.model.faults import RETAINED_VOLUMES, Fault, FaultBoard, FaultKind, FaultTimer
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import Condition, NodeDescription, go_architecture
-from cluster.model.task import Task
+from cluster.model.task import Task, status_for_level
 from cluster.node.member.addresses import gossip_host
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
 from cluster.node.member.description import Describer
@@ -218,7 +218,9 @@ class Agent:
             gossip=self.peer,
             apply_names=self._apply_names,
             apply_routes=self._proxy.apply,
-            report=lambda task, status: self.client.report({task: status}),
+            report=lambda task, status: self.client.report(
+                {task: status_for_level(status, self.info.level)}
+            ),
             wait_until_committed=self.client.wait_until_committed,
             state_directory=state_directory,
             boot_id=boot_id(config.run_root),

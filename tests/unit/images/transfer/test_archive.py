@@ -23,7 +23,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.images import sandbox
-from cluster.images.image import ImageError
+from cluster.images.image import DiskFullError, ImageError
 from cluster.images.manifest import IMAGE_TYPE, MANIFEST_BYTES_MAX
 from cluster.images.store import ImageStore
 from cluster.images.transfer import archive as reader
@@ -55,8 +55,9 @@ async def once(content: bytes) -> AsyncIterator[bytes]:
 def images_of(content: bytes) -> dict[str, list[str]]:
     """Stage an archive, and return the names of its images by ID."""
     with tempfile.TemporaryDirectory() as directory:
-        staging = ImageStore(Path(directory)).staging.create()
-        images, _ = asyncio.run(reader.stage_archive(staging, once(content)))
+        store = ImageStore(Path(directory))
+        staging = store.staging.create()
+        images, _ = asyncio.run(reader.stage_archive(staging, once(content), store.space))
     return {image.id: [it.familiar() for it in image.names] for image in images}
 
 
@@ -187,7 +188,7 @@ def test_helper_is_stopped_when_time_or_disk_runs_out(monkeypatch: pytest.Monkey
         images_of(zstd(archive(DOCKER)))
     monkeypatch.undo()
     monkeypatch.setattr(reader, "check_space", full)
-    with pytest.raises(OSError, match="no space left"):
+    with pytest.raises(DiskFullError, match="no space left"):
         images_of(zstd(archive(DOCKER)))
 
 
