@@ -74,13 +74,16 @@ class Config:
     """One line per path rule: `SITE_KEY/PREFIX/ SERVICE|STRIPPED|REDIRECT|HSTS`."""
 
 
-def render(sites: Sequence[Site], threads: int = 1, description: str = _NONE) -> Config:
+def render(
+    sites: Sequence[Site], threads: int = 1, description: str = _NONE, rotation: int = 0
+) -> Config:
     """Return the configuration that serves `sites`.
 
     Args:
         sites: Sites with distinct hostnames.
         threads: Number of threads that HAProxy runs.
         description: A digest that the process reports in `show info`.
+        rotation: Offset of the replica at which each round robin starts.
     """
     rules: defaultdict[str, list[PathRule]] = defaultdict(list)
     for rule in (rule for site in sites for rule in site.rules):
@@ -90,7 +93,10 @@ def render(sites: Sequence[Site], threads: int = 1, description: str = _NONE) ->
         _DEFAULTS,
         _FRONTEND + (_SET_HSTS if any(site.hsts for site in sites) else ""),
         _SUCCESSORS,
-        *("\n  ".join(_backend(it, rules[it.service])) + "\n" for it in upstreams_of(sites)),
+        *(
+            "\n  ".join(_backend(it, rules[it.service], rotation)) + "\n"
+            for it in upstreams_of(sites)
+        ),
     ]
     entries = dict(entry for site in sites for entry in _map_entries(site))
     # In reverse order, a prefix follows the longer ones that it covers.
@@ -279,7 +285,7 @@ backend open_requests
 """
 
 
-def _backend(upstream: Upstream, rules: Sequence[PathRule]) -> Iterator[str]:
+def _backend(upstream: Upstream, rules: Sequence[PathRule], rotation: int) -> Iterator[str]:
     yield f"backend {backend_name(upstream.service)}"
     yield "balance roundrobin"
     yield "source 0.0.0.0 usesrc clientip"
@@ -310,7 +316,8 @@ def _backend(upstream: Upstream, rules: Sequence[PathRule]) -> Iterator[str]:
         yield f"compression type {COMPRESSED_TYPES}"
     backends = sorted(set(upstream.backends))
     yield from _affinity(upstream, backends)
-    for backend in backends:
+    first = rotation % len(backends) if backends else 0
+    for backend in (*backends[first:], *backends[:first]):
         yield f"server {server_name(backend)} {server_arguments(upstream, backend)}"
 
 

@@ -12,6 +12,7 @@ import contextlib
 import logging
 import operator
 import os
+import secrets
 import socket
 import time
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
@@ -275,9 +276,9 @@ class HaproxyController(SidecarController):
         accepting = [it for it in list_generations(self._directory) if it.is_accepting()]
         self._current = previous = accepting[-1] if accepting else None
         if previous is None or not self._update(previous, digest, program, upstreams):
-            start = partial(
-                start_generation, self._directory, program, render(sites, threads, digest), channel
-            )
+            # Every reload, on every node, would otherwise start with the same replica.
+            config = render(sites, threads, digest, rotation=secrets.randbits(32))
+            start = partial(start_generation, self._directory, program, config, channel)
             self._reload(start, previous, upstreams)
         for generation in accepting:
             if generation != self._current:

@@ -62,7 +62,9 @@ class _Flow:
 class UdpRelay:
     """Relays all published UDP ports of a node."""
 
-    def __init__(self, flows_max: int) -> None:
+    def __init__(self, flows_max: int, rotation: int) -> None:
+        """Initialize a relay without ports. Each new `Target` gets `rotation`."""
+        self._rotation = rotation
         self._epoll, self._flows_max = select.epoll(), flows_max
         self.transparency: TproxyConfig | None = None
         """Selects the clients whose source address is preserved, or None for no clients."""
@@ -98,7 +100,8 @@ class UdpRelay:
         stricter: set[int] = set()
         for port in ports:
             (route,) = port.routes
-            target = self._targets[port.port] = self._targets.get(port.port) or Target(route)
+            target = self._targets.get(port.port) or Target(route, self._rotation)
+            self._targets[port.port] = target
             if route is not target.route and not route.access.covers(target.route.access):
                 stricter.add(port.port)
             target.route = route

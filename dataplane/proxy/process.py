@@ -7,6 +7,7 @@ its ports once its control socket is deleted. Credentials are never written to d
 from __future__ import annotations
 
 import gc
+import secrets
 import select
 import socket
 import ssl
@@ -51,7 +52,7 @@ def run(listening: socket.socket, arguments: Sequence[str]) -> None:
     """
     version, *link = arguments
     prepare_process(FILE_BYTES_MAX)
-    proxy = Proxy(is_worker=bool(link))
+    proxy = Proxy(is_worker=bool(link), rotation=secrets.randbits(32))
     role = Member(proxy, socket.socket(fileno=int(link[0]))) if link else Pool(proxy)
     process = ProxyProcess(listening, proxy, role, version)
     ssl.cert_time_to_seconds("Jan 1 00:00:00 2000 GMT")  # imports modules on first use

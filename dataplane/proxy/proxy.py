@@ -50,12 +50,15 @@ _OPTIONS = (
 class Proxy:
     """Serves the proxied TCP and UDP ports of a node on one thread."""
 
-    def __init__(self, *, is_worker: bool = False) -> None:
+    def __init__(self, *, is_worker: bool = False, rotation: int = 0) -> None:
         """Initialize a proxy without ports.
 
         Args:
             is_worker: Serve TCP ports without their listening sockets. Clients arrive by `adopt`.
+            rotation: The offset at which each route's round robin starts. It should be random, so
+                that the processes of all nodes do not start with the same replica.
         """
+        self._rotation = rotation
         self._is_worker = is_worker
         self.dispatch: Callable[[socket.socket, int], None] = self.adopt
         """Takes each accepted connection, with its port. It may pass it to another process."""
@@ -72,7 +75,7 @@ class Proxy:
         self._acceptor = Acceptor(
             self._connections, self._contexts, self._connector, self._relay, self._scheduler
         )
-        self._datagrams = UdpRelay(self._flows_max)
+        self._datagrams = UdpRelay(self._flows_max, rotation)
         self._connections.epoll.register(self._datagrams.fileno(), IN)
         self._listeners: dict[int, socket.socket] = {}
         self._tables: dict[int, RouteTable] = {}
@@ -167,7 +170,9 @@ class Proxy:
                 listener.close()
         if self._is_worker:
             served = kept | {it.port for it in ports if it.is_listening and not it.port & UDP}
-            self._tables = {port: self._tables.get(port) or RouteTable() for port in served}
+            self._tables = {
+                port: self._tables.get(port) or RouteTable(self._rotation) for port in served
+            }
         for port, table in self._tables.items():
             if port in desired and table.applied is not desired[port]:
                 table.apply(desired[port])
@@ -374,7 +379,7 @@ class Proxy:
         listener.setblocking(False)
         for level, option, value in _OPTIONS:
             listener.setsockopt(level, option, value)
-        self._listeners[port], self._tables[port] = listener, RouteTable()
+        self._listeners[port], self._tables[port] = listener, RouteTable(self._rotation)
         self._ports[listener.fileno()] = port
         self._connections.epoll.register(listener.fileno(), IN)
 

@@ -37,10 +37,12 @@ class Target:
         "traffic",
     )
 
-    def __init__(self, route: ProxyRoute) -> None:
+    def __init__(self, route: ProxyRoute, rotation: int = 0) -> None:
+        """Initialize the state. `rotation` is the offset at which the round robin starts."""
         self.route = route
         """The current route. A replacement takes effect for the next connection."""
-        self._cursor = 0
+        self._cursor = rotation
+        """It never wraps, or a time with one replica would put all processes in step."""
         self._ejected: dict[ProxyBackend, float] = {}
         """Monotonic time at which each failed replica's ejection ends."""
         self.connections = 0
@@ -82,8 +84,9 @@ class Target:
         if self.route.balancing.is_sticky:
             bucket = bucket_of(ip_address(client))
             return tuple(sorted(usable, key=lambda it: score(bucket, it.address))[:TRIES_MAX])
-        self._cursor = (self._cursor + 1) % len(usable)
-        return (usable[self._cursor :] + usable[: self._cursor])[:TRIES_MAX]
+        self._cursor += 1
+        first = self._cursor % len(usable)
+        return (usable[first:] + usable[:first])[:TRIES_MAX]
 
     def eject(self, backend: ProxyBackend, now: float) -> None:
         """Exclude a failed replica for `EJECTED_S`, starting at `now` (monotonic seconds)."""
@@ -94,6 +97,7 @@ class RouteTable:
     """The routes of one TCP port, indexed by hostname."""
 
     __slots__ = (
+        "_rotation",
         "_targets",
         "applied",
         "balancers",
@@ -104,7 +108,9 @@ class RouteTable:
         "unrouted",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, rotation: int = 0) -> None:
+        """Initialize a table without routes. Each new `Target` gets `rotation`."""
+        self._rotation = rotation
         self.port = 0
         """The `ProxyPort.port` that the routes belong to."""
         self.applied: ProxyPort | None = None
@@ -131,7 +137,9 @@ class RouteTable:
         self._targets = {}
         for route in routes:
             target = known.get(route.name)
-            self._targets[route.name] = Target(route) if target is None else target.updated(route)
+            self._targets[route.name] = (
+                Target(route, self._rotation) if target is None else target.updated(route)
+            )
         self.has_redirects = any(route.mode is ProtocolMode.REDIRECT for route in routes)
         targets = self._targets.values()
         self.plain = next((it for it in targets if it.route.mode is ProtocolMode.PLAIN), None)

@@ -268,6 +268,18 @@ async def test_failed_replicas_are_skipped_and_reported(
     assert "destination_unavailable" in (await node.http1()).head
 
 
+async def test_reloads_do_not_all_start_at_the_same_replica(
+    node: Node, replicas: tuple[ProxyBackend, ...]
+) -> None:
+    firsts: set[str] = set()
+    for number in range(20):  # all agree by chance with a probability of 1e-9
+        await node.apply(site_of(Upstream(f"web{number}", replicas)))
+        firsts.add((await node.http1()).body.split()[0])
+        if len(firsts) > 1:
+            break
+    assert len(firsts) > 1
+
+
 async def test_rate_limit_applies_per_client_and_survives_a_reload(
     node: Node, replicas: tuple[ProxyBackend, ...]
 ) -> None:

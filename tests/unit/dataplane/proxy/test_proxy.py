@@ -69,6 +69,18 @@ async def test_replicas_are_balanced_and_see_client_address(site: Site) -> None:
     assert (counted.connections, counted.requests, counted.failures) == (7, 9, {})
 
 
+async def test_processes_do_not_all_start_at_the_same_replica(tmp_path: Path) -> None:
+    firsts: set[bytes] = set()
+    async with replica(answering("one")) as one, replica(answering("two")) as two:
+        for _ in range(30):  # all agree by chance with a probability of 2e-9
+            async with running_site(tmp_path) as site:
+                site.apply(web(one, two), credentials=(APP,))
+                firsts.add((await ask(await site.connect())).split()[0])
+            if len(firsts) > 1:
+                break
+    assert len(firsts) > 1
+
+
 async def test_proxy_keeps_serving_after_daemon_disconnects(site: Site, tmp_path: Path) -> None:
     async with replica(answering("one")) as one:
         site.apply(web(one), credentials=(APP,))

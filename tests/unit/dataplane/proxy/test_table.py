@@ -38,6 +38,20 @@ def test_replicas_are_selected_round_robin() -> None:
     assert len(set(target.candidates(0.0))) == TRIES_MAX
 
 
+def test_processes_keep_their_rotations_after_a_time_with_one_replica() -> None:
+    firsts: set[ProxyBackend] = set()
+    for rotation in range(3):
+        table = RouteTable(rotation)
+        for count in (1, 3):
+            table.apply(ProxyPort(443, (route(backends=REPLICAS[:count]),)))
+            target = table.find("")
+            assert target is not None
+            first = target.candidates(0.0)[0]
+            if count == 3:
+                firsts.add(first)
+    assert firsts == set(REPLICAS[:3])
+
+
 def test_failed_replica_is_ejected_temporarily() -> None:
     target = Target(route(backends=REPLICAS[:3]))
     target.eject(REPLICAS[1], now=0.0)
