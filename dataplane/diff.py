@@ -201,6 +201,8 @@ class SetServices:
     after: tuple[VirtualService, ...]
     is_new: bool
     """Whether the sandbox has just been created, so that it has no UDP flows to flush."""
+    cohort: str = ""
+    """See `Sandbox.cohort`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -502,7 +504,8 @@ def _services(found: NodeState, desired: NodeState) -> list[Operation]:
         current = found.sandboxes.get(name)
         before = None if current is None else current.services
         if sandbox.services is not None and before != sandbox.services:
-            made.append(SetServices(name, before, sandbox.services, is_new=current is None))
+            is_new = current is None
+            made.append(SetServices(name, before, sandbox.services, is_new, sandbox.cohort))
     return made
 
 

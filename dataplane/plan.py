@@ -9,7 +9,7 @@ Invariant: a plan is complete. Anything that it does not list must not exist on 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from ipaddress import IPv4Network, IPv6Network
 
@@ -290,6 +290,8 @@ class Sandbox:
     """Whether a user namespace of its own owns the sandbox. This cannot change later."""
     is_writable: bool = False
     """Whether the task can change the sandbox's devices and rules. This cannot change later."""
+    cohort: str = field(default="", compare=False)
+    """A value shared by tasks that run the same program, and so connect to the same services."""
     own_names: frozenset[tuple[str, Address]] = frozenset()
     """The DNS names that the task resolves to itself, each with its address in that network."""
 

@@ -161,6 +161,8 @@ class SandboxState:
     is_writable: bool = field(default=False, compare=False)
     """See `Sandbox.is_writable`. It is not read from the kernel either."""
     egress: EgressState | None = None
+    cohort: str = field(default="", compare=False)
+    """See `Sandbox.cohort`. It is not read from the kernel."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -510,6 +512,7 @@ def _sandbox(sandbox: Sandbox, networks: Mapping[str, Network], base: Base) -> S
         sandbox.has_user_namespace,
         sandbox.is_writable,
         _egress(sandbox),
+        sandbox.cohort,
     )
 
 

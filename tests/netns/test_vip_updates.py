@@ -75,7 +75,8 @@ def test_incremental_table_equals_table_from_scratch(
         before = vip_rules.emptied(vip_rules.render(history[0]))
         nft.run(vip_rules.full(before, 0))
         for after in map(vip_rules.render, history):
-            transact(vip_messages.delta(before, after, 1))
+            firsts = {it.key: 1 for it in vip_rules.written(before, after)}
+            transact(vip_messages.delta(before, vip_rules.starting_at(after, firsts)))
             before = after
         incremental = listing(place)
         nft.run(vip_rules.full(before, 1))
@@ -94,7 +95,7 @@ def test_rejected_transaction_is_an_error(tmp_path: Path) -> None:
     try:
         netns.run_in_namespace(place, lambda: LibraryNft().run(vip_rules.full(after, 0)))
         with pytest.raises(OSError, match="No such file"):  # only its first requests fail
-            netns.run_in_namespace(place, lambda: transact(vip_messages.delta(before, after, 0)))
+            netns.run_in_namespace(place, lambda: transact(vip_messages.delta(before, after)))
     finally:
         netns.delete_namespace(place)
 

@@ -515,6 +515,7 @@ def _sandbox(
         is_ipv6_disabled=not can_use_ipv6(task),
         has_user_namespace=needs_user_namespace(task.spec.options),
         is_writable=NET_ADMIN in granted_capabilities(task.spec.options),
+        cohort=f"{task.service}/{task.spec_version}",
     )
 
 

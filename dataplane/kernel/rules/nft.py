@@ -20,8 +20,8 @@ A packet that traverses a rule while the rule is being replaced can find its ano
 (seen on Linux 6.18). Each load-balancing rule is therefore followed by a fallback rule without a
 map. All other lookups use named maps, in which a change touches only the elements that differ.
 
-`numgen` restarts at zero whenever its rule is rewritten, so each rewrite starts at a different
-backend (`rotation`). Otherwise, a frequently changing service would favor its first backends.
+`numgen` restarts at zero whenever its rule is rewritten, so the caller varies the first backend
+(`rotation`). Otherwise, all nodes and sandboxes would favor the same one after each change.
 
 Source: nft(8). The syntax is limited to that of nft 1.0.6, which needs a newline before each
 closing brace.

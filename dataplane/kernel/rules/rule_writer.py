@@ -3,9 +3,10 @@
 Incremental updates and new tables are written in transactions of bounded size. If an update is
 rejected (for example, because another program flushed the table), or an existing table's contents
 are unknown, the table is replaced in a single transaction, so that it is never without rules.
-Sandboxes on the same networks share their transactions. VIPs are added and changed through netlink
-(`vip_messages`), except in writable sandboxes: a task's rules can make the kernel validate a
-transaction for any length of time, and only the helper of `confined_nft` can be killed.
+Sandboxes with the same networks and `first_backends` share their transactions. VIPs are added and
+changed through netlink (`vip_messages`), except in writable sandboxes: a task's rules can make the
+kernel validate a transaction for any length of time, and only the helper of `confined_nft` can be
+killed.
 """
 
 from __future__ import annotations
@@ -13,10 +14,11 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from random import SystemRandom
 
 from dataplane.diff import SetRules, SetServices
 from dataplane.kernel.names import FLOW_TABLE, TABLE, sandbox_path
@@ -26,8 +28,9 @@ from dataplane.kernel.netns import channels_in, run_in_each
 from dataplane.kernel.rules import flow_rules, ingress_rules, vip_messages, vip_rules
 from dataplane.kernel.rules.confined_nft import ConfinedNft
 from dataplane.kernel.rules.family import IPV4, IPV6
+from dataplane.kernel.rules.first_backends import FirstBackends
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
-from dataplane.kernel.rules.nft import TARGETS_MAX, delete_table
+from dataplane.kernel.rules.nft import TARGETS_MAX, Target, delete_table
 from dataplane.kernel.rules.nftables import Nft, NftError, release_memory
 from dataplane.memo import Memo
 
@@ -53,6 +56,14 @@ class _TableUpdate:
     is_sandbox: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class _VipChange:
+    before: vip_rules.Rendered | None
+    after: vip_rules.Rendered
+    written: Sequence[Target]
+    """The VIPs whose round robin the change restarts."""
+
+
 class RuleWriter:
     """Writes nftables tables, and caches their rendered contents for incremental updates."""
 
@@ -60,7 +71,8 @@ class RuleWriter:
         self._directory = directory
         self._nft = nft
         self._kernel = kernel
-        self._rotation = 0
+        self._rng = SystemRandom()
+        self._first_backends = FirstBackends(self._rng)
         self._services: dict[str, vip_rules.Rendered] = {}
         """The tables that were last rendered for each sandbox."""
         self._rules: ingress_rules.Rendered | None = None
@@ -68,24 +80,27 @@ class RuleWriter:
 
     def set_services(self, operations: Sequence[SetServices]) -> dict[str, Exception]:
         """Update several sandboxes' VIP rules. Return the errors by sandbox ID."""
-        self._rotation += 1
-        rendered = {id(it.services): it for it in self._services.values()}
-        known: dict[tuple[int, int, bool, bool], _TableUpdate] = {}
-        todo: dict[Path, _TableUpdate] = {}
         names = {sandbox_path(self._directory, it.sandbox): it for it in operations}
-        # New sandboxes come last, to share what is rendered incrementally for the others.
-        for path, operation in sorted(names.items(), key=lambda it: it[1].before is None):
-            for services in (operation.before, operation.after):
-                if services is not None and id(services) not in rendered:
-                    previous = self._services.get(operation.sandbox)
-                    rendered[id(services)] = vip_rules.render(services, previous)
-            after = self._services[operation.sandbox] = rendered[id(operation.after)]
-            is_new, is_writable = operation.is_new, path in self._nft.writable
-            key = (id(operation.before), id(operation.after), is_new, is_writable)
+        changes = self._render(operations)
+        tables = {id(it): it for it in self._services.values()}
+        self._first_backends.keep([vip for it in tables.values() for vip in it.vips])
+        firsts = self._first_backends.select(
+            {sandbox: change.written for sandbox, change in changes.items()},
+            {it.sandbox: it.cohort for it in operations},
+        )
+        known: dict[Hashable, _TableUpdate] = {}
+        todo: dict[Path, _TableUpdate] = {}
+        for path, operation in names.items():
+            change = changes[operation.sandbox]
+            own_firsts = firsts[operation.sandbox]
+            is_writable = path in self._nft.writable
+            key = (id(change), tuple(own_firsts.values()), operation.is_new, is_writable)
             if key not in known:
-                before = rendered.get(id(operation.before))
                 known[key] = self._plan_update(
-                    before, after, is_new=is_new, is_writable=is_writable
+                    change.before,
+                    vip_rules.starting_at(change.after, own_firsts),
+                    is_new=operation.is_new,
+                    is_writable=is_writable,
                 )
             todo[path] = known[key]
         _send_differences(todo)
@@ -100,6 +115,7 @@ class RuleWriter:
         """Release the rendered tables of removed sandboxes."""
         for name in sandboxes:
             self._services.pop(name, None)
+            self._first_backends.forget_sandbox(name)
 
     def set_rules(self, operation: SetRules) -> None:
         """Update the node's firewall rules and the load balancing of its published ports.
@@ -107,9 +123,9 @@ class RuleWriter:
         Raises:
             NftError: If the new rules are rejected. The old rules stay in effect.
         """
-        self._rotation += 1
         after = ingress_rules.render(operation.after, self._kernel, self._memo)
-        before, rotation = self._rules, self._rotation
+        before = self._rules
+        rotation = self._random_rotation()
         difference: tuple[str, ...] = ()
         if operation.before is not None and operation.before.base == operation.after.base:
             if before is None or before.rules != operation.before:
@@ -126,6 +142,30 @@ class RuleWriter:
         self._write(update)
         if update.is_large:
             release_memory()
+
+    def _random_rotation(self) -> int:
+        """Return a rotation that is independent of earlier ones, and of those of other nodes."""
+        return self._rng.getrandbits(32)
+
+    def _render(self, operations: Sequence[SetServices]) -> dict[str, _VipChange]:
+        """Return each sandbox's change, by its ID. Equal changes are the same object."""
+        rendered = {id(it.services): it for it in self._services.values()}
+        known: dict[tuple[int, int], _VipChange] = {}
+        changes: dict[str, _VipChange] = {}
+        # New sandboxes come last, to share what is rendered incrementally for the others.
+        for operation in sorted(operations, key=lambda it: it.before is None):
+            for services in (operation.before, operation.after):
+                if services is not None and id(services) not in rendered:
+                    previous = self._services.get(operation.sandbox)
+                    rendered[id(services)] = vip_rules.render(services, previous)
+            before = rendered.get(id(operation.before))
+            after = rendered[id(operation.after)]
+            key = (id(before), id(after))
+            if key not in known:
+                known[key] = _VipChange(before, after, vip_rules.written(before, after))
+            changes[operation.sandbox] = known[key]
+            self._services[operation.sandbox] = after
+        return changes
 
     def _write(self, update: _TableUpdate) -> None:
         if update.difference or not _chains():
@@ -161,19 +201,20 @@ class RuleWriter:
         is_new: bool,
         is_writable: bool,
     ) -> _TableUpdate:
-        rotation, delta = self._rotation, vip_rules.delta if is_writable else vip_messages.delta
-        difference = () if before is None else delta(before, after, rotation)
+        delta = vip_rules.delta if is_writable else vip_messages.delta
+        difference = () if before is None else delta(before, after)
         full = partial(vip_rules.full, has_timeouts=self._kernel.has_timeouts)
         build: _Transactions = ()
         if not difference and is_writable and len(after.vips) <= TARGETS_MAX:
-            build = (full(after, rotation, is_new=is_new),)  # each takes a process
+            build = (full(after, 0, is_new=is_new),)  # each takes a process
         elif not difference:
             empty = vip_rules.emptied(after)
-            build = (full(empty, 0, is_new=is_new), *delta(empty, after, rotation))
+            build = (full(empty, 0, is_new=is_new), *delta(empty, after))
         return _TableUpdate(
             difference,
             build,
-            lambda: full(after, rotation),
+            # If a difference is rejected, the unchanged VIPs have no first backend selected.
+            lambda: full(after, self._random_rotation() if difference else 0),
             is_large=len(after.targets[IPV4]) >= _LARGE_TARGETS,
             has_ipv6=IPV6 in after.targets,
             is_sandbox=True,

@@ -2,7 +2,7 @@
 
 libnftables lists all chains and sets of a namespace before each change, so its cost grows with the
 table, and is paid in every sandbox. These transactions only write, and one encoding serves all
-sandboxes that have the same VIPs.
+sandboxes that have the same VIPs and first backends.
 
 Invariant: a transaction has the same effect as the text that `vip_rules` renders for it.
 
@@ -14,7 +14,7 @@ from __future__ import annotations
 import socket
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from functools import cache
+from functools import cache, lru_cache
 from itertools import count
 from typing import assert_never
 
@@ -55,15 +55,17 @@ _HOST_ORDER_KEYS = struct.pack("=BBI", 0, 4, 1)
 """A set's user data, without which `nft list` shows the keys in the wrong byte order."""
 _ELEMENTS_MAX = 1024
 """Limit on the elements in one message, because an attribute holds at most 64 KiB."""
+_CACHED_ENTRIES_MAX = 2048
+"""A large map is encoded once for each first backend, from the same keys and values."""
 
 
-def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[bytes, ...]:
+def delta(before: Rendered, after: Rendered) -> tuple[bytes, ...]:
     """Return the equivalent of `vip_rules.delta`, as arguments for `Channel.transact`."""
     if before.targets.keys() != after.targets.keys():
         return ()
     map_ids = count(1)
     changes = [
-        [it for step in change for it in _messages(family, *step, rotation, next(map_ids))]
+        [it for step in change for it in _messages(family, *step, next(map_ids))]
         for family, targets in after.targets.items()
         for change in nft.steps(before.targets[family], targets)
     ]
@@ -80,9 +82,7 @@ def _transaction(messages: Sequence[Message]) -> bytes:
     return b"".join((_BEGIN, *packed, last, _END))
 
 
-def _messages(
-    family: Family, step: nft.Step, target: nft.Target, rotation: int, map_id: int
-) -> Iterable[Message]:
+def _messages(family: Family, step: nft.Step, target: nft.Target, map_id: int) -> Iterable[Message]:
     key = _value(1, socket.inet_pton(family.number, target.key))
     match step:
         case nft.Step.REJECT | nft.Step.UNREJECT:
@@ -98,14 +98,14 @@ def _messages(
         case nft.Step.DELETE:
             return [_chain(family, _DELETE_CHAIN, target.chain)]
         case nft.Step.FILL:
-            return _fill(family, target, rotation, map_id)
+            return _fill(family, target, map_id)
         case _:
             assert_never(step)
 
 
-def _fill(family: Family, target: nft.Target, rotation: int, map_id: int) -> Iterator[Message]:
+def _fill(family: Family, target: nft.Target, map_id: int) -> Iterator[Message]:
     """Yield the messages that create a VIP's chain with the rules of `nft.Target.rules`."""
-    backends = [socket.inet_pton(family.number, it) for it in target.rotated(rotation)]
+    backends = [socket.inet_pton(family.number, it) for it in target.backends]
     chain = attribute_text(2, target.chain)
     dnat = _dnat(family.number)
     yield _chain(family, _NEW_CHAIN, target.chain)
@@ -133,10 +133,20 @@ def _backend_map(family: Family, backends: Sequence[bytes], map_id: int) -> Iter
         _be32(6, _ADDRESS_TYPES[family.version]) + _be32(7, len(backends[0])),
         nested(9, _be32(1, len(backends))),  # the size, by which the kernel selects a fixed hash
     )
-    entries = [_value(1, struct.pack("=I", n)) + _value(2, it) for n, it in enumerate(backends)]
+    entries = [_entry_key(n) + _entry_value(it) for n, it in enumerate(backends)]
     for at in range(0, len(entries), _ELEMENTS_MAX):
         part = entries[at : at + _ELEMENTS_MAX]
         yield _elements(family, _NEW_ELEMENTS, _ANONYMOUS, part, _be32(4, map_id))
+
+
+@lru_cache(maxsize=_CACHED_ENTRIES_MAX)
+def _entry_key(number: int) -> bytes:
+    return _value(1, struct.pack("=I", number))
+
+
+@lru_cache(maxsize=_CACHED_ENTRIES_MAX)
+def _entry_value(backend: bytes) -> bytes:
+    return _value(2, backend)
 
 
 def _elements(

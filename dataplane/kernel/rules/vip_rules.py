@@ -15,7 +15,7 @@ queries to the resolver's port, as in Docker. Every sandbox thus has a table, ev
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from dataplane.kernel.names import (
     GUEST_DEVICE,
@@ -113,11 +113,40 @@ def render(services: tuple[VirtualService, ...], previous: Rendered | None = Non
     """
     known, results = (previous.services, previous.vips) if previous else ((), ())
     vips = remap(_target, services, known, results)
+    targets = _by_family(vips)
+    example = _tables(dict.fromkeys(targets, (nft.EXAMPLE,)), (), 0, has_timeouts=True)
+    return Rendered(services, vips, targets, nft.digest(example, [it.description for it in vips]))
+
+
+def _by_family(vips: Sequence[nft.Target]) -> dict[Family, tuple[nft.Target, ...]]:
     targets = {IPV4: tuple([it for it in vips if ":" not in it.key])}
     if ipv6 := tuple([it for it in vips if ":" in it.key]):
         targets[IPV6] = ipv6
-    example = _tables(dict.fromkeys(targets, (nft.EXAMPLE,)), (), 0, has_timeouts=True)
-    return Rendered(services, vips, targets, nft.digest(example, [it.description for it in vips]))
+    return targets
+
+
+def written(before: Rendered | None, after: Rendered) -> Sequence[nft.Target]:
+    """Return the VIPs whose rules an update writes. `before` is None if the table is unknown."""
+    if before is None or before.targets.keys() != after.targets.keys():
+        return after.vips
+    changes = nft.steps(before.vips, after.vips)
+    return [target for change in changes for step, target in change if step is nft.Step.FILL]
+
+
+def starting_at(rendered: Rendered, firsts: Mapping[str, int]) -> Rendered:
+    """Return the same tables, in which some round robins start at another backend.
+
+    Args:
+        rendered: The tables. Their digest stays the same.
+        firsts: The index of the first backend, by VIP.
+    """
+    if not any(firsts.values()):
+        return rendered
+    vips = [
+        replace(it, backends=it.rotated(firsts[it.key])) if it.key in firsts else it
+        for it in rendered.vips
+    ]
+    return replace(rendered, vips=tuple(vips), targets=_by_family(vips))
 
 
 def emptied(rendered: Rendered) -> Rendered:
@@ -170,13 +199,12 @@ def _tables(
     )
 
 
-def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
+def delta(before: Rendered, after: Rendered) -> tuple[str, ...]:
     """Return the nftables transactions that update a sandbox's table incrementally.
 
     Args:
         before: The installed contents.
         after: The desired contents.
-        rotation: Offset of the backend at which each rewritten round robin starts.
 
     Returns:
         The transactions, or none if a table appears or disappears. Use `full` in that case.
@@ -186,7 +214,7 @@ def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
     changes = [
         change
         for family, targets in after.targets.items()
-        for change in nft.changes(_balancer(family), before.targets[family], targets, rotation)
+        for change in nft.changes(_balancer(family), before.targets[family], targets, rotation=0)
     ]
     first, last = _generation("delete", before), _generation("add", after)
     return nft.transactions(first, changes, last, parts_max=nft.TARGETS_MAX)

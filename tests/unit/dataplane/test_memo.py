@@ -101,9 +101,7 @@ def calls_for_one_more(services: int, per_network: int, nodes: int) -> int:
         assert desired.rules
         operations(found, desired)
         ingress_rules.delta(rules, ingress_rules.render(desired.rules, KERNEL, rules_memo), 0)
-        vip_messages.delta(
-            vips, vip_rules.render(desired.sandboxes["task0"].services or (), vips), 0
-        )
+        vip_messages.delta(vips, vip_rules.render(desired.sandboxes["task0"].services or (), vips))
     return calls.total
 
 

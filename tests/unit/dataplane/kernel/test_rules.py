@@ -69,7 +69,8 @@ def test_sandbox_table_matches_golden_file() -> None:
 
 def test_sandbox_delta_matches_golden_file() -> None:
     before, after = services(WORLD), services(replace(WORLD, backends=WEB[:2]))
-    check_golden("sandbox_change.nft", only(vip_rules.delta(before, after, 1)))
+    after = vip_rules.starting_at(after, {it.key: 1 for it in vip_rules.written(before, after)})
+    check_golden("sandbox_change.nft", only(vip_rules.delta(before, after)))
 
 
 def test_node_tables_match_golden_file() -> None:
