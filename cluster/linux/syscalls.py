@@ -41,6 +41,7 @@ _PR_SET_PDEATHSIG = 1
 _PR_SET_DUMPABLE = 4
 _PR_SET_NAME = 15
 _PR_CAPBSET_DROP = 24
+_PR_SET_CHILD_SUBREAPER = 36
 _PR_SET_NO_NEW_PRIVS = 38
 _PR_CAP_AMBIENT = 47
 _PR_CAP_AMBIENT_CLEAR_ALL = 4
@@ -251,6 +252,21 @@ def pivot_root(new: str, old: str) -> None:
 def set_name(name: str) -> None:
     """Set the process name that `ps` shows. The kernel truncates it to 15 bytes."""
     _check(_libc.prctl(ctypes.c_int(_PR_SET_NAME), os.fsencode(name)), "prctl")
+
+
+def set_command_line(title: str) -> None:
+    """Replace this process's name and the command line that `ps` shows, as in setproctitle(3)."""
+    set_name(title)
+    with open("/proc/self/stat", "rb") as file:  # noqa: PTH123
+        fields = file.read().rpartition(b")")[2].split()
+    start, end = map(int, fields[45:47])  # arg_start and arg_end in proc_pid_stat(5)
+    ctypes.memset(start, 0, end - start)
+    ctypes.memmove(start, title.encode(), min(len(title), end - start - 1))
+
+
+def set_child_subreaper() -> None:
+    """Make this process adopt those orphans among its descendants that share its PID namespace."""
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
 def set_parent_death_signal(number: int) -> None:

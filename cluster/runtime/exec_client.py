@@ -1,7 +1,7 @@
 """The daemon's side of `docker exec`: the command's streams, terminal and exit code.
 
 The command is not a child of the daemon. A separate process (`shim.exec_process`) starts it, and
-kills it when the daemon disconnects.
+kills its process group when the daemon disconnects.
 
 Descriptors are read without asyncio's transports, which would cost more than the rest of a health
 check's work in the daemon. Invariant: `ExecProcess.close` closes all of them, wherever `start` was
@@ -100,9 +100,9 @@ class ExecProcess:
     def __init__(
         self, streams: ExecStreams, control: socket.socket, release: Callable[[bool], None]
     ) -> None:
-        """Take ownership of the streams and of the connection to the command's parent.
+        """Take ownership of the streams and of the connection to the exec server.
 
-        The first `close` calls `release` with whether the parent has reported the exit code.
+        The first `close` calls `release` with whether the server has reported the exit code.
         """
         self.pid = 0
         self.on_exit: Callable[[int, int], None] = lambda _read, _written: None

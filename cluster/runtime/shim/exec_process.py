@@ -1,7 +1,8 @@
 """The exec server: joins the namespaces of a running task, forks the command and waits for it.
 
 `zygote` forks the server; `cluster.runtime.exec_client` is the daemon's side. Forking Python is
-most of a health check's cost, so a server runs many commands, one at a time, with one fork each.
+most of a health check's cost, so a server runs many commands, one at a time. For each, it forks a
+child, which enters the task and becomes the command's `reaper`.
 
 Each request brings a new socket, on which the daemon sends a `ShimConfig` in two messages. Only the
 forked child reads the second, which has the command and its environment. The server responds with
@@ -9,11 +10,13 @@ one line that contains the command's PID or an error message, and later with one
 the exit code and the bytes that the command has read from and written to block devices.
 
 The daemon also sends a copy of its end of the input pipe, which stays in the socket's queue until
-the daemon half-closes the socket. A disconnect before that kills the command's process group. The
-server then holds the copy while the pipe has readers, so that none of them reads an EOF.
+the daemon half-closes the socket. After a disconnect before that, the server holds the copy while
+the pipe has readers, so that none of them reads an EOF.
 
 Invariants:
-- The command is killed when the daemon disconnects, even if the task has stopped it before execve.
+- The command's process group is killed when the daemon disconnects, with a single signal, so that
+  no script continues after the death of its child.
+- A child that the task has stopped before it has dropped its privileges is killed too.
 - The command has no more privileges than the task.
 - The child is in the task's mount and network namespaces before the task can see it.
 - The server never holds a command's environment, so that no task inherits the secrets of another.
@@ -38,9 +41,9 @@ from cluster.linux.syscalls import (
     CLONE_NEWPID,
     CLONE_NEWUTS,
 )
-from cluster.runtime.shim import isolation
+from cluster.runtime.shim import isolation, reaper
 from cluster.runtime.shim.config import ShimConfig, receive, receive_command
-from cluster.runtime.shim.main import ALIVE, exit_code
+from cluster.runtime.shim.main import ALIVE
 from cluster.runtime.shim.rootfs import StartError
 
 DESCRIPTORS = 5
@@ -51,8 +54,14 @@ command's standard input, output and error.
 """
 REQUEST = b"e"
 """The message that makes the zygote fork an exec server instead of a shim."""
+TITLE = "hivewire-exec"
+"""The command line of the server and its reapers, which `pgrep -f python` must not match."""
 _READ_BYTES_MAX = 4096
-_BLOCK_BYTES = 512
+_LAST_WAIT_S = 5
+"""How long a server that is done waits for its reapers, before it leaves them to the host's init.
+
+A task cannot exit while it has a zombie, and a daemon in a container may have no init that reaps.
+"""
 _VISIBLE_NAMESPACES = CLONE_NEWNS | CLONE_NEWNET
 """The namespaces of a process that a task can inspect or use without the right to trace it."""
 _OTHER_NAMESPACES = CLONE_NEWIPC | CLONE_NEWUTS | CLONE_NEWCGROUP
@@ -64,10 +73,22 @@ def serve(channel: socket.socket, zygote: int) -> None:
 
     `zygote` is the PID of this process's parent.
     """
+    syscalls.set_command_line(TITLE)
     syscalls.set_undumpable()  # the task can see the forked child, which has a copy of this memory
     # Python or the zygote ignores these. A command would inherit that, but execve resets handlers.
     for ignored in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(ignored, lambda _number, _frame: None)
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # a reaper may exit long after its command
+    try:
+        _serve_requests(channel, zygote)
+    finally:
+        channel.close()
+        signal.alarm(_LAST_WAIT_S)
+        with contextlib.suppress(ChildProcessError):
+            os.wait()  # with SIGCHLD ignored, this waits for all children
+
+
+def _serve_requests(channel: socket.socket, zygote: int) -> None:
     own = ShimConfig(oom_score_adjustment=int(_read("/proc/self/oom_score_adj")))
     while channel.fileno() >= 0:
         _, descriptors, _, _ = socket.recv_fds(channel, 1, DESCRIPTORS)
@@ -78,7 +99,7 @@ def serve(channel: socket.socket, zygote: int) -> None:
         connection, shim, *streams = descriptors
         with socket.socket(fileno=connection) as daemon:
             try:
-                command = _start(channel, daemon, shim, streams)
+                command, reports = _start(channel, daemon, shim, streams)
             except StartError as error:
                 daemon.sendall(error.encode().replace(b"\n", b" ") + b"\n")
                 return
@@ -87,11 +108,18 @@ def serve(channel: socket.socket, zygote: int) -> None:
                 isolation.adjust_oom_score(own)
             except OSError:
                 channel.close()  # before the exit code, so that the daemon sends no other request
-            _supervise(command, daemon)
+            with reports:
+                _supervise(command, reports, daemon)
 
 
-def _start(channel: socket.socket, daemon: socket.socket, shim: int, streams: Sequence[int]) -> int:
-    """Enter a task, start the command, close `shim` and `streams`, and return the command's PID."""
+def _start(
+    channel: socket.socket, daemon: socket.socket, shim: int, streams: Sequence[int]
+) -> tuple[int, socket.socket]:
+    """Enter a task, start the command under a reaper, and close `shim` and `streams`.
+
+    Returns:
+        The command's PID, and the socket on which the reaper reports the command's exit.
+    """
     config = receive(daemon)
     try:
         isolation.adjust_oom_score(config)
@@ -101,25 +129,35 @@ def _start(channel: socket.socket, daemon: socket.socket, shim: int, streams: Se
         os.close(shim)
         syscalls.setns(task, _VISIBLE_NAMESPACES | CLONE_NEWPID)
         failure, failed = os.pipe2(os.O_CLOEXEC)
-        command = os.fork()
+        reports, reporter = reaper.open_reports()
+        child = os.fork()
     except (OSError, ValueError) as error:
         raise StartError(f"failed to enter the task's namespaces: {error}") from error
-    if command == 0:
+    if child == 0:
         try:
             os.close(channel.detach())
+            reports.close()
             receive_command(daemon, config)
-            isolation.enter(config, failed, lambda _: _prepare(task, groups, streams))
+            isolation.enter(
+                config,
+                failed,
+                prepare=lambda _: _prepare(task, groups, streams),
+                before_execve=lambda: reaper.fork_command(reporter),
+            )
         finally:
             os._exit(127)
-    for descriptor in (task, *groups, *streams, failed):
+    for descriptor in (task, *groups, *streams, failed, reporter.detach()):
         os.close(descriptor)
-    _wait_or_kill(failure, command, daemon)
-    reason = os.read(failure, _READ_BYTES_MAX)  # EOF arrives when execve closes the write end
-    os.close(failure)
-    if reason:
-        os.waitpid(command, 0)
+    if _is_disconnected_before(failure, daemon):
+        command = reaper.abandon_start(reports, child)
+    elif reason := os.read(failure, _READ_BYTES_MAX):  # execve closes the write end
         raise StartError.decode(reason)
-    return command
+    else:
+        command = reaper.receive_pid(reports)
+    os.close(failure)
+    if command is None:
+        raise StartError("the exec process was killed while it started")
+    return command, reports
 
 
 def _return_to(zygote: int) -> None:
@@ -131,29 +169,32 @@ def _return_to(zygote: int) -> None:
     os.close(parent)
 
 
-def _supervise(command: int, daemon: socket.socket) -> None:
+def _supervise(command: int, reports: socket.socket, daemon: socket.socket) -> None:
     """Report a command's PID and its exit code, and kill it if the daemon disconnects."""
     with contextlib.suppress(ConnectionError):  # the wait below notices it too
         daemon.sendall(b"%d\n" % command)
-    ended = syscalls.pidfd_open(command)
-    unfinished: list[int] = []
-    if _is_disconnected_before(ended, daemon):
-        with contextlib.suppress(ConnectionError):
-            unfinished = socket.recv_fds(daemon, 1, 1)[1]
-        os.kill(-command if unfinished else command, signal.SIGKILL)
-    os.close(ended)
-    _, status, used = os.wait4(command, 0)  # it needs `resource`, which `isolation` has imported
-    for pipe in unfinished:
-        select.select([pipe], [], [])  # a write end is "readable" once it has no readers
-        os.close(pipe)
-    sizes = (used.ru_inblock * _BLOCK_BYTES, used.ru_oublock * _BLOCK_BYTES)
-    daemon.sendall(b"%d %d %d\n" % (exit_code(status), *sizes))
+    if _is_disconnected_before(reports.fileno(), daemon):
+        _kill(-command)
+        _hold_unfinished_input(daemon)
+    elif result := reaper.receive_exit(reports):
+        daemon.sendall(b"%d %d %d\n" % result)
+    else:  # the reaper is dead, so nobody would learn when the command ends
+        _kill(-command)
+        daemon.sendall(b"%d 0 0\n" % (128 + signal.SIGKILL))
 
 
-def _wait_or_kill(descriptor: int, child: int, daemon: socket.socket) -> None:
-    """Wait until `descriptor` is readable. Kill `child` if the daemon disconnects first."""
-    if _is_disconnected_before(descriptor, daemon):
-        os.kill(child, signal.SIGKILL)
+def _hold_unfinished_input(daemon: socket.socket) -> None:
+    """Keep the input pipe open while it has readers, unless the daemon had finished the input."""
+    with contextlib.suppress(ConnectionError):
+        for pipe in socket.recv_fds(daemon, 1, 1)[1]:
+            select.select([pipe], [], [])  # a write end is "readable" once it has no readers
+            os.close(pipe)
+
+
+def _kill(pid: int) -> None:
+    """Kill a process, or a process group if `pid` is negative, unless it has exited."""
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)
 
 
 def _is_disconnected_before(descriptor: int, daemon: socket.socket) -> bool:
@@ -215,10 +256,10 @@ def _open_through_helper(config: ShimConfig, daemon: socket.socket, shim: int, p
         finally:
             os._exit(0)
     theirs.close()
-    _wait_or_kill(ours.fileno(), helper, daemon)
+    if _is_disconnected_before(ours.fileno(), daemon):
+        _kill(helper)
     _, descriptors, _, _ = socket.recv_fds(ours, 1, 1)
-    os.kill(helper, signal.SIGKILL)  # the task may have stopped it
-    os.waitpid(helper, 0)
+    _kill(helper)  # the task may have stopped it
     ours.close()
     if not descriptors:
         raise ValueError("the task has exited")

@@ -54,13 +54,19 @@ def run(config: ShimConfig, failure: int) -> None:
     enter(config, failure, _isolate)
 
 
-def enter(config: ShimConfig, failure: int, prepare: Callable[[ShimConfig], None]) -> None:
+def enter(
+    config: ShimConfig,
+    failure: int,
+    prepare: Callable[[ShimConfig], None],
+    before_execve: Callable[[], None] = lambda: None,
+) -> None:
     """Call `prepare`, drop privileges and execute the command. Never returns.
 
     Args:
         config: The command and its settings.
         failure: Descriptor that receives the error message if any step fails.
         prepare: Completes the move of this process into the task's namespaces and cgroups.
+        before_execve: Runs with the command's privileges. It must return in a session leader.
     """
     text = ""
     code = 0
@@ -69,7 +75,7 @@ def enter(config: ShimConfig, failure: int, prepare: Callable[[ShimConfig], None
         prepare(config)
         if config.console == terminal.TERMINAL:
             terminal.take(0)
-        _exec(config)
+        _exec(config, before_execve)
     except StartError as error:
         text, code = str(error), error.code
     except OSError as error:
@@ -140,7 +146,7 @@ def _isolate(config: ShimConfig) -> None:
         os.dup2(os.open("/dev/null", os.O_RDONLY), 0)
 
 
-def _exec(config: ShimConfig) -> None:
+def _exec(config: ShimConfig, before_execve: Callable[[], None]) -> None:
     os.umask(0o022)
     given, names = dict(config.environment), (*config.user.partition(":")[::2], *config.groups)
     is_resolved = "HOME" in given and all(map(str.isdecimal, names))  # as for every health check
@@ -149,6 +155,9 @@ def _exec(config: ShimConfig) -> None:
     apply_limits_and_user_namespace(config)
     _reduce_privileges(config, user)
     program = _find_program(config, environment["PATH"])
+    before_execve()
+    if config.console == terminal.TERMINAL:
+        terminal.control()
     try:
         os.execve(program, config.arguments, environment)  # noqa: S606
     except OSError as error:  # such as a script whose interpreter is missing

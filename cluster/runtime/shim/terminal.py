@@ -25,7 +25,7 @@ _SIZE = struct.Struct("HHHH")
 
 
 def take(channel: int) -> None:
-    """Create a terminal, and make it this session's controlling terminal and standard streams.
+    """Create a terminal, and make it this process's standard streams.
 
     Args:
         channel: Descriptor of a Unix socket that receives the master end. If it is a standard
@@ -35,7 +35,6 @@ def take(channel: int) -> None:
     ours = syscalls.open_without_links("/dev/pts/ptmx", os.O_RDWR | os.O_NOCTTY)
     fcntl.ioctl(ours, _TIOCSPTLCK, struct.pack("i", 0))
     theirs = fcntl.ioctl(ours, _TIOCGPTPEER, os.O_RDWR | os.O_NOCTTY)
-    fcntl.ioctl(theirs, termios.TIOCSCTTY, 0)
     with socket.socket(fileno=os.dup(channel)) as receiver:
         socket.send_fds(receiver, [b"\0"], [ours])
     os.close(ours)
@@ -43,6 +42,11 @@ def take(channel: int) -> None:
         os.dup2(theirs, number)
     if theirs > 2:  # noqa: PLR2004 - otherwise it is a standard stream
         os.close(theirs)
+
+
+def control() -> None:
+    """Make the standard input the controlling terminal of the session that this process leads."""
+    fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 
 
 def receive(channel: socket.socket) -> int:

@@ -106,7 +106,6 @@ def _become_shim(descriptor: int) -> None:
 def _become_exec_server(descriptor: int, zygote: int) -> None:
     """Serve the daemon's exec requests on the socket `descriptor`. Never returns."""
     try:
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         _discard_standard_streams()
         gc.enable()  # frozen objects stay shared
         exec_process.serve(socket.socket(fileno=descriptor), zygote)

@@ -78,6 +78,12 @@ class Harness:
         finally:
             await command.close()
 
+    async def restart(self) -> None:
+        """Replace the runtime, as a restart of the daemon does. Tasks keep running."""
+        await self.runtime.close()
+        self._runtime = None
+        await self.runtime.adopt()
+
     async def close(self) -> None:
         for task_id in await self.runtime.adopt():
             await self.runtime.remove(task_id)

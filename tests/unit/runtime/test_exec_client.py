@@ -104,9 +104,14 @@ async def test_exec_has_task_environment_and_namespaces(task: Task) -> None:
     assert not OWN_NAMESPACES & set(namespaces.split())
 
 
+def server_pid(command: int) -> int:
+    reaper = psutil.Process(command).ppid()
+    return psutil.Process(reaper).ppid()
+
+
 async def test_input_has_no_eof_between_a_disconnect_and_the_kill(task: Task) -> None:
     command = await task.runtime.execute(task.run_spec, ExecSpec(("sleep", "99"), has_input=True))
-    server = psutil.Process(psutil.Process(command.pid).ppid())
+    server = psutil.Process(server_pid(command.pid))
     stdin = os.open(f"/proc/{command.pid}/fd/0", os.O_RDONLY | os.O_NONBLOCK)
     server.suspend()
     try:
@@ -120,10 +125,10 @@ async def test_input_has_no_eof_between_a_disconnect_and_the_kill(task: Task) ->
 
 
 async def server_of(task: Task, spec: ExecSpec) -> int:
-    """Run a command that waits for its input to end, and return the PID of its parent."""
+    """Run a command that waits for its input to end, and return the PID of its exec server."""
     command = await task.runtime.execute(task.run_spec, replace(spec, has_input=True))
     try:
-        server = psutil.Process(command.pid).ppid()
+        server = server_pid(command.pid)
         await command.close_input()
         assert await command.wait() == 0
         return server
@@ -195,7 +200,7 @@ async def test_no_child_takes_cut_input_for_its_end(task: Task) -> None:
     async with aclosing(command.output()) as output:
         await anext(output)
     shell = psutil.Process(command.pid)
-    server = syscalls.pidfd_open(shell.ppid())
+    server = syscalls.pidfd_open(server_pid(command.pid))
     children = [it.pid for it in shell.children()]
     (escaped,) = (it for it in children if os.getsid(it) == it)
     killed = [syscalls.pidfd_open(it) for it in children if it != escaped]
@@ -206,6 +211,7 @@ async def test_no_child_takes_cut_input_for_its_end(task: Task) -> None:
         for pidfd in killed:
             await wait_for_exit(pidfd)
         assert not (await asyncio.to_thread(select.select, [server], [], [], 0.2))[0]
+        assert psutil.pid_exists(escaped)  # it would exit at an EOF
         os.kill(escaped, signal.SIGKILL)
         await wait_for_exit(server)
 
@@ -230,6 +236,8 @@ async def test_exec_that_the_task_stops_before_execve_is_killed(
     task: Task, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = psutil.Process(await server_of(task, ExecSpec(("cat",))))
+
+    await wait_until(lambda: not server.children())
 
     def incomplete(config: ShimConfig) -> bytes:
         return encode_exec(config)[:-1]  # the child waits for the rest
