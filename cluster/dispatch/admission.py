@@ -7,16 +7,11 @@ the object revokes access.
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import replace
-from functools import partial
 from ipaddress import IPv4Network, IPv6Address, ip_address
-from random import Random
 
-from cluster.aio.waiting import wait_until
 from cluster.ca.authority import CertificateAuthority, authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import PeerIdentity
 from cluster.control.floating import check_not_floating
@@ -25,11 +20,9 @@ from cluster.dispatch.requests import JoinRequest, JoinResponse
 from cluster.dispatch.snapshot_view import cluster_info, managers_in
 from cluster.model.cluster import Cluster
 from cluster.model.errors import (
-    ClusterError,
     ConflictError,
     FailedPreconditionError,
     ForbiddenError,
-    InvalidArgumentError,
     UnavailableError,
 )
 from cluster.model.ids import Meta, NodeId
@@ -45,8 +38,9 @@ from cluster.model.node import (
 )
 from cluster.model.protocol_level import without_newer_fields
 from cluster.model.syntax.host_port import host_port
-from cluster.state.changes import ABSENT, Change, DeleteNode, DescribeNode, PutNode
+from cluster.state.changes import ABSENT, DescribeNode, PutNode
 from cluster.state.snapshot import Snapshot, has_ipv6_nodes
+from cluster.store.committer import Decision, Transact
 from cluster.store.replica import Replica
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, conflicting_network
 from gossip.connections import source_network
@@ -60,19 +54,8 @@ INDEX_MAX = 4094
 Each node has a unique index, from which its internal addresses are derived
 (`dataplane.addressing`).
 """
-ATTEMPTS_MAX = 10
-"""Maximum attempts to commit a new node. Another manager may allocate the same index concurrently.
-"""
-INDEX_SPREAD = 32
-"""Number of free node indexes from which a manager picks at random when it retries a join.
-
-Each node needs a unique index. The random choice makes concurrent joins unlikely to collide again.
-A manager commits this many joins at once, each with another index, and queues the rest.
-"""
 JOINS_PER_ADDRESS, JOINS_PER_ADDRESS_S = 64, 0.2
 """Rate limit for joins from one IPv4 address or IPv6 /64: the burst, and the rate per second."""
-JOIN_VISIBLE_TIMEOUT_S = 2.0
-"""Maximum wait for a newly committed node to appear in this manager's copy of the state."""
 
 
 def new_node(
@@ -83,7 +66,6 @@ def new_node(
     role: Role,
     seen_address: str,
     now: float,
-    choose: Callable[[Sequence[int]], int],
 ) -> Node:
     """Build the node object for an accepted join request. This function is pure.
 
@@ -94,14 +76,13 @@ def new_node(
         role: The role that the join token grants.
         seen_address: The request's source IP address, used if the node advertises none.
         now: Unix time in seconds.
-        choose: Picks one index from a non-empty, ascending list of free node indexes.
 
     Raises:
         FailedPreconditionError: If the cluster has the maximum number of nodes.
     """
     taken = {n.index for n in snapshot.nodes.values()}
-    free = [i for i in range(1, INDEX_MAX + 1) if i not in taken][:INDEX_SPREAD]
-    if not free:
+    index = next((i for i in range(1, INDEX_MAX + 1) if i not in taken), None)
+    if index is None:
         raise FailedPreconditionError(f"the cluster is full: it has {INDEX_MAX} nodes")
     registration = request.registration
     address = registration.address or seen_address
@@ -109,7 +90,7 @@ def new_node(
         id=node,
         spec=NodeSpec(role=role, availability=request.availability),
         description=storable_description(registration, seen_address, snapshot.level),
-        index=choose(free),
+        index=index,
         address=address,
         gossip_port=registration.gossip_port,
         data_address=registration.data_address or address,
@@ -233,31 +214,25 @@ class Admission:
         self,
         *,
         replica: Replica,
-        propose: Callable[[Sequence[Change]], Awaitable[int]],
+        transact: Transact,
         read_barrier: Callable[[], Awaitable[object]],
         has_vote: Callable[[NodeId], bool],
         clock: Callable[[], float],
-        rng: Random,
     ) -> None:
         """Create the handler.
 
         Args:
             replica: The local copy of the cluster state.
-            propose: Commits changes to the cluster state.
+            transact: Commits a join. See `Committer.transact`.
             read_barrier: Waits until `replica` has all committed changes.
             has_vote: Returns whether a node is a Raft voter.
             clock: Returns the Unix time in seconds.
-            rng: Picks a node index after a conflict.
         """
         self._replica = replica
-        self._propose = propose
+        self._transact = transact
         self._read_barrier = read_barrier
         self._has_vote = has_vote
         self._clock = clock
-        self._rng = rng
-        self._join_slots = asyncio.Semaphore(INDEX_SPREAD)
-        self._proposed: dict[NodeId, int] = {}
-        """The indexes of the nodes that are being committed."""
         self._joins = TokenBuckets(rate=JOINS_PER_ADDRESS_S, burst=JOINS_PER_ADDRESS)
         """Keyed by `source_network`."""
 
@@ -267,7 +242,7 @@ class Admission:
         Raises:
             UnavailableError: If this manager has not loaded the cluster state yet.
         """
-        return authority_of(self._cluster())
+        return authority_of(_require_cluster(self._replica.snapshot()))
 
     async def join(self, request: JoinRequest, seen_address: str) -> JoinResponse:
         """Add a node that presents a valid join token to the cluster, and issue its certificate.
@@ -285,18 +260,11 @@ class Admission:
             FailedPreconditionError: If the cluster is full, or the node is incompatible with it.
             UnavailableError: If the join is rate limited or cannot be committed now.
         """
-        authority, cluster = self.authority(), self._cluster()
+        cluster = _require_cluster(self._replica.snapshot())
+        authority = authority_of(cluster)
         role = authority.role_of_token_untrusted(request.token)
         node_id = node_id_of_request_untrusted(request.csr)
-        check_networks(cluster.gateway_pool, request.registration.description.networks)
-        check_not_floating(cluster, request.registration.address or seen_address)
-        check_ingress(self._replica.snapshot(), request.registration.description.features)
-        check_addresses(self._replica.snapshot(), request.registration, seen_address)
-        async with self._join_slots:
-            try:
-                node = await self._put(request, node_id, role, seen_address)
-            finally:
-                self._proposed.pop(node_id, None)
+        node = await self._add(request, node_id, seen_address)
         certificate = authority.issue_untrusted(
             request.csr, node=node_id, role=role, now=self._clock()
         )
@@ -339,7 +307,7 @@ class Admission:
             ForbiddenError: If the certificate expired too long ago to be renewed.
         """
         expired_s = self._clock() - identity.not_after
-        if expired_s > self._cluster().spec.renewal_grace_s:
+        if expired_s > _require_cluster(self._replica.snapshot()).spec.renewal_grace_s:
             raise ForbiddenError(
                 f"the certificate of node {identity.node} expired {expired_s / 3600:.1f} "
                 "hours ago: extend the grace period with `hivewire swarm update "
@@ -355,14 +323,7 @@ class Admission:
             UnavailableError: If this manager has not loaded the cluster state yet.
         """
         self.authority()
-        snapshot = self._replica.snapshot()
-        node = snapshot.nodes.get(identity.node)
-        if node is None:
-            removed = snapshot.removed.get(identity.node)
-            if removed is not None:
-                raise ForbiddenError(removed.error_message)
-            raise ForbiddenError(f"node {identity.node} is not a member of this cluster")
-        return node
+        return require_member(self._replica.snapshot(), identity.node)
 
     def manager(self, identity: PeerIdentity) -> Node:
         """Return the node object of an authenticated peer that must be a manager.
@@ -376,78 +337,62 @@ class Admission:
             raise ForbiddenError(f"node {identity.node} is not a manager")
         return node
 
-    def _cluster(self) -> Cluster:
-        cluster = self._replica.snapshot().cluster
-        if cluster is None:
+    async def _add(self, request: JoinRequest, node_id: NodeId, seen_address: str) -> Node:
+        """Commit a joining node unless it is a member already, and return it."""
+
+        def decide(snapshot: Snapshot) -> Decision[Node]:
+            return _decide_join(snapshot, request, node_id, seen_address, self._clock())
+
+        changes, _ = decide(self._replica.snapshot())  # only a valid, new join is rate limited
+        if not changes:
+            await self._read_barrier()  # this manager may have missed the node's removal
+        elif not self._joins.take(source_network(seen_address), now=self._clock()):
             raise UnavailableError(
-                "this manager has not caught up with the cluster state yet, try again"
+                f"too many nodes have joined from {seen_address}, try again in a minute"
             )
-        return cluster
+        return await self._transact(decide)
 
-    async def _put(
-        self, request: JoinRequest, node_id: NodeId, role: Role, seen_address: str
-    ) -> Node:
-        for attempt in range(ATTEMPTS_MAX):
-            if node_id in self._replica.snapshot().nodes:
-                await self._read_barrier()  # this manager may have missed the node's removal
-            self.authority().role_of_token_untrusted(request.token)  # may have been rotated since
-            snapshot = self._replica.snapshot()
-            known = snapshot.nodes.get(node_id)
-            if known is not None:
-                if known.spec.role is not role:
-                    raise ConflictError(f"node {node_id} has already joined as a {known.spec.role}")
-                return known
-            if not attempt and not self._joins.take(
-                source_network(seen_address), now=self._clock()
-            ):
-                raise UnavailableError(
-                    f"too many nodes have joined from {seen_address}, try again in a minute"
-                )
-            node = new_node(
-                snapshot,
-                request,
-                node=node_id,
-                role=role,
-                seen_address=seen_address,
-                now=self._clock(),
-                choose=partial(self._choose_index, is_retry=attempt > 0),
-            )
-            self._proposed[node_id] = node.index
-            try:
-                version = await self._propose([PutNode(node, expect=ABSENT)])
-            except ConflictError as error:
-                logger.debug(
-                    "join conflicts with a concurrent change: attempt=%d error=%s", attempt, error
-                )
-                continue
-            await self._until_seen(node_id)
-            await self._confirm_token(request.token, node_id, version)
-            return node
-        raise UnavailableError("too many nodes are joining concurrently, try again")
 
-    async def _confirm_token(self, token: str, node_id: NodeId, version: int) -> None:
-        """Reject and delete a new node if its token was rotated before the node was committed.
+def _decide_join(
+    snapshot: Snapshot, request: JoinRequest, node_id: NodeId, seen_address: str, now: float
+) -> Decision[Node]:
+    """Check a join, and return its changes and its node. See `Admission.join` for the errors."""
+    cluster = _require_cluster(snapshot)
+    role = authority_of(cluster).role_of_token_untrusted(request.token)
+    check_networks(cluster.gateway_pool, request.registration.description.networks)
+    check_not_floating(cluster, request.registration.address or seen_address)
+    check_ingress(snapshot, request.registration.description.features)
+    check_addresses(snapshot, request.registration, seen_address)
+    known = snapshot.nodes.get(node_id)
+    if known is not None:
+        if known.spec.role is not role:
+            raise ConflictError(f"node {node_id} has already joined as a {known.spec.role}")
+        return [], known
+    node = new_node(snapshot, request, node=node_id, role=role, seen_address=seen_address, now=now)
+    return [PutNode(node, expect=ABSENT)], node
 
-        This manager may have been lagging, but has now applied all changes that precede the node.
-        """
-        try:
-            self.authority().role_of_token_untrusted(token)
-        except InvalidArgumentError:
-            with suppress(ClusterError):  # a node without a certificate has no access
-                await self._propose([DeleteNode(node_id, expect=version)])
-            raise
 
-    def _choose_index(self, free: Sequence[int], *, is_retry: bool) -> int:
-        unused = sorted({*free} - {*self._proposed.values()}) or free
-        return self._rng.choice(unused) if is_retry else unused[0]
+def require_member(snapshot: Snapshot, node_id: NodeId) -> Node:
+    """Return a node of the cluster.
 
-    async def _until_seen(self, node_id: NodeId) -> None:
-        """Wait until the local state has the node, which connects to this manager first."""
-        with self._replica.watch() as changed:
-            if not await wait_until(
-                lambda: node_id in self._replica.snapshot().nodes, changed, JOIN_VISIBLE_TIMEOUT_S
-            ):
-                logger.debug("joined node is not in the local state yet: node=%s", node_id)
+    Raises:
+        ForbiddenError: If it was removed, or has never joined.
+    """
+    node = snapshot.nodes.get(node_id)
+    if node is None:
+        removed = snapshot.removed.get(node_id)
+        if removed is not None:
+            raise ForbiddenError(removed.error_message)
+        raise ForbiddenError(f"node {node_id} is not a member of this cluster")
+    return node
+
+
+def _require_cluster(snapshot: Snapshot) -> Cluster:
+    if snapshot.cluster is None:
+        raise UnavailableError(
+            "this manager has not caught up with the cluster state yet, try again"
+        )
+    return snapshot.cluster
 
 
 def _manager_address(role: Role, address: str, registration: Registration) -> str:

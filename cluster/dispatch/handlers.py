@@ -19,8 +19,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
@@ -38,8 +38,8 @@ from cluster.ca.tls import identity_of
 from cluster.control import image_copies
 from cluster.control.standalone.containers import ConnectContainer, CreateContainer, UpdateContainer
 from cluster.control.standalone.guests import decide
-from cluster.control.volumes.removal import VolumeRemoval, decide_removal
-from cluster.dispatch.admission import Admission
+from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval, decide_removal
+from cluster.dispatch.admission import Admission, require_member
 from cluster.dispatch.channel import CLOSE_S, WebSocketChannel
 from cluster.dispatch.messages import (
     NODE_MESSAGE_BYTES_MAX,
@@ -96,7 +96,8 @@ from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Role
 from cluster.model.syntax.text import loggable
 from cluster.model.task import TaskState, is_ended, is_standalone
-from cluster.state.changes import Change
+from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision, Transact
 from cluster.store.replica import Replica
 from gossip.connections import source_network
 
@@ -145,11 +146,8 @@ class Handlers:
     removed from the cluster while it was down.
     """
     clock: Callable[[], float]
-    propose: Callable[[Sequence[Change]], Awaitable[int]]
-    """Commits changes to the cluster state through Raft, and returns their log index.
-
-    Raises ClusterError if they cannot be committed.
-    """
+    transact: Transact
+    """Commits a node's request. See `Committer.transact`."""
     validate_container: Callable[[CreateContainer | ConnectContainer | UpdateContainer], None]
     """Checks a node's request to create or connect a container; raises ClusterError if invalid.
 
@@ -228,16 +226,16 @@ class Handlers:
         if start := body.start or body.run:  # a short request, which logs all ports and addresses
             size_bytes += len(msgspec.msgpack.encode(self.replica.snapshot().tasks.get(start.id)))
         await budget.spend(identity.node, size_bytes)
-        # Concurrent requests would all pass the checks of limits and of names.
-        is_addition = body.make or body.attach or body.connect or body.update
-        async with budget.lock(identity.node) if is_addition else nullcontext():
-            await self.read_barrier()
-            self.admission.member(identity)
-            if isinstance(operation, CreateContainer | ConnectContainer | UpdateContainer):
-                self.validate_container(operation)
-            await self.propose(
-                decide(self.replica.snapshot(), identity.node, operation, self.clock())
-            )
+        await self.read_barrier()
+        self.admission.member(identity)
+        if isinstance(operation, CreateContainer | ConnectContainer | UpdateContainer):
+            self.validate_container(operation)
+
+        def decide_for_member(snapshot: Snapshot) -> Decision[None]:
+            node = require_member(snapshot, identity.node)
+            return decide(snapshot, node.id, operation, self.clock()), None
+
+        await self.transact(decide_for_member)
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
     async def _volume_removal(self, request: web.Request) -> web.Response:
@@ -246,11 +244,13 @@ class Handlers:
         body = await _body(request, VolumeRemoval, REQUEST_BYTES_MAX)
         await self.sessions.write_budget.spend(identity.node, len(encode_body(body)))
         await self.read_barrier()
-        self.admission.member(identity)
-        permit, changes = decide_removal(self.replica.snapshot(), identity.node, body)
-        if changes:
-            await self.propose(changes)
-        return _response(permit)
+
+        def decide_for_member(snapshot: Snapshot) -> Decision[RemovalPermit]:
+            node = require_member(snapshot, identity.node)
+            permit, changes = decide_removal(snapshot, node.id, body)
+            return changes, permit
+
+        return _response(await self.transact(decide_for_member))
 
     async def _session(self, request: web.Request) -> web.StreamResponse:
         identity = self._identity(request)

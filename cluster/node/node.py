@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from random import Random
+from typing import TypeVar
 
 from cluster.aio.local_events import LocalEvents
 from cluster.aio.storage import StorageGuard
@@ -55,9 +56,11 @@ from cluster.node.storage.backup import format_key
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
-from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
 from cluster.volumes.store import VolumeStore
+
+_T = TypeVar("_T")
 
 
 class Node:
@@ -145,14 +148,14 @@ class Node:
         with member.manager.replica.watch() as changed:
             yield changed
 
-    async def propose(self, changes: Sequence[Change]) -> int:
-        """Commit the changes as one transaction and return its Raft index.
+    async def transact(self, decide: Callable[[Snapshot], Decision[_T]]) -> _T:
+        """Commit the changes that `decide` returns, and return its result.
 
         Raises:
             UnavailableError: If this node is not a manager or there is no quorum.
-            ConflictError: If an object's expected version is outdated.
+            ClusterError: If the request is refused. See `Committer.transact`.
         """
-        return await self._require_manager().proposer.propose(changes)
+        return await self._require_manager().committer.transact(decide)
 
     @contextlib.asynccontextmanager
     async def ask_managers(self, path: str) -> AsyncGenerator[StreamedResponse]:
@@ -196,8 +199,9 @@ class Node:
             await member.agent.managers.change_container(request)
             return
 
-        snapshot = await self.fresh_snapshot()
-        await self.propose(decide(snapshot, member.record.node, request, self.now()))
+        node = member.record.node
+        await self.fresh_snapshot()
+        await self.transact(lambda snapshot: (decide(snapshot, node, request, self.now()), None))
 
     async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:
         """Return the cluster's decision on whether this node may delete one of its volumes.
@@ -210,10 +214,14 @@ class Node:
             raise UnavailableError("this node is locked or still starting")
         if member.manager is None:
             return await member.agent.managers.request_removal(removal)
-        permit, changes = decide_removal(await self.fresh_snapshot(), member.record.node, removal)
-        if changes:
-            await self.propose(changes)
-        return permit
+        node = member.record.node
+
+        def decide_permit(snapshot: Snapshot) -> Decision[RemovalPermit]:
+            permit, changes = decide_removal(snapshot, node, removal)
+            return changes, permit
+
+        await self.fresh_snapshot()
+        return await self.transact(decide_permit)
 
     def raft_view(self) -> RaftView:
         """Return the Raft leader and each voter's reachability; empty on a worker."""

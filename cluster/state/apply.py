@@ -52,7 +52,7 @@ from cluster.state.ports import (
     check_service_ports,
     has_lost_port,
 )
-from cluster.state.premises import check_premises
+from cluster.state.premises import check_premises, writes_specs
 from cluster.state.secrets_configs import changed_files, check_references
 from cluster.state.snapshot import Snapshot
 from cluster.state.task_networks import with_network_change
@@ -121,6 +121,8 @@ class SnapshotDraft:
         self._volume_versions = base.volume_versions
         self._image_tags = base.image_tags
         self._image_copies = base.image_copies
+        self._specs_version = base.specs_version
+        self._turns = base.turns
 
     def snapshot(self) -> Snapshot:
         """Return the resulting snapshot. Do not modify the draft while that snapshot is in use."""
@@ -141,6 +143,8 @@ class SnapshotDraft:
             volume_versions=self._volume_versions,
             image_tags=self._image_tags,
             image_copies=self._image_copies,
+            specs_version=self._specs_version,
+            turns=self._turns,
         )
 
     def apply_next(self, change: c.Change, index: int) -> None:
@@ -163,8 +167,10 @@ class SnapshotDraft:
             ClusterError: If the change is rejected. The draft is then unmodified.
         """
         match change:
-            case c.ExpectUser() | c.ExpectVolume():
+            case c.ExpectUser() | c.ExpectVolume() | c.ExpectSpecs():
                 check_premises(self.snapshot(), [change])
+            case c.SetTurn():
+                self._set_turn(change)
             case c.PutCluster():
                 self._put_cluster(change)
             case c.PutNode():
@@ -252,6 +258,15 @@ class SnapshotDraft:
                 self._image_copies = _with(self._image_copies, change.digest, copies)
             case _:
                 assert_never(change)
+        # Older managers do not count, and their snapshots must give the same state as their log.
+        if writes_specs(change) and self.level >= c.SERIAL_REQUESTS.level:
+            self._specs_version += 1
+
+    def _set_turn(self, change: c.SetTurn) -> None:
+        if not change.is_waiting:
+            self._turns = tuple(it for it in self._turns if it != change.manager)
+        elif change.manager not in self._turns:
+            self._turns = (*self._turns, change.manager)
 
     def _stamp(self, meta: Meta) -> Meta:
         return Meta(self._index, meta.created_at, meta.updated_at)
@@ -261,7 +276,12 @@ class SnapshotDraft:
 
     def _raise_level(self) -> None:
         levels = (node.description.protocol_level for node in self._nodes.values())
-        self.level = max(self.level, min(levels, default=0))
+        old_level = self.level
+        self.level = max(old_level, min(levels, default=0))
+        if self._cluster is not None and 0 < old_level < c.SERIAL_REQUESTS.level <= self.level:
+            # A transaction from before this moment can rely on the cluster's version, which later
+            # requests no longer change. It must not commit after one of them.
+            self._cluster = replace(self._cluster, meta=self._stamp(self._cluster.meta))
 
     def _release_volume(self, change: c.ReleaseVolume) -> None:
         """Mark the bindings as released; delete those of services that no longer exist."""

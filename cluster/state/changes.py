@@ -39,6 +39,7 @@ from cluster.model.task import Attachment, Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding, VolumeMove
 
 PREMISES = Since(2, "checks of delayed changes")
+SERIAL_REQUESTS = Since(3, "the ordering of concurrent requests")
 ABSENT = 0
 """The expected version (`expect`) with which a change requires that its object is new."""
 
@@ -500,6 +501,27 @@ class ExpectVolume(Premise):
     """The volume's entry in `Snapshot.volume_versions`, or 0."""
 
 
+@dataclass(frozen=True, slots=True)
+class ExpectSpecs(Premise):
+    """Require that nothing which the checks of a request read has been written since `version`.
+
+    It must be the first change of its transaction, because the others advance that version.
+    """
+
+    since = SERIAL_REQUESTS
+    version: int
+    """`Snapshot.specs_version`."""
+
+
+@dataclass(frozen=True, slots=True)
+class SetTurn:
+    """Add a manager to the end of `Snapshot.turns` unless it is there, or remove it."""
+
+    since = SERIAL_REQUESTS
+    manager: NodeId
+    is_waiting: bool
+
+
 Change = (
     PutCluster | PutNode | DeleteNode | PutNetwork | DeleteNetwork | PutService | DeleteService
     | PutTask | DeleteTask | AllocateNetwork | AllocateService | AllocateTask | AssignTask
@@ -509,7 +531,7 @@ Change = (
     | BeginMove | AdvanceMove | ForgetStaleCopy | PutGuest
     | ConnectTask | AttachTask | DisconnectTask | ChangeContainer | RequestRun | BeginRun
     | SetImageTag | SetImageCopies | GrantImage | SetJobRuns | SetPlacement
-    | ExpectUser | ExpectVolume
+    | ExpectUser | ExpectVolume | ExpectSpecs | SetTurn
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
@@ -521,6 +543,6 @@ CHANGES: tuple[type[Change], ...] = (
     BeginMove, AdvanceMove, ForgetStaleCopy, PutGuest,
     ConnectTask, AttachTask, DisconnectTask, ChangeContainer, RequestRun, BeginRun,
     SetImageTag, SetImageCopies, GrantImage, SetJobRuns, SetPlacement,
-    ExpectUser, ExpectVolume,
+    ExpectUser, ExpectVolume, ExpectSpecs, SetTurn,
 )  # fmt: skip
 """All change types. The position of a type is its tag on the wire, so only append to this tuple."""

@@ -18,7 +18,7 @@ from cluster.model.node import Node, RemovedNode, Role
 from cluster.model.secret_config import SecretOrConfig
 from cluster.model.service import Service
 from cluster.model.volume import VolumeBinding, VolumeMove
-from cluster.state.changes import PREMISES
+from cluster.state.changes import PREMISES, SERIAL_REQUESTS
 from cluster.state.tasks import Tasks, tasks_of
 
 _K = TypeVar("_K")
@@ -65,6 +65,10 @@ class Snapshot:
     """The copies of the local images that services use, by digest."""
     volume_versions: Annotated[dict[str, int], PREMISES] = field(default_factory=dict[str, int])
     """The Raft index at which the latest move or restore of each volume began."""
+    specs_version: Annotated[int, SERIAL_REQUESTS] = 0
+    """Increases with each change for which `cluster.state.premises.writes_specs` holds."""
+    turns: Annotated[tuple[NodeId, ...], SERIAL_REQUESTS] = ()
+    """The managers that wait to commit requests, in order (see `cluster.store.turns`)."""
 
 
 def differing(before: Mapping[_K, object], after: Mapping[_K, object]) -> dict[_K, None]:

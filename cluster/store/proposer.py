@@ -3,28 +3,25 @@
 A transaction is a list of changes (`cluster.state.changes`). Raft (`cluster.consensus`) replicates
 it as opaque bytes, and every manager applies it to its own copy of the state
 (`cluster.state.apply`). If one change is rejected, none takes effect.
+
+Control loops and sessions use this directly. Requests go through `cluster.store.committer`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextvars import ContextVar
 from typing import Protocol
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.protocol_level import check_features
-from cluster.state.changes import Change
+from cluster.state.changes import Change, ExpectSpecs
 from cluster.state.codec import encode_changes
+from cluster.state.premises import writes_specs
 from cluster.store.replica import Replica, read_outcome
+from cluster.store.turns import yield_turn
 
 COMMAND_BYTES_MAX = 1280 * 1024
 """Maximum size of an encoded transaction that Raft accepts (see `consensus.config`)."""
-FENCE = ContextVar[tuple[Change, ...]]("fence", default=())
-"""Changes that precede each transaction of the current API request, and that may reject it.
-
-`cluster.api.http.fencing` sets them, so that a client cannot write after losing its stack lock or
-its certificate.
-"""
 
 
 class Consensus(Protocol):
@@ -56,7 +53,9 @@ class Proposer:
             ClusterError: If the transaction is rejected, is too large, or uses a feature that
                 some node lacks. Nothing was changed.
         """
-        changes = [*FENCE.get(), *changes]
+        # A request with `ExpectSpecs` has already waited for its turn.
+        if any(map(writes_specs, changes)) and not isinstance(changes[0], ExpectSpecs):
+            await yield_turn(self._replica, self.propose)
         # `_replica` is this manager's copy of the state, and may be outdated. That can only reject
         # too much, because the protocol level never decreases.
         command = checked_command(changes, self._replica.level)

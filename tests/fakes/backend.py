@@ -13,13 +13,13 @@ import socket
 import tempfile
 import uuid
 from collections import deque
-from collections.abc import AsyncGenerator, Collection, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import AbstractContextManager, aclosing, asynccontextmanager
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, TypeVar
 
 from aiohttp.test_utils import TestClient
 from yarl import URL
@@ -89,6 +89,7 @@ from cluster.state.changes import (
 )
 from cluster.state.ports import free_ports
 from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
 from cluster.volumes.store import VolumeStore
@@ -96,10 +97,12 @@ from dataplane.driver import Counters, FilteredPackets
 from dataplane.floating.driver import AddressStatus
 from dataplane.flows import NodeFlows
 from dataplane.http_traffic import AccessPage
+from tests.fakes.committer import transact_alone
 from tests.fakes.consensus import LocalConsensus
 from tests.fakes.gossip import NoGossip
 from tests.fakes.runtime import MemoryRuntime
 
+_T = TypeVar("_T")
 START = 1_700_000_000.0
 
 
@@ -288,7 +291,11 @@ class MemoryBackend:
     def watch(self) -> AbstractContextManager[asyncio.Event]:
         return self.replica.watch()
 
+    async def transact(self, decide: Callable[[Snapshot], Decision[_T]]) -> _T:
+        return await transact_alone(self.replica, self.propose, decide)
+
     async def propose(self, changes: Sequence[Change]) -> int:
+        """Commit changes, and run the simulated control loops."""
         if self.concurrent_changes:
             others, self.concurrent_changes = self.concurrent_changes, ()
             await self._proposer.propose(others)
@@ -343,7 +350,7 @@ class MemoryBackend:
         node = self._membership.node
         if node is None:
             raise UnavailableError("this node is in no cluster")
-        await self.propose(decide(self.snapshot(), node, request, self.now()))
+        await self.transact(lambda it: (decide(it, node, request, self.now()), None))
 
     async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:
         assert self._membership.node is not None

@@ -22,6 +22,7 @@ from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import (
     DRY_RUN,
+    commit,
     fresh_snapshot,
     json_response,
     query_flag,
@@ -42,6 +43,7 @@ from cluster.model.node import Node, NodeState, node_name
 from cluster.model.syntax.text import printable
 from cluster.state.changes import PutCluster
 from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
 from dataplane.floating.driver import AddressState, AddressStatus
 
 PATH = "/hivewire/addresses"
@@ -106,21 +108,29 @@ async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     )
     if query_flag(request, DRY_RUN):
         return json_response({"Address": floating.address})
-    snapshot = await fresh_snapshot(backend)  # the probes took a second
-    cluster = with_address(require_cluster(snapshot), floating, snapshot)
-    await backend.propose([PutCluster(cluster, expect=cluster.meta.version)])
+
+    def decide(latest: Snapshot) -> Decision[None]:
+        cluster = with_address(require_cluster(latest), floating, latest)
+        if all(exclusions(floating, latest).values()):
+            _check_usable(floating, latest, {})  # raises, with each node's reason
+        return [PutCluster(cluster, expect=cluster.meta.version)], None
+
+    await commit(backend, decide)  # with another read barrier, because the probes took a second
     return json_response({"Address": floating.address}, HTTPStatus.CREATED)
 
 
 @routes.delete(f"{PATH}/{{address}}")
 async def remove(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
     """Remove a floating address."""
-    snapshot = await fresh_snapshot(backend)
-    floating = _find(snapshot, request.match_info["address"])
-    cluster = require_cluster(snapshot)
-    others = tuple(it for it in cluster.floating_addresses if it is not floating)
-    changed = replace(cluster, floating_addresses=others)
-    await backend.propose([PutCluster(changed, expect=cluster.meta.version)])
+
+    def decide(snapshot: Snapshot) -> Decision[None]:
+        floating = _find(snapshot, request.match_info["address"])
+        cluster = require_cluster(snapshot)
+        others = tuple(it for it in cluster.floating_addresses if it is not floating)
+        changed = replace(cluster, floating_addresses=others)
+        return [PutCluster(changed, expect=cluster.meta.version)], None
+
+    await commit(backend, decide)
     return web.Response(status=HTTPStatus.NO_CONTENT)
 
 

@@ -9,10 +9,12 @@ from aiohttp import web
 from cluster.api.backend.interfaces import StoreAndMembership
 from cluster.api.backend.membership import RestoreRequest
 from cluster.api.http.errors import BodyTooLargeError
-from cluster.api.http.request import fresh_snapshot, json_response, require_cluster
+from cluster.api.http.request import commit, json_response, require_cluster
 from cluster.api.http.routes import RouteTable
 from cluster.model.cluster import BACKUP_KEY_BYTES
 from cluster.state.changes import PutCluster
+from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
 
 BACKUP_BYTES_MAX = 256 * 1024 * 1024
 KEY_HEADER = "Hivewire-Backup-Key"
@@ -37,11 +39,13 @@ async def get_key(backend: StoreAndMembership, _request: web.Request) -> web.Res
 @routes.post("/hivewire/backup/key/rotate")
 async def rotate_key(backend: StoreAndMembership, request: web.Request) -> web.Response:
     """Replace the backup key, and return the new one."""
-    snapshot = await fresh_snapshot(backend)
-    cluster = require_cluster(snapshot)
-    changed = replace(cluster, backup_key=backend.rng.randbytes(BACKUP_KEY_BYTES))
-    await backend.propose([PutCluster(changed, expect=cluster.meta.version)])
-    await fresh_snapshot(backend)  # a follower must not return the previous key
+
+    def decide(snapshot: Snapshot) -> Decision[None]:
+        cluster = require_cluster(snapshot)
+        changed = replace(cluster, backup_key=backend.rng.randbytes(BACKUP_KEY_BYTES))
+        return [PutCluster(changed, expect=cluster.meta.version)], None
+
+    await commit(backend, decide)
     return await get_key(backend, request)
 
 

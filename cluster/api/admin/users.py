@@ -16,6 +16,7 @@ from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.http.request import (
+    commit,
     fresh_snapshot,
     json_response,
     read_body_untrusted,
@@ -31,6 +32,8 @@ from cluster.model.errors import (
     NotFoundError,
 )
 from cluster.state.changes import PutCluster
+from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
 
 PATH = "/hivewire/users"
 VALIDITY_S_MAX = 10 * 365 * 24 * 3600.0
@@ -63,12 +66,23 @@ async def create(backend: ClusterStore, request: web.Request) -> web.Response:
         ConflictError: If the user already exists.
         FailedPreconditionError: If the user limit is reached, or an upgrade is in progress.
     """
-    from cluster.ca import certificates  # noqa: PLC0415  (slow import)
-
     body = Fields(await read_body_untrusted(request))
     name, role, validity_s = _read_user(body)
-    snapshot = await fresh_snapshot(backend)
-    cluster, now = require_cluster(snapshot), backend.now()
+    csr = body.text("CSR").encode()
+
+    def decide(snapshot: Snapshot) -> Decision[Json]:
+        cluster = require_cluster(snapshot)
+        return _add_user(cluster, name, role, csr, validity_s=validity_s, now=backend.now())
+
+    return json_response(await commit(backend, decide), 201)
+
+
+def _add_user(
+    cluster: Cluster, name: str, role: UserRole, csr: bytes, *, validity_s: float, now: float
+) -> Decision[Json]:
+    """Return the change that adds a user, and the user's view with its certificates."""
+    from cluster.ca import certificates  # noqa: PLC0415  (slow import)
+
     if any(user.name == name for user in cluster.users):
         raise ConflictError(
             f"user {name} already exists: to issue a new certificate, run `hivewire user rm` first"
@@ -77,15 +91,13 @@ async def create(backend: ClusterStore, request: web.Request) -> web.Response:
         raise FailedPreconditionError(f"the cluster has reached the limit of {USERS_MAX} users")
     root = cluster.user_ca or certificates.new_root_ca(now, "hivewire-user-ca")
     try:
-        issued = certificates.issue_for_api(
-            root, body.text("CSR").encode(), name=name, now=now, validity_s=validity_s
-        )
+        issued = certificates.issue_for_api(root, csr, name=name, now=now, validity_s=validity_s)
     except CertificateError as error:
         raise InvalidArgumentError(str(error)) from error
     user = User(name, role, certificates.certificate_digest_untrusted(issued), now + validity_s)
-    await _put(backend, replace(cluster, users=(*cluster.users, user), user_ca=root))
+    changed = replace(cluster, users=(*cluster.users, user), user_ca=root)
     pems = {"Certificate": issued.decode(), "CACertificate": root.certificate.decode()}
-    return json_response(_view(user) | pems, 201)
+    return [PutCluster(changed, expect=cluster.meta.version)], _view(user) | pems
 
 
 @routes.delete(f"{PATH}/{{name}}")
@@ -95,17 +107,18 @@ async def remove(backend: ClusterStore, request: web.Request) -> web.Response:
     Raises:
         NotFoundError: If the user does not exist.
     """
-    cluster = require_cluster(await fresh_snapshot(backend))
     name = request.match_info["name"]
-    users = tuple(user for user in cluster.users if user.name != name)
-    if users == cluster.users:
-        raise NotFoundError(f"user {name} not found")
-    await _put(backend, replace(cluster, users=users, user_ca=cluster.user_ca if users else None))
+
+    def decide(snapshot: Snapshot) -> Decision[None]:
+        cluster = require_cluster(snapshot)
+        users = tuple(user for user in cluster.users if user.name != name)
+        if users == cluster.users:
+            raise NotFoundError(f"user {name} not found")
+        changed = replace(cluster, users=users, user_ca=cluster.user_ca if users else None)
+        return [PutCluster(changed, expect=cluster.meta.version)], None
+
+    await commit(backend, decide)
     return web.Response(status=204)
-
-
-async def _put(backend: ClusterStore, cluster: Cluster) -> None:
-    await backend.propose([PutCluster(cluster, expect=cluster.meta.version)])
 
 
 def _read_user(body: Fields) -> tuple[str, UserRole, float]:

@@ -52,6 +52,7 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volume_moves import running_users
 from cluster.state.volumes import bindings_of
+from cluster.store.committer import Decision
 from cluster.volumes.catalog import Volume
 from cluster.volumes.driver import check_name
 
@@ -67,6 +68,7 @@ The total timeout is this margin plus the longest stop grace period of those tas
 """
 START_TIMEOUT_S = 120.0
 VOLUME_BYTES_MAX = 2**60
+_Check = Callable[[Snapshot], None]
 
 routes = RouteTable()
 
@@ -134,14 +136,15 @@ class MoveLease:
         finally:
             if self._is_held:
                 with suppress(ClusterError):  # the lease then expires
-                    await self._backend.propose([AdvanceMove(self.move.id, MoveStep.ABORT)])
+                    await self._commit_step(MoveStep.ABORT)
 
-    def check_nodes(self) -> None:
+    def check_nodes(self, snapshot: Snapshot) -> None:
         """Raise ConflictError if a node that is needed is unavailable.
 
         A restore needs no source, and may fill a node before the operator activates it.
         """
-        nodes, move = self._backend.snapshot().nodes, self.move
+        nodes = snapshot.nodes
+        move = self.move
         for peer in (move.target,) if move.is_restore else (move.source, move.target):
             if peer not in nodes:
                 raise ConflictError(f"node {peer} was removed")
@@ -154,12 +157,20 @@ class MoveLease:
                 f"it first with `hivewire node update --availability active {move.target}`"
             )
 
-    async def begin(self) -> None:
-        """Lock the volumes, and wait until the tasks that use them have stopped."""
+    async def begin(self, check: _Check) -> None:
+        """Lock the volumes, and wait until the tasks that use them have stopped.
+
+        Args:
+            check: Raises ClusterError unless the move is possible in the state in which it begins.
+        """
         move = self.move
-        users = running_users(self._backend.snapshot(), move)
+
+        def decide(snapshot: Snapshot) -> Decision[list[Task]]:
+            check(snapshot)
+            return [BeginMove(move)], running_users(snapshot, move)
+
         try:
-            await self._backend.propose([BeginMove(move)])
+            users = await self._backend.transact(decide)
         finally:
             self._is_held = True  # an interrupted proposal may have been committed
         timeout_s = STOP_MARGIN_S + max((it.spec.stop_grace_s for it in users), default=0)
@@ -170,21 +181,29 @@ class MoveLease:
                 f"the tasks that use volume {move.volumes[0]} did not stop within {timeout_s:g} s"
             )
 
-    async def advance(self, step: MoveStep) -> None:
-        """Commit a step, retrying during an election."""
+    async def advance(self, step: MoveStep, check: _Check | None = None) -> None:
+        """Commit a step, retrying during an election. See `begin` for `check`."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + LEASE_S
         while clock() < deadline:
             with suppress(UnavailableError):
-                await self._backend.propose([AdvanceMove(self.move.id, step)])
+                await self._commit_step(step, check)
                 return
             await asyncio.sleep(RETRY_S)
         raise UnavailableError("the cluster has no leader")
 
+    async def _commit_step(self, step: MoveStep, check: _Check | None = None) -> None:
+        def decide(snapshot: Snapshot) -> Decision[None]:
+            if check is not None:
+                check(snapshot)
+            return [AdvanceMove(self.move.id, step)], None
+
+        await self._backend.transact(decide)
+
     async def _supervise(self) -> None:
         while True:
             await asyncio.sleep(RENEW_PERIOD_S)
-            self.check_nodes()
+            self.check_nodes(self._backend.snapshot())
             if self._is_held:
                 await self.advance(MoveStep.RENEW)
                 if self.move.id not in self._backend.snapshot().moves:
@@ -246,7 +265,7 @@ class _Mover:
             await self._await_users()
 
     async def _transfer(self) -> None:
-        self._lease.check_nodes()
+        self._lease.check_nodes(self._backend.snapshot())
         async with self._lease.supervised():
             sizes = await self._plan()
             staging = f"{self._staging}?size={sum(sizes.values())}"
@@ -282,10 +301,14 @@ class _Mover:
         usage = await self._source.get(f"{EXPORT_PATH}/{name}/size", TreeUsage)
         return TreeUsage(*(min(max(1, it), VOLUME_BYTES_MAX) for it in usage))
 
-    def _check_target(self, taken: set[str]) -> None:
-        self._lease.check_nodes()
-        snapshot, target = self._backend.snapshot(), self._target
+    def _check_move(self, snapshot: Snapshot) -> None:
+        self._lease.check_nodes(snapshot)
         check_move(snapshot, self._lease.move, self._backend.now())
+
+    def _check_target(self, taken: set[str]) -> None:
+        snapshot = self._backend.snapshot()
+        target = self._target
+        self._check_move(snapshot)
         if names := sorted(taken.intersection(self._lease.move.volumes)):
             is_stale = all(target.id in snapshot.stale_copies.get(it, {}) for it in names)
             raise ConflictError(
@@ -308,16 +331,19 @@ class _Mover:
             await self._report(MoveProgress(f"Pulling {image.partition('@')[0]}"))
             spec, digest = services[image].spec.task, digest_of(image)
             if spec.is_image_local:
-                await self._backend.propose([GrantImage(digest, self._target.id)])
+                await self._grant_image(digest)
             wanted = ImageRequest(image, spec.registry_auth, spec.is_image_local, digest in kept)
             await self._target.post(IMAGE_PATH, wanted)
+
+    async def _grant_image(self, digest: str) -> None:
+        await self._backend.transact(lambda _: ([GrantImage(digest, self._target.id)], None))
 
     async def _stop_users(self) -> None:
         users = running_users(self._backend.snapshot(), self._lease.move)
         self._users = list(filter(is_live, users))
         if users:
             await self._report(MoveProgress(f"Stopping {_slots(users)}"))
-        await self._lease.begin()
+        await self._lease.begin(self._check_move)
 
     async def _copy(self, name: str) -> None:
         """Copy a volume whose tasks have stopped. The target accepts no more than its size now."""
@@ -358,7 +384,7 @@ class _Mover:
         names = self._lease.move.volumes
         entries = {it: await self._source.get(f"{EXPORT_PATH}/{it}", Volume) for it in names}
         self._check_target(await volume_names(self._target))
-        await self._lease.advance(MoveStep.INSTALL)
+        await self._lease.advance(MoveStep.INSTALL, self._check_move)
         for name, entry in entries.items():
             await self._target.post(f"{self._staging}/{name}", entry)
 

@@ -31,6 +31,7 @@ from cluster.model.errors import ClusterError, ConflictError
 from cluster.model.ids import new_id
 from cluster.model.volume import VolumeMove
 from cluster.state.changes import MoveStep
+from cluster.state.snapshot import Snapshot
 from cluster.volumes.catalog import ANONYMOUS, Volume
 from cluster.volumes.driver import check_name
 
@@ -68,24 +69,29 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
         """Return whether the target had a volume with that name."""
         nonlocal outcome
         staging = f"{STAGING_PATH}/{move.id}"
+
+        def check_plan(snapshot: Snapshot) -> None:
+            lease.check_nodes(snapshot)
+            if plan_restore(snapshot, move, origin, backend.now()) != lease.move:
+                raise ConflictError("it was bound to another node meanwhile; try again")
+
         async with lease.supervised(), target.request("POST", staging):
-            await lease.begin()
+            await lease.begin(check_plan)
             async with target.request("PUT", f"{staging}/{name}/archive", _upload(request)) as body:
                 labels = await target.decode_untrusted(body, dict[str, str])
             labels.pop(ANONYMOUS, None)  # `volume prune` would delete it
-            if plan_restore(backend.snapshot(), move, origin, backend.now()) != lease.move:
-                raise ConflictError("it was bound to another node meanwhile; try again")
+            check_plan(backend.snapshot())  # a refusal at this point has changed nothing
             outcome = (
                 f"No data was lost: the volume on node {target.name} may now be named {kept_as}. "
                 "Run the restore again, because tasks may be waiting for it"
             )
-            await lease.advance(MoveStep.INSTALL)
+            await lease.advance(MoveStep.INSTALL, check_plan)
             path = f"{staging}/{name}?keep={kept_as}"
             return await target.call(path, Volume(name, 0, labels), bool)
 
     try:
         lease = MoveLease(backend, plan_restore(backend.snapshot(), move, origin, backend.now()))
-        lease.check_nodes()
+        lease.check_nodes(backend.snapshot())
         if name in await volume_names(target):
             await target.get(f"{EXPORT_PATH}/{name}", Volume)  # fails if it has driver options
         if request.method != "POST":

@@ -73,17 +73,21 @@ def create_change(
     body: Json,
     snapshot: Snapshot,
     auth: str = "",
+    service_id: ServiceId | None = None,
 ) -> PutService:
-    """Validate a new service, and return the change that creates it. See `update_change`."""
-    service_id = ServiceId(new_id(backend.rng))
+    """Validate a new service, and return the change that creates it. See `update_change`.
+
+    The service gets a random ID, unless `service_id` has the one from an earlier validation.
+    """
+    service_id = service_id or ServiceId(new_id(backend.rng))
     name = next((key for key in body if key.lower() == "name"), "Name")
     if not body.get(name):
         body[name] = f"service-{service_id[:8]}"
     spec = _resolve(read_service_spec(body), snapshot)
     spec = with_local_image(spec, snapshot, backend.images)
     spec = _with_auth(spec, auth or _parent_auth(spec, snapshot))
-    check_spec(spec, service_id, snapshot, backend.now())
     now = backend.now()
+    check_spec(spec, service_id, snapshot, now)
     service = Service(id=service_id, spec=spec, meta=Meta(created_at=now, updated_at=now))
     check_bound_data(service, snapshot)
     return PutService(service, expect=ABSENT)

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from cluster.api.backend.node_context import NodeContext
 from cluster.model.ids import NodeId
-from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
+
+_T = TypeVar("_T")
 
 
 class Reachability(StrEnum):
@@ -59,14 +61,18 @@ class ClusterStore(NodeContext, Protocol):
         """
         ...
 
-    async def propose(self, changes: Sequence[Change]) -> int:
-        """Commit the changes as one transaction and return its Raft index.
+    async def transact(self, decide: Callable[[Snapshot], Decision[_T]]) -> _T:
+        """Commit the changes that `decide` returns, and return its result.
 
+        This is the API's only way to write. `decide` must run every check that permits the changes,
+        and runs again if the state changes before they commit (see `Committer.transact`).
+
+        The request must have read a fresh snapshot before, or an outdated state could refuse it.
         When the call returns, `snapshot` already includes the changes.
 
         Raises:
             UnavailableError: If the commit was not confirmed. It may still have taken effect.
-            ClusterError: If `state.apply` rejected a change. Nothing was changed.
+            ClusterError: If `decide` or `state.apply` refused the request. Nothing was changed.
         """
         ...
 

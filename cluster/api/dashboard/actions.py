@@ -16,8 +16,7 @@ from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.fields import Json, as_object
 from cluster.api.docker_json.service_view import spec_view
 from cluster.api.http.lookup import find_node, find_service
-from cluster.api.http.request import fresh_snapshot
-from cluster.api.swarm.https_commit import commit_service
+from cluster.api.http.request import commit
 from cluster.model.access import loosened
 from cluster.model.errors import (
     ConflictError,
@@ -27,7 +26,7 @@ from cluster.model.errors import (
 )
 from cluster.model.node import Availability
 from cluster.model.service import Service, ServiceMode
-from cluster.state.changes import Change, PutNode, PutService
+from cluster.state.changes import Change, PutNode
 from cluster.state.snapshot import Snapshot
 
 
@@ -58,12 +57,7 @@ async def perform_untrusted(backend: ClusterStore, body: Json) -> None:
         action = msgspec.convert(body, DashboardAction)
     except msgspec.ValidationError as error:
         raise InvalidArgumentError(f"invalid action: {error}") from None
-    snapshot = await fresh_snapshot(backend)
-    change = _change(action, snapshot, backend.now())
-    if isinstance(change, PutService):
-        await commit_service(backend, snapshot, change)
-    else:
-        await backend.propose([change])
+    await commit(backend, lambda snapshot: ([_change(action, snapshot, backend.now())], None))
 
 
 def _change(action: DashboardAction, snapshot: Snapshot, now: float) -> Change:

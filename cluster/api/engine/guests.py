@@ -42,6 +42,8 @@ from cluster.model.ids import TaskId, is_same_name, new_id
 from cluster.model.standalone import GuestKind, GuestSpec
 from cluster.model.task import Task, TaskState, is_ended
 from cluster.state.guests import guests, is_attached
+from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
 from dataplane.guests import GuestLink, GuestTarget, GuestUnavailableError
 
 PATH = "/hivewire/attachments"
@@ -98,10 +100,15 @@ async def attach(backend: StoreAndLocal, request: web.Request) -> web.Response:
 async def detach(backend: StoreAndLocal, request: web.Request) -> web.Response:
     """Delete a guest. A manager can delete those of any node, even if it is down."""
     task = await _find(backend, request.match_info["id"])
+
+    def decide(snapshot: Snapshot) -> Decision[None]:
+        latest = snapshot.tasks.get(task.id)
+        return ([] if latest is None else stop(latest, TaskState.REMOVE, backend.now())), None
+
     if task.node == backend.membership().node:
         await _remove_own(backend, task.id)
     else:
-        await backend.propose(stop(task, TaskState.REMOVE, backend.now()))
+        await backend.transact(decide)
     return web.Response(status=204)
 
 

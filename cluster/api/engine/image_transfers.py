@@ -60,6 +60,7 @@ from cluster.model.errors import (
     UnimplementedError,
 )
 from cluster.model.node import go_architecture
+from cluster.state.snapshot import Snapshot
 
 T = TypeVar("T")
 
@@ -262,14 +263,18 @@ async def _load(
     on_progress: OnProgress = lambda _: None,
 ) -> list[str]:
     """Store and name images, and return the digest to which the first name of each resolves."""
-    for image in images:
-        for name in () if image.is_confirmed else image.names:
-            check_archive_tag(backend.snapshot(), name, image.id)
+
+    def check_tags(snapshot: Snapshot) -> None:
+        for image in images:
+            for name in () if image.is_confirmed else image.names:
+                check_archive_tag(snapshot, name, image.id)
+
+    check_tags(backend.snapshot())
     entries = await load(backend.images, staging, images, layers, on_progress)
     for image in images:
         emit_image_event(backend, "load", image.id)
     local = [name for it in images for name in it.names if backend.images.local(name)]
-    recorded = await publish_tags(backend, local)
+    recorded = await publish_tags(backend, local, check_tags)
     return [
         recorded.get(str(image.names[0]), entry.digest) if image.names else entry.digest
         for image, entry in zip(images, entries, strict=True)

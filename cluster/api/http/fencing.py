@@ -20,7 +20,7 @@ from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import FileId
 from cluster.model.stack.release import LOCK_HEADER, LOCK_LABEL, LOCK_LOST
 from cluster.state.changes import Change, ExpectUser, RelabelFile
-from cluster.store.proposer import FENCE
+from cluster.store.committer import FENCE
 
 
 def fenced(backend: ClusterStore, route: Route) -> Route:

@@ -6,6 +6,9 @@ charset parameter, the Docker CLI would print the raw JSON.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import TypeVar
+
 import msgspec
 from aiohttp import http_exceptions, web
 
@@ -27,7 +30,7 @@ from cluster.model.errors import (
 from cluster.model.ids import Meta
 from cluster.state.premises import check_premises
 from cluster.state.snapshot import Snapshot
-from cluster.store.proposer import FENCE
+from cluster.store.committer import FENCE, Decision
 
 API_VERSION = "1.51"
 API_VERSION_MIN = "1.24"
@@ -46,6 +49,7 @@ dockerode repeats a service's spec in the query string, and other clients filter
 HEADER_BYTES_MAX = 256 * 1024
 """The size limit of one header. dockerode also repeats a service's spec in `X-Registry-Auth`."""
 HEADERS_MAX = 64
+_T = TypeVar("_T")
 
 
 def json_response(value: object, status: int = 200) -> web.Response:
@@ -177,6 +181,16 @@ async def fresh_snapshot(backend: ClusterStore) -> Snapshot:
         raise UnavailableError(NO_LEADER) from error
     check_premises(snapshot, FENCE.get())
     return snapshot
+
+
+async def commit(backend: ClusterStore, decide: Callable[[Snapshot], Decision[_T]]) -> _T:
+    """Read a fresh snapshot, and then commit a request with `ClusterStore.transact`.
+
+    Raises:
+        ClusterError: See `fresh_snapshot` and `ClusterStore.transact`.
+    """
+    await fresh_snapshot(backend)
+    return await backend.transact(decide)
 
 
 def require_cluster(snapshot: Snapshot) -> Cluster:

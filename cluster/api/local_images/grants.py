@@ -10,7 +10,7 @@ Source: `docs/decisions/0085-private-images-outlive-their-login.md`.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from cluster.images.image import ImageError
 from cluster.images.reference import Reference, parse_reference
@@ -23,46 +23,99 @@ from cluster.state.local_images import grants_in_use, has_grant, spec_digests
 from cluster.state.snapshot import Snapshot
 
 
-async def with_grants(
+@dataclass(frozen=True, slots=True)
+class LoginResult:
+    """A registry's answer about the image of a service, and the service's login."""
+
+    is_private: bool = False
+    """Whether the image needs a login, and the service's login is accepted."""
+    error: str = ""
+    """If set, the image could not be read even with that login."""
+
+
+async def verify_login(
     registry: Registry, snapshot: Snapshot, service: Service, *, has_login: bool
+) -> LoginResult | None:
+    """Ask the registry about the image of a new or updated service, for `with_grants`.
+
+    Returns:
+        None if the registry was not asked. It is asked only about a new image, or if the request
+        `has_login`.
+    """
+    spec = service.spec.task
+    digest = _digest_without_grant(snapshot, service)
+    if not digest or spec.is_image_local:
+        return None
+    has_new_login = has_login or (spec.registry_auth and _is_new(snapshot, service, digest))
+    if not has_new_login and not _needs_grant(snapshot, service, digest):
+        return None
+    name = parse_reference(spec.image).pinned
+    owners = (it for it in snapshot.services.values() if str(name) in it.granted_images)
+    if spec.registry_auth in {it.spec.task.registry_auth for it in owners} - {""}:
+        return LoginResult(is_private=True)
+    try:
+        return LoginResult(is_private=await _is_private(registry, name, spec.registry_auth))
+    except ImageError as error:
+        return LoginResult(error=str(error))
+
+
+def with_grants(
+    snapshot: Snapshot, service: Service, login: LoginResult | None
 ) -> tuple[Service, list[str]]:
     """Return a new or updated service with its current grants, and the warnings for the client.
-
-    The registry is asked only about a new image, or if the request `has_login`.
 
     Raises:
         ForbiddenError: If it changes to another service's private image without a valid login.
     """
     spec = service.spec.task
-    digest = digest_of(spec.image) if is_container_image(spec.image) else ""
+    digest = _digest_without_grant(snapshot, service)
     service = replace(service, granted_images=grants_in_use(snapshot, service))
-    if not digest or has_grant(service, digest):
+    if not digest:
         return service, []
-    old = snapshot.services.get(service.id)
-    is_new = old is None or digest not in spec_digests(old)
-    owners = [it for it in snapshot.services.values() if has_grant(it, digest)]
-    needs_grant = is_new and bool(owners)
+    needs_grant = _needs_grant(snapshot, service, digest)
     refusal = f"{spec.image} is a private image of another service: pass --with-registry-auth"
     if spec.is_image_local:  # a local tag can be combined with any digest
         if needs_grant and all(it.digest != digest for it in snapshot.image_tags.values()):
             raise ForbiddenError(f"{refusal}, and use the name that it has in its registry")
         return service, []
-    if not (needs_grant or has_login or (is_new and spec.registry_auth)):
+    if login is None:
+        if needs_grant:  # the other service got its grant after `verify_login`
+            raise ForbiddenError(refusal)
         return service, []
-    name = parse_reference(spec.image).pinned
-    logins = {it.spec.task.registry_auth for it in owners if str(name) in it.granted_images} - {""}
-    try:
-        if spec.registry_auth in logins or await _is_private(registry, name, spec.registry_auth):
-            service = replace(service, granted_images=(*service.granted_images, str(name)))
-    except ImageError as error:
+    if login.error:
         if needs_grant:
-            raise ForbiddenError(f"{refusal} ({error})") from error
+            raise ForbiddenError(f"{refusal} ({login.error})")
         warning = (
-            f"failed to verify the registry login: {error}. To let tasks move after it expires, "
-            f"log in and run `hivewire service update --with-registry-auth {service.spec.name}`"
+            f"failed to verify the registry login: {login.error}. To let tasks move after it "
+            "expires, log in and run `hivewire service update --with-registry-auth "
+            f"{service.spec.name}`"
         )
         return service, [warning]
+    if login.is_private:
+        name = parse_reference(spec.image).pinned
+        service = replace(service, granted_images=(*service.granted_images, str(name)))
     return service, []
+
+
+def _digest_without_grant(snapshot: Snapshot, service: Service) -> str:
+    """Return the digest of a service's image, or "" if it has none or has a grant for it."""
+    image = service.spec.task.image
+    digest = digest_of(image) if is_container_image(image) else ""
+    if not digest:
+        return ""
+    current = replace(service, granted_images=grants_in_use(snapshot, service))
+    return "" if has_grant(current, digest) else digest
+
+
+def _is_new(snapshot: Snapshot, service: Service, digest: str) -> bool:
+    old = snapshot.services.get(service.id)
+    return old is None or digest not in spec_digests(old)
+
+
+def _needs_grant(snapshot: Snapshot, service: Service, digest: str) -> bool:
+    """Return whether a service changes to an image that is known to be private."""
+    is_private = any(has_grant(it, digest) for it in snapshot.services.values())
+    return is_private and _is_new(snapshot, service, digest)
 
 
 def unpinned_warnings(spec: ServiceSpec, current: ServiceSpec | None) -> Iterator[str]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 
 from cluster.api.backend.interfaces import StoreAndLocal
@@ -24,6 +24,7 @@ from cluster.model.service import Platform
 from cluster.state.changes import SetImageTag
 from cluster.state.local_images import images_in_use, live_copies
 from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
 
 logger = logging.getLogger(__name__)
 
@@ -31,10 +32,19 @@ SYNC_S = 15.0
 """Interval between comparisons of the store with the recorded tags."""
 
 
-async def publish_tags(backend: StoreAndLocal, names: Collection[Reference]) -> dict[str, str]:
+async def publish_tags(
+    backend: StoreAndLocal,
+    names: Collection[Reference],
+    check: Callable[[Snapshot], None] | None = None,
+) -> dict[str, str]:
     """Make all managers resolve tags that were just loaded or set as this manager's store does.
 
     It does nothing on a worker.
+
+    Args:
+        backend: This node.
+        names: The tags.
+        check: Raises ClusterError if the tags may not be recorded in the given state.
 
     Returns:
         The digest that was recorded for each name, which is fully qualified.
@@ -46,21 +56,27 @@ async def publish_tags(backend: StoreAndLocal, names: Collection[Reference]) -> 
     if node is None:
         return {}
     tags = {str(it.tagged): stored_tag(backend.images, node, it.tagged) for it in names if it.tag}
-    snapshot = backend.snapshot()
-    published = {
-        name: _tag_to_record(snapshot, name, tag or ImageTag("", node))
-        for name, tag in tags.items()
-        if tag is not None or name in snapshot.image_tags
-    }
+    if not tags:
+        return {}
+
+    def decide(snapshot: Snapshot) -> Decision[dict[str, str]]:
+        if check is not None:
+            check(snapshot)
+        published = {
+            name: _tag_to_record(snapshot, name, tag or ImageTag("", node))
+            for name, tag in tags.items()
+            if tag is not None or name in snapshot.image_tags
+        }
+        changes = [SetImageTag(name, tag) for name, tag in published.items()]
+        return changes, {name: tag.digest for name, tag in published.items()}
+
     try:
-        if published:
-            await backend.propose([SetImageTag(name, tag) for name, tag in published.items()])
+        return await backend.transact(decide)
     except UnavailableError as error:
         raise UnavailableError(
             f"the image is stored on this node, but services may not see its tag: {error}. "
             "Repeat the command when the cluster has a leader"
         ) from error
-    return {name: tag.digest for name, tag in published.items()}
 
 
 def _tag_to_record(snapshot: Snapshot, name: str, tag: ImageTag) -> ImageTag:
@@ -93,7 +109,9 @@ async def sync_tags(backend: StoreAndLocal) -> None:
     try:
         stored = await asyncio.to_thread(_stored_tags, backend.images, node)
         if changes := list(tag_changes(snapshot, node, stored)):
-            await backend.propose(changes)
+            # Each change names the digest that it replaces, because a tag that is newer than
+            # `snapshot` may be missing from `stored`.
+            await backend.transact(lambda _: (changes, None))
     except (ClusterError, OSError) as error:
         logger.warning("failed to record image tags, will retry: error=%s", error)
 

@@ -28,6 +28,7 @@ from cluster.api.http.errors import NodeRoleError
 from cluster.api.http.node_states import CREATE, JOIN, RECOVER, require
 from cluster.api.http.request import (
     check_version,
+    commit,
     fresh_snapshot,
     json_response,
     query_flag,
@@ -39,7 +40,7 @@ from cluster.api.http.routes import RouteTable
 from cluster.api.swarm.tls_info import desired_tls_info
 from cluster.ca.rotation import next_root
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
-from cluster.model.cluster import JoinTokens
+from cluster.model.cluster import Cluster, JoinTokens
 from cluster.model.errors import ConflictError, FailedPreconditionError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import Role, node_name
@@ -48,6 +49,7 @@ from cluster.model.task import is_standalone
 from cluster.state.changes import PutCluster
 from cluster.state.guests import guests
 from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
 
 logger = logging.getLogger(__name__)
 
@@ -105,15 +107,22 @@ def _check_forced(backend: StoreAndMembership, body: Json) -> None:
 
 async def _enable_autolock(backend: StoreAndMembership) -> None:
     """Enable autolock in a recovered cluster, which otherwise keeps its settings."""
-    cluster = require_cluster(await backend.fresh_snapshot())
-    if not cluster.spec.autolock:
+
+    def decide(snapshot: Snapshot) -> Decision[bool]:
+        cluster = require_cluster(snapshot)
+        if cluster.spec.autolock:
+            return [], False
         locked = replace(
             cluster,
             spec=replace(cluster.spec, autolock=True),
             unlock_key=backend.rng.randbytes(KEY_BYTES),
             meta=replace(cluster.meta, updated_at=backend.now()),
         )
-        await backend.propose([PutCluster(locked, expect=cluster.meta.version)])
+        return [PutCluster(locked, expect=cluster.meta.version)], True
+
+    await backend.fresh_snapshot()
+    is_changed = await backend.transact(decide)
+    if is_changed:
         _store_autolock(backend)
 
 
@@ -176,9 +185,29 @@ async def update(backend: StoreAndMembership, request: web.Request) -> web.Respo
     """
     version = query_version(request, "swarm")
     body = await read_body_untrusted(request)
-    snapshot = await fresh_snapshot(backend)
+
+    def decide(snapshot: Snapshot) -> Decision[tuple[Cluster, Cluster]]:
+        cluster = require_cluster(snapshot)
+        check_version(cluster.meta, version)
+        changed = _updated(backend, request, body, snapshot)
+        return [PutCluster(changed, expect=version)], (cluster, changed)
+
+    old, new = await commit(backend, decide)
+    if new.unlock_key != old.unlock_key:
+        _store_autolock(backend)
+    found = ignored_cluster_warnings(new.spec)
+    if new.spec.tls_constraints != old.spec.tls_constraints:
+        after = backend.snapshot()
+        found += admission_warnings((it.spec for it in after.services.values()), after)
+    warnings = warnings_field(body, SWARM_SPEC, found)
+    return json_response(warnings) if warnings else web.Response()
+
+
+def _updated(
+    backend: StoreAndMembership, request: web.Request, body: Json, snapshot: Snapshot
+) -> Cluster:
+    """Check a request to `/swarm/update`, and return the cluster object that it asks for."""
     cluster = require_cluster(snapshot)
-    check_version(cluster.meta, version)
     spec = read_cluster_spec(body, cluster.spec)
     check_acme(spec, snapshot)
     if spec.tls_constraints != cluster.spec.tls_constraints:
@@ -200,7 +229,7 @@ async def update(backend: StoreAndMembership, request: web.Request) -> web.Respo
     unlock_key = cluster.unlock_key
     if not unlock_key or query_flag(request, "rotateManagerUnlockKey"):
         unlock_key = backend.rng.randbytes(KEY_BYTES)
-    changed = replace(
+    return replace(
         cluster,
         spec=spec,
         unlock_key=unlock_key if spec.autolock else b"",
@@ -208,15 +237,6 @@ async def update(backend: StoreAndMembership, request: web.Request) -> web.Respo
         next_ca=next_ca,
         meta=replace(cluster.meta, updated_at=backend.now()),
     )
-    await backend.propose([PutCluster(changed, expect=version)])
-    if changed.unlock_key != cluster.unlock_key:
-        _store_autolock(backend)
-    found = ignored_cluster_warnings(spec)
-    if spec.tls_constraints != cluster.spec.tls_constraints:
-        after = backend.snapshot()
-        found += admission_warnings((it.spec for it in after.services.values()), after)
-    warnings = warnings_field(body, SWARM_SPEC, found)
-    return json_response(warnings) if warnings else web.Response()
 
 
 @routes.get("/swarm/unlockkey")

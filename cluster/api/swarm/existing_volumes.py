@@ -44,9 +44,8 @@ class _Listing(msgspec.Struct, rename="pascal"):
 async def find_existing_volumes(
     backend: RemoteNodes, spec: ServiceSpec, snapshot: Snapshot
 ) -> tuple[list[PutVolumeBinding], list[str]]:
-    """Return the bindings to commit before `spec`, and the warnings for the user."""
-    new = {it.source for it in local_mounts(spec.task, spec.settings)} - snapshot.volumes.keys()
-    new -= {it.source for other in snapshot.services.values() for it in other.spec.task.mounts}
+    """Return the bindings to commit with `spec`, and the warnings for the user."""
+    new = unclaimed_volumes(spec, snapshot)
     if len(snapshot.nodes) == 1:
         new.clear()
     wanted = _wanted_options(spec, snapshot)
@@ -72,6 +71,15 @@ async def find_existing_volumes(
             for name in names
         )
     return bindings, warnings
+
+
+def unclaimed_volumes(spec: ServiceSpec, snapshot: Snapshot) -> set[str]:
+    """Return the local volumes of `spec` that have no binding, and that no service mounts."""
+    unbound = {it.source for it in local_mounts(spec.task, spec.settings)} - snapshot.volumes.keys()
+    if not unbound:
+        return unbound
+    services = snapshot.services.values()
+    return unbound - {it.source for other in services for it in other.spec.task.mounts}
 
 
 def _bind(

@@ -6,15 +6,17 @@ from aiohttp import web
 
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.lookup import find_service
-from cluster.api.http.request import fresh_snapshot, json_response
+from cluster.api.http.request import commit, json_response
 from cluster.api.http.routes import RouteTable
 from cluster.control.derived_jobs import interrupt_parent
 from cluster.control.jobs import start_now
 from cluster.model.errors import ConflictError, InvalidArgumentError
+from cluster.model.ids import TaskId
 from cluster.model.service import Service
 from cluster.model.task import TaskState
 from cluster.state.changes import SetDesiredState
 from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
 
 START_ATTEMPTS_MAX = 3
 """Limit on the attempts to start a run. One fails if the leader changes the job's state first."""
@@ -29,13 +31,18 @@ async def start_run(backend: ClusterStore, request: web.Request) -> web.Response
     Raises:
         ConflictError: If the previous run has not ended.
     """
-    for _ in range(START_ATTEMPTS_MAX):
-        snapshot = await fresh_snapshot(backend)
-        job, now = _find_job(snapshot, request), backend.now()
+
+    def decide(snapshot: Snapshot) -> Decision[TaskId | None]:
+        job = _find_job(snapshot, request)
+        now = backend.now()
         change = start_now(snapshot, job, now, backend.rng)
-        await backend.propose([*interrupt_parent(snapshot, job.spec, now), change])
-        if change.runs.task in (await fresh_snapshot(backend)).tasks:
-            return json_response({"TaskID": change.runs.task}, 201)
+        return [*interrupt_parent(snapshot, job.spec, now), change], change.runs.task
+
+    # COMPAT(0.5): without `ExpectSpecs`, the change is ignored if another one came first.
+    for _ in range(START_ATTEMPTS_MAX):
+        task_id = await commit(backend, decide)
+        if task_id in backend.snapshot().tasks:
+            return json_response({"TaskID": task_id}, 201)
     raise ConflictError("failed to run the job: its state keeps changing. Try again")
 
 
@@ -46,14 +53,16 @@ async def stop_run(backend: ClusterStore, request: web.Request) -> web.Response:
     Raises:
         ConflictError: If the job is not running.
     """
-    snapshot = await fresh_snapshot(backend)
-    job = _find_job(snapshot, request)
-    task = snapshot.tasks.get(job.runs.task) if job.runs.task else None
-    if task is None:
-        raise ConflictError(f"failed to stop job {job.spec.name}: it is not running")
-    # Only the leader may end a task that has no node, because it may be assigning one right now.
-    await backend.propose([SetDesiredState(task.id, TaskState.SHUTDOWN)])
-    return json_response({"TaskID": task.id})
+
+    def decide(snapshot: Snapshot) -> Decision[TaskId]:
+        job = _find_job(snapshot, request)
+        task = snapshot.tasks.get(job.runs.task) if job.runs.task else None
+        if task is None:
+            raise ConflictError(f"failed to stop job {job.spec.name}: it is not running")
+        # Only the leader may end a task that has no node, because it may be assigning one now.
+        return [SetDesiredState(task.id, TaskState.SHUTDOWN)], task.id
+
+    return json_response({"TaskID": await commit(backend, decide)})
 
 
 def _find_job(snapshot: Snapshot, request: web.Request) -> Service:

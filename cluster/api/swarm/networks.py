@@ -39,6 +39,7 @@ from cluster.api.http.lookup import find_network
 from cluster.api.http.node_states import CLUSTER, require
 from cluster.api.http.request import (
     DRY_RUN,
+    commit,
     fresh_snapshot,
     json_response,
     query_flag,
@@ -60,6 +61,7 @@ from cluster.model.node import ENCRYPTION_NEEDS, Feature, NodeState
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.state.changes import ABSENT, DeleteNetwork, PutNetwork
 from cluster.state.snapshot import Snapshot, has_ipv6_nodes
+from cluster.store.committer import Decision
 
 STOPPING_TASKS_TIMEOUT_S = 20.0
 """Maximum time that a deletion waits for stopping tasks: twice the default stop grace period."""
@@ -198,11 +200,16 @@ async def create(backend: StoreAndLocal, request: web.Request) -> web.Response:
         await require(CLUSTER, backend)
     except NodeRoleError as error:
         raise ForbiddenError(str(error)) from None  # Docker responds with 403 here
-    network = new_network(backend, body, await fresh_snapshot(backend))
     if query_flag(request, DRY_RUN):
+        new_network(backend, body, await fresh_snapshot(backend))
         return json_response({"Warning": network_warning(body)})
-    await backend.propose([PutNetwork(network, expect=ABSENT)])
-    return json_response({"Id": network.id, "Warning": network_warning(body)}, 201)
+
+    def decide(snapshot: Snapshot) -> Decision[NetworkId]:
+        network = new_network(backend, body, snapshot)
+        return [PutNetwork(network, expect=ABSENT)], network.id
+
+    network_id = await commit(backend, decide)
+    return json_response({"Id": network_id, "Warning": network_warning(body)}, 201)
 
 
 def new_network(backend: StoreAndLocal, body: Json, snapshot: Snapshot) -> Network:
@@ -229,7 +236,7 @@ async def delete(backend: StoreAndLocal, request: web.Request) -> web.Response:
     snapshot = await fresh_snapshot(backend)
     network = find_network(snapshot, request.match_info["id"])
     await _wait_for_stopping_tasks(backend, [network.id])
-    await backend.propose([_deletion(backend.snapshot(), network.id)])
+    await backend.transact(lambda latest: ([_deletion(latest, network.id)], None))
     return web.Response(status=204)
 
 
@@ -269,7 +276,7 @@ async def prune(backend: StoreAndLocal, request: web.Request) -> web.Response:
 
 async def _delete_if_unused(backend: StoreAndLocal, network_id: NetworkId) -> bool:
     try:
-        await backend.propose([_deletion(backend.snapshot(), network_id)])
+        await backend.transact(lambda latest: ([_deletion(latest, network_id)], None))
     except (FailedPreconditionError, NotFoundError):
         return False
     return True

@@ -27,6 +27,7 @@ from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_node
 from cluster.api.http.request import (
     check_version,
+    commit,
     fresh_snapshot,
     json_response,
     query_flag,
@@ -38,7 +39,7 @@ from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.swarm.tls_info import node_tls_info
 from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.control.problems import find_problems
-from cluster.model.errors import FailedPreconditionError, OutOfSequenceError
+from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId
 from cluster.model.labels import VOLUMES_MISSING_LABEL
 from cluster.model.node import (
@@ -50,8 +51,9 @@ from cluster.model.node import (
     node_name,
 )
 from cluster.model.problems import Problem, by_object
-from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
+from cluster.state.changes import DeleteNode, PutNode
 from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
 
 logger = logging.getLogger(__name__)
 
@@ -96,25 +98,19 @@ async def update(backend: ClusterStore, request: web.Request) -> web.Response:
     """Handle `POST /nodes/{id}/update`: change a node's name, labels, availability or role."""
     version = query_version(request, "node")
     body = await read_body_untrusted(request)
-    snapshot = await fresh_snapshot(backend)
-    node = find_node(snapshot, request.match_info["id"])
-    check_version(node.meta, version)
-    changed = replace(
-        node,
-        spec=_with_restore_guard(read_node_spec(body, node.spec), node.spec),
-        meta=replace(node.meta, updated_at=backend.now()),
-    )
-    nodes = {**snapshot.nodes, node.id: changed}
-    check_tls_node_remains(snapshot, replace(snapshot, nodes=nodes))
-    changes: list[Change] = [PutNode(changed, expect=version)]
-    if changed.spec.role is not node.spec.role:
-        if changed.spec.role is Role.WORKER:
+
+    def decide(snapshot: Snapshot) -> Decision[tuple[Snapshot, Node]]:
+        node = find_node(snapshot, request.match_info["id"])
+        check_version(node.meta, version)
+        spec = _with_restore_guard(read_node_spec(body, node.spec), node.spec)
+        change = node_change(snapshot, node, spec, backend.now())
+        if node.spec.role is Role.MANAGER and spec.role is Role.WORKER:
             check_demotion(snapshot, backend.raft_view(), node.id)
-        cluster = require_cluster(snapshot)
-        # The cluster version serializes role changes, so that concurrent demotions cannot
-        # remove all managers.
-        changes.append(PutCluster(cluster, expect=cluster.meta.version))
-    await backend.propose(changes)
+        return [change], (snapshot, change.node)
+
+    snapshot, changed = await commit(backend, decide)
+    node = snapshot.nodes[changed.id]
+    nodes = {**snapshot.nodes, node.id: changed}
     warnings = unknown_key_warnings(body, NODE_SPEC)
     if terminates_tls(node, snapshot) and not terminates_tls(changed, snapshot):
         specs = (it.spec for it in snapshot.services.values())
@@ -129,6 +125,17 @@ async def update(backend: ClusterStore, request: web.Request) -> web.Response:
     return json_response({"Warnings": warnings}) if warnings else web.Response()
 
 
+def node_change(snapshot: Snapshot, node: Node, spec: NodeSpec, now: float) -> PutNode:
+    """Return the change that gives a node a new spec at Unix time `now`.
+
+    Raises:
+        FailedPreconditionError: If no node would be left to terminate TLS.
+    """
+    changed = replace(node, spec=spec, meta=replace(node.meta, updated_at=now))
+    check_tls_node_remains(snapshot, replace(snapshot, nodes={**snapshot.nodes, node.id: changed}))
+    return PutNode(changed, expect=node.meta.version)
+
+
 @routes.delete("/nodes/{id}")
 async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
     """Handle `DELETE /nodes/{id}`: remove a node from the cluster.
@@ -140,10 +147,7 @@ async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
         FailedPreconditionError: If these conditions are not met, or the removal would endanger
             the quorum, a local image or the data of a stateful service.
     """
-    try:
-        snapshot, node = await _remove(backend, request)
-    except OutOfSequenceError:  # the node has changed since the checks
-        snapshot, node = await _remove(backend, request)
+    snapshot, node = await commit(backend, lambda it: _decide_removal(backend, request, it))
     warnings = node_removal_warnings(snapshot) + bound_volume_warnings(
         snapshot,
         node,
@@ -155,9 +159,10 @@ async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
     return json_response({"Warnings": warnings}) if warnings else web.Response()
 
 
-async def _remove(backend: ClusterStore, request: web.Request) -> tuple[Snapshot, Node]:
-    """Check and commit a removal, and return the state before it and the node."""
-    snapshot = await fresh_snapshot(backend)
+def _decide_removal(
+    backend: ClusterStore, request: web.Request, snapshot: Snapshot
+) -> Decision[tuple[Snapshot, Node]]:
+    """Check a removal, and return its change, the state before it and the node."""
     node = find_node(snapshot, request.match_info["id"])
     raft, is_forced = backend.raft_view(), query_flag(request, "force")
     if node.spec.role is Role.MANAGER and node.id in raft.reachability:
@@ -175,8 +180,7 @@ async def _remove(backend: ClusterStore, request: web.Request) -> tuple[Snapshot
     # The node may return and start tasks before the commit. A forced removal expects no version,
     # or a compromised node could evade it by changing its description.
     expect = None if is_forced else node.meta.version
-    await backend.propose([DeleteNode(node.id, expect, timestamp=backend.now())])
-    return snapshot, node
+    return [DeleteNode(node.id, expect, timestamp=backend.now())], (snapshot, node)
 
 
 def _sole_images(snapshot: Snapshot, node: Node) -> list[str]:

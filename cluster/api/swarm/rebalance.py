@@ -7,10 +7,11 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.api.backend.cluster_store import ClusterStore
+from cluster.api.docker_json.fields import Json
 from cluster.api.http.lookup import find_service
 from cluster.api.http.request import (
     DRY_RUN,
-    fresh_snapshot,
+    commit,
     json_response,
     query_flag,
 )
@@ -21,6 +22,8 @@ from cluster.model.errors import FailedPreconditionError
 from cluster.model.node import node_name
 from cluster.model.service import Rebalance, Service, ServiceMode
 from cluster.state.changes import PutService
+from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
 
 TIMEOUT_S_MIN = 300.0
 """Minimum time allowed for a rebalance. A longer drain timeout on the service extends it."""
@@ -38,16 +41,20 @@ async def start_rebalance(backend: ClusterStore, request: web.Request) -> web.Re
         FailedPreconditionError: If the service is not replicated, is bound to volumes or is being
             updated.
     """
-    snapshot = await fresh_snapshot(backend)
+    return json_response(await commit(backend, lambda it: _decide(request, it, backend.now())))
+
+
+def _decide(request: web.Request, snapshot: Snapshot, now: float) -> Decision[Json]:
     service = find_service(snapshot, request.match_info["id"])
     if problem := _problem(service):
         raise FailedPreconditionError(f"failed to rebalance service {service.spec.name}: {problem}")
-    targets = rebalance.plan(snapshot, service, backend.now())
+    targets = rebalance.plan(snapshot, service, now)
     timeout_s = max(TIMEOUT_S_MIN, service.spec.settings.drain_timeout_s)
-    plan = Rebalance(targets, backend.now() + timeout_s) if targets else None
+    plan = Rebalance(targets, now + timeout_s) if targets else None
+    changes: list[PutService] = []
     if plan != service.rebalance and not query_flag(request, DRY_RUN):
         changed = replace(service, rebalance=plan)
-        await backend.propose([PutService(changed, expect=service.meta.version)])
+        changes.append(PutService(changed, expect=service.meta.version))
     moves = [
         {
             "TaskID": task.id,
@@ -58,7 +65,7 @@ async def start_rebalance(backend: ClusterStore, request: web.Request) -> web.Re
         for task in sorted((snapshot.tasks[it] for it in targets), key=lambda it: it.slot)
         if task.node
     ]
-    return json_response({"Moves": moves, "Timeout": int(timeout_s * 1e9)})
+    return changes, {"Moves": moves, "Timeout": int(timeout_s * 1e9)}
 
 
 def _problem(service: Service) -> str | None:

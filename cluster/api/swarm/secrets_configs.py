@@ -28,6 +28,7 @@ from cluster.api.http.lookup import find_file
 from cluster.api.http.request import (
     DRY_RUN,
     check_version,
+    commit,
     fresh_snapshot,
     json_response,
     query_flag,
@@ -35,7 +36,6 @@ from cluster.api.http.request import (
     read_body_untrusted,
 )
 from cluster.api.http.routes import RouteTable
-from cluster.api.swarm.https_commit import commit_file
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import FileId, Meta, new_id
 from cluster.model.secret_config import FileKind, SecretOrConfig, check_template
@@ -43,6 +43,7 @@ from cluster.model.service import Service
 from cluster.state.changes import DeleteFile, PutFile, RelabelFile
 from cluster.state.https import secrets_by_name
 from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
 
 _FILTERS = frozenset({"id", "label", "name", "names"})
 
@@ -64,7 +65,7 @@ async def list_files(backend: ClusterStore, request: web.Request) -> web.Respons
 @routes.get("/configs/{id}")
 async def inspect(backend: ClusterStore, request: web.Request) -> web.Response:
     """Return one secret or config. The response includes the data only for a config."""
-    return json_response(file_view(await _find(backend, request)))
+    return json_response(file_view(_find(await fresh_snapshot(backend), request)))
 
 
 @routes.post("/secrets/create")
@@ -75,15 +76,17 @@ async def create(backend: ClusterStore, request: web.Request) -> web.Response:
     body = await read_body_untrusted(request)
     spec = read_file_spec(kind, body)
     check_file_name(spec.name)
-    snapshot = await fresh_snapshot(backend)
-    file = new_file(backend, kind, spec, snapshot)
-    if file.name not in secrets_by_name(snapshot):  # a duplicate is rejected as a conflict
-        check_new_secret(file, snapshot, backend.now())
-    if query_flag(request, DRY_RUN):
-        return json_response({})
-    await commit_file(backend, snapshot, file, [PutFile(file)])
-    warnings = warnings_field(body, SECRET_CONFIG_SPEC, ignored_file_warnings(body))
-    return json_response({"ID": file.id, **warnings}, 201)
+
+    def decide(snapshot: Snapshot) -> Decision[web.Response]:
+        file = new_file(backend, kind, spec, snapshot)
+        if file.name not in secrets_by_name(snapshot):  # a duplicate is rejected as a conflict
+            check_new_secret(file, snapshot, backend.now())
+        if query_flag(request, DRY_RUN):
+            return [], json_response({})
+        warnings = warnings_field(body, SECRET_CONFIG_SPEC, ignored_file_warnings(body))
+        return [PutFile(file)], json_response({"ID": file.id, **warnings}, 201)
+
+    return await commit(backend, decide)
 
 
 @routes.post("/secrets/{id}/update")
@@ -98,23 +101,26 @@ async def update(backend: ClusterStore, request: web.Request) -> web.Response:
     version = query_version(request, kind)
     body = await read_body_untrusted(request)
     spec = read_file_spec(kind, body)
-    file = await _find(backend, request)
-    check_version(file.meta, version)
-    if spec.name != file.name or (spec.data and spec.data != file.data):
-        raise InvalidArgumentError(
-            "rpc error: code = InvalidArgument desc = only updates to Labels are allowed"
+
+    def decide(snapshot: Snapshot) -> Decision[web.Response]:
+        file = _find(snapshot, request)
+        check_version(file.meta, version)
+        if spec.name != file.name or (spec.data and spec.data != file.data):
+            raise InvalidArgumentError(
+                "rpc error: code = InvalidArgument desc = only updates to Labels are allowed"
+            )
+        if query_flag(request, DRY_RUN):
+            return [], json_response({})
+        change = RelabelFile(
+            file.id, file.name, spec.labels, backend.now(), file.replaced, expect=version
         )
-    if query_flag(request, DRY_RUN):
-        return json_response({})
-    change = RelabelFile(
-        file.id, file.name, spec.labels, backend.now(), file.replaced, expect=version
-    )
-    await backend.propose([change])
-    ignored = ignored_file_warnings(body)
-    if spec.is_template and not file.is_template:
-        ignored.append("Templating has no effect: an update changes only the labels")
-    warnings = warnings_field(body, SECRET_CONFIG_SPEC, ignored)
-    return json_response(warnings) if warnings else web.Response()
+        ignored = ignored_file_warnings(body)
+        if spec.is_template and not file.is_template:
+            ignored.append("Templating has no effect: an update changes only the labels")
+        warnings = warnings_field(body, SECRET_CONFIG_SPEC, ignored)
+        return [change], json_response(warnings) if warnings else web.Response()
+
+    return await commit(backend, decide)
 
 
 @routes.post("/hivewire/secrets/{id}/replace")
@@ -126,9 +132,15 @@ async def replace_data(backend: ClusterStore, request: web.Request) -> web.Respo
     services of that stack keep the old version. A dry run reports whether the content differs, and
     the names of the services that would be updated.
     """
-    kind, stack = _kind(request), request.query.get("stack")
-    sent = read_file_spec(kind, await read_body_untrusted(request))
-    snapshot = await fresh_snapshot(backend)
+    sent = read_file_spec(_kind(request), await read_body_untrusted(request))
+    return await commit(backend, lambda it: _decide_replacement(backend, request, sent, it))
+
+
+def _decide_replacement(
+    backend: ClusterStore, request: web.Request, sent: SecretConfigSpec, snapshot: Snapshot
+) -> Decision[web.Response]:
+    kind = _kind(request)
+    stack = request.query.get("stack")
     old = find_file(snapshot, kind, request.match_info["id"])
     _check_current(old)
     if stack is None:
@@ -137,32 +149,32 @@ async def replace_data(backend: ClusterStore, request: web.Request) -> web.Respo
     users = rotation.users(snapshot, old, stack)
     if query_flag(request, DRY_RUN):
         is_changed = (new.data, new.is_template) != (old.data, old.is_template)
-        return json_response({"Changed": is_changed, "Names": [it.spec.name for it in users]})
+        return [], json_response({"Changed": is_changed, "Names": [it.spec.name for it in users]})
     check_new_secret(new, snapshot, backend.now())
     changes = rotation.update(snapshot, old, new, backend.now(), stack)
-    await commit_file(backend, snapshot, new, changes)
-    return _replaced(new, users)
+    return changes, _replaced(new, users)
 
 
 @routes.post("/hivewire/secrets/{id}/rollback")
 @routes.post("/hivewire/configs/{id}/rollback")
 async def rollback(backend: ClusterStore, request: web.Request) -> web.Response:
     """Restore the previous version of a secret or config in all services that use it."""
-    snapshot = await fresh_snapshot(backend)
-    current = find_file(snapshot, _kind(request), request.match_info["id"])
-    _check_current(current)
-    last, changes = rotation.rollback(snapshot, current, backend.now())
-    restored = replace(last, name=current.name)
-    check_new_secret(restored, snapshot, backend.now())
-    await commit_file(backend, snapshot, restored, changes)
-    return _replaced(last, rotation.users(snapshot, current))
+
+    def decide(snapshot: Snapshot) -> Decision[web.Response]:
+        current = _find(snapshot, request)
+        _check_current(current)
+        last, changes = rotation.rollback(snapshot, current, backend.now())
+        check_new_secret(replace(last, name=current.name), snapshot, backend.now())
+        return changes, _replaced(last, rotation.users(snapshot, current))
+
+    return await commit(backend, decide)
 
 
 @routes.delete("/secrets/{id}")
 @routes.delete("/configs/{id}")
 async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
     """Delete a secret or config that no service uses."""
-    await backend.propose([DeleteFile((await _find(backend, request)).id)])
+    await commit(backend, lambda it: ([DeleteFile(_find(it, request).id)], None))
     return web.Response(status=204)
 
 
@@ -193,8 +205,7 @@ def new_file(
     )
 
 
-async def _find(backend: ClusterStore, request: web.Request) -> SecretOrConfig:
-    snapshot = await fresh_snapshot(backend)
+def _find(snapshot: Snapshot, request: web.Request) -> SecretOrConfig:
     return find_file(snapshot, _kind(request), request.match_info["id"])
 
 

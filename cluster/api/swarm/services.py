@@ -3,9 +3,9 @@
 A request to create or update a service takes three steps:
 
 1. Read a snapshot of the cluster state that has all acknowledged writes.
-2. Validate the request against it, which yields a `PutService` change (`service_changes`).
-3. Commit the change (`cluster.store.proposer`). An update names the version of the service that
-   step 1 saw, so it is rejected if another request came first.
+2. Validate the request against it, which yields a `PutService` change (`service_changes`). Ask the
+   registry about its image, and the nodes about its volumes.
+3. Validate it again, against the state on which it commits (`cluster.store.committer`).
 
 Each handler's `backend` is this node (`cluster.node.node`), typed as the parts of it that the
 handler uses.
@@ -15,6 +15,7 @@ The response does not wait for tasks. The leader creates them later (`cluster.co
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 
 from aiohttp import web
@@ -43,6 +44,7 @@ from cluster.api.http.lookup import find_service
 from cluster.api.http.request import (
     DRY_RUN,
     check_version,
+    commit,
     fresh_snapshot,
     json_response,
     query_flag,
@@ -50,9 +52,8 @@ from cluster.api.http.request import (
     read_body_untrusted,
 )
 from cluster.api.http.routes import PerServer, RouteTable
-from cluster.api.local_images.grants import with_grants
-from cluster.api.swarm.existing_volumes import find_existing_volumes
-from cluster.api.swarm.https_commit import commit_service
+from cluster.api.local_images.grants import verify_login, with_grants
+from cluster.api.swarm.existing_volumes import find_existing_volumes, unclaimed_volumes
 from cluster.api.swarm.registries import registry_auth
 from cluster.control.problems import find_problems
 from cluster.model.errors import InvalidArgumentError
@@ -62,6 +63,7 @@ from cluster.model.stack.release import PEERS_HEADER
 from cluster.state.changes import DeleteService, PutService
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
+from cluster.store.committer import Decision
 
 _FILTERS = frozenset({"id", "label", "mode", "name", "runtime"})
 
@@ -74,13 +76,18 @@ async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     """Handle `POST /services/create`: create a service, or only validate it in a dry run."""
     body = await read_body_untrusted(request)
     snapshot = await fresh_snapshot(backend)
-    change = create_change(backend, body, snapshot, registry_auth(request))
+    auth = registry_auth(request)
+    change = create_change(backend, body, snapshot, auth)
     spec = change.service.spec
     warnings = spec_warnings(spec, snapshot, backend.engine_info(), _deployed_with(request))
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if query_flag(request, DRY_RUN):
         return _dry_run_response(spec, snapshot, warnings)
-    warnings += await _commit(backend, request, snapshot, change)
+
+    def validate(latest: Snapshot) -> PutService:
+        return create_change(backend, body, latest, auth, change.service.id)
+
+    warnings += await _commit(backend, request, snapshot, change.service, validate)
     return json_response({"ID": change.service.id, "Warnings": warnings or None}, 201)
 
 
@@ -99,17 +106,23 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     auth_from = request.query.get("registryAuthFrom", "")
     body = await read_body_untrusted(request)
     snapshot = await fresh_snapshot(backend)
-    service = find_service(snapshot, request.match_info["id"])
-    check_version(service.meta, version)
-    change = update_change(
-        service,
-        None if rollback == "previous" else body,
-        snapshot,
-        backend.now(),
-        auth=auth,
-        auth_from=auth_from,
-        images=backend.images,
-    )
+    now = backend.now()
+
+    def validate(latest: Snapshot) -> PutService:
+        current = find_service(latest, request.match_info["id"])
+        check_version(current.meta, version)
+        return update_change(
+            current,
+            None if rollback == "previous" else body,
+            latest,
+            now,
+            auth=auth,
+            auth_from=auth_from,
+            images=backend.images,
+        )
+
+    change = validate(snapshot)
+    service = snapshot.services[change.service.id]
     spec = change.service.spec
     warnings = spec_warnings(spec, snapshot, backend.engine_info(), _deployed_with(request))
     if rollback == "previous":
@@ -119,16 +132,15 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if query_flag(request, DRY_RUN):
         return _dry_run_response(spec, snapshot, warnings)
-    warnings += await _commit(backend, request, snapshot, change)
+    warnings += await _commit(backend, request, snapshot, change.service, validate)
     return json_response({"Warnings": warnings or None})
 
 
 @routes.delete("/services/{id}")
 async def delete(backend: StoreAndLocal, request: web.Request) -> web.Response:
     """Handle `DELETE /services/{id}`: delete a service. Its tasks stop asynchronously."""
-    snapshot = await fresh_snapshot(backend)
-    service = find_service(snapshot, request.match_info["id"])
-    await backend.propose([DeleteService(service.id)])
+    name = request.match_info["id"]
+    await commit(backend, lambda it: ([DeleteService(find_service(it, name).id)], None))
     return web.Response()
 
 
@@ -161,17 +173,34 @@ async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
 
 
 async def _commit(
-    backend: StoreLocalAndRemote, request: web.Request, snapshot: Snapshot, change: PutService
+    backend: StoreLocalAndRemote,
+    request: web.Request,
+    snapshot: Snapshot,
+    service: Service,
+    validate: Callable[[Snapshot], PutService],
 ) -> list[str]:
-    """Store a service with its image grants and existing volumes, and return their warnings."""
-    service, login_warnings = await with_grants(
-        backend.images.registry, snapshot, change.service, has_login=bool(registry_auth(request))
-    )
-    bindings, warnings = await find_existing_volumes(backend, change.service.spec, snapshot)
-    if bindings:
-        await backend.propose(bindings)
-    await commit_service(backend, snapshot, replace(change, service=service))
-    return warnings + login_warnings
+    """Store a service with its image grants and existing volumes, and return their warnings.
+
+    Args:
+        backend: This node.
+        request: The request to create or update the service.
+        snapshot: The state against which the request was first validated.
+        service: The result of that validation.
+        validate: Validates the request against a later state.
+    """
+    has_login = bool(registry_auth(request))
+    login = await verify_login(backend.images.registry, snapshot, service, has_login=has_login)
+    found, volume_warnings = await find_existing_volumes(backend, service.spec, snapshot)
+
+    def decide(latest: Snapshot) -> Decision[list[str]]:
+        change = validate(latest)
+        granted, login_warnings = with_grants(latest, change.service, login)
+        # A volume may have been restored or used elsewhere since the nodes answered.
+        unclaimed = unclaimed_volumes(granted.spec, latest)
+        bindings = [it for it in found if it.binding.volume in unclaimed]
+        return [*bindings, replace(change, service=granted)], volume_warnings + login_warnings
+
+    return await backend.transact(decide)
 
 
 def _dry_run_response(spec: ServiceSpec, snapshot: Snapshot, warnings: list[str]) -> web.Response:

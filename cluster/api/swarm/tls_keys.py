@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from aiohttp import web
 
@@ -11,6 +12,8 @@ from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.request import fresh_snapshot, json_response
 from cluster.api.http.routes import RouteTable
 from cluster.state.changes import PutCertificate
+from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
 
 routes = RouteTable()
 
@@ -24,9 +27,15 @@ async def rotate(backend: ClusterStore, _request: web.Request) -> web.Response:
     """
     snapshot = await fresh_snapshot(backend)
     for key in sorted(snapshot.certificates):
-        if (current := backend.snapshot().certificates.get(key)) is not None:
-            due = replace(current, renew_at=0.0, retry_at=0.0, order=None)
-            await backend.propose([PutCertificate(due, expect=current.meta.version)])
+        await backend.transact(partial(_renew_now, key))  # all at once could be too large
     sites = terminated_sites(snapshot)
     names = sorted({name for site in sites if site.is_automatic for name in site.names})
     return json_response({"Names": names, "Warnings": manual_key_warnings(sites)})
+
+
+def _renew_now(key: str, snapshot: Snapshot) -> Decision[None]:
+    current = snapshot.certificates.get(key)
+    if current is None:
+        return [], None
+    due = replace(current, renew_at=0.0, retry_at=0.0, order=None)
+    return [PutCertificate(due, expect=current.meta.version)], None

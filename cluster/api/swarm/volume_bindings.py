@@ -44,6 +44,7 @@ from cluster.state.volumes import (
     may_be_running,
     service_settings,
 )
+from cluster.store.committer import Decision
 
 routes = RouteTable()
 
@@ -82,13 +83,18 @@ async def release(backend: StoreAndRemote, request: web.Request) -> web.Response
     """
     volume, node = request.query.get("volume", ""), NodeId(request.query.get("node", ""))
     snapshot = await fresh_snapshot(backend)
-    if node in locked_nodes(snapshot, volume):
-        raise FailedPreconditionError(f"failed to release volume {volume}: it is being moved")
-    is_stale = node in snapshot.stale_copies.get(volume, {})
-    if not is_stale and all(it.node != node for it in bindings_of(snapshot, volume)):
-        raise NotFoundError(f"volume {volume!r} is not bound to node {node!r}")
+    # The user gives up the data that is there now, and not a copy that is restored meanwhile.
     premise = ExpectVolume(volume, snapshot.volume_versions.get(volume, 0))
-    await backend.propose([premise, *release_changes(snapshot, volume, node)])
+
+    def decide(latest: Snapshot) -> Decision[None]:
+        if node in locked_nodes(latest, volume):
+            raise FailedPreconditionError(f"failed to release volume {volume}: it is being moved")
+        is_stale = node in latest.stale_copies.get(volume, {})
+        if not is_stale and all(it.node != node for it in bindings_of(latest, volume)):
+            raise NotFoundError(f"volume {volume!r} is not bound to node {node!r}")
+        return [premise, *release_changes(latest, volume, node)], None
+
+    await backend.transact(decide)
     nodes = snapshot.nodes.values()  # the slots may now return to a node that they have left
     await asyncio.gather(*(report_departure(backend, it, volume, []) for it in nodes))
     return web.Response(status=204)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from weakref import WeakValueDictionary
 
 from cluster.dispatch.messages import NODE_MESSAGE_BYTES_MAX
 from cluster.model.ids import NodeId
@@ -24,14 +23,6 @@ class WriteBudget:
 
     def __init__(self) -> None:
         self._buckets = TokenBuckets(rate=BYTES_PER_S, burst=BURST_BYTES)
-        self._locks = WeakValueDictionary[NodeId, asyncio.Lock]()
-
-    def lock(self, node: NodeId) -> asyncio.Lock:
-        """Return the lock to hold from checking a node's quota until its write is committed.
-
-        Without it, concurrent requests could all pass a check such as the node's container limit.
-        """
-        return self._locks.setdefault(node, asyncio.Lock())
 
     async def spend(self, node: NodeId, size_bytes: int) -> None:
         """Wait until the node may write `size_bytes`, which must not exceed `BURST_BYTES`."""

@@ -56,6 +56,7 @@ from cluster.node.storage.bootstrap import (
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
 from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Committer
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
 
@@ -161,6 +162,7 @@ class Manager:
             locate=locate,
         )
         self.proposer = Proposer(self.raft, self.replica)
+        self.committer = Committer(record.node, self.replica, self.proposer.propose)
         if fd_budget.sessions < INDEX_MAX:
             logger.warning(
                 (
@@ -172,11 +174,10 @@ class Manager:
             )
         admission = Admission(
             replica=self.replica,
-            propose=self.proposer.propose,
+            transact=self.committer.transact,
             read_barrier=self.raft.read_barrier,
             has_vote=lambda node: node in self.raft.members(),
             clock=clock,
-            rng=rng,
         )
         self.sessions = SessionServer(
             replica=self.replica,
@@ -212,7 +213,7 @@ class Manager:
             read_barrier=self.raft.read_barrier,
             has_caught_up=self.ready.is_set,
             clock=clock,
-            propose=self.proposer.propose,
+            transact=self.committer.transact,
             validate_container=validate_container,
             api=make_worker_app(backend, self._events),
             serve_blob=self._blobs.serve,
@@ -240,6 +241,7 @@ class Manager:
             async with TaskGroup() as group:
                 group.create_task(self._port.run())
                 group.create_task(self.raft.run())
+                group.create_task(self.committer.run())
                 group.create_task(self.sessions.run())
                 group.create_task(self.nodes.run())
                 group.create_task(self._events.run())

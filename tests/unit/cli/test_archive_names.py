@@ -8,6 +8,7 @@ import os
 from asyncio.subprocess import PIPE, STDOUT
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -17,12 +18,16 @@ from cluster.api.local_images.tags import sync_tags
 from cluster.images.peers.fetch import PeerFetcher
 from cluster.images.peers.provider import ClusterImages
 from cluster.images.store import ImageStore
+from cluster.model.ids import NodeId
+from cluster.model.local_image import ImageTag
 from cluster.model.service import TaskSpec
 from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.container import ContainerDriver
+from cluster.state.changes import SetImageTag
 from deploy.demo.registry.packing import Layer, archive
 from deploy.demo.registry.server import Registry
 from tests.support.image_archives import config_of, docker_entries, leftovers, text_layer
+from tests.support.overtaking import overtaken
 from tests.support.prerequisites import CONTAINERS, DOCKER, IMAGES, require, requires
 from tests.unit.cli.conftest import Shell
 
@@ -99,6 +104,16 @@ async def test_archive_cannot_take_the_name_of_a_services_image(
     await client.run(f"image tag {config_of([APP]).digest} {NAME}")
     assert "instead of a registry's image" in await client.deploy()
     assert client.specs()[0].is_image_local
+
+
+async def test_archive_cannot_replace_a_tag_that_is_uploaded_meanwhile(hivewire: Client) -> None:
+    backend = hivewire.shell.backend
+    name = f"docker.io/library/{NAME}"
+    uploaded = ImageTag("sha256:" + "1" * 64, NodeId("m2"), image_id="sha256:" + "2" * 64)
+    with overtaken(backend, "propose", partial(backend.commit, [SetImageTag(name, uploaded)])):
+        assert "another image has it" in await hivewire.load(([NAME], [FORGED]), code=1)
+    await sync_tags(backend)
+    assert backend.snapshot().image_tags == {name: uploaded}
 
 
 async def test_unused_name_from_an_archive_needs_confirmation(

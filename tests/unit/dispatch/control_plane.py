@@ -34,6 +34,7 @@ from cluster.model.ids import ClusterId, NodeId, new_id
 from cluster.model.node import Node, NodeDescription, NodeSpec, Role
 from cluster.state.changes import Change, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Committer
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
 from tests.fakes.consensus import LocalConsensus
@@ -196,17 +197,17 @@ class Manager:
             clock=world.clock,
             rng=world.rng,
         )
+        self.committer = Committer(self.node, world.replica, world.proposer.propose)
         self.tunnel_broker = TunnelBroker(self.sessions.request_tunnel)
         endpoints = Handlers(
             cluster=world.cluster.id,
             replica=world.replica,
             admission=Admission(
                 replica=world.replica,
-                propose=world.proposer.propose,
+                transact=self.committer.transact,
                 read_barrier=self._read_barrier,
                 has_vote=self.voters.__contains__,
                 clock=world.clock,
-                rng=world.rng,
             ),
             sessions=self.sessions,
             tunnel_broker=self.tunnel_broker,
@@ -214,7 +215,7 @@ class Manager:
             read_barrier=self._read_barrier,
             has_caught_up=lambda: self.has_caught_up,
             clock=world.clock,
-            propose=world.proposer.propose,
+            transact=self.committer.transact,
             validate_container=validate_container,
             api=self.api(),
             serve_blob=self._serve_blob,
@@ -266,10 +267,12 @@ async def listening(manager: Manager) -> AsyncGenerator[Manager]:
     await manager.start()
     async with asyncio.TaskGroup() as group:
         accepting = group.create_task(manager.port.run())
+        committing = group.create_task(manager.committer.run())
         try:
             yield manager
         finally:
             accepting.cancel()
+            committing.cancel()
             await manager.port.close()
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -39,6 +40,8 @@ from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, Role
 from cluster.model.syntax.host_port import host_port
 from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Transact
+from tests.fakes.committer import committing, transact_alone
 from tests.unit.dispatch.control_plane import REGISTRATION, World, join_with
 from tests.unit.virtual_time import virtual
 
@@ -84,7 +87,6 @@ def admit(snapshot: Snapshot, request: JoinRequest = JOIN, role: Role = Role.WOR
         role=role,
         seen_address="192.0.2.9",
         now=NOW,
-        choose=min,
     )
 
 
@@ -144,21 +146,20 @@ class Rivalry:
         self.world = World(state, lambda: NOW)
         self.defeats = defeats
         self.commit_s = 0.0
+        self.transact: Transact = partial(transact_alone, self.world.replica, self.propose)
         self.admission = Admission(
             replica=self.world.replica,
-            propose=self.propose,
+            transact=lambda decide: self.transact(decide),  # noqa: PLW0108  (tests replace it)
             read_barrier=AsyncMock(),
             has_vote=lambda _: False,
             clock=self.world.clock,
-            rng=self.world.rng,
         )
 
     async def propose(self, changes: Sequence[Change]) -> int:
         await asyncio.sleep(self.commit_s)
-        if self.defeats:
+        change = next((it for it in changes if isinstance(it, PutNode)), None)
+        if self.defeats and change is not None:
             self.defeats -= 1
-            (change,) = changes
-            assert isinstance(change, PutNode)
             rival = NodeId(f"rival-{self.defeats}")
             await self.world.propose(PutNode(replace(change.node, id=rival)))
         return await self.world.proposer.propose(changes)
@@ -183,9 +184,11 @@ async def test_join_retries_after_an_index_conflict(tmp_path: Path) -> None:
 async def test_concurrent_joins_do_not_wait_for_each_others_commits(tmp_path: Path) -> None:
     rivalry = Rivalry(tmp_path, defeats=0)
     rivalry.commit_s = 1.0
-    nodes = await asyncio.gather(*(rivalry.join() for _ in range(47)))
+    async with committing(rivalry.world.replica, rivalry.propose) as committer:
+        rivalry.transact = committer.transact
+        nodes = await asyncio.gather(*(rivalry.join() for _ in range(47)))
     assert sorted(node.index for node in nodes) == list(range(1, 48))
-    assert asyncio.get_running_loop().time() == 2 * rivalry.commit_s
+    assert asyncio.get_running_loop().time() == rivalry.commit_s
 
 
 @pytest.mark.parametrize(
@@ -215,7 +218,7 @@ async def test_join_is_retried_only_if_the_manager_is_slow(
 
 
 async def test_join_fails_after_too_many_conflicts(tmp_path: Path) -> None:
-    with pytest.raises(UnavailableError, match="many nodes are joining"):
+    with pytest.raises(UnavailableError, match="too many simultaneous changes"):
         await Rivalry(tmp_path, defeats=100).join()
 
 
@@ -254,11 +257,10 @@ async def test_manager_without_state_is_unavailable(tmp_path: Path) -> None:
     world = World(tmp_path, lambda: NOW)
     admission = Admission(
         replica=world.replica,
-        propose=world.proposer.propose,
+        transact=AsyncMock(),
         read_barrier=AsyncMock(),
         has_vote=lambda _: False,
         clock=world.clock,
-        rng=world.rng,
     )
     with pytest.raises(UnavailableError, match="has not caught up"):
         await admission.join(JOIN, "")

@@ -303,7 +303,7 @@ def handle(message: object) -> list[c.Change]:
             node = new_node(
                 BASE, message, node=node_id_of_request_untrusted(message.csr),
                 role=authority.role_of_token_untrusted(message.token),
-                seen_address="192.0.2.2", now=START, choose=min,
+                seen_address="192.0.2.2", now=START,
             )  # fmt: skip
             assert not node.description.tunnel_key  # it could be another node's
             return [c.PutNode(node)]

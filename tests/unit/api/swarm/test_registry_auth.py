@@ -17,6 +17,7 @@ from cluster.model.ids import ServiceId
 from deploy.demo.registry import server
 from deploy.demo.registry.server import PASSWORD, USER
 from tests.fakes.backend import MemoryBackend
+from tests.support.overtaking import overtaken
 from tests.support.prerequisites import IMAGES, requires
 from tests.unit.api.caller import ALICE, Caller, auth, call_with, container, service_spec
 
@@ -134,3 +135,19 @@ async def test_private_image_is_granted_only_with_an_accepted_login(
 
     assert (await update(api, services["web"].id, {}))[0] == 200
     assert backend.snapshot().services[services["web"].id].granted_images == (private,)
+
+
+@requires(IMAGES)
+async def test_service_without_a_login_cannot_follow_a_concurrent_grant(
+    api: Caller, backend: MemoryBackend, image_store: ImageStore, registry: server.Registry
+) -> None:
+    backend.images = image_store
+    name = parse_reference(f"{registry.address}/private/api:1")
+    digest = await image_store.registry.digest(name, ALICE["X-Registry-Auth"])
+    body = container(Image=f"{name.repository}@{digest}")
+
+    async def create_owner() -> None:
+        assert (await call_with(api, "POST", "/services/create", ALICE, body))[0] == 201
+
+    with overtaken(backend, "propose", create_owner):
+        await api.refused("POST", "/services/create", 403, body | {"Name": "thief"})

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from cluster.cli.commands.backup import warn_of_other_copies
 from cluster.client.api import Client
+from cluster.model.ids import ServiceId
 from cluster.model.node import NodeState
-from cluster.state.changes import PutNode
+from cluster.model.volume import RESTORED, VolumeBinding
+from cluster.state.changes import PutNode, PutService, PutVolumeBinding
 from cluster.state.volumes import bindings_of
 from cluster.volumes.store import VolumeStore
+from tests.support.overtaking import overtaken
 from tests.unit.cli.commands.conftest import WORKER
 from tests.unit.cli.conftest import Shell
 
@@ -36,6 +40,26 @@ async def test_added_mount_binds_the_existing_volume(shell: Shell, target: Volum
     await target.create("filled", {}, {})
     assert BOUND in await shell.run("service", "update", "-d", "--mount-add", MOUNT, "db")
     assert bound_nodes(shell) == ["w1"]
+
+
+async def test_refused_service_binds_no_volume(shell: Shell, target: VolumeStore) -> None:
+    await target.create("filled", {}, {})
+    (db,) = shell.backend.snapshot().services.values()
+    rival = replace(db, id=ServiceId("rival"), spec=replace(db.spec, name="app"))
+    with overtaken(shell.backend, "propose", partial(shell.backend.commit, [PutService(rival)])):
+        assert "already exists" in await shell.run(*CREATE, "nginx", code=1)
+    assert bound_nodes(shell) == []
+
+
+async def test_volume_that_is_restored_meanwhile_is_not_bound_to_its_old_copy(
+    shell: Shell, target: VolumeStore
+) -> None:
+    await target.create("filled", {}, {})
+    (own,) = shell.backend.snapshot().nodes.keys() - {WORKER.id}
+    restored = PutVolumeBinding(VolumeBinding("filled", RESTORED, 1, own, "n1"))
+    with overtaken(shell.backend, "propose", partial(shell.backend.commit, [restored])):
+        await shell.run(*CREATE, "nginx")
+    assert set(bound_nodes(shell)) == {"n1"}
 
 
 async def test_released_volume_is_not_bound_again(shell: Shell, target: VolumeStore) -> None:

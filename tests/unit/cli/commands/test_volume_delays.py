@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
@@ -13,11 +12,14 @@ import aiohttp
 import pytest
 
 from cluster.api.admin import volume_transfers
-from cluster.state.changes import AdvanceMove, MoveStep
+from cluster.model.node import Availability
+from cluster.state.changes import AdvanceMove, MoveStep, PutNode
 from cluster.state.volumes import bindings_of
 from cluster.volumes.catalog import data_directory
 from cluster.volumes.store import VolumeStore
+from tests.support.overtaking import overtaken
 from tests.support.prerequisites import NAMESPACES, requires
+from tests.unit.cli.commands.conftest import WORKER
 from tests.unit.cli.commands.test_volume_backup import volume
 from tests.unit.cli.conftest import Shell
 from tests.unit.volumes.test_tar_format import SMALL
@@ -29,22 +31,6 @@ pytestmark = [requires(NAMESPACES), pytest.mark.usefixtures("target")]
 def no_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the manager from noticing the end of its lease, as if it hung."""
     monkeypatch.setattr("cluster.api.admin.volume_moves.RENEW_PERIOD_S", 3600.0)
-
-
-def overtaken(
-    owner: object, name: str, meanwhile: Callable[[], Awaitable[object]], *, call: int = 1
-) -> AbstractContextManager[object]:
-    """Run `meanwhile` before the given call of a coroutine function."""
-    function, calls = getattr(owner, name), 0
-
-    async def delayed(*arguments: object) -> object:
-        nonlocal calls
-        calls += 1
-        if calls == call:
-            await meanwhile()
-        return await function(*arguments)
-
-    return patch.object(owner, name, delayed)
 
 
 async def restore(shell: Shell, *nodes: str) -> None:
@@ -118,3 +104,10 @@ async def test_delayed_removal_spares_a_restored_volume(shell: Shell) -> None:
             await volume(shell, "prune -f --all")
     assert has_advanced.is_set()
     assert [it.name for it in await store.volumes()] == ["data"]
+
+
+async def test_delayed_move_does_not_begin_after_its_target_was_drained(shell: Shell) -> None:
+    drained = replace(WORKER, spec=replace(WORKER.spec, availability=Availability.DRAIN))
+    with overtaken(shell.backend, "propose", partial(shell.backend.commit, [PutNode(drained)])):
+        assert "availability drain" in (await volume(shell, "move data w1", code=1)).stderr
+    assert not shell.backend.snapshot().volume_versions, "its tasks were stopped for nothing"

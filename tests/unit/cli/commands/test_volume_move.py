@@ -75,7 +75,7 @@ async def test_move_reports_the_outcome_of_an_interrupted_commit(
     propose = shell.backend.propose
 
     async def interrupted(changes: list[Change]) -> int:
-        (change,) = changes
+        change = changes[-1]
         if isinstance(change, AdvanceMove) and change.step is MoveStep.COMPLETE:
             await propose([AdvanceMove(change.id, committed)])
         return await propose(changes)
@@ -217,7 +217,7 @@ async def test_volume_may_grow_until_its_tasks_have_stopped(
     propose = shell.backend.propose
 
     async def write_first(changes: list[Change]) -> int:
-        if isinstance(changes[0], BeginMove):
+        if isinstance(changes[-1], BeginMove):
             (data_directory(tmp_path / "n1", "data") / "late").write_bytes(b"x" * 100_000)
         return await propose(changes)
 

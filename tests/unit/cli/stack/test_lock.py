@@ -13,9 +13,8 @@ from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.model.secret_config import SecretOrConfig
 from cluster.model.stack.release import LOCK_LABEL
-from cluster.state.changes import Change, PutService, RelabelFile
+from cluster.state.changes import Change, Premise, PutService, RelabelFile
 from cluster.state.snapshot import Snapshot
-from cluster.store.proposer import FENCE
 from tests.unit.cli.conftest import Shell
 from tests.unit.polling import wait_until
 
@@ -123,8 +122,10 @@ async def test_every_write_of_a_stack_command_names_the_lock(
     unfenced: list[str] = []
 
     async def record(changes: Sequence[Change]) -> int:
-        if not FENCE.get():
-            unfenced.extend(type(it).__name__ for it in changes)
+        writes = [it for it in changes if not isinstance(it, Premise)]
+        held = {it.id for it in locks(shell)}
+        if not (isinstance(writes[0], RelabelFile) and writes[0].id in held):
+            unfenced.extend(type(it).__name__ for it in writes)
         return await propose(changes)
 
     monkeypatch.setattr(shell.backend, "propose", record)

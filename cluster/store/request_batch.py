@@ -1,0 +1,96 @@
+"""Combines the requests that wait on one manager into one transaction.
+
+Each request is decided against the state that the earlier ones would leave. The transaction
+therefore has the effect of all requests in their order, and costs one Raft commit.
+
+Source: `docs/decisions/0103-one-way-to-commit-a-request.md`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cluster.model.secret_config import FileKind
+from cluster.state import changes as c
+from cluster.state.apply import apply
+from cluster.state.snapshot import Snapshot
+from cluster.store.proposer import COMMAND_BYTES_MAX, checked_command
+
+BATCH_BYTES_MAX = COMMAND_BYTES_MAX // 2
+"""The size up to which further requests join the first one."""
+_PENDING_INDEX = 0x7E57_AB1E_0FC0_FFEE
+"""Stands for the transaction's Raft index, which is unknown until it commits.
+
+It is the version of each object that the batch has changed, and is never stored.
+"""
+_ENCODED_PENDING_INDEX = _PENDING_INDEX.to_bytes(8)
+
+
+class RequestBatch:
+    """The changes of several requests, and the state that they would produce."""
+
+    def __init__(self, base: Snapshot) -> None:
+        self.state = base
+        """The state against which to decide the next request."""
+        self._base = base
+        self._changes: list[c.Change] = []
+        self._size_bytes = 0
+
+    def add(self, changes: Sequence[c.Change]) -> bool:
+        """Add the changes of one request, or return False if they must wait for the next batch.
+
+        Raises:
+            ClusterError: If `state` rejects them, they are too large, or they use a feature that
+                some node lacks. The batch is then unmodified.
+        """
+        command = checked_command(changes, self.state.level)
+        is_too_large = self._size_bytes + len(command) > BATCH_BYTES_MAX
+        # An expected version or a task's spec version can be a copy of the placeholder. User data
+        # that merely looks like it only delays its own request.
+        needs_real_index = _ENCODED_PENDING_INDEX in command
+        if self._changes and (is_too_large or needs_real_index):
+            return False
+        self.state = apply(self.state, changes, _PENDING_INDEX)
+        self._changes += changes
+        self._size_bytes += len(command)
+        return True
+
+    def transaction(self) -> list[c.Change]:
+        """Return all changes with their premise, or nothing if no request has changes."""
+        if not self._changes:
+            return []
+        if self._base.level >= c.SERIAL_REQUESTS.level:
+            return [c.ExpectSpecs(self._base.specs_version), *self._changes]
+        return [*self._changes, *self._cluster_rewrite()]
+
+    # COMPAT(0.5): its managers cannot apply `ExpectSpecs`.
+    def _cluster_rewrite(self) -> list[c.Change]:
+        """Return the change with which release 0.5 orders the requests of different managers.
+
+        Rewriting the cluster object makes one of two such transactions fail its version check. It
+        also fails a concurrent `swarm update`, so most changes go without it.
+        """
+        cluster = self._base.cluster
+        if cluster is None or self.state.cluster is not cluster:
+            return []  # a request already replaces that version
+        if not any(map(self._needs_cluster_rewrite, self._changes)):
+            return []
+        return [c.PutCluster(cluster, expect=cluster.meta.version)]
+
+    def _needs_cluster_rewrite(self, change: c.Change) -> bool:
+        """Return whether a change sets HTTPS hostnames, a certificate or the role of a node."""
+        match change:
+            case c.PutService(service=service):
+                old_service = self._base.services.get(service.id)
+                old_https = None if old_service is None else old_service.spec.https
+                return service.spec.https not in (None, old_https)
+            case c.PutFile(file=file):
+                return file.kind is FileKind.SECRET and b"CERTIFICATE-----" in file.data
+            case c.RelabelFile():  # a rollback renames the previous version
+                old_file = self._base.files.get(change.id)
+                return old_file is not None and old_file.name != change.name
+            case c.PutNode(node=node):  # a join too, which a rotation of its token must fail
+                old_node = self._base.nodes.get(node.id)
+                return old_node is None or old_node.spec.role is not node.spec.role
+            case _:
+                return False

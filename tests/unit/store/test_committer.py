@@ -1,0 +1,320 @@
+"""The committer's batches, retries and turns, and its behavior during an upgrade."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+
+import pytest
+
+from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
+from cluster.model.errors import ConflictError, ForbiddenError, UnavailableError
+from cluster.model.https.settings import Https
+from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId
+from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.secret_config import FileKind, SecretOrConfig
+from cluster.model.service import Service, ServiceSpec, TaskSpec
+from cluster.model.volume import VolumeBinding
+from cluster.state import changes as c
+from cluster.state.codec import encode_changes
+from cluster.state.snapshot import Snapshot
+from cluster.store.committer import FENCE, Decision
+from cluster.store.proposer import Proposer
+from cluster.store.replica import Replica
+from cluster.store.turns import TURN_S_MAX
+from tests.fakes.committer import committing, transact_alone
+from tests.fakes.consensus import LocalConsensus
+from tests.unit.virtual_time import virtual
+
+NODE = NodeId("n1")
+COMMIT_S = 0.01
+Decide = Callable[[Snapshot], Decision[None]]
+
+
+class Managers:
+    """A replicated state whose writers need some time to reach its log."""
+
+    def __init__(self, level: int = 3) -> None:
+        self.replica = Replica()
+        self.log: list[bytes] = []
+        tokens = JoinTokens("worker", "manager")
+        cluster = Cluster(ClusterId("c"), ClusterSpec(), b"", b"", join_tokens=tokens)
+        self.log.append(encode_changes([c.PutCluster(cluster), c.PutNode(node(1, level))]))
+        self.replica.apply(1, self.log[0])
+        self._consensus = LocalConsensus(self.replica)
+
+    def writer(self, delay_s: float = COMMIT_S) -> Callable[[Sequence[c.Change]], Awaitable[int]]:
+        return Proposer(_Delayed(self, delay_s), self.replica).propose
+
+    async def append(self, command: bytes) -> bytes:
+        self.log.append(command)
+        return await self._consensus.propose(command)
+
+    async def transact(self, decide: Decide, delay_s: float = COMMIT_S) -> bool:
+        """Commit a request on a manager of its own, and return whether it was accepted."""
+        try:
+            await transact_alone(self.replica, self.writer(delay_s), decide)
+        except ConflictError:
+            return False
+        return True
+
+    def names(self) -> list[str]:
+        return [it.spec.name for it in self.replica.snapshot().services.values()]
+
+
+class _Delayed:
+    def __init__(self, managers: Managers, delay_s: float) -> None:
+        self._managers = managers
+        self._delay_s = delay_s
+
+    async def propose(self, command: bytes) -> bytes:
+        await asyncio.sleep(self._delay_s)
+        return await self._managers.append(command)
+
+
+def node(index: int, level: int, role: Role = Role.MANAGER) -> Node:
+    description = NodeDescription(f"n{index}", protocol_level=level)
+    return Node(NodeId(f"n{index}"), NodeSpec(role), description, index)
+
+
+def service(name: str, https: Https | None = None) -> c.PutService:
+    return c.PutService(Service(ServiceId(name), ServiceSpec(name, TaskSpec("a"), https=https)))
+
+
+def file(name: str, data: bytes) -> c.PutFile:
+    return c.PutFile(SecretOrConfig(FileId(name), FileKind.SECRET, name, data))
+
+
+def bound(volume: str) -> c.PutVolumeBinding:
+    return c.PutVolumeBinding(VolumeBinding(volume, "db", 1, NODE, "n1"))
+
+
+def always(*changes: c.Change) -> Decide:
+    return lambda _: (changes, None)
+
+
+def only_first(change: c.Change) -> Decide:
+    """Return a request whose check `state.apply` does not repeat: nothing else may exist yet."""
+
+    def decide(snapshot: Snapshot) -> Decision[None]:
+        if snapshot.services or snapshot.files or snapshot.volumes or len(snapshot.nodes) > 1:
+            raise ConflictError("another one came first")
+        return [change], None
+
+    return decide
+
+
+@virtual
+async def test_check_runs_again_after_a_control_loop_has_bound_a_volume() -> None:
+    managers = Managers()
+    request = managers.transact(only_first(service("a")), delay_s=1.0)
+    is_accepted, _ = await asyncio.gather(request, managers.writer()([bound("data")]))
+    assert not is_accepted
+
+
+@virtual
+async def test_reports_of_nodes_cause_no_retry() -> None:
+    managers = Managers()
+    report = managers.writer()([c.SetNodeState(NODE, NodeState.DOWN, "")])
+    await asyncio.gather(managers.transact(always(service("a")), delay_s=1.0), report)
+    assert asyncio.get_running_loop().time() == 1.0
+
+
+@virtual
+async def test_requests_share_a_commit_and_fail_alone() -> None:
+    managers = Managers()
+    async with committing(managers.replica, managers.writer()) as committer:
+
+        async def revoked() -> None:
+            FENCE.set((c.ExpectUser("revoked"),))
+            await committer.transact(always(service("backdoor")))
+
+        outcomes = await asyncio.gather(
+            committer.transact(always(service("a"))),
+            committer.transact(only_first(service("b"))),
+            revoked(),
+            committer.transact(lambda it: ([], it.services[ServiceId("bug")])),
+            committer.transact(always(service("c"))),
+            return_exceptions=True,
+        )
+    errors = [type(it) for it in outcomes if it is not None]
+    assert errors == [ConflictError, ForbiddenError, KeyError]
+    assert managers.names() == ["a", "c"]
+    assert len(managers.log) == 2
+
+
+@virtual
+async def test_refusal_is_not_based_on_a_request_that_fails_later() -> None:
+    managers = Managers()
+
+    def unless_a_exists(snapshot: Snapshot) -> Decision[None]:
+        if "a" in snapshot.services:
+            raise ConflictError("a exists")
+        return [service("b")], None
+
+    async with committing(managers.replica, managers.writer(delay_s=1.0)) as committer:
+        await asyncio.gather(
+            committer.transact(only_first(service("a"))),
+            committer.transact(unless_a_exists),
+            managers.writer()([service("rival")]),
+            return_exceptions=True,
+        )
+    assert managers.names() == ["rival", "b"]
+
+
+@virtual
+async def test_request_that_copies_a_pending_version_gets_the_real_one() -> None:
+    managers = Managers()
+
+    def record_version(snapshot: Snapshot) -> Decision[None]:
+        version = snapshot.services[ServiceId("a")].spec_version
+        change = service("b")
+        spec = replace(change.service.spec, task=TaskSpec("a", force_update=version))
+        return [c.PutService(replace(change.service, spec=spec))], None
+
+    async with committing(managers.replica, managers.writer()) as committer:
+        await asyncio.gather(*map(committer.transact, (always(service("a")), record_version)))
+    first, second = managers.replica.snapshot().services.values()
+    assert second.spec.task.force_update == first.spec_version
+
+
+@virtual
+async def test_large_requests_are_split_into_several_commits() -> None:
+    managers = Managers()
+    async with committing(managers.replica, managers.writer()) as committer:
+        requests = (always(file(f"f{it}", bytes(400_000))) for it in range(5))
+        await asyncio.gather(*map(committer.transact, requests))
+    assert len(managers.replica.snapshot().files) == 5
+
+
+@virtual
+async def test_canceled_request_does_not_affect_its_batch() -> None:
+    managers = Managers()
+    async with committing(managers.replica, managers.writer(delay_s=1.0)) as committer:
+        impatient = asyncio.wait_for(committer.transact(always(service("a"))), 0.5)
+        patient = asyncio.wait_for(committer.transact(always(service("b"))), 5.0)
+        outcomes = await asyncio.gather(impatient, patient, return_exceptions=True)
+    assert [type(it) for it in outcomes] == [TimeoutError, type(None)]
+
+
+@virtual
+async def test_transaction_with_an_unknown_outcome_is_not_repeated() -> None:
+    managers = Managers()
+
+    async def lose_response(changes: Sequence[c.Change]) -> int:
+        await managers.writer()(changes)
+        raise UnavailableError("the outcome is unknown")
+
+    with pytest.raises(UnavailableError, match="unknown"):
+        await transact_alone(managers.replica, lose_response, always(service("a")))
+    assert len(managers.log) == 2
+
+
+@virtual
+async def test_requests_fail_when_their_manager_stops() -> None:
+    managers = Managers()
+    async with asyncio.TaskGroup() as group:
+        async with committing(managers.replica, managers.writer(delay_s=1.0)) as committer:
+
+            async def request() -> None:
+                with pytest.raises(UnavailableError):
+                    await committer.transact(always(service("a")))
+
+            group.create_task(request())
+            await asyncio.sleep(0.5)
+        await request()
+
+
+@pytest.mark.parametrize("rival", ["manager", "control loop"])
+@virtual
+async def test_slow_manager_gets_a_turn_while_a_faster_writer_continues(rival: str) -> None:
+    managers = Managers()
+    async with (
+        committing(managers.replica, managers.writer(), "leader") as leader,
+        asyncio.TaskGroup() as group,
+    ):
+
+        async def keep_writing() -> None:
+            while True:
+                if rival == "manager":
+                    await leader.transact(always(bound("data")))
+                else:
+                    await managers.writer()([bound("data")])
+
+        writer = group.create_task(keep_writing())
+        assert await managers.transact(always(service("a")), delay_s=0.1)
+        writer.cancel()
+    assert asyncio.get_running_loop().time() < 0.6
+    assert "m1" not in managers.replica.snapshot().turns
+
+
+@virtual
+async def test_crashed_manager_loses_its_turn() -> None:
+    managers = Managers()
+    await managers.writer()([c.SetTurn(NodeId("crashed"), is_waiting=True)])
+    assert await managers.transact(always(service("a")))
+    assert asyncio.get_running_loop().time() < TURN_S_MAX + 0.1
+    assert not managers.replica.snapshot().turns
+
+
+def site(name: str) -> c.PutService:
+    return service(name, Https((f"{name}.test",), 80))
+
+
+def certificate(name: str) -> c.PutFile:
+    return file(name, b"-----BEGIN CERTIFICATE-----")
+
+
+def member(name: str) -> c.PutNode:
+    return c.PutNode(node(ord(name), level=2))
+
+
+@pytest.mark.parametrize("change", [site, certificate, member])
+@virtual
+async def test_upgrade_keeps_the_order_of_hostnames_certificates_and_roles(
+    change: Callable[[str], c.Change],
+) -> None:
+    managers = Managers(level=2)
+    accepted = await asyncio.gather(*(managers.transact(only_first(change(it))) for it in "ab"))
+    assert sorted(accepted) == [False, True]
+    assert managers.replica.snapshot().specs_version == 0, "older managers do not count"
+
+
+@virtual
+async def test_other_changes_keep_the_clusters_version_during_an_upgrade() -> None:
+    managers = Managers(level=2)
+    cluster = managers.replica.snapshot().cluster
+    assert await managers.transact(always(service("a")))
+    assert managers.replica.snapshot().cluster == cluster
+
+
+@virtual
+async def test_request_from_before_the_end_of_an_upgrade_is_checked_again() -> None:
+    managers = Managers(level=2)
+
+    async def upgrade_and_overtake() -> None:
+        upgraded = node(1, level=3)
+        await managers.writer()([c.DescribeNode(NODE, upgraded.description, "", 0, "", "")])
+        assert await managers.transact(only_first(site("b")))
+
+    await asyncio.gather(
+        managers.transact(only_first(site("a")), delay_s=1.0), upgrade_and_overtake()
+    )
+    assert managers.names() == ["b"]
+
+
+@virtual
+async def test_snapshot_at_any_index_gives_the_same_state_as_the_log() -> None:
+    managers = Managers(level=2)
+    await managers.transact(always(service("old")))
+    await managers.writer()([c.DescribeNode(NODE, node(1, level=3).description, "", 0, "", "")])
+    await managers.writer()([c.SetTurn(NodeId("crashed"), is_waiting=True)])
+    await asyncio.gather(*map(managers.transact, (always(service(it)) for it in "abcd")))
+    for cut in range(1, len(managers.log)):
+        replica = Replica()
+        for index, command in enumerate(managers.log, start=1):
+            replica.apply(index, command)
+            if index == cut:
+                replica.restore(replica.dump()())
+        assert replica.dump()() == managers.replica.dump()()
