@@ -110,7 +110,7 @@ class StorageGuard:
         """
         current = str(Path(path).absolute())  # noqa: ASYNC240  (no I/O)
         for _ in range(LINKS_MAX):
-            location, names = _split(current, read_mounts())
+            location, names = split_at_mount(current, read_mounts())
             if not names:
                 return location
             arguments = (location.mount.point, names)
@@ -255,7 +255,7 @@ def write_fault(mount: MountEntry, usage: os.statvfs_result) -> FaultKind | None
     return FaultKind.STORAGE_FULL if lacks_space or lacks_inodes else None
 
 
-def _split(path: str, mounts: Sequence[MountEntry]) -> tuple[Location, tuple[str, ...]]:
+def split_at_mount(path: str, mounts: Sequence[MountEntry]) -> tuple[Location, tuple[str, ...]]:
     """Return where an absolute path is if it has no symlinks, and its names below that mount."""
     absolute = PurePosixPath("/", path.lstrip("/"))
     mount = mount_of(str(absolute), mounts)

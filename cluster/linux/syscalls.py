@@ -51,6 +51,9 @@ _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _OPEN_TREE, _MOVE_MOUNT, _OPENAT2, _MOUNT_SETATTR = 428, 429, 437, 442
 """System call numbers. Those added since Linux 5.1 are the same on all architectures."""
 _FALLOC_FL_KEEP_SIZE, _RENAME_EXCHANGE = 1, 2
+_STATX_BYTES = 256
+_STATX_BTIME = 0x800
+_STATX_MASK_AND_BTIME = struct.Struct("=I76xqI")
 _AT_FDCWD = -100
 _AT_EMPTY_PATH = 0x1000
 _AT_RECURSIVE = 0x8000
@@ -98,6 +101,14 @@ def sync_file_system(directory: str) -> None:
         _check(_libc.syncfs(descriptor), "syncfs")
     finally:
         os.close(descriptor)
+
+
+def birth_time_ns(path: str) -> int:
+    """Return the Unix time at which a file was created, or 0 if that is unknown (statx(2))."""
+    status = ctypes.create_string_buffer(_STATX_BYTES)
+    _check(_libc.statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, status), path)
+    mask, seconds, nanoseconds = _STATX_MASK_AND_BTIME.unpack_from(status)
+    return int(seconds * 10**9 + nanoseconds) if mask & _STATX_BTIME else 0
 
 
 def pidfd_open(pid: int) -> int:

@@ -66,6 +66,8 @@ class FaultKind(StrEnum):
     BACKUP_FAILED = "backup-failed"
 
     # The file systems that tasks and settings use. See `storage_fault` for the subject.
+    STORAGE_MISSING = "storage-missing"
+    STORAGE_EMPTY = "storage-empty"
     STORAGE_HUNG = "storage-hung"
     STORAGE_FULL = "storage-full"
     STORAGE_READ_ONLY = "storage-read-only"
@@ -94,7 +96,8 @@ class FaultKind(StrEnum):
 
 
 STORAGE_FAULTS = frozenset[str]({
-    FaultKind.STORAGE_HUNG, FaultKind.STORAGE_FULL, FaultKind.STORAGE_READ_ONLY,
+    FaultKind.STORAGE_MISSING, FaultKind.STORAGE_EMPTY, FaultKind.STORAGE_HUNG,
+    FaultKind.STORAGE_FULL, FaultKind.STORAGE_READ_ONLY,
 })  # fmt: skip
 
 

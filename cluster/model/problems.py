@@ -225,7 +225,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     ),
     FaultKind.VOLUME_DIRECTORY_DAMAGED: (
         ERROR,
-        "mounts no volumes, because {subject} in its data root is not a directory",
+        "cannot mount a volume, because {subject} in its data root is not a directory",
         "On {node}, mount the disk that it links to, or restore it. If its data is lost, delete it",
     ),
     FaultKind.ANONYMOUS_VOLUME: (
@@ -256,6 +256,24 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "Drain {node}, look for disk errors with `dmesg`, then repair and remount the file system",
     ),
     # The file systems that tasks and settings use.
+    FaultKind.STORAGE_MISSING: (
+        ERROR,
+        "starts no task that has its data in {subject}, because nothing is mounted there",
+        (
+            "On {node}, mount the disk at {subject}. Its tasks then start by themselves. To give "
+            "up the data on that disk and start without it, run `hivewire volume create "
+            "{subject}` there"
+        ),
+    ),
+    FaultKind.STORAGE_EMPTY: (
+        ERROR,
+        "starts no task that had its data in {subject}, because those files are gone",
+        (
+            "On {node}, mount the original disk at {subject}. Or scale the service to 0, restore "
+            "its files from a backup, and scale it up again. To give up that data and start empty, "
+            "run `hivewire volume create {subject}` there"
+        ),
+    ),
     FaultKind.STORAGE_HUNG: (
         ERROR,
         "gets no response from the file system at {subject}",

@@ -217,3 +217,8 @@ def _is_per_task(source: str) -> bool:
 def slot_key(service_id: str, slot: int) -> str:
     """Identify a slot to a node's volume store. A service that is created again has other keys."""
     return f"{service_id}.{slot}"
+
+
+def service_of_slot(key: str) -> str:
+    """Return the service ID in a `slot_key`."""
+    return key.rpartition(".")[0]

@@ -112,6 +112,7 @@ async def serve_node(config: NodeConfig, node: Node, stop: asyncio.Event) -> Non
         running = [node.run(), GarbageCollector(node.images).run(node.now)]
         running.append(GarbageCollector(SpareStore(node.images)).run(node.now))
         running.append(node.volumes.report_damage(node.board))
+        running.append(node.volumes.disks.monitor(node.board))
         if config.node_namespace is not None:
             running += [pasta.keep(config.node_namespace), rootless.keep(config.run_root)]
         tasks = [group.create_task(it) for it in running]

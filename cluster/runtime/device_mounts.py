@@ -14,12 +14,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
+from cluster.linux.mount_table import is_in
 from cluster.model.syntax.devices import Device
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.devices import is_default
 from cluster.runtime.shim.binds import DEV
 from cluster.runtime.shim.layers import is_in_user_namespace
-from cluster.volumes.path_aliases import aliases_of, is_in
+from cluster.volumes.path_aliases import aliases_of
 from cluster.volumes.plan import DeviceGrant, MountPoint
 
 DIRECTORY_DEVICES_MAX = 256
@@ -56,8 +57,9 @@ def _check_not_replaceable(device: Device, mounts: Iterable[MountPoint]) -> None
     mountinfo = _MOUNTINFO.read_text(errors="surrogateescape")
     steps = [*_links_to(Path(device.source)), os.path.realpath(device.source)]
     paths = [Path(alias) for step in steps for alias in aliases_of(str(step), mountinfo)]
-    for directory in filter(Path.is_dir, writable):
-        if any(it.is_relative_to(directory) or directory.is_relative_to(it) for it in paths):
+    for directory in writable:
+        overlaps = any(it.is_relative_to(directory) or directory.is_relative_to(it) for it in paths)
+        if overlaps and directory.is_dir():  # in this order, because other mounts may hang
             raise _error(device, f"the task could replace it. Mount {directory} read-only")
 
 

@@ -41,6 +41,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
+from cluster.aio.storage import StorageTimeoutError
 from cluster.images.image import Image
 from cluster.linux import syscalls
 from cluster.linux.atomic_file import sync_directory
@@ -51,6 +52,7 @@ from cluster.model.errors import ClusterError
 from cluster.model.task import OUT_OF_MEMORY
 from cluster.runtime import eviction, prepare, restart
 from cluster.runtime.base import (
+    AwaitsStorageError,
     Exec,
     ExecSpec,
     Exit,
@@ -77,7 +79,8 @@ from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.layers import is_in_user_namespace
 from cluster.runtime.start_errors import error_reason
 from cluster.runtime.stats import UsageReader, command_pid, processes_of, repair_command_pid
-from cluster.volumes.mounts import ImageFiles, TaskMounts
+from cluster.volumes.disk_records import DiskUnavailableError
+from cluster.volumes.mounts import ImageFiles, MountRequest, TaskMounts
 from cluster.volumes.plan import MountPoint
 
 logger = logging.getLogger(__name__)
@@ -236,11 +239,15 @@ class SupervisedRuntime:
         if (directory / shim.ALIVE).exists():
             return
         if restart.is_durable(directory):  # a failure must not delete it
-            await self.reset(run_spec)
+            try:
+                await self.reset(run_spec)
+            except AwaitsStorageError as error:
+                raise TaskRuntimeError(str(error)) from error
             return
         prepare.signal_number(run_spec.stop_signal)
         self._check_device_access(run_spec)
         try:
+            await self._check_disks(run_spec)  # before the pull, which a retry would repeat
             directory.mkdir(mode=0o700, exist_ok=True)
             restart.permit(directory)
             await self._driver_for(run_spec).prepare(run_spec, directory, on_progress)
@@ -250,6 +257,8 @@ class SupervisedRuntime:
         except (ClusterError, OSError, TaskRuntimeError) as error:
             await self._release_mounts(run_spec.task_id)
             remove_tree(directory, ignore_errors=True)
+            if run_spec.bound_targets:
+                _raise_if_storage_may_return(error)
             if isinstance(error, TaskRuntimeError):
                 raise
             if isinstance(error, ClusterError):
@@ -268,15 +277,8 @@ class SupervisedRuntime:
                 f"task {run_spec.task_id} was not prepared: its state directory is missing on "
                 "this node"
             )
-        if run_spec.task_id in self._standbys:
-            try:
-                await self._prepare_mounts(replace(run_spec, is_standby=False), directory)
-            except (ClusterError, OSError) as error:
-                raise TaskRuntimeError(
-                    f"failed to prepare the mounts of task {run_spec.task_id}: {error}",
-                    error_reason(error),
-                ) from error
         if not (directory / shim.ALIVE).exists():
+            await self._begin_mounts(run_spec, directory)
             self._launching.add(run_spec.task_id)
             try:
                 await self._launch(run_spec, directory, sandbox)
@@ -298,6 +300,11 @@ class SupervisedRuntime:
             TaskRuntimeError: If the socket or the record cannot be replaced.
         """
         directory = self._task_directory(run_spec.task_id)
+        if self._mounts is not None:
+            with contextlib.suppress(ClusterError, OSError):  # the volumes report their own fault
+                await self._mounts.resume(_mount_request(run_spec))
+            if not self.pid(run_spec.task_id):  # it has exited meanwhile
+                self._mounts.end(run_spec.task_id)
         if is_container_image(run_spec.image) and self.image(run_spec.task_id) is None:
             try:
                 await self._containers.hold_again(run_spec, directory)
@@ -341,6 +348,8 @@ class SupervisedRuntime:
             raise TaskRuntimeError(f"task {task_id} has never been started on this node")
         while (pidfd := _open_shim(directory)) is not None:
             await wait_for_exit(pidfd)
+        if self._mounts is not None:
+            self._mounts.end(task_id)
         if not restart.is_durable(directory):
             with contextlib.suppress(OSError):  # it may be renamed already, or the disk read-only
                 (directory / IMAGE).rename(directory / ENDED_IMAGE)
@@ -433,6 +442,7 @@ class SupervisedRuntime:
             )
         self._check_device_access(run_spec)
         try:
+            await self._check_disks(run_spec)
             if is_container_image(run_spec.image):
                 await self._containers.hold_again(run_spec, directory)
             await self._remove_cgroups(task_id)
@@ -441,6 +451,7 @@ class SupervisedRuntime:
                 await asyncio.to_thread(restart.clear, directory, keeps_layer=run_spec.keeps_layer)
             await self._prepare_mounts(run_spec, directory)
         except (ClusterError, OSError) as error:
+            _raise_if_storage_may_return(error)
             raise TaskRuntimeError(
                 f"failed to prepare task {task_id} for a restart: {error}", error_reason(error)
             ) from error
@@ -537,6 +548,25 @@ class SupervisedRuntime:
         self._usage.forget(task_id)
         await self._in_thread(partial(self._cgroups.remove, task_id))
 
+    async def _check_disks(self, run_spec: RunSpec) -> None:
+        if self._mounts is not None:
+            await self._mounts.check(_mount_request(run_spec))
+
+    async def _begin_mounts(self, run_spec: RunSpec, directory: Path) -> None:
+        """Attach a standby's volumes, and check the disks again: `prepare` may be long ago."""
+        try:
+            if run_spec.task_id in self._standbys:
+                await self._prepare_mounts(replace(run_spec, is_standby=False), directory)
+            if self._mounts is not None:
+                await self._mounts.begin(_mount_request(run_spec))
+        except (ClusterError, OSError) as error:
+            if run_spec.bound_targets:
+                _raise_if_storage_may_return(error)
+            raise TaskRuntimeError(
+                f"failed to prepare the mounts of task {run_spec.task_id}: {error}",
+                error_reason(error),
+            ) from error
+
     async def _prepare_mounts(self, run_spec: RunSpec, directory: Path) -> None:
         for name, text in prepare.etc_files(run_spec).items():
             path = directory / name
@@ -545,6 +575,7 @@ class SupervisedRuntime:
             path.chmod(0o644)
         if self._mounts is None:
             return
+        await self._check_disks(run_spec)
         task_id, files = run_spec.task_id, self._driver_for(run_spec).files(run_spec, directory)
         if run_spec.is_standby:  # a missing bind source or device should still reject it
             others = [it for it in run_spec.mounts if it.kind is not MountKind.VOLUME]
@@ -627,6 +658,8 @@ class SupervisedRuntime:
         """Clean up after a failed start, except for the task's cgroups."""
         self._kill(directory)
         (directory / shim.ALIVE).unlink(missing_ok=True)
+        if self._mounts is not None:
+            self._mounts.end(directory.name)
 
     def _kill(self, directory: Path) -> None:
         """Kill a task's shim, which makes the kernel kill all processes of the task."""
@@ -634,6 +667,15 @@ class SupervisedRuntime:
             with contextlib.suppress(ProcessLookupError):
                 syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
             os.close(pidfd)
+
+
+def _mount_request(run_spec: RunSpec) -> MountRequest:
+    return MountRequest(run_spec.task_id, run_spec.mounts, run_spec.slot, run_spec.bound_targets)
+
+
+def _raise_if_storage_may_return(error: Exception) -> None:
+    if isinstance(error, DiskUnavailableError | StorageTimeoutError):
+        raise AwaitsStorageError(str(error)) from error
 
 
 def repair_lock_files(directory: Path) -> None:

@@ -2,7 +2,7 @@
 
 `store` calls this module from a single thread. The layout in the node's data root is:
 
-    volumes.json                   labels, options and users; replaced atomically
+    volumes.json                   labels, options, users and disks; replaced atomically
     docker/volumes/NAME/_data      Docker's layout, so that tools that look for volumes find them
     docker/.deleted/               removed volumes whose files are not yet deleted
     docker/.staging/MOVE/NAME      an incoming copy of `volume move` or `volume restore`
@@ -19,8 +19,10 @@ Invariants:
 - If the JSON file is damaged or lost, the options of all volumes are unknown. Such a volume is only
   listed, until `create` declares it again. The first declaration renames the damaged file, and
   nothing is written before it.
-- While something else is in place of a directory, such as a link to a disk that is not mounted, no
-  volume is used or deleted, and only the release of a task's volumes is written.
+- While the directory of all volumes lacks its disk, or something else is in its place, no volume is
+  used or deleted, and only the release of a task's volumes is written. If something else is in
+  place of one volume's directory, only that volume is unusable.
+- No method accesses a file system that is mounted at a volume's directory, or linked from there.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from posixpath import normpath
 
 import msgspec
 
@@ -38,20 +41,23 @@ from cluster.linux.atomic_file import sync_directory, write_private
 from cluster.linux.damage import DamagedFileError, is_not_a_directory
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
+from cluster.linux.mount_table import declared_mount_points, is_in, mount_of, read_mounts
 from cluster.linux.state_version import encode_json, read_json
-from cluster.model.errors import ConflictError, NotFoundError
-from cluster.model.faults import Fault, FaultKind
+from cluster.model.errors import ClusterError, ConflictError, NotFoundError
+from cluster.model.faults import Fault, FaultKind, safe_identifier
 from cluster.model.stack.image_volumes import SERVICE_LABEL, is_random_name
 from cluster.model.task import Task
-from cluster.volumes.driver import check_name
+from cluster.volumes.disk_records import DiskRecord, DiskUnavailableError, missing_mount_point
+from cluster.volumes.driver import BoundDirectory, backing, check_name
 from cluster.volumes.plan import MountPoint
 from cluster.volumes.retention import volumes_to_retain
+from cluster.volumes.volume_directories import VolumeDirectories
 
 ANONYMOUS = "com.docker.volume.anonymous"
 """Docker's label for an anonymous volume."""
 _DAMAGED_FILE = "volumes.json.damaged"
 _NAME_BYTES = 32
-_MODE = 0o755
+DIRECTORY_MODE = 0o755
 """Mode of a new volume's directory, as in Docker."""
 _ROOT_MODE = 0o700
 """Mode of the directory that contains all volumes.
@@ -108,6 +114,7 @@ class _File(msgspec.Struct):
     uses: dict[str, list[VolumeRef]]
     expected: list[str] = []
     departed: dict[str, list[str]] = {}
+    disks: dict[str, DiskRecord] = {}
 
 
 class _TaskMounts(msgspec.Struct):
@@ -133,7 +140,8 @@ class Catalog:
         """
         self.docker_root = data_root / "docker"
         """Directory that is mounted in place of /var/lib/docker for tasks that bind that path."""
-        self._directories = self.docker_root / "volumes"
+        self.directory = self.docker_root / "volumes"
+        """The directory that contains all volumes."""
         self._deleted = self.docker_root / ".deleted"
         self._staging = self.docker_root / ".staging"
         self._open_moves: set[str] = set()
@@ -145,9 +153,14 @@ class Catalog:
         """The named volumes whose directories may hold a task's data, until they are removed."""
         self._departed: dict[str, list[str]] = {}
         """The slots whose data is now on another node, by volume. An entry outlives its volume."""
-        self._is_loaded = self._is_damaged = False
+        self.disks: Mapping[str, DiskRecord] = {}
+        """The record of each directory with data, by path. Any thread may read it once loaded."""
+        self.is_loaded = False
+        self._is_damaged = False
+        self._disk_error: DiskUnavailableError | None = None
+        """Set if the directory of all volumes is not on the disk that had them."""
         self._impostors: list[Path] = []
-        """The paths that exist and should be directories, but are not."""
+        """The directories above all volumes in whose place something else exists."""
         self._loading = threading.Lock()
         with suppress(OSError):  # a user may have created it; `save` reports a failure
             self.docker_root.chmod(_ROOT_MODE)
@@ -155,6 +168,12 @@ class Catalog:
     def data(self, name: str) -> Path:
         """Return the directory that holds the files of the volume `name`."""
         return data_directory(self.docker_root.parent, name)
+
+    def source_path(self, name: str, options: Mapping[str, str]) -> str:
+        """Return the host path that tasks mount for a volume, which gets `options` if it is new."""
+        self._load()
+        source = backing(self._volumes[name].options if name in self._volumes else options)
+        return normpath(source.path) if isinstance(source, BoundDirectory) else str(self.data(name))
 
     def volumes(self) -> Sequence[Volume]:
         """Return all volumes, sorted by name."""
@@ -164,14 +183,18 @@ class Catalog:
     def unknown(self) -> Sequence[str]:
         """Return the names of the volumes with unknown options, and notice a restored file."""
         with self._loading:
-            if not self._is_loaded or self._is_frozen:
+            if not self.is_loaded or self._is_frozen:
                 self._read()
+                self.is_loaded = True
         return [volume.name for volume in self._volumes.values() if volume.is_unknown]
 
     def faults(self) -> list[Fault]:
         """Return the reasons why volumes are unusable, and notice a repair."""
         faults = [Fault(FaultKind.VOLUME_OPTIONS_LOST, name) for name in self.unknown()]
-        paths = (str(it.relative_to(self._path.parent)) for it in self._impostors)
+        if self._disk_error is not None:
+            faults.append(Fault(self._disk_error.kind, self._disk_error.disk))
+        of_volumes = filter(None, map(self._view().impostor, self._volumes))
+        paths = (str(it.relative_to(self._path.parent)) for it in (*self._impostors, *of_volumes))
         return faults + [Fault(FaultKind.VOLUME_DIRECTORY_DAMAGED, path) for path in paths]
 
     def find(self, name: str) -> Volume:
@@ -217,6 +240,28 @@ class Catalog:
             self._expected.remove(name)
         self.save()
         return volume
+
+    def record_disks(self, changes: Mapping[str, DiskRecord]) -> None:
+        """Add or replace records. A record that expects nothing also gives up a lost volume."""
+        self._load()
+        self.disks = {**self.disks, **changes}
+        given_up = [path for path, it in changes.items() if it == DiskRecord()]
+        for name in tuple(self._expected):
+            if any(is_in(str(self.data(name)), it) for it in given_up) and self._is_lost(name):
+                self._expected.remove(name)
+        self.save()
+
+    def accept_disk(self, disk: str) -> bool:
+        """Give up the volumes on `disk` if the catalog waits for it, and return whether it did."""
+        self.unknown()  # the disk may be back
+        error = self._disk_error
+        if error is None or disk not in (error.disk, safe_identifier(error.disk)):
+            return False
+        on_disk = [path for path, it in self.disks.items() if it.mount_point == error.disk]
+        given_up = dict.fromkeys((str(self.directory), error.disk, *on_disk), DiskRecord())
+        self._disk_error = None
+        self.record_disks(given_up)
+        return True
 
     def set_departed(self, name: str, slots: list[str]) -> None:
         """Replace the list of the slots whose data in the volume `name` is now on another node."""
@@ -306,10 +351,12 @@ class Catalog:
         if uses is None:
             return ()
         idle = [use for use in uses if not self.users(use.volume)]
-        if self._impostors and not self._is_damaged:  # `save` would omit the hidden volumes
+        if self._are_hidden and not self._is_damaged:  # `save` would omit the hidden volumes
             self._write(read_json(self._path, _File).volumes)
             return [use.volume for use in idle]
         own = {use.volume for use in idle if use.is_own and not use.is_kept}
+        if any(map(self._view().impostor, (use.volume for use in uses))):
+            own.clear()  # they may be needed to recover the damaged volume
         self._move_to_trash(sorted(own & self._volumes.keys()))
         self.save()
         return [use.volume for use in idle if use.volume not in own]
@@ -381,7 +428,7 @@ class Catalog:
         Raises:
             ConflictError: If a volume with the same name already exists.
         """
-        staged, final = self.staged(move, volume.name).parent, self._directories / volume.name
+        staged, final = self.staged(move, volume.name).parent, self.directory / volume.name
         if volume.name in self._volumes or final.exists():
             raise ConflictError(f"volume {volume.name} already exists")
         self._departed.pop(volume.name, None)
@@ -412,7 +459,8 @@ class Catalog:
             return False
         if new_name in self._volumes or not set(self.users(name)).issubset(ended):
             raise ConflictError(f"failed to rename volume {name}: it or {new_name} is in use")
-        (self._directories / name).rename(self._directories / new_name)
+        (self.directory / name).rename(self.directory / new_name)
+        self._forget_disk(name)
         self._volumes[new_name] = Volume(new_name, self._volumes.pop(name).created_at)
         return True
 
@@ -422,7 +470,15 @@ class Catalog:
         return {name for name in named if not self._volumes[name].options}
 
     def _is_lost(self, name: str) -> bool:
-        return name in self._expected and not self.data(name).is_dir()
+        return name in self._expected and not self._view().exists(name)
+
+    def _view(self) -> VolumeDirectories:
+        return VolumeDirectories(self.directory)
+
+    def _forget_disk(self, name: str) -> None:
+        with suppress(ClusterError):  # a volume with invalid options has never been mounted
+            forgotten = self.source_path(name, {})
+            self.disks = {path: it for path, it in self.disks.items() if path != forgotten}
 
     def _check_current(self, requested: VolumeRequest) -> None:
         """Refuse to give a task an empty or outdated volume in place of its data."""
@@ -436,10 +492,14 @@ class Catalog:
                 f"`hivewire volume create {name}` on the task's node"
             )
         if self._is_lost(name):
-            raise ConflictError(
-                f"the directory of volume {name} is missing: put {self.data(name)} back or, to "
-                f"start without its data, run `hivewire volume create {name}` on the task's node"
-            )
+            raise self.lost_error(name)
+
+    def lost_error(self, name: str) -> ConflictError:
+        """Return the error for a volume whose directory is missing."""
+        return ConflictError(
+            f"the directory of volume {name} is missing: put {self.data(name)} back or, to "
+            f"start without its data, run `hivewire volume create {name}` on the task's node"
+        )
 
     def _use(self, requested: VolumeRequest, held: VolumeRef | None) -> VolumeRef:
         if (
@@ -466,35 +526,63 @@ class Catalog:
     def _move_to_trash(self, names: Sequence[str]) -> None:
         for name in names:
             self._deleted.mkdir(mode=0o700, exist_ok=True)
-            (self._directories / name).rename(self._deleted / secrets.token_hex(_NAME_BYTES))
+            (self.directory / name).rename(self._deleted / secrets.token_hex(_NAME_BYTES))
+            self._forget_disk(name)
             del self._volumes[name]
             self._expected.discard(name)
 
     def _load(self) -> None:
+        if self.is_loaded:
+            return
         with self._loading:
-            if not self._is_loaded:
+            if not self.is_loaded:
                 self._read()
-                self._is_loaded = True
+                self.is_loaded = True
 
     def _read(self) -> None:
         kept, is_damaged = _File([], {}), False
-        found = {it.parent.name: it.parent for it in self._directories.glob("*/_data")}
+        view = self._view()
+        found = view.names()
         if self._path.exists() or self._deleted.exists():  # `save` creates them in this order
             try:
                 kept = read_json(self._path, _File)
             except DamagedFileError:
                 kept, is_damaged = _File([], self._uses_of_tasks(found)), True
         noted = {volume.name: volume for volume in kept.volumes}
+        found += [name for name in noted.keys() - found if view.impostor(name)]
         self._volumes = {
-            name: noted.get(name) or Volume(name, path.stat().st_mtime, is_unknown=is_damaged)
-            for name, path in found.items()
+            name: noted.get(name) or Volume(name, view.created_at(name), is_unknown=is_damaged)
+            for name in found
         }
         self._uses, self._is_damaged = kept.uses, is_damaged
         self._expected = set(kept.expected).union(*map(self._with_data, kept.uses.values()))
         self._departed = kept.departed
-        paths = [self.docker_root, self._directories]
-        paths += [it for data in map(self.data, {*noted, *found}) for it in (data.parent, data)]
-        self._impostors = list(filter(is_not_a_directory, paths))
+        self.disks = kept.disks
+        self._impostors = list(filter(is_not_a_directory, [self.docker_root, self.directory]))
+        self._disk_error = self._find_disk_error(view, had_volumes=bool(noted))
+
+    def _find_disk_error(
+        self, view: VolumeDirectories, *, had_volumes: bool
+    ) -> DiskUnavailableError | None:
+        """Check the directory of all volumes, which may be on a disk of its own."""
+        record = self.disks.get(str(self.directory))
+        if record is None:  # the catalog is new, or from 0.5.0
+            expected = declared_mount_points() if had_volumes and not self._volumes else []
+        else:
+            expected = [record.mount_point]
+        if missing := missing_mount_point(view.path, view.mount_point, expected):
+            return DiskUnavailableError(FaultKind.STORAGE_MISSING, missing, view.path)
+        if record and record.mount_point and had_volumes and not self._volumes:
+            return DiskUnavailableError(FaultKind.STORAGE_EMPTY, view.mount_point, view.path)
+        return None
+
+    def _record_own_disk(self, view: VolumeDirectories) -> None:
+        """Record the mount point of the directory of all volumes, if the data root has another."""
+        key = str(self.directory)
+        is_separate = view.mount_point != mount_of(str(self._path), read_mounts()).point
+        recorded = self.disks.get(key, DiskRecord()).mount_point
+        if is_separate and not missing_mount_point(view.path, view.mount_point, [recorded]):
+            self.disks = {**self.disks, key: DiskRecord(view.mount_point)}
 
     def _uses_of_tasks(self, volumes: Collection[str]) -> dict[str, list[VolumeRef]]:
         """Rebuild the uses from the tasks' mounts. No volume is then deleted with its task.
@@ -514,40 +602,51 @@ class Catalog:
         return uses
 
     @property
+    def _are_hidden(self) -> bool:
+        """Whether the volumes exist, but their directory does not lead to them."""
+        return bool(self._impostors) or self._disk_error is not None
+
+    @property
     def _is_frozen(self) -> bool:
         """Whether the file must stay as it is, until a declaration or the repair of a directory."""
-        if self._impostors:
+        if self._are_hidden:
             return True
         return self._is_damaged and {it.is_unknown for it in self._volumes.values()} == {True}
 
     def _check_known(self, name: str) -> None:
         """Refuse a volume whose options are unknown, and any other while the catalog is frozen."""
-        if self._is_frozen or (name in self._volumes and self._volumes[name].is_unknown):
-            path = self._impostors[0] if self._impostors else self._path
+        if (error := self._disk_error) is not None:
+            raise DiskUnavailableError(error.kind, error.disk, str(self.directory))
+        volume = self._volumes.get(name)
+        impostor = next(iter(self._impostors), None) or (volume and self._view().impostor(name))
+        if self._is_frozen or impostor or (volume and volume.is_unknown):
+            path = impostor or self._path
             raise ConflictError(
                 f"failed to use volume {name or 'on this node'}: {path} was damaged; "
                 "`hivewire doctor` shows the remedy"
             )
 
     def _write(self, volumes: list[Volume]) -> None:
-        kept = _File(volumes, self._uses, sorted(self._expected), self._departed)
+        kept = _File(volumes, self._uses, sorted(self._expected), self._departed, dict(self.disks))
         write_private(self._path, encode_json(kept))
 
     def save(self) -> None:
         """Write the loaded catalog to disk, and create missing directories."""
         if self._is_frozen:
             return
-        self._directories.mkdir(mode=0o711, parents=True, exist_ok=True)
+        self.directory.mkdir(mode=0o711, parents=True, exist_ok=True)
         self.docker_root.chmod(_ROOT_MODE)
         if self._is_damaged and self._path.exists():
             self._deleted.mkdir(mode=0o700, exist_ok=True)  # so that a crash shows a lost file
             remove_tree(self._path.with_name(_DAMAGED_FILE))
             self._path.rename(self._path.with_name(_DAMAGED_FILE))
+        view = self._view()
+        self._record_own_disk(view)
         self._write(list(self._volumes.values()))
         self._is_damaged = False
         self._deleted.mkdir(mode=0o700, exist_ok=True)  # impossible later, on a full disk
         for name in self._volumes.keys() - self._expected:
             data = self.data(name)
-            if not data.is_dir():
-                data.mkdir(mode=_MODE, parents=True)
-                data.chmod(_MODE)  # regardless of the umask
+            if not view.exists(name) and not view.impostor(name):
+                data.mkdir(mode=DIRECTORY_MODE, parents=True)
+                data.chmod(DIRECTORY_MODE)  # regardless of the umask

@@ -1,7 +1,8 @@
 """Prepares the volumes, bind mounts and tmpfs mounts of tasks.
 
 The runtime calls `TaskMounts.prepare` before a task starts, and `TaskMounts.release` when it is
-removed. This module resolves paths on the host, and the pure `plan` module orders the mounts.
+removed. This module resolves paths on the host, `task_disks` checks that they have their data, and
+the pure `plan` module orders the mounts.
 
 Docker's well-known paths are redirected: binding the Docker socket mounts the node's API socket,
 and binding /var/lib/docker mounts the directory with the node's volumes. A mount of a parent
@@ -12,15 +13,14 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from posixpath import normpath
 
 from msgspec.structs import replace
 
+from cluster.linux.mount_table import is_in, read_mountinfo
 from cluster.model.container import (
     VOLUME_OWNER_LABEL,
     Mount,
@@ -30,18 +30,18 @@ from cluster.model.container import (
 )
 from cluster.model.errors import ForbiddenError, MissingSourceError
 from cluster.model.stack.image_volumes import enclosing_volume
+from cluster.model.volume import service_of_slot
 from cluster.volumes.catalog import VolumeRequest
-from cluster.volumes.path_aliases import aliases_of, is_in
+from cluster.volumes.directory_calls import make_directories
+from cluster.volumes.path_aliases import aliases_of
 from cluster.volumes.plan import MountPoint, plan, with_volumes_of
 from cluster.volumes.store import AttachedVolume, VolumeStore
+from cluster.volumes.task_disks import Source
 
 DOCKER_ROOT = Path("/var/lib/docker")
 HOST_SOCKET = Path("/run/docker.sock")
-DEPTH_MAX = 16
-"""Maximum number of nested directories that are created in a volume for one `VOLUME` path."""
 _SHOWN = ("volumes", "containers")
 """Subdirectories that tools expect in `DOCKER_ROOT`. `containers` stays empty: it has no logs."""
-_MOUNTINFO = Path("/proc/self/mountinfo")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +54,18 @@ class ImageFiles:
     """Paths that the image declares as volumes."""
     owner: tuple[int, int] = (0, 0)
     """UID and GID to set as the owner of a new volume, if the task has no image files to copy."""
+
+
+@dataclass(frozen=True, slots=True)
+class MountRequest:
+    """The mounts of one task."""
+
+    task: str
+    mounts: Sequence[Mount]
+    slot: str = ""
+    """The `slot_key` of the task."""
+    bound_targets: Collection[str] = ()
+    """The targets of the mounts that hold the data to which the task's replica is bound."""
 
 
 class TaskMounts:
@@ -71,12 +83,31 @@ class TaskMounts:
         self.socket = socket
         self._private = tuple(private)
 
+    async def check(self, request: MountRequest) -> None:
+        """Check that a task would find its data. Nothing is created. See `TaskDisks.check`."""
+        sources = await self._sources(request)
+        await self._store.disks.check(request.task, service_of_slot(request.slot), sources)
+
+    async def begin(self, request: MountRequest) -> None:
+        """Check and record the disks of a task that is about to start. See `TaskDisks.begin`."""
+        sources = await self._sources(request)
+        await self._store.disks.begin(request.task, service_of_slot(request.slot), sources)
+
+    async def resume(self, request: MountRequest) -> None:
+        """Monitor the disks of a task that a previous daemon has started."""
+        if sources := await self._sources(request):
+            self._store.disks.resume(request.task, service_of_slot(request.slot), sources)
+
+    def end(self, task: str) -> None:
+        """Note that a task has exited, or has failed to start."""
+        self._store.disks.end(task)
+
     async def prepare(
         self, task: str, mounts: Sequence[Mount], image: ImageFiles, slot: str = ""
     ) -> tuple[MountPoint, ...]:
         """Create and fill a task's volumes, check its bind sources, and return the mounts in order.
 
-        Repeating the call for the same task has no further effect.
+        Call `check` first. Repeating the call for the same task has no further effect.
 
         Args:
             task: ID of the task.
@@ -89,12 +120,13 @@ class TaskMounts:
                 possible.
             OSError: If a disk operation fails.
         """
-        mounts = with_volumes_of(image.volumes, mounts, self._store.used_by(task))
+        held = await self._store.targets_of(task) if image.volumes else ()
+        mounts = with_volumes_of(image.volumes, mounts, held)
         if not mounts:
             return ()
         requested = [_volume_request(it, slot) for it in mounts if it.kind is MountKind.VOLUME]
         volumes = await self._store.attach(task, requested) if requested else {}
-        points = await asyncio.to_thread(partial(self._plan, mounts, volumes))
+        points = await self._plan(mounts, volumes)
         for mount in mounts:  # copy only after all validation has passed
             if mount.kind is MountKind.VOLUME and not mount.is_not_copied:
                 owner = numeric_owner(dict(mount.labels).get(VOLUME_OWNER_LABEL, ""))
@@ -107,27 +139,48 @@ class TaskMounts:
         for path in map(normpath, image.volumes):
             if outer := enclosing_volume(path, mounts):
                 names = Path(path).relative_to(normpath(outer.target)).parts
-                await asyncio.to_thread(_make_directories, volumes[outer.target].path, names)
+                directory = str(volumes[outer.target].path)
+                await self._store.storage.call(directory, make_directories, directory, names)
         return points
 
     async def release(self, task: str) -> None:
         """Release the volumes of a removed task, and delete its anonymous ones."""
+        self.end(task)
         await self._store.release(task)
 
-    def _plan(
+    async def _sources(self, request: MountRequest) -> list[Source]:
+        """Return the host paths of a task's bind mounts and named volumes."""
+        sources: list[Source] = []
+        for mount in request.mounts:
+            if mount.kind is MountKind.VOLUME and mount.source:
+                path = await self._store.source_path(mount.source, dict(mount.driver_options))
+            elif mount.kind is MountKind.BIND and not is_engine_socket(mount):
+                path = str(self._redirected(mount))
+            else:
+                continue
+            source = Source(
+                path,
+                is_written=not mount.is_read_only,
+                is_bound=mount.target in request.bound_targets,
+                is_volume_directory=is_in(path, str(self._store.docker_root)),
+            )
+            sources.append(source)
+        return sources
+
+    async def _plan(
         self, mounts: Sequence[Mount], volumes: Mapping[str, AttachedVolume]
     ) -> tuple[MountPoint, ...]:
-        private = self._private_aliases()
-        sources = {target: str(volume.path) for target, volume in volumes.items()}
+        private = await asyncio.to_thread(self._private_aliases)
         found = [_as_bind(mount, volumes.get(mount.target)) for mount in mounts]
+        sources = {target: str(volume.path) for target, volume in volumes.items()}
         for mount in found:
             if mount.kind is MountKind.BIND:
-                sources[mount.target] = self._source(mount, private)
+                sources[mount.target] = await self._source(mount, private)
         return plan(found, sources, private, str(HOST_SOCKET))
 
     def _private_aliases(self) -> list[str]:
         """Return the node's private paths, including their aliases through other mounts."""
-        mountinfo = _MOUNTINFO.read_text(errors="surrogateescape")
+        mountinfo = read_mountinfo()
         names = {
             name for path in self._private for name in aliases_of(str(path.resolve()), mountinfo)
         }
@@ -135,7 +188,7 @@ class TaskMounts:
             name for name in names if not any(is_in(name, other) for other in names - {name})
         )
 
-    def _source(self, mount: Mount, private: Sequence[str]) -> str:
+    async def _source(self, mount: Mount, private: Sequence[str]) -> str:
         """Return the host path of a bind mount's source, with symlinks resolved.
 
         Raises:
@@ -144,48 +197,34 @@ class TaskMounts:
         """
         if is_engine_socket(mount):
             return str(self.socket.resolve())
-        requested = Path(normpath(mount.source))
+        storage = self._store.storage
         docker_root = self._store.docker_root
-        if requested.is_relative_to(DOCKER_ROOT):
-            docker_root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if Path(normpath(mount.source)).is_relative_to(DOCKER_ROOT):
+            await storage.call(docker_root, os.makedirs, docker_root, 0o700, True)
             for name in _SHOWN:
-                (docker_root / name).mkdir(mode=0o711, parents=True, exist_ok=True)
-            requested = docker_root / requested.relative_to(DOCKER_ROOT)
-        source = requested.resolve()
+                await storage.call(docker_root / name, os.makedirs, docker_root / name, 0o711, True)
+        source = Path((await storage.locate(self._redirected(mount))).path)
         is_private = any(is_in(str(source), path) for path in private)
         if is_private and not source.is_relative_to(docker_root):
             raise ForbiddenError(
                 f"failed to mount {mount.source}: the path is private to the hivewire daemon"
             )
-        if not source.exists():
+        if not await storage.call(source, Path.exists, source):
             if not mount.creates_source:
                 raise MissingSourceError(
                     f'invalid mount config for type "{mount.kind}": bind source path does not '
                     f"exist: {mount.source}",
                     mount.source,
                 )
-            source.mkdir(parents=True)
+            await storage.call(source, os.makedirs, source)
         return str(source)
 
-
-def _make_directories(volume: Path, names: Sequence[str]) -> None:
-    """Try to create a path in a volume, because an image need not contain its `VOLUME` directory.
-
-    A new directory gets its parent's owner. Tasks control the volume, so no symlink is followed.
-    """
-    with suppress(OSError), ExitStack() as opened:
-        parent = os.open(volume, os.O_DIRECTORY)
-        opened.callback(os.close, parent)
-        for name in names[:DEPTH_MAX]:
-            status = os.fstat(parent)
-            is_new = not os.access(name, os.F_OK, dir_fd=parent)
-            if is_new:
-                os.mkdir(name, dir_fd=parent)
-            parent = os.open(name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
-            opened.callback(os.close, parent)
-            if is_new:
-                os.fchmod(parent, 0o755)
-                os.fchown(parent, status.st_uid, status.st_gid)
+    def _redirected(self, mount: Mount) -> Path:
+        """Return the host path that the source of a bind mount stands for."""
+        requested = Path(normpath(mount.source))
+        if requested.is_relative_to(DOCKER_ROOT):
+            return self._store.docker_root / requested.relative_to(DOCKER_ROOT)
+        return requested
 
 
 def _volume_request(mount: Mount, slot: str) -> VolumeRequest:

@@ -12,9 +12,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from posixpath import normpath
 
+from cluster.linux.mount_table import is_in
 from cluster.model.container import Mount, MountKind, is_engine_socket
 from cluster.model.stack.image_volumes import enclosing_volume
-from cluster.volumes.path_aliases import is_in
 
 _TMPFS_MODE = 0o1777
 

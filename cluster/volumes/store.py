@@ -2,7 +2,7 @@
 
 The store belongs to the daemon, whether or not the node is in a cluster. Catalog operations run one
 at a time in a dedicated thread. Slow operations, such as mounts and copies, block only callers that
-need the same volume.
+need the same volume. All access to a volume's files goes through `cluster.aio.storage`.
 
 Invariants:
 - A volume is filled from an image only while it is empty, and before any task sees it.
@@ -26,14 +26,18 @@ from weakref import WeakValueDictionary
 
 from cluster.aio.local_events import LocalEvents
 from cluster.aio.process_output import read_output
-from cluster.aio.storage import StorageGuard
+from cluster.aio.storage import StorageGuard, StorageTimeoutError
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import measure_tree, remove_tree
-from cluster.model.errors import FailedPreconditionError
-from cluster.model.faults import Fault, FaultBoard
+from cluster.linux.mount_table import is_in, read_mounts
+from cluster.model.errors import ClusterError, FailedPreconditionError
+from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.model.task import Task
-from cluster.volumes.catalog import Catalog, Volume, VolumeRequest
+from cluster.volumes.catalog import DIRECTORY_MODE, Catalog, Volume, VolumeRequest
+from cluster.volumes.directory_calls import is_empty
+from cluster.volumes.disk_records import DiskRecord
 from cluster.volumes.driver import DRIVER, BoundDirectory, FileSystem, backing
+from cluster.volumes.task_disks import Records, TaskDisks
 
 MOUNT_TIMEOUT_S = 60.0
 """Timeout for mounting a volume whose server does not respond. Docker has no such timeout."""
@@ -77,6 +81,7 @@ class VolumeStore:
         self.storage = storage or StorageGuard(data_root)
         self._events = events or LocalEvents()
         self._catalog = Catalog(data_root.resolve(), now)
+        self.disks = TaskDisks(self.storage, self._disk_records, self._record_disks)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="volumes")
         self._busy: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """Lock for each volume, held while it is mounted, unmounted or filled."""
@@ -94,8 +99,13 @@ class VolumeStore:
     async def report_damage(self, board: FaultBoard) -> None:
         """Report why volumes are unusable, and return once none is."""
         while True:
-            with suppress(OSError):
+            try:
                 faults = await self._in_thread(self._catalog.faults)
+            except StorageTimeoutError as error:
+                board.set("volumes", [Fault(FaultKind.STORAGE_HUNG, error.mount_point)])
+            except OSError:
+                pass
+            else:
                 board.set("volumes", faults)
                 if not faults:
                     return
@@ -120,13 +130,23 @@ class VolumeStore:
     def used_by(self, task: str) -> dict[str, tuple[str, Path]]:
         """Return the name and the host directory of each of a task's volumes, by mount target.
 
-        The result is empty if the catalog cannot be read.
+        The result is empty until the catalog has been read, which this method never waits for.
         """
-        try:
-            names = self._catalog.used_by(task)
-        except OSError:
-            return {}
+        names = self._catalog.used_by(task) if self._catalog.is_loaded else {}
         return {target: (name, self._catalog.data(name)) for target, name in names.items()}
+
+    async def targets_of(self, task: str) -> Collection[str]:
+        """Return the mount targets at which a task already has volumes."""
+        return (await self._in_thread(partial(self._catalog.used_by, task))).keys()
+
+    async def source_path(self, name: str, options: Mapping[str, str]) -> str:
+        """Return the host path that tasks mount for a volume, which gets `options` if it is new."""
+        return await self._in_thread(partial(self._catalog.source_path, name, options))
+
+    async def accept_disk(self, disk: str) -> bool:
+        """Give up the data of a missing or replaced disk. Return whether anything waited for it."""
+        has_volumes = await self._in_thread(partial(self._catalog.accept_disk, disk))
+        return await self.disks.accept(disk) or has_volumes
 
     async def retain(self, tasks: Sequence[Task]) -> None:
         """Keep the anonymous volumes that tasks have from release 0.4.0. See `Catalog.retain`."""
@@ -156,7 +176,11 @@ class VolumeStore:
             UnimplementedError: If the options are not supported.
         """
         backing(options)
-        return await self._change(partial(self._catalog.create, name, labels, options))
+        volume = await self._change(partial(self._catalog.create, name, labels, options))
+        if not volume.options:
+            with suppress(StorageTimeoutError):
+                await self._make_directory(self._catalog.data(volume.name))
+        return volume
 
     def replacement_lock(self, name: str) -> asyncio.Lock:
         """Return the lock to hold from asking the managers until a volume is removed or replaced.
@@ -219,8 +243,12 @@ class VolumeStore:
             await self._delete_files()
 
     async def size_bytes(self, name: str) -> int:
-        """Return the total size of the files in a volume."""
-        return (await asyncio.to_thread(measure_tree, self._catalog.data(name))).size_bytes
+        """Return the total size of the files in a volume, or -1 if its file system hangs."""
+        data = self._catalog.data(name)
+        try:
+            return (await self.storage.call(data, measure_tree, data, timeout_s=None)).size_bytes
+        except StorageTimeoutError:
+            return -1
 
     async def attach(
         self, task: str, requested: Sequence[VolumeRequest]
@@ -256,12 +284,12 @@ class VolumeStore:
         """
         async with self._lock_for(volume.name):
             is_being_filled = (await self.find(volume.name)).is_being_filled
-            if not is_being_filled and any(volume.path.iterdir()):
+            if not is_being_filled and not await self._is_empty(volume):
                 return
             if layers:
                 await self._copy(volume, target, layers)
             elif not volume.is_bound:  # never change the owner of an existing host directory
-                os.chown(volume.path, *owner)
+                await self.storage.call(volume.path, os.chown, volume.path, *owner)
 
     async def abandon_fill(self, volume: AttachedVolume) -> None:
         """Cancel the pending retry of an interrupted copy of image files into a volume.
@@ -278,9 +306,8 @@ class VolumeStore:
         """Release a task's volumes, unmounting unused ones and deleting anonymous ones."""
         for name in await self._change(partial(self._catalog.release, task)):
             async with self._lock_for(name):
-                data = self._catalog.data(name)
-                if data.is_mount() and not await self.users(name):
-                    await run("umount", "--lazy", str(data), timeout_s=MOUNT_TIMEOUT_S)
+                if await self._is_idle_file_system(name):
+                    await _unmount((await self.storage.locate(self._catalog.data(name))).path)
         await self._delete_files()
 
     def close(self) -> None:
@@ -288,7 +315,43 @@ class VolumeStore:
         self._thread.shutdown(wait=False)
 
     async def _in_thread(self, function: Callable[[], T]) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._thread, function)
+        """Run a catalog operation. The directory of all volumes may be on a disk that hangs."""
+        directory = self._catalog.directory
+        if not self._catalog.is_loaded:  # a thread that hangs would keep the daemon from exiting
+            with suppress(FileNotFoundError, NotADirectoryError):
+                await self.storage.usage((await self.storage.locate(directory)).mount)
+        async with self.storage.watching(directory):
+            return await asyncio.get_running_loop().run_in_executor(self._thread, function)
+
+    async def _disk_records(self) -> Records:
+        if not self._catalog.is_loaded:
+            await self.volumes()
+        return self._catalog.disks
+
+    async def _record_disks(self, changes: Mapping[str, DiskRecord]) -> None:
+        await self._in_thread(partial(self._catalog.record_disks, changes))
+
+    async def _make_directory(self, data: Path) -> None:
+        """Create a volume's directory on a disk of its own, which the catalog does not access."""
+        await self.storage.call(data, partial(os.makedirs, data, DIRECTORY_MODE, exist_ok=True))
+
+    async def _is_empty(self, volume: AttachedVolume) -> bool:
+        return await self.storage.call(volume.path, is_empty, str(volume.path))
+
+    async def _is_idle_file_system(self, name: str) -> bool:
+        """Return whether this store has mounted a volume that no task uses any more.
+
+        The operator may mount a disk at the directory of any other volume, which must stay.
+        """
+        options = next((it.options for it in await self.volumes() if it.name == name), {})
+        with suppress(ClusterError):  # a volume with invalid options has never been mounted
+            if isinstance(backing(options), FileSystem) and not await self.users(name):
+                return await self._is_mount_point(self._catalog.data(name))
+        return False
+
+    async def _is_mount_point(self, path: Path) -> bool:
+        location = await self.storage.locate(path)
+        return location.path == location.mount.point
 
     async def _change(self, function: Callable[[], T]) -> T:
         """Run a catalog operation, and report the volumes that it has created or deleted."""
@@ -310,12 +373,17 @@ class VolumeStore:
         data = self._catalog.data(volume.name)
         source = backing(volume.options)
         if isinstance(source, BoundDirectory):
-            if not await asyncio.to_thread(os.path.isdir, source.path):
+            if not await self.storage.call(source.path, os.path.isdir, source.path):
                 raise FailedPreconditionError(
                     f"failed to mount local volume {volume.name}: {source.path} is not a directory"
                 )
             return AttachedVolume(volume.name, Path(source.path), True, source.is_read_only)
-        if source is not None and not data.is_mount():
+        if source is None and not await self.storage.call(data, os.path.isdir, data):
+            is_given_up = self._catalog.disks.get(str(data)) == DiskRecord()
+            if not is_given_up:
+                raise self._catalog.lost_error(volume.name)
+            await self._make_directory(data)
+        if source is not None and not await self._is_mount_point(data):
             failure = await _mount(source, data)
             if failure:
                 raise FailedPreconditionError(
@@ -327,8 +395,9 @@ class VolumeStore:
         note = partial(self._catalog.set_being_filled, volume.name)
         await self._in_thread(partial(note, is_being_filled=True))
         command = helper_command("cluster.volumes.copier", target, str(volume.path), *layers)
-        failure = await run(*command, timeout_s=COPY_TIMEOUT_S, environment={})
-        if not failure or not any(volume.path.iterdir()):
+        async with self.storage.watching(volume.path):
+            failure = await run(*command, timeout_s=COPY_TIMEOUT_S, environment={})
+        if not failure or await self._is_empty(volume):
             await self._in_thread(partial(note, is_being_filled=False))
         if failure:
             raise FailedPreconditionError(
@@ -337,7 +406,27 @@ class VolumeStore:
 
     async def _delete_files(self) -> None:
         for path in await self._in_thread(self._catalog.deleted):
-            await asyncio.to_thread(remove_tree, path, ignore_errors=True)
+            with suppress(StorageTimeoutError):
+                await self._delete_tree(path)
+
+    async def _delete_tree(self, path: Path) -> None:
+        """Delete a removed volume's directory, but not the files of a file system mounted in it."""
+        top = f"{(await self.storage.locate(path.parent)).path}/{path.name}"
+
+        def mount_points() -> list[str]:
+            return [it.point for it in read_mounts() if is_in(it.point, top)]
+
+        for mount_point in reversed(mount_points()):
+            await _unmount(mount_point)
+        if not mount_points():  # even to find that a directory is a mount point may hang
+            remove = partial(remove_tree, path, ignore_errors=True)
+            await self.storage.call(path.parent, remove, timeout_s=None)
+
+
+async def _unmount(mount_point: str) -> None:
+    """Try to detach a file system, without a request to its server."""
+    options = ("--lazy", "--no-canonicalize", "--internal-only")
+    await run("umount", *options, mount_point, timeout_s=MOUNT_TIMEOUT_S)
 
 
 async def _mount(system: FileSystem, where: Path) -> str:

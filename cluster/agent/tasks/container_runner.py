@@ -38,7 +38,7 @@ from cluster.model.task import (
     TaskState,
     is_ended,
 )
-from cluster.runtime.base import TaskRuntimeError
+from cluster.runtime.base import AwaitsStorageError, TaskRuntimeError
 from cluster.state.containers import START_FAILED
 
 logger = logging.getLogger(__name__)
@@ -154,6 +154,10 @@ class ContainerRunner(TaskRunner):
             await runtime.reset(self._run_spec())
         except TaskRuntimeError as error:
             return Failure(str(error), error.reason)
+        except AwaitsStorageError as error:
+            if not is_requested:  # the restart policy applies, and no client waits for a result
+                raise
+            return Failure(str(error))
         return None
 
     def _restart_delay_s(self) -> float | None:

@@ -12,7 +12,7 @@ from cluster.model.generic_resources import environment
 from cluster.model.service import TaskSpec
 from cluster.model.task import SlotHistory, Task, hostname, is_standalone, task_name
 from cluster.model.templates import Value, expand, values_of
-from cluster.model.volume import slot_key
+from cluster.model.volume import is_node_bound, local_mounts, slot_key
 from cluster.runtime.base import RunSpec
 from dataplane.dns.upstreams import TIMEOUT_S_MAX, UpstreamOptions, upstream_options
 
@@ -84,6 +84,7 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         stop_grace_s=spec.stop_grace_s,
         mounts=spec.mounts,
         slot=slot_key(task.service, task.slot),
+        bound_targets=_bound_targets(task, spec),
         options=spec.options,
         allows_socketcall=task.service_settings.allows_socketcall,
         log_driver=spec.log_driver,
@@ -103,6 +104,15 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         keeps_layer=is_standalone(task),
         is_durable=is_standalone(task) and not task.is_removed_at_end,
     )
+
+
+def _bound_targets(task: Task, filled: TaskSpec) -> tuple[str, ...]:
+    """Return the expanded targets of the mounts that bind a replica to its node."""
+    if is_standalone(task) or not is_node_bound(task.spec, task.service_settings):
+        return ()
+    local = local_mounts(task.spec, task.service_settings)
+    pairs = zip(task.spec.mounts, filled.mounts, strict=True)
+    return tuple(expanded.target for declared, expanded in pairs if declared in local)
 
 
 def _filled(spec: TaskSpec, values: Mapping[str, Value]) -> TaskSpec:

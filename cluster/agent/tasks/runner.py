@@ -45,6 +45,7 @@ from cluster.model.task import (
     is_ended,
 )
 from cluster.runtime.base import (
+    AwaitsStorageError,
     Exec,
     ExecSpec,
     Exit,
@@ -94,6 +95,8 @@ PROGRESS_S = 2.0
 """Minimum interval between status updates with image pull progress."""
 RETRY_AFTER_S = 1.0
 """Delay before retrying after an unexpected runtime error."""
+STORAGE_RETRY_S = 2.0
+"""Interval between attempts to start a task whose disk is missing, replaced or hung."""
 AWAITS_FILES = "waiting for a manager to send secrets and configs"
 _LOST = 128 + SIGKILL
 
@@ -158,12 +161,17 @@ class TaskRunner:
 
     async def run(self) -> None:
         """Perform the task's lifecycle steps, and return once the task is removed."""
+        storage_error = ""
         while True:
             await self._context.pacing.take_turn()
             self._wake.clear()
             step = self._next_step()
             try:
                 await self._perform(step)
+            except AwaitsStorageError as error:
+                storage_error = str(error)
+                await self._await_storage(storage_error)
+                continue
             except Exception as error:
                 logger.exception(
                     "task step failed, retrying: task=%s step=%r", self.local.task.id, step
@@ -173,6 +181,15 @@ class TaskRunner:
                 continue
             if isinstance(step, machine.Remove):
                 return
+            if storage_error and self.local.status.error == storage_error:
+                self._set_error("")
+
+    async def _await_storage(self, error: str) -> None:
+        """Keep the task in its state for a while, so that it uses up no restart attempts."""
+        if self.local.status.error != error:
+            logger.warning("task waits for its disk: task=%s error=%s", self.local.task.id, error)
+        self._set_error(error)
+        await wait_for_event(self._wake, STORAGE_RETRY_S)
 
     def _next_step(self) -> machine.Step:
         return machine.next_step(self._view())

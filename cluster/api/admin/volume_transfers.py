@@ -58,6 +58,7 @@ RELEASE_ATTEMPTS_MAX, RELEASE_RETRY_S = 50, 0.2
 The node may still be cleaning up a task that the managers have already deleted.
 """
 
+KILL_TIMEOUT_S = 5.0
 _HELPERS = PerServer(lambda: asyncio.Semaphore(HELPERS_MAX))
 routes = RouteTable()
 
@@ -99,7 +100,7 @@ async def measure(backend: LocalNode, request: web.Request) -> web.Response:
     The size is the array of a `TreeUsage`.
     """
     directory = backend.volumes.mount_point(await _find(backend, request))
-    return await _query(request, "measure", directory)
+    return await _query(backend, request, "measure", directory)
 
 
 @routes.get(EXPORT_PATH + "/{name}/digest")
@@ -112,14 +113,14 @@ async def digest(backend: LocalNode, request: web.Request) -> web.Response:
     target node, it hashes the received copy.
     """
     locate = _staged if "move" in request.match_info else _unused
-    return await _query(request, "digest", await locate(backend, request))
+    return await _query(backend, request, "digest", await locate(backend, request))
 
 
 @routes.get(EXPORT_PATH + "/{name}/data")
 @_reporting_disk_errors
 async def export(backend: LocalNode, request: web.Request) -> web.StreamResponse:
     """Stream the contents of a volume that no task is using, as an archive."""
-    return await _stream_output(request, "pack", await _unused(backend, request))
+    return await _stream_output(backend, request, "pack", await _unused(backend, request))
 
 
 @routes.get(EXPORT_PATH + "/{name}/archive")
@@ -128,7 +129,7 @@ async def export_archive(backend: LocalNode, request: web.Request) -> web.Stream
     """Stream a volume as the tar archive of `volume export`, even if tasks are using it."""
     volume = await _find(backend, request)
     directory = backend.volumes.mount_point(volume)
-    async with _helper(request, "measure", directory) as process:
+    async with _helper(backend, request, "measure", directory) as process:
         usage = TreeUsage(*msgspec.json.decode(await while_connected(request, _finish(process))))
     manifest = {
         "format": FORMAT,
@@ -137,7 +138,9 @@ async def export_archive(backend: LocalNode, request: web.Request) -> web.Stream
         "labels": volume.labels,
         "size_bytes": usage.allocated_bytes,
     }
-    return await _stream_output(request, "export", directory, msgspec.json.encode(manifest))
+    return await _stream_output(
+        backend, request, "export", directory, msgspec.json.encode(manifest)
+    )
 
 
 @routes.get(EXPORT_PATH + "/{name}/users")
@@ -227,7 +230,9 @@ async def receive(backend: LocalNode, request: web.Request) -> web.Response:
     await asyncio.to_thread(directory.mkdir, parents=True)
     usage = (parse_bounded_int(request.query.get(it, ""), UINT64_MAX) for it in TreeUsage._fields)
     verb = "restore" if request.path.endswith("/archive") else "unpack"
-    async with _helper(request, verb, directory, *(str(it or 0) for it in usage)) as process:
+    async with _helper(
+        backend, request, verb, directory, *(str(it or 0) for it in usage)
+    ) as process:
         return json_response(msgspec.Raw(await while_connected(request, write(process)) or b"null"))
 
 
@@ -304,13 +309,15 @@ async def _staged(backend: LocalNode, request: web.Request) -> Path:
     return await backend.volumes.staged(match["move"], match["name"])
 
 
-async def _query(request: web.Request, verb: str, directory: Path) -> web.Response:
-    async with _helper(request, verb, directory) as process:
+async def _query(
+    backend: LocalNode, request: web.Request, verb: str, directory: Path
+) -> web.Response:
+    async with _helper(backend, request, verb, directory) as process:
         return json_response(msgspec.Raw(await while_connected(request, _finish(process))))
 
 
 async def _stream_output(
-    request: web.Request, verb: str, directory: Path, stdin: bytes = b""
+    backend: LocalNode, request: web.Request, verb: str, directory: Path, stdin: bytes = b""
 ) -> web.StreamResponse:
     async def read(process: Process) -> AsyncIterator[bytes]:
         pipe = cast("asyncio.StreamWriter", process.stdin)
@@ -320,13 +327,13 @@ async def _stream_output(
             yield chunk
         await _finish(process)
 
-    async with _helper(request, verb, directory) as process:
+    async with _helper(backend, request, verb, directory) as process:
         return await stream(request, "application/octet-stream", read(process))
 
 
 @asynccontextmanager
 async def _helper(
-    request: web.Request, verb: str, directory: Path, *arguments: str
+    backend: LocalNode, request: web.Request, verb: str, directory: Path, *arguments: str
 ) -> AsyncGenerator[Process]:
     if _HELPERS.of(request).locked():
         raise ConflictError(
@@ -334,7 +341,8 @@ async def _helper(
             "the limit; try again when one has finished"
         )
     command = helper_command("cluster.volumes.archive", verb, str(directory), *arguments)
-    async with _HELPERS.of(request):
+    await backend.volumes.disks.check_path(str(directory))  # never copy an empty mount point
+    async with _HELPERS.of(request), backend.volumes.storage.watching(directory):
         process = await asyncio.create_subprocess_exec(
             *command, stdin=PIPE, stdout=PIPE, stderr=PIPE, env={}
         )
@@ -343,7 +351,8 @@ async def _helper(
         finally:
             with suppress(ProcessLookupError):
                 process.kill()
-            await process.communicate()
+            with suppress(TimeoutError):  # no signal ends a call to a hung disk
+                await asyncio.wait_for(process.communicate(), KILL_TIMEOUT_S)
 
 
 async def _finish(process: Process) -> bytes:

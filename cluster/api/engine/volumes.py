@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
@@ -63,15 +62,22 @@ async def inspect(backend: LocalNode, request: web.Request) -> web.Response:
 
 
 @routes.get("/hivewire/file-identity")
-async def identify_file(_backend: LocalNode, request: web.Request) -> web.Response:
+async def identify_file(backend: LocalNode, request: web.Request) -> web.Response:
     """Identify this node's file at `path`, so that a client can compare it with its own."""
-    identity = await asyncio.to_thread(file_identity, request.query.get("path", ""))
+    path = request.query.get("path", "")
+    try:
+        identity = await backend.volumes.storage.call(path, file_identity, path)
+    except (OSError, ValueError):  # the latter is a NUL byte in the path
+        identity = ""
     return json_response({"ID": identity})
 
 
 @routes.post("/volumes/create")
 async def create(backend: LocalNode, request: web.Request) -> web.Response:
     """Create a volume, or return the existing volume of that name unchanged.
+
+    If the name is the path of a disk that tasks wait for, give up its data instead. No volume can
+    have such a name, so a script that creates its volumes at each boot never does this.
 
     Raises:
         UnimplementedError: If the request is for a cluster volume or an unsupported driver.
@@ -83,8 +89,12 @@ async def create(backend: LocalNode, request: web.Request) -> web.Response:
             "cluster volumes (CSI) are not supported: each volume is local to one node"
         )
     check_driver(body.text("Driver"))
+    name = body.text("Name")
+    if name.startswith("/") and await backend.volumes.accept_disk(name):
+        accepted = {"Name": name, "Driver": DRIVER, "Mountpoint": name, "Scope": "local"}
+        return json_response(accepted, 201)
     volume = await backend.volumes.create(
-        body.text("Name"), body.text_map("Labels"), body.text_map("DriverOpts")
+        name, body.text_map("Labels"), body.text_map("DriverOpts")
     )
     ignored = (
         f"{key} has no effect: volume {volume.name} already exists"
@@ -140,7 +150,7 @@ async def _delete_unused(backend: LocalNode, candidates: Sequence[Volume]) -> Js
         except (ConflictError, NotFoundError):
             continue
         deleted.append(volume.name)
-        reclaimed += size
+        reclaimed += max(size, 0)
     backend.local_events.emit("volume", "prune", "", {"reclaimed": str(reclaimed)})
     return {"VolumesDeleted": deleted or None, "SpaceReclaimed": reclaimed}
 

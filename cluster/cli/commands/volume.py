@@ -399,6 +399,9 @@ def create(
     """Create a volume and print its name.
 
     Given the name of an anonymous volume, keeps that volume when its task is removed.
+
+    Given the mount point of a missing or replaced disk, as `hivewire doctor` prints it, gives up
+    the data on that disk, so that the replicas that wait for it start empty.
     """
     prefix = f"/hivewire/nodes/{segment(node)}" if node else ""
     response = client().post(f"{prefix}/volumes/create", body={

@@ -227,20 +227,33 @@ def test_volume_keeps_its_options_while_its_directory_is_something_else(
     assert catalog.find("db") == made
 
 
+@pytest.mark.parametrize("name", ["docker/volumes", "docker/volumes/db/_data"])
 def test_task_removed_while_a_directory_is_something_else_frees_and_keeps_its_volumes(
-    tmp_path: Path,
+    tmp_path: Path, name: str
 ) -> None:
     requested = [VolumeRequest("/data", "db"), VolumeRequest("/log")]
     volumes = open_catalog(tmp_path).attach("task", requested)
-    data = open_catalog(tmp_path).data("db")
-    data.rmdir()
-    data.symlink_to(tmp_path / "unmounted")
+    (tmp_path / name).rename(tmp_path / "aside")
+    (tmp_path / name).symlink_to(tmp_path / "unmounted")
     open_catalog(tmp_path).release("task")
-    (tmp_path / "unmounted").mkdir()
+    (tmp_path / "aside").rename(tmp_path / "unmounted")
 
     catalog = open_catalog(tmp_path)
     assert catalog.users("db") == []
     assert {it: catalog.find(volumes[it].name) for it in volumes} == volumes
+
+
+def test_link_to_a_late_disk_blocks_only_its_volume(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    catalog.create("late", {}, {})
+    catalog.data("late").rmdir()
+    catalog.data("late").symlink_to(tmp_path / "unmounted")
+
+    catalog = open_catalog(tmp_path)
+    catalog.attach("neighbor", [VolumeRequest("/data", "db")])
+    assert catalog.data("db").is_dir()
+    with pytest.raises(ConflictError, match="late/_data was damaged"):
+        catalog.attach("task", [VolumeRequest("/data", "late")])
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])

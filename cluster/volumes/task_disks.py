@@ -1,0 +1,322 @@
+"""Checks the file systems of a task's mounts before it starts, and monitors them while it runs.
+
+Invariants:
+- No task mounts a directory whose recorded disk is missing, or whose recorded files are gone.
+- The directories of a bound replica are recorded before its process starts.
+- A check that fails changes no record. Only `accept` gives data up.
+
+Source: `docs/decisions/0101-disks-of-tasks.md`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+
+from cluster.aio.storage import Location, StorageGuard, StorageTimeoutError, write_fault
+from cluster.aio.task_group import TaskGroup
+from cluster.aio.waiting import wait_for_event
+from cluster.linux.mount_table import MountEntry, declared_mount_points, mount_of, read_mounts
+from cluster.model.errors import ClusterError
+from cluster.model.faults import Fault, FaultBoard, FaultKind, safe_identifier, storage_fault
+from cluster.volumes.directory_calls import read_contents
+from cluster.volumes.disk_records import (
+    DiskRecord,
+    DiskUnavailableError,
+    has_lost_files,
+    missing_mount_point,
+)
+
+logger = logging.getLogger(__name__)
+
+MONITOR_INTERVAL_S = 5.0
+INTERVAL_PER_MOUNT_S = 1.0
+"""With many file systems, the interval grows, because each probe starts a process."""
+LINGER_S = 30.0
+"""Time for which the disks of a task stay monitored after it has ended or was refused.
+
+A fault then lasts through the restart delay of the replica that it breaks.
+"""
+_KERNEL_INTERFACES = frozenset({"proc", "sysfs", "devtmpfs", "cgroup", "cgroup2"})
+_VOLATILE = _KERNEL_INTERFACES | {"tmpfs", "ramfs"}
+"""File system types that are empty after each reboot."""
+
+Records = Mapping[str, DiskRecord]
+"""The records of a node, by `Source.path`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A host path that a task mounts."""
+
+    path: str
+    """The normalized path as it was declared, which may contain symlinks."""
+    is_written: bool = False
+    is_bound: bool = False
+    """Whether the task is a replica that is bound to the data in this path."""
+    is_volume_directory: bool = False
+    """Whether the path is a volume's own directory. The catalog protects it in the data root."""
+
+
+@dataclass(slots=True)
+class _User:
+    """A task whose disks are monitored."""
+
+    service: str
+    sources: Sequence[Source]
+    expires_at: float
+    """End of the monitoring on the loop's clock. It is infinite while the task runs."""
+    locations: dict[str, Location] = field(default_factory=dict[str, Location])
+    """Where each source was when it was last checked, by its path."""
+    hung_at: dict[str, str] = field(default_factory=dict[str, str])
+    """The mount point at which the last check of a source has timed out, by its path."""
+
+
+class TaskDisks:
+    """The disks that the tasks of one node use."""
+
+    def __init__(
+        self,
+        storage: StorageGuard,
+        load: Callable[[], Awaitable[Records]],
+        save: Callable[[Mapping[str, DiskRecord]], Awaitable[None]],
+    ) -> None:
+        """Use records that `load` returns. `save` adds or replaces some, and syncs them to disk."""
+        self._storage = storage
+        self._load = load
+        self._save = save
+        self._users: dict[str, _User] = {}
+        self._refusals: dict[str, tuple[FaultKind, str]] = {}
+        """The kind and the disk of the error of each path whose last check has failed."""
+        self._changed = asyncio.Event()
+
+    async def check(self, task: str, service: str, sources: Sequence[Source]) -> None:
+        """Check that a task would find its data, and report a failure as a fault of its service.
+
+        Raises:
+            DiskUnavailableError: If a disk is missing, or has lost its files.
+            StorageTimeoutError: If a file system hangs.
+        """
+        await self._check_all(task, service, sources)
+
+    async def begin(self, task: str, service: str, sources: Sequence[Source]) -> None:
+        """Like `check`, for a task that starts now. Record its disks, and monitor it until `end`.
+
+        Raises:
+            OSError: Also if the records cannot be written.
+        """
+        if found := await self._check_all(task, service, sources):
+            await self._save(found)
+        if user := self._users.get(task):
+            user.expires_at = math.inf
+
+    def resume(self, task: str, service: str, sources: Sequence[Source]) -> None:
+        """Monitor a task that a previous daemon has started, and record its disks if necessary."""
+        self._users[task] = _User(service, sources, math.inf)
+        self._changed.set()
+
+    def end(self, task: str) -> None:
+        """Note that a task is not running."""
+        if user := self._users.get(task):
+            user.expires_at = min(user.expires_at, _now() + LINGER_S)
+
+    async def check_path(self, path: str) -> None:
+        """Like `check`, for a directory that the daemon itself is about to read."""
+        location = await self._storage.locate(path)
+        await self._verify(Source(path), location, await self._load())
+
+    async def accept(self, disk: str) -> bool:
+        """Let the tasks that were refused because of `disk` start with whatever is there now.
+
+        Args:
+            disk: A `DiskUnavailableError.disk`, or its `safe_identifier`.
+
+        Returns:
+            Whether any task was refused because of it.
+        """
+        records = await self._load()
+        changes: dict[str, DiskRecord] = {}
+        for path, (kind, refused) in tuple(self._refusals.items()):
+            if disk not in (refused, safe_identifier(refused)):
+                continue
+            del self._refusals[path]
+            if kind is FaultKind.STORAGE_MISSING:
+                changes = _without_mount_point(records, refused) | changes
+            changes[path] = DiskRecord()
+        if changes:
+            await self._save(changes)
+            logger.info("disk accepted without its data: disk=%s", disk)
+            self._changed.set()
+        return bool(changes)
+
+    async def monitor(self, board: FaultBoard) -> None:
+        """Report the faults of the tasks' disks, and keep their records current, until canceled."""
+        while True:
+            self._changed.clear()
+            self._forget_expired()
+            users = tuple(self._users.values())
+            for user in users:
+                await self._refresh(user)
+            mounts = read_mounts() if users else ()
+            used = [(user, _mounts_of(user, mounts)) for user in users]
+            distinct = {mount for _, of_user in used for mount in of_user.values()}
+            kinds = await self._probe(distinct)
+            faults = [it for user, of_user in used for it in self._faults(user, of_user, kinds)]
+            board.set("disks of tasks", faults)
+            interval_s = max(MONITOR_INTERVAL_S, len(distinct) * INTERVAL_PER_MOUNT_S)
+            await wait_for_event(self._changed, interval_s if users else None)
+
+    async def _check_all(
+        self, task: str, service: str, sources: Sequence[Source]
+    ) -> dict[str, DiskRecord]:
+        """Check a task's sources, and return the records that have changed."""
+        if not sources:
+            return {}
+        if not self._users:
+            self._changed.set()
+        user = self._users.setdefault(task, _User(service, sources, 0.0))
+        user.sources = sources
+        user.expires_at = _now() + LINGER_S
+        records = await self._load()
+        changes: dict[str, DiskRecord] = {}
+        refusal: DiskUnavailableError | None = None
+        for source in sources:
+            try:
+                changes |= await self._check(user, source, records)
+            except DiskUnavailableError as error:
+                refusal = refusal or error  # go on, so that one `accept` covers all sources
+        if refusal is not None:
+            raise refusal
+        return changes
+
+    async def _check(self, user: _User, source: Source, records: Records) -> dict[str, DiskRecord]:
+        try:
+            location = user.locations[source.path] = await self._storage.locate(source.path)
+            found = await self._verify(source, location, records)
+        except DiskUnavailableError as error:
+            self._refusals[source.path] = (error.kind, error.disk)
+            raise
+        except StorageTimeoutError as error:
+            self._refusals.pop(source.path, None)
+            user.hung_at[source.path] = error.mount_point
+            raise
+        self._refusals.pop(source.path, None)
+        user.hung_at.pop(source.path, None)
+        if found is None or found == records.get(source.path):
+            return {}
+        return {source.path: found}
+
+    async def _verify(
+        self, source: Source, location: Location, records: Records
+    ) -> DiskRecord | None:
+        """Raise an error unless a source has its data. Return its new record, if it needs one."""
+        path, mount = location
+        record = records.get(source.path)
+        expected = [it.mount_point for it in records.values()]
+        if source.is_bound and record is None:  # its first start, or the first since 0.5.0
+            expected += [it for it in declared_mount_points() if it not in records]
+        if missing := missing_mount_point(path, mount.point, expected):
+            raise DiskUnavailableError(FaultKind.STORAGE_MISSING, missing, source.path)
+        await self._storage.usage(mount)  # also finds a disk that hangs only for writes
+        is_in_catalog = source.is_volume_directory and self._storage.is_of_data_root(mount)
+        is_recorded = source.is_bound and not is_in_catalog
+        if record is None and not is_recorded:
+            return None
+        contents = await self._storage.call(path, read_contents, path)
+        found = DiskRecord(mount.point, contents.identity, contents.has_files)
+        if record is not None and has_lost_files(record, found):
+            disk = path if mount.point == "/" else mount.point
+            raise DiskUnavailableError(FaultKind.STORAGE_EMPTY, disk, source.path)
+        if not source.is_bound or not contents.exists:
+            return None
+        if is_in_catalog:
+            return DiskRecord()
+        return DiskRecord(mount.point) if mount.kind in _VOLATILE else found
+
+    async def _refresh(self, user: _User) -> None:
+        """Locate the sources of a running task, and update the records that can be outdated."""
+        if user.expires_at < math.inf:
+            return
+        for source in user.sources:
+            with suppress(OSError, ClusterError):  # `_faults` reports the cause
+                if changes := await self._new_records(user, source, await self._load()):
+                    await self._save(changes)
+
+    async def _new_records(self, user: _User, source: Source, records: Records) -> Records:
+        location = user.locations.get(source.path)
+        record = records.get(source.path)
+        has_failed = source.path in self._refusals or source.path in user.hung_at
+        if location is None or has_failed or (source.is_bound and record is None):
+            return await self._check(user, source, records)
+        # Without an identity, only `has_files` shows a replaced disk. The task holds its mount, so
+        # no other mount can have taken that ID.
+        lacks_identity = source.is_bound and record and record.mount_point and not record.identity
+        is_same_mount = mount_of(location.path, read_mounts()).id == location.mount.id
+        if not lacks_identity or not is_same_mount:
+            return {}
+        contents = await self._storage.call(location.path, read_contents, location.path)
+        found = DiskRecord(location.mount.point, has_files=contents.has_files)
+        is_changed = contents.exists and found != record and location.mount.kind not in _VOLATILE
+        return {source.path: found} if is_changed else {}
+
+    async def _probe(self, mounts: set[MountEntry]) -> dict[MountEntry, FaultKind | None]:
+        """Return the fault of each mount. The data root has its own monitors."""
+        kinds: dict[MountEntry, FaultKind | None] = {}
+
+        async def probe(mount: MountEntry) -> None:
+            try:
+                kinds[mount] = write_fault(mount, await self._storage.usage(mount))
+            except StorageTimeoutError:
+                kinds[mount] = FaultKind.STORAGE_HUNG
+            except OSError as error:
+                logger.debug("failed to probe file system: path=%s error=%s", mount.point, error)
+
+        async with TaskGroup() as group:
+            for mount in mounts:
+                if mount.kind not in _KERNEL_INTERFACES and not self._storage.is_of_data_root(
+                    mount
+                ):
+                    group.create_task(probe(mount))
+        return kinds
+
+    def _faults(
+        self,
+        user: _User,
+        mounts: Mapping[Source, MountEntry],
+        kinds: Mapping[MountEntry, FaultKind | None],
+    ) -> list[Fault]:
+        found = [self._refusals[it.path] for it in user.sources if it.path in self._refusals]
+        for source, mount in mounts.items():
+            kind = kinds.get(mount)
+            if kind is FaultKind.STORAGE_HUNG or (kind and source.is_written):
+                found.append((kind, mount.point))
+        # The subject without a service sorts first, so the limit on faults hides no disk.
+        return [storage_fault(*it, service) for it in found for service in ("", user.service)]
+
+    def _forget_expired(self) -> None:
+        self._users = {task: it for task, it in self._users.items() if it.expires_at > _now()}
+        paths = {source.path for user in self._users.values() for source in user.sources}
+        self._refusals = {path: it for path, it in self._refusals.items() if path in paths}
+
+
+def _without_mount_point(records: Records, mount_point: str) -> dict[str, DiskRecord]:
+    """Return the changes after which neither a record nor /etc/fstab demands a mount point."""
+    changed = {
+        path: replace(record, mount_point="")
+        for path, record in records.items()
+        if record.mount_point == mount_point
+    }
+    return {mount_point: DiskRecord()} | changed
+
+
+def _mounts_of(user: _User, mounts: Sequence[MountEntry]) -> dict[Source, MountEntry]:
+    paths = {path: it.path for path, it in user.locations.items()} | user.hung_at
+    return {it: mount_of(paths[it.path], mounts) for it in user.sources if it.path in paths}
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

@@ -1,0 +1,252 @@
+"""A bound replica starts with its data or not at all, and a faulty disk affects no other task."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Generator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.aio.storage import StorageGuard, StorageTimeoutError
+from cluster.aio.task_group import TaskGroup
+from cluster.linux import mount_table
+from cluster.model.container import Mount, MountKind
+from cluster.model.faults import Fault, FaultBoard, FaultKind, storage_fault
+from cluster.volumes import task_disks
+from cluster.volumes.catalog import data_directory
+from cluster.volumes.disk_records import DiskUnavailableError
+from cluster.volumes.mounts import ImageFiles, MountRequest, TaskMounts
+from cluster.volumes.store import VolumeStore
+from tests.support.disks import SECOND_DISK, private_mounts, second_disk
+from tests.support.prerequisites import requires
+from tests.unit.polling import wait_until
+
+pytestmark = requires(SECOND_DISK)
+LAYOUTS = [
+    "bind",
+    "bind below",
+    "symlink",
+    "bind volume",
+    "at _data",
+    "at volume",
+    "at all volumes",
+]
+OTHER = Mount(MountKind.VOLUME, "/data", "other")
+
+
+class Daemon:
+    """The volume store of a daemon, whose tasks are only prepared."""
+
+    def __init__(self, directory: Path, runner: asyncio.Runner) -> None:
+        self.directory = directory
+        self.root = directory / "node"
+        self.run = runner.run
+        self.board = FaultBoard()
+        self._open()
+
+    def _open(self) -> None:
+        self.store = VolumeStore(self.root, float, storage=StorageGuard(self.root, 2.0))
+        self.mounts = TaskMounts(self.store, socket=self.root / "api", private=())
+
+    def restart(self) -> None:
+        self.store.close()
+        self._open()
+
+    def start(self, mount: Mount, task: str = "task", *, is_bound: bool = True) -> Path:
+        """Go through the steps of the runtime, and return the directory that the task gets."""
+        request = MountRequest(task, [mount], "db.1", [mount.target] if is_bound else [])
+        self.run(self.mounts.check(request))
+        (point,) = self.run(self.mounts.prepare(task, [mount], ImageFiles()))
+        self.run(self.mounts.begin(request))
+        return Path(point.source)
+
+    def refusal(self, mount: Mount, *, is_bound: bool = True) -> tuple[FaultKind, str]:
+        with pytest.raises(DiskUnavailableError) as raised:
+            self.start(mount, is_bound=is_bound)
+        assert f"`hivewire volume create {raised.value.disk}`" in str(raised.value)
+        return raised.value.kind, raised.value.disk
+
+    def monitor_until(self, *faults: Fault) -> None:
+        """Run the monitor until a round of it reports exactly these faults."""
+        self.board.set("disks of tasks", [Fault(FaultKind.HOST_CHANGED)])
+
+        async def monitor() -> None:
+            async with TaskGroup() as group:
+                running = group.create_task(self.store.disks.monitor(self.board))
+                await wait_until(lambda: set(self.board.current()) == set(faults))
+                running.cancel()
+
+        self.run(monitor())
+
+    def lay_out(self, layout: str) -> tuple[Path, Mount]:
+        """Return a mount point, and a mount whose data is on the disk there."""
+        disk, data = self.directory / "srv", data_directory(self.root, "db")
+        bind = Mount(MountKind.BIND, "/data", str(disk), creates_source=True)
+        volume = Mount(MountKind.VOLUME, "/data", "db")
+        options = (("type", "none"), ("o", "bind"), ("device", str(disk)))
+        link = self.directory / "link"
+        link.symlink_to("srv/pg")
+        return {
+            "bind": (disk, bind),
+            "bind below": (disk, replace(bind, source=f"{disk}/pg")),
+            "symlink": (disk, replace(bind, source=str(link))),
+            "bind volume": (disk, replace(volume, driver_options=options)),
+            "at _data": (data, volume),
+            "at volume": (data.parent, volume),
+            "at all volumes": (data.parent.parent, volume),
+        }[layout]
+
+
+@pytest.fixture
+def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Generator[Daemon]:
+    monkeypatch.setattr(mount_table, "FSTAB", tmp_path / "fstab")
+    monkeypatch.setattr(task_disks, "MONITOR_INTERVAL_S", 0.1)
+    with private_mounts(), asyncio.Runner() as runner:
+        daemon = Daemon(tmp_path, runner)
+        yield daemon
+        daemon.store.close()
+
+
+def faults_of(kind: FaultKind, mount_point: Path) -> list[Fault]:
+    return [storage_fault(kind, str(mount_point), service) for service in ("", "db")]
+
+
+@pytest.mark.remedy("storage-missing", "storage-empty")
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_bound_replica_gets_its_rows_or_is_refused(daemon: Daemon, layout: str) -> None:
+    mount_point, mount = daemon.lay_out(layout)
+    with second_disk(mount_point) as disk:
+        if layout == "at volume":
+            daemon.run(daemon.store.create("db", {}, {}))
+        (daemon.start(mount) / "rows").write_text("rows")
+        daemon.run(daemon.mounts.release("task"))
+        assert mount_point.is_mount()
+        with disk.missing():
+            daemon.restart()
+            assert daemon.refusal(mount) == (FaultKind.STORAGE_MISSING, str(mount_point))
+            assert daemon.refusal(mount, is_bound=False)[0] is FaultKind.STORAGE_MISSING
+            daemon.monitor_until(*faults_of(FaultKind.STORAGE_MISSING, mount_point))
+            assert not list(mount_point.iterdir())
+        daemon.run(daemon.store.report_damage(daemon.board))
+        assert (daemon.start(mount) / "rows").read_text() == "rows"
+        daemon.monitor_until()
+
+        disk.replace()
+        daemon.restart()
+        assert daemon.refusal(mount) == (FaultKind.STORAGE_EMPTY, str(mount_point))
+        assert [it.name for it in mount_point.iterdir()] == ["lost+found"]
+        assert not daemon.run(daemon.store.accept_disk("/another/disk"))
+        assert daemon.run(daemon.store.accept_disk(str(mount_point)))
+        (daemon.start(mount) / "new").touch()
+        daemon.monitor_until()
+        with disk.missing():
+            assert daemon.refusal(mount)[0] is FaultKind.STORAGE_MISSING
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_only_the_replica_itself_may_empty_its_directory(daemon: Daemon, is_remote: bool) -> None:
+    """A remote disk has no birth times, so the monitor has to see the files come and go."""
+    mount_point, mount = daemon.lay_out("bind")
+    with second_disk(mount_point, is_remote=is_remote) as disk:
+        rows = daemon.start(mount) / "rows"
+        for change in (rows.touch, rows.unlink):
+            change()
+            daemon.monitor_until()
+        daemon.start(mount)
+        rows.write_text("rows")
+        daemon.monitor_until()
+        backup = Path(shutil.copy(rows, daemon.directory))
+        daemon.run(daemon.mounts.release("task"))
+        disk.replace()
+        (mount_point / "base").mkdir()  # as a provisioning script does
+        assert daemon.refusal(mount)[0] is FaultKind.STORAGE_EMPTY
+        shutil.copy(backup, rows)
+        assert (daemon.start(mount) / "rows").read_text() == "rows"
+
+
+def test_files_in_the_bare_mount_point_do_not_pass_for_the_disk(daemon: Daemon) -> None:
+    mount_point, mount = daemon.lay_out("bind volume")
+    with second_disk(mount_point) as disk:
+        daemon.start(mount)
+        disk.unmount()
+        (mount_point / "rows").write_text("written under 0.5.0")
+        assert daemon.refusal(mount)[0] is FaultKind.STORAGE_MISSING
+        daemon.run(daemon.store.create("db", {}, {}))  # a script that runs at each boot
+        assert daemon.refusal(mount)[0] is FaultKind.STORAGE_MISSING
+        assert daemon.run(daemon.store.accept_disk(str(mount_point)))
+        assert daemon.start(mount) == mount_point
+
+
+def test_task_of_the_previous_release_is_recorded_while_it_runs(daemon: Daemon) -> None:
+    mount_point, mount = daemon.lay_out("bind")
+    with second_disk(mount_point) as disk:
+        daemon.run(daemon.mounts.resume(MountRequest("old", [mount], "db.1", ["/data"])))
+        daemon.monitor_until()
+        daemon.restart()
+        disk.unmount()
+        assert daemon.refusal(mount)[0] is FaultKind.STORAGE_MISSING
+
+
+def test_fstab_protects_a_slot_without_a_record(daemon: Daemon) -> None:
+    mount_point, mount = daemon.lay_out("bind below")
+    mount_table.FSTAB.write_text(f"LABEL=pg {mount_point} ext4 nofail 0 2\n")
+    assert daemon.refusal(mount) == (FaultKind.STORAGE_MISSING, str(mount_point))
+    assert daemon.run(daemon.store.accept_disk(str(mount_point)))
+    assert daemon.start(mount) == mount_point / "pg"
+
+
+def test_late_disk_of_all_volumes_keeps_their_options(daemon: Daemon) -> None:
+    mount_point, _ = daemon.lay_out("at all volumes")
+    options = {"type": "none", "o": "bind", "device": "/srv/pg"}
+    with second_disk(mount_point) as disk:
+        made = daemon.run(daemon.store.create("db", {"a": "b"}, options))
+        with disk.missing():
+            daemon.restart()
+            with suppress(DiskUnavailableError):
+                daemon.run(daemon.store.create("new", {}, {}))
+        daemon.run(daemon.store.report_damage(daemon.board))
+        assert daemon.run(daemon.store.find("db")) == made
+
+
+@pytest.mark.parametrize("layout", ["symlink", "bind volume", "at _data", "at volume"])
+def test_hung_server_delays_only_its_tasks(daemon: Daemon, layout: str) -> None:
+    mount_point, mount = daemon.lay_out(layout)
+    with second_disk(mount_point, is_remote=True) as disk:
+        daemon.run(daemon.store.create("db", {}, dict(mount.driver_options)))
+        (daemon.start(mount) / "rows").write_text("rows")
+        with disk.hung():
+            daemon.restart()
+            daemon.start(OTHER, "neighbor")
+            daemon.run(daemon.mounts.release("neighbor"))
+            assert [it.name for it in daemon.run(daemon.store.volumes())] == ["db", "other"]
+            with pytest.raises(StorageTimeoutError, match=f"at {mount_point} does not respond"):
+                daemon.start(mount)
+            daemon.monitor_until(*faults_of(FaultKind.STORAGE_HUNG, mount_point))
+            assert daemon.run(daemon.store.size_bytes("db")) in (0, -1)
+            daemon.run(daemon.mounts.release("task"))
+        daemon.monitor_until()
+        assert (daemon.start(mount) / "rows").read_text() == "rows"
+
+
+def test_full_or_read_only_disk_is_a_fault_of_the_services_that_write(daemon: Daemon) -> None:
+    mount_point, mount = daemon.lay_out("bind")
+    with second_disk(mount_point) as disk:
+        daemon.start(replace(mount, is_read_only=True), "reader")
+        with disk.full():
+            daemon.monitor_until()
+            daemon.start(mount)
+            daemon.monitor_until(*faults_of(FaultKind.STORAGE_FULL, mount_point))
+        daemon.monitor_until()
+        disk.turn_read_only()
+        daemon.monitor_until(*faults_of(FaultKind.STORAGE_READ_ONLY, mount_point))
+
+
+def test_anonymous_file_system_is_unmounted_with_its_task(daemon: Daemon) -> None:
+    options = (("type", "tmpfs"), ("device", "tmpfs"))
+    daemon.start(Mount(MountKind.VOLUME, "/data", driver_options=options))
+    daemon.run(daemon.mounts.release("task"))
+    assert str(daemon.root) not in mount_table.read_mountinfo()
