@@ -44,6 +44,7 @@ from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentErr
 from cluster.model.ids import new_id
 from cluster.model.local_image import digest_of
 from cluster.model.node import Availability, Node, NodeState, node_name
+from cluster.model.stack.purpose import Purpose
 from cluster.model.task import Task, TaskState, slot_name
 from cluster.model.volume import VolumeMove, slot_key
 from cluster.state.changes import AdvanceMove, BeginMove, GrantImage, MoveStep
@@ -425,7 +426,13 @@ def _starting(snapshot: Snapshot, users: Sequence[Task]) -> list[Task]:
         task
         for user in users
         for task in snapshot.tasks.by_service.get(user.service, NO_TASKS).values()
-        if task.slot == user.slot
-        and should_run(task)
-        and task.status.state not in (TaskState.RUNNING, TaskState.COMPLETE)
+        if task.slot == user.slot and should_run(task) and not _is_up(snapshot, task)
     ]
+
+
+def _is_up(snapshot: Snapshot, task: Task) -> bool:
+    """Return whether a task is running, or has done the work of a one-off task."""
+    if task.status.state is TaskState.COMPLETE:
+        service = snapshot.services.get(task.service)
+        return service is None or service.spec.purpose is Purpose.ONE_OFF
+    return task.status.state is TaskState.RUNNING

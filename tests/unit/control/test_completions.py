@@ -8,6 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from cluster.api.admin.volume_moves import _starting  # pyright: ignore[reportPrivateUsage]
 from cluster.control.slots import is_live
 from cluster.model.protocol_level import LEVEL
 from cluster.model.task import TaskState
@@ -156,3 +157,13 @@ def test_failed_check_is_no_error_in_the_start_period(
     status = replace(task.status, state=TaskState.STARTING, error="health check failed", pid=7)
     world.apply([ReportStatus(task.id, task.node, status)])
     assert kinds(world) == expected
+
+
+@pytest.mark.parametrize(("options", "is_awaited"), [(SEED, False), (SERVER, True)])
+def test_volume_move_succeeds_after_status_0_only_for_a_one_off_task(
+    options: str, *, is_awaited: bool
+) -> None:
+    world = started(options)
+    users = world.tasks()
+    world.handle(COMPLETE)
+    assert bool(_starting(world.snapshot, users)) is is_awaited
