@@ -88,6 +88,11 @@ CLEAN_EXIT_LOOP_REMEDY = (
     f"service logs {{service}}`. {_DECLARE_ONE_OFF}. To run it periodically, use a scheduled job"
 )
 """The same for a service that is restarted after each such exit."""
+NOT_REPLACED_REMEDY = (
+    "If it is a server, deploy it with `restart: always` (--restart-condition any). To start it "
+    "once, run `hivewire service update --force {service}`"
+)
+"""The remedy for a replica with the restart condition `none` whose task was stopped or lost."""
 RESTART_LOOP_REMEDY = (
     "It keeps restarting, as a server does (`restart: always`). If it is a one-off task that must "
     'not run again, add `restart: "no"` (--restart-condition or deploy.restart_policy.condition: '

@@ -189,3 +189,23 @@ def test_command_that_is_restarted_after_status_0_gets_either_meaning(world: Wor
             assert "usage" in remedy.run(m1, "service logs")
             m1.hivewire(f"service update {change} app")
         m1.hivewire("service rm app")
+
+
+@simulated
+def test_server_that_is_not_replaced_after_a_node_loss_fails_the_deployment(world: World) -> None:
+    cluster = SimulatedCluster.form(world, managers=1, workers=1)
+    m1, w1 = cluster.nodes
+    file = world.root / "compose.yaml"
+    file.write_text("services: {web: {image: app, ports: ['8080:80'], restart: 'no'}}")
+    with cluster.scheduling_only_on("w1"):
+        m1.hivewire(f"stack deploy -c {file} shop")
+    w1.power_off()
+    time.sleep(120)
+    world.loop.call_later(300, world.fail, "a command waits forever")
+    assert SERVER in m1.hivewire(f"stack deploy -c {file} shop", status=1)
+    m1.hivewire("node rm --force w1")
+    assert SERVER in m1.hivewire(f"stack deploy -c {file} shop", status=1)
+    assert SERVER in m1.hivewire("service update shop_web", status=1)
+    file.write_text(file.read_text().replace("'no'", "always"))
+    m1.hivewire(f"stack deploy -c {file} shop")
+    assert m1.responding_task(8080)

@@ -170,6 +170,8 @@ def _headline(failure: Failure, status: ServiceProgress) -> str:
     if failure.verdict is Verdict.KEEPS_FAILING:
         limit = " up to the job's limit" if status.is_job else ""
         return f"a task fails repeatedly; the cluster keeps restarting it{limit}"
+    if failure.verdict in (Verdict.SERVER_COMPLETED, Verdict.NOT_REPLACED):
+        return f"the service is not running: {failure.error}"
     return f"a task failed and will not be restarted: {failure.error}"
 
 

@@ -25,6 +25,7 @@ from cluster.model.stack.compose_defaults import START_PERIOD_S, has_compose_def
 from cluster.model.stack.purpose import FINAL_CONDITIONS
 from cluster.model.thresholds import CHANGE_TIMEOUT_S, DEPENDENCY_WAIT_S, FAILURES_MAX, RECENT_S
 
+_RUNNING_UPDATES = ("updating", "rollback_started")
 _PAUSED_UPDATES = ("paused", "rollback_paused")
 STOPPED_UPDATES = (*_PAUSED_UPDATES, "rollback_started", "rollback_completed")
 _ENDED = (*FAILED, "complete")
@@ -39,6 +40,7 @@ class Verdict(Enum):
     UPDATE_STOPPED = auto()
     SERVER_COMPLETED = auto()
     NOT_RESTARTED = auto()
+    NOT_REPLACED = auto()
     KEEPS_FAILING = auto()
     UNSCHEDULABLE = auto()
 
@@ -73,6 +75,7 @@ class ServiceWatch:
         self.failed: dict[str, JsonObject] = {}
         self._converged_since: float | None = None
         self._pending_since: float | None = None
+        self._vacant_since: float | None = None
         self._crashing_since: float | None = None
         self._starting_since: dict[str, float] = {}
         """When each task with Compose's defaults was first seen waiting to become healthy."""
@@ -93,6 +96,7 @@ class ServiceWatch:
         self.status = status_of(service, tasks, nodes, outdated)
         self._converged_since = _since(self._converged_since, now, holds=self.status.is_converged)
         self._pending_since = _since(self._pending_since, now, holds=bool(self._unscheduled()))
+        self._vacant_since = _since(self._vacant_since, now, holds=self._has_vacant_slot(nodes))
         for task in self._failures(tasks):
             if task.text("ID") not in self._past:
                 self.failed[task.text("ID")] = task
@@ -124,7 +128,7 @@ class ServiceWatch:
             ages: The ages at that point, or None after a change, about which they say nothing.
             period_s: Time for which its tasks must have run.
         """
-        is_updating = self.service.text("UpdateStatus.State") in ("updating", "rollback_started")
+        is_updating = self.service.text("UpdateStatus.State") in _RUNNING_UPDATES
         if ages is None or is_updating or not self.status.is_converged:
             return False
         running = [it for it in self.tasks if it.text("Status.State") == "running"]
@@ -139,11 +143,8 @@ class ServiceWatch:
         """
         if self._is_update_stopped():
             return Failure(Verdict.UPDATE_STOPPED, self.service.text("UpdateStatus.Message"))
-        if task := self._exited_server_task():
-            error = "its command exited with code 0, but it is not declared as a one-off task"
-            return Failure(Verdict.SERVER_COMPLETED, error, task)
-        if self.status.failure:
-            return Failure(Verdict.NOT_RESTARTED, self.status.failure)
+        if stopped := self._stopped_replica(now):
+            return stopped
         if self._pending_since is not None and now - self._pending_since >= CHANGE_TIMEOUT_S:
             task = self._unscheduled()[0]
             return Failure(Verdict.UNSCHEDULABLE, _error_of(task), task)
@@ -170,6 +171,18 @@ class ServiceWatch:
         is_harmless = _update_of(self.service) in self._past and self.status.is_converged
         return self.service.text("UpdateStatus.State") in self._stopped_states and not is_harmless
 
+    def _stopped_replica(self, now: float) -> Failure | None:
+        """Return the failure of a replica that does not run, and for which no task is coming."""
+        if task := self._exited_server_task():
+            error = "its command exited with code 0, but it is not declared as a one-off task"
+            return Failure(Verdict.SERVER_COMPLETED, error, task)
+        if self.status.failure:
+            return Failure(Verdict.NOT_RESTARTED, self.status.failure)
+        if self._vacant_since is not None and now - self._vacant_since >= CHANGE_TIMEOUT_S:
+            error = "its task was stopped or lost, and the restart condition is none"
+            return Failure(Verdict.NOT_REPLACED, error)
+        return None
+
     def _exited_server_task(self) -> JsonObject | None:
         """Return a server's task that has exited with code 0, unless a restart is imminent."""
         if is_one_off(self.service) or self.status.is_converged:
@@ -184,6 +197,18 @@ class ServiceWatch:
             if slot_state == task.text("Status.State") == "complete":
                 return task
         return None
+
+    def _has_vacant_slot(self, nodes: Mapping[str, str]) -> bool:
+        """Return whether a replica that is never restarted has lost its task, as with its node."""
+        is_final = self.service.text("Spec.TaskTemplate.RestartPolicy.Condition") == "none"
+        is_updating = self.service.text("UpdateStatus.State") in _RUNNING_UPDATES
+        if not is_final or is_updating or self.status.is_converged:
+            return False
+        if "Replicated" not in self.service.fields("Spec.Mode"):
+            return False  # a job reports its failed task, and a global service replaces it
+        by_age = sorted(self.tasks, key=lambda it: it.text("CreatedAt"))
+        newest = {it.number("Slot"): it for it in by_age}
+        return any(_is_abandoned(it, nodes) for it in newest.values())
 
     def _unscheduled(self) -> list[JsonObject]:
         """Return the needed tasks for which the scheduler has found no node."""
@@ -205,6 +230,16 @@ def past_events(tasks: Iterable[JsonObject], services: Iterable[JsonObject] = ()
     """Identify the tasks that have already ended, and the latest update of each service."""
     ended = (task.text("ID") for task in tasks if task.text("Status.State") in _ENDED)
     return frozenset([*ended, *map(_update_of, services)])
+
+
+def _is_abandoned(task: JsonObject, nodes: Mapping[str, str]) -> bool:
+    """Return whether a task was stopped or lost before its end, although its slot remains."""
+    state = task.text("Status.State")
+    desired = task.text("DesiredState")
+    if state == "complete" or desired == "remove":
+        return False
+    is_lost = state == "orphaned" or nodes.get(task.text("NodeID")) == "down"
+    return is_lost or "shutdown" in (state, desired)
 
 
 def _update_of(service: JsonObject) -> str:

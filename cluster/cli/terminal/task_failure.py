@@ -46,6 +46,8 @@ def _remedies(verdict: Verdict, task: JsonObject, service: JsonObject) -> list[s
     from cluster.model import problems  # noqa: PLC0415  (it would slow down every command's start)
 
     name = service.text("Spec.Name")
+    if verdict is Verdict.NOT_REPLACED:
+        return [problems.NOT_REPLACED_REMEDY.format(service=name)]
     state = task.text("Status.State")
     if state == "complete":
         is_final = task.text("Spec.RestartPolicy.Condition") in FINAL_CONDITIONS

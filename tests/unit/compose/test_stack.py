@@ -60,7 +60,8 @@ def test_requests_equal_those_of_dockers_client(name: str) -> None:
         if not stack.definitions["service"][service].has("deploy"):  # a deliberate difference
             spec["Labels"][DEFAULTS_LABEL] = COMPOSE
             task = spec["TaskTemplate"]
-            condition = (task.get("RestartPolicy") or {}).get("Condition", "")
+            policy: dict[str, Any] = task.get("RestartPolicy") or {}
+            condition = policy.get("Condition", "")
             has_ports = bool(spec.get("EndpointSpec", {}).get("Ports"))
             if condition in ("", "on-failure") and not has_ports:
                 spec["Labels"][PURPOSE_LABEL] = "one-off" if condition else "server"
