@@ -314,7 +314,7 @@ class ResetForbidden:
 
 @dataclass(frozen=True, slots=True)
 class ReclaimPorts:
-    """End the connections of tasks whose source NAT contradicts the owners of these ports."""
+    """End the connections whose source NAT contradicts the owners of these ports."""
 
     rules: IngressRules
     ports: frozenset[tuple[Protocol, int]]
@@ -403,6 +403,7 @@ def forbidden_flows(enforced: IngressRules | None, installed: IngressRules) -> l
     ports = installed.needed_ports
     if enforced is not None:
         ports -= enforced.needed_ports
+        ports |= (enforced.shared_ports - installed.shared_ports) & installed.needed_ports
         ports |= {(kind, port) for _, kind, port in enforced.port_owners ^ installed.port_owners}
     return [*made, ReclaimPorts(installed, ports)] if ports else made
 

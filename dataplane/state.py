@@ -304,6 +304,11 @@ class IngressRules:
     gossip_endpoints: frozenset[tuple[Address, int]] = frozenset()
     needed_ports: frozenset[tuple[Protocol, int]] = frozenset()
     """The ports that the node serves, which source NAT gives only to `port_owners`."""
+    shared_ports: frozenset[tuple[Protocol, int]] = frozenset()
+    """The `needed_ports` that are kept only from tasks: the host's own UDP and SCTP listeners.
+
+    Docker and podman listen on a port that they publish, and its container may send from it.
+    """
     port_owners: frozenset[tuple[Address, Protocol, int]] = frozenset()
     """The local tasks that may send from a published port, in both address families."""
     routed_sources: tuple[Prefix, ...] = ()
@@ -414,6 +419,7 @@ def _node_state(
         memo.call(it.id, _members, it.remotes, it.vni) for it in plan.networks if it.is_encrypted
     ]
     reserved = plan.host_ports | plan.cluster_ports
+    served = plan.cluster_ports.union([(it.protocol, it.port) for it in plan.ports])
     rules = replace(
         memo.call("", _rules, base, plan.peers, plan.sandboxes, plan.proxy_ports),
         ports=tuple(sorted(plan.ports, key=attrgetter("protocol", "port"))),
@@ -425,7 +431,8 @@ def _node_state(
         cluster_ports=plan.cluster_ports,
         node_addresses=plan.node_addresses,
         gossip_endpoints=plan.gossip_endpoints,
-        needed_ports=reserved.union([(it.protocol, it.port) for it in plan.ports]),
+        needed_ports=served | plan.host_ports,
+        shared_ports=frozenset(it for it in plan.host_ports - served if it[0] != Protocol.TCP),
     )
     backends = [b.address for it in plan.ports for b in it.backends if b.node_index == base.index]
     rules = replace(

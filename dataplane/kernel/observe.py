@@ -55,6 +55,7 @@ from dataplane.state import (
 UNREADABLE = "failed to inspect the sandbox's network namespace"
 _UNSPECIFIED = IPv4Address(0)
 _BROKEN = Port("", _UNSPECIFIED, 0, "", 0)
+_NFPROTO_INET = 1
 _NFPROTO_NETDEV = 5
 Sysctls = tuple[tuple[str, str], ...]
 _RenderedServices = Mapping[tuple[VirtualService, ...], vip_rules.Rendered]
@@ -161,7 +162,8 @@ def observe(
     if rules is not None:
         digest = ingress_rules.render(rules, kernel).digest
         has_egress = not kernel.has_egress_hook or any(f == _NFPROTO_NETDEV for f, _ in node.chains)
-        if node.has_generation(digest, families) and has_egress:
+        has_shadow_table = any(family == _NFPROTO_INET for family, _ in node.chains)
+        if node.has_generation(digest, families) and has_egress and has_shadow_table:
             state = replace(state, rules=rules)
     assumed = {**skipped, **{name: desired.sandboxes[name] for name in unreadable}}
     state = replace(state, sandboxes={**state.sandboxes, **assumed})

@@ -34,6 +34,7 @@ from dataplane.kernel.netlink.conntrack import Connection, PortField
 from dataplane.kernel.netlink.rtnetlink import family_of
 from dataplane.kernel.rules.family import node_families
 from dataplane.plan import Protocol
+from dataplane.state import IngressRules
 
 _UNSUPPORTED = (errno.EINVAL, errno.EOPNOTSUPP)
 """Error numbers from kernels that can list conntrack entries by filter but not delete by filter."""
@@ -134,7 +135,9 @@ def reset_forbidden(operation: ResetForbidden) -> None:
             ports = {port: access for kind, port, access in operation.ports if kind is protocol}
             entries = [
                 entry
-                for entry in _list_ports(channel, PortField.TARGET, protocol, ports, pool)
+                for entry in _list_ports(
+                    channel, PortField.TARGET, protocol, ports, family_of(pool)
+                )
                 if (it := conntrack.read_connection(entry)).backend != it.destination
                 and it.backend in pool
                 and (access := ports.get(it.destination_port)) is not None
@@ -145,31 +148,42 @@ def reset_forbidden(operation: ResetForbidden) -> None:
 
 
 def reclaim_ports(operation: ReclaimPorts) -> None:
-    """Delete the conntrack entries in which a task has a needed port, or its owner has another.
+    """Delete the conntrack entries in which source NAT holds a needed port, or its owner lacks it.
 
-    The task's next packet is translated again, which ends a TCP connection.
+    The sender's next packet is translated again, which ends a TCP connection.
 
     Raises:
         OSError: If conntrack entries cannot be listed or deleted.
     """
-    base, owners = operation.rules.base, operation.rules.port_owners
-    subnets = [family.node_subnet(base.index, base.pool) for family in node_families(base)]
+    rules = operation.rules
     with Channel(NETLINK_NETFILTER) as channel:
-        for protocol, subnet in product(Protocol, subnets):
+        # The host may masquerade IPv6 even if no task has it.
+        for protocol, family in product(Protocol, (socket.AF_INET, socket.AF_INET6)):
             ports = {port for kind, port in operation.ports if kind is protocol}
-            owned = ports & {port for _, kind, port in owners if kind is protocol}
-            entries = _list_ports(channel, PortField.NAT, protocol, ports, subnet)
-            entries += _list_ports(channel, PortField.SOURCE, protocol, owned, subnet)
-            prefix, stale = subnet.network_address.packed[:-1], list[Received]()
-            for entry in (e for e in entries if conntrack.packed_source(e).startswith(prefix)):
-                it = conntrack.read_connection(entry)
-                if (it.source, protocol, it.source_port) in owners and it.backend == it.destination:
-                    is_stale = it.nat_port not in {None, it.source_port}
-                else:
-                    is_stale = it.nat_port in ports
-                if is_stale:
-                    stale.append(entry)
+            owned = ports & {port for _, kind, port in rules.port_owners if kind is protocol}
+            entries = _list_ports(channel, PortField.NAT, protocol, ports, family)
+            entries += _list_ports(channel, PortField.SOURCE, protocol, owned, family)
+            stale = [
+                entry
+                for entry in entries
+                if conntrack.is_source_translated(entry)  # much cheaper than parsing
+                and _has_wrong_port(conntrack.read_connection(entry), protocol, rules)
+            ]
             channel.request(*map(conntrack.delete, stale), ignore=(errno.ENOENT,))
+
+
+def _has_wrong_port(connection: Connection, protocol: Protocol, rules: IngressRules) -> bool:
+    """Return whether the node's rules would not allow a connection's translated source port."""
+    if connection.nat_port is None:
+        return False
+    is_owner = (connection.source, protocol, connection.source_port) in rules.port_owners
+    if is_owner and connection.backend == connection.destination:
+        return connection.nat_port != connection.source_port
+    if (protocol, connection.nat_port) in rules.shared_ports:
+        base = rules.base
+        subnets = [family.node_subnet(base.index, base.pool) for family in node_families(base)]
+        return any(connection.source in subnet for subnet in subnets)
+    return (protocol, connection.nat_port) in rules.needed_ports
 
 
 def _list_flows(channel: Channel, flows: Collection[ConntrackFilter]) -> list[Received]:
@@ -185,12 +199,12 @@ def _list_flows(channel: Channel, flows: Collection[ConntrackFilter]) -> list[Re
 
 
 def _list_ports(
-    channel: Channel, field: PortField, protocol: Protocol, ports: Collection[int], example: Prefix
+    channel: Channel, field: PortField, protocol: Protocol, ports: Collection[int], family: int
 ) -> list[Received]:
-    """Return at least the entries that have one of `ports`, in the address family of `example`."""
-    requests = [conntrack.list_protocol(protocol, family_of(example))]
+    """Return at least the entries that have one of `ports`, in one address family."""
+    requests = [conntrack.list_protocol(protocol, family)]
     if len(ports) <= conntrack.SCANS_MAX:
-        requests = [conntrack.list_port(field, protocol, it, family_of(example)) for it in ports]
+        requests = [conntrack.list_port(field, protocol, it, family) for it in ports]
     return [entry for request in requests for entry in channel.dump(request)]
 
 

@@ -1,4 +1,4 @@
-"""A task can neither take a port that its node needs, nor reach the cluster's own ports."""
+"""Nothing that a host masquerades takes a port of its node, and no task reaches a cluster port."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from dataplane.plan import VXLAN_PORT, Protocol
 from tests.netns.lab import Lab, connection, lab, udp_request
 from tests.netns.test_dual_stack import add_lan6, shell
 from tests.netns.world import CLIENT, PUBLISHED, UDP_PORT, Replica, World, lan6, underlay
+from tests.support.prerequisites import LEGACY_IPTABLES, program, requires
 
 SERVER, HOSTILE, NEIGHBOR = Replica("a", 2, 12), Replica("h", 1, 11), Replica("n", 2, 13)
 EPHEMERAL = range(32768, 61000)
@@ -32,6 +34,23 @@ NUMBERS = {Protocol.TCP: 6, Protocol.UDP: 17, Protocol.SCTP: 132}
 TIMEOUT_S = 10.0
 Lan = Callable[[int], Address]
 FAMILIES: tuple[Lan, ...] = (underlay, lan6)
+NFT_MASQUERADE = "nft 'table inet own { chain c { type nat hook postrouting priority %d; %s; }; }'"
+IPTABLES_MASQUERADE = (
+    "iptables-{0} -w -t nat -A POSTROUTING -s 172.17.0.0/16 ! -o docker0 -j MASQUERADE\n"
+    "ip6tables-{0} -w -t nat -A POSTROUTING -s fd17::/64 ! -o docker0 -j MASQUERADE"
+)
+MASQUERADE = NFT_MASQUERADE % (100, "oifname eth0 masquerade")
+MASQUERADERS = [
+    pytest.param(
+        IPTABLES_MASQUERADE.format("nft"), marks=requires(program("iptables-nft")), id="docker"
+    ),
+    pytest.param(
+        IPTABLES_MASQUERADE.format("legacy"), marks=requires(LEGACY_IPTABLES), id="legacy"
+    ),
+    pytest.param(MASQUERADE, id="netavark"),
+    pytest.param(NFT_MASQUERADE % (0, "oifname eth0 masquerade"), id="before-hivewire"),
+]
+"""The commands with which container engines and operators masquerade, in both address families."""
 
 
 @dataclass
@@ -63,19 +82,22 @@ class Site:
         made.bind(("", port))
         return made
 
-    def send_from(self, task: Replica, lan: Lan, port: int, kind: Protocol = Protocol.UDP) -> int:
+    def send_from(
+        self, task: Replica | Path, lan: Lan, port: int, kind: Protocol = Protocol.UDP
+    ) -> int:
         """Send a connection's first packet to the client, and return the source port it sees."""
         rest = {
             Protocol.TCP: struct.pack("!8xHH4x", 0x5002, 0xFFFF),  # SYN
             Protocol.UDP: struct.pack("!HH", 8, 1),
             Protocol.SCTP: struct.pack("!8xBxHIIHHI", 1, 20, 7, 1500, 1, 1, 1),  # INIT
         }
+        place = task if isinstance(task, Path) else self.lab.sandbox(task)
         with (
             self.open(self.lab.client, lan, socket.SOCK_RAW, NUMBERS[kind]) as receiver,
-            self.open(self.lab.sandbox(task), lan, socket.SOCK_RAW, NUMBERS[kind]) as sender,
+            self.open(place, lan, socket.SOCK_RAW, NUMBERS[kind]) as sender,
         ):
-            # The node drops a packet whose random port is a needed one, so send several.
-            for _ in range(3):
+            # The node drops a packet that is given a needed port, so send several.
+            for _ in range(4):
                 packet = struct.pack("!HH", port, PEER_PORT) + rest[kind]
                 sender.sendto(packet, (str(lan(CLIENT)), 0))
             return int.from_bytes(receiver.recv(100)[20 if lan is underlay else 0 :][:2])
@@ -102,6 +124,39 @@ async def site(tmp_path: Path) -> AsyncGenerator[Site]:
             yield result
 
 
+@pytest.fixture
+async def container(site: Site, tmp_path: Path) -> AsyncGenerator[Path]:
+    """Yield a namespace that node 1 routes for, like that of a Docker container or a VM."""
+    place = tmp_path / "container"
+    netns.create_namespace(place)
+    try:
+        shell(
+            site.lab.nodes[1].namespace,
+            f"""
+            ip link add docker0 up type veth peer eth0 netns {place}
+            ip address add 172.17.0.1/16 dev docker0
+            ip address add fd17::1/64 dev docker0 nodad
+            echo 1 >/proc/sys/net/ipv4/ip_forward
+            echo 1 >/proc/sys/net/ipv6/conf/all/forwarding
+            """,
+        )
+        shell(
+            place,
+            """
+            ip link set eth0 up
+            ip address add 172.17.0.2/16 dev eth0
+            ip address add fd17::2/64 dev eth0 nodad
+            ip route add default via 172.17.0.1
+            ip route add default via fd17::1
+            """,
+        )
+        await site.lab.nodes[1].request(b"invalidate\n")
+        await site.apply(WORLD)
+        yield place
+    finally:
+        netns.delete_namespace(place)
+
+
 async def test_task_keeps_only_source_ports_that_its_node_does_not_need(site: Site) -> None:
     for lan in FAMILIES:
         for kind in Protocol:
@@ -113,6 +168,93 @@ async def test_task_keeps_only_source_ports_that_its_node_does_not_need(site: Si
                 assert seen not in {HIGH, HOSTS}, (lan, kind, port)
         for port in (PUBLISHED, HIGH):
             assert (await udp_request(site.lab.client, lan(1), port, PEER_PORT))[0] == SERVER.name
+
+
+@pytest.mark.parametrize("masquerade", MASQUERADERS)
+async def test_nothing_that_the_host_masquerades_takes_a_port_of_the_node(
+    site: Site, container: Path, masquerade: str
+) -> None:
+    shell(site.lab.nodes[1].namespace, masquerade)
+    for lan in FAMILIES:
+        for kind in Protocol:
+            assert site.send_from(container, lan, 500, kind) == 500
+            needed = [PUBLISHED, HIGH]
+            if kind is not Protocol.SCTP:
+                needed.append(GOSSIP)
+            if kind is Protocol.TCP:
+                needed += [443, HOSTS]
+            for sender, port in product((container, site.lab.sandbox(HOSTILE)), needed):
+                seen = site.send_from(sender, lan, port, kind)
+                assert seen in EPHEMERAL, (sender, lan, kind, port)
+                assert seen not in needed, (sender, lan, kind, port)
+        for port in (PUBLISHED, HIGH):
+            assert (await udp_request(site.lab.client, lan(1), port, PEER_PORT))[0] == SERVER.name
+
+
+async def test_container_connects_from_a_published_port_with_another_one(
+    site: Site, container: Path
+) -> None:
+    shell(site.lab.nodes[1].namespace, MASQUERADE)
+    listener = site.open(site.lab.client, underlay, socket.SOCK_STREAM)
+    listener.bind(("", PEER_PORT))
+    listener.listen()
+    client = site.open(container, underlay, socket.SOCK_STREAM)
+    client.bind(("", PUBLISHED))
+    client.connect((str(underlay(CLIENT)), PEER_PORT))
+    accepted, (_, port) = listener.accept()
+    accepted.close()
+    assert port in EPHEMERAL
+
+
+async def test_container_keeps_a_udp_port_of_the_host_until_it_is_published(
+    site: Site, container: Path
+) -> None:
+    """Docker listens on the ports that it publishes, and their containers may send first."""
+    shell(site.lab.nodes[1].namespace, MASQUERADE)
+    for lan in FAMILIES:
+        assert site.send_from(container, lan, HOSTS) == HOSTS
+        assert site.send_from(container, lan, LATE) == LATE
+    late = ((Protocol.UDP, port, UDP_PORT) for port in (HOSTS, LATE))
+    await site.apply(replace(WORLD, ports=(*PORTS, *late)))
+    for lan, port in product(FAMILIES, (HOSTS, LATE)):
+        assert (await udp_request(site.lab.client, lan(1), port, PEER_PORT))[0] == SERVER.name
+
+
+async def test_ipv6_ports_are_kept_from_containers_without_a_dual_stack_network(
+    site: Site, container: Path
+) -> None:
+    """The proxy serves IPv6 clients there, at sockets of the host."""
+    world = replace(WORLD, is_dual_stack=False)
+    await site.apply(world)
+    shell(site.lab.nodes[1].namespace, MASQUERADE)
+    assert site.send_from(container, lan6, LATE) == LATE
+    await site.apply(replace(world, ports=(*PORTS, (Protocol.UDP, LATE, UDP_PORT))))
+    assert site.send_from(container, lan6, PUBLISHED) in EPHEMERAL
+    for port in (PUBLISHED, LATE):
+        proxy = site.bind(site.lab.nodes[1].namespace, lan6, port)
+        with site.bind(site.lab.client, lan6, PEER_PORT) as client:
+            client.sendto(b"request", (str(lan6(1)), port))
+        assert proxy.recv(100) == b"request"
+
+
+@pytest.mark.parametrize("damage", ["flush ruleset", "delete table inet hivewire"])
+async def test_port_is_taken_back_after_the_rules_were_missing(
+    site: Site, container: Path, damage: str
+) -> None:
+    node = site.lab.nodes[1]
+    with node.paused():
+        shell(node.namespace, f"nft {damage}; {MASQUERADE}")
+        assert site.send_from(container, underlay, PUBLISHED) == PUBLISHED
+    await node.request(b"invalidate\n")
+    await site.apply(WORLD)
+    assert (await udp_request(site.lab.client, underlay(1), PUBLISHED, PEER_PORT))[0] == SERVER.name
+
+
+async def test_host_keeps_its_ports_when_it_masquerades_itself(site: Site) -> None:
+    node = site.lab.nodes[1].namespace
+    shell(node, "ip address add 198.18.0.201/24 dev eth0")
+    site.translate_first(1, "snat ip to 198.18.0.201")
+    assert site.send_from(node, underlay, GOSSIP) == GOSSIP
 
 
 async def test_task_cannot_take_a_port_toward_a_backend_on_its_node(site: Site) -> None:
@@ -146,6 +288,8 @@ async def test_port_is_taken_back_when_it_is_published(site: Site) -> None:
 async def test_upgrade_ends_only_the_connections_that_hold_needed_ports(
     site: Site, other_ports: int
 ) -> None:
+    await site.lab.nodes[1].kill()
+    shell(site.lab.nodes[1].namespace, "nft delete table inet hivewire")
     site.translate_first(1, "masquerade")  # the rule of 0.4.0
     cases = [
         (lan, kind, port) for lan in FAMILIES for kind in Protocol for port in (443, 500, 8080)
@@ -161,7 +305,6 @@ async def test_upgrade_ends_only_the_connections_that_hold_needed_ports(
         task.bind(("", port))
         task.connect((str(underlay(CLIENT)), PEER_PORT + 1))
         connections[port] = task, site.sockets.enter_context(listener.accept()[0])
-    await site.lab.nodes[1].kill()
     site.restore(1)
     await site.lab.nodes[1].start()
     others = ((kind, 100 + n, UDP_PORT) for kind in Protocol for n in range(other_ports))

@@ -53,6 +53,8 @@ class Enforcer:
             self._guard.prepare(desired)
             self._docker.set_versions({4, 6} if has_ipv6 else {4})
 
+        if found.state.rules is None:
+            self.enforced = None  # the host may have masqueraded connections without our rules
         failures = executor.execute(todo)
         self._guard.update()
         if found.was_read or found.state.base != desired.base:

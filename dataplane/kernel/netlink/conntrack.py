@@ -60,6 +60,7 @@ _OPEN_TCP_STATES = (b"\x03", b"\x04", b"\x05")
 _CLOSED_TCP_STATES = (b"\x07", b"\x08")
 """The conntrack TCP states TIME_WAIT and CLOSE."""
 _CTA_STATUS, _CTA_STATUS_MASK, _IPS_ASSURED = 3, 26, 4
+_IPS_SRC_NAT = 0x10
 _NLM_F_DUMP_FILTERED = 0x20
 _SOURCE_OFFSET = 16
 """Offset of the original source address, which the kernel writes first in every entry."""
@@ -208,6 +209,12 @@ def is_assured(entry: Received) -> bool:
 def packed_source(entry: Received) -> bytes:
     """Return an entry's packed original source address, much faster than `read_connection`."""
     return entry.body[_SOURCE_OFFSET : _SOURCE_OFFSET + (4 if entry.body[0] == AF_INET else 16)]
+
+
+def is_source_translated(entry: Received) -> bool:
+    """Return whether an entry has source NAT, much faster than `read_connection`."""
+    status = unpack_attributes(entry.body[_HEADER.size :])[_CTA_STATUS]
+    return bool(int.from_bytes(status, "big") & _IPS_SRC_NAT)
 
 
 def protocol_number(entry: Received) -> int:

@@ -65,7 +65,7 @@ from dataplane.kernel.names import (
     TABLE,
     port_chain,
 )
-from dataplane.kernel.rules import access_rules, filter_rules, nft, snat_rules
+from dataplane.kernel.rules import access_rules, filter_rules, nft, shadow_rules, snat_rules
 from dataplane.kernel.rules.family import IPV4, Family, node_families
 from dataplane.kernel.rules.filter_rules import (
     FROM_INSIDE,
@@ -160,7 +160,9 @@ class Rendered:
     digest: str
     """Hash of the contents of all tables. Each `ip` and `ip6` table is labeled with it."""
     frame: str
-    """Hash of everything except the targets."""
+    """Hash of everything except the targets and `shadowed`."""
+    shadowed: shadow_rules.Elements
+    """The contents of the table of `shadow_rules`."""
 
 
 def render(rules: IngressRules, kernel: KernelFeatures, memo: Memo | None = None) -> Rendered:
@@ -181,9 +183,13 @@ def _render(memo: Memo, rules: IngressRules, kernel: KernelFeatures) -> Rendered
     restricted = tuple([it for it in rules.ports if it.access.is_restricted])
     # Source NAT picks no other ports.
     needed = frozenset([it for it in rules.needed_ports if it[1] in filter_rules.SNAT_PORTS])
-    frame = memo.call("", _frame, replace(rules, ports=restricted, needed_ports=needed), kernel)
-    digest = nft.digest(frame, [it.description for it in chain(*targets.values())])
-    return Rendered(rules, kernel, targets, digest, frame)
+    framed = replace(rules, ports=restricted, needed_ports=needed, shared_ports=frozenset())
+    frame = memo.call("", _frame, framed, kernel)
+    ports = (rules.needed_ports, rules.shared_ports, rules.port_owners)
+    shadowed = memo.call("", shadow_rules.elements, *ports)
+    parts = [it.description for it in chain(*targets.values())]
+    digest = nft.digest(frame, [*parts, memo.call("", shadow_rules.full, shadowed)])
+    return Rendered(rules, kernel, targets, digest, frame, shadowed)
 
 
 def _frame(rules: IngressRules, kernel: KernelFeatures) -> str:
@@ -239,7 +245,8 @@ def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
     """
     generation = nft.chain_block(nft.generation_chain(rendered.digest), [])
     first = [*generation, *nft.datagrams_block(is_new=is_new)]
-    return _tables(rendered.rules, rendered.kernel, rendered.targets, first, rotation)
+    tables = _tables(rendered.rules, rendered.kernel, rendered.targets, first, rotation)
+    return tables + shadow_rules.full(rendered.shadowed)
 
 
 def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]:
@@ -253,9 +260,15 @@ def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]
         is_new: Whether the node has never load-balanced traffic, so it has no UDP flows to flush.
     """
     targets = list(chain(*rendered.targets.values()))
-    if len(targets) <= nft.batch_size(targets):
+    set_parts = list(shadow_rules.changes(shadow_rules.NO_ELEMENTS, rendered.shadowed))
+    if len(targets) <= nft.batch_size(targets) and len(set_parts) <= nft.TARGETS_MAX:
         return (full(rendered, rotation, is_new=is_new),)
-    empty = replace(rendered, targets=dict.fromkeys(rendered.targets, ()), digest=nft.UNFINISHED)
+    empty = replace(
+        rendered,
+        targets=dict.fromkeys(rendered.targets, ()),
+        digest=nft.UNFINISHED,
+        shadowed=shadow_rules.NO_ELEMENTS,
+    )
     return (full(empty, rotation, is_new=is_new), *delta(empty, rendered, rotation))
 
 
@@ -306,7 +319,7 @@ def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
     """
     old, new = before.rules, after.rules
     commands = _generation("delete", before)
-    changes: list[list[str]] = []
+    changes = list(shadow_rules.changes(before.shadowed, after.shadowed))
     for family, targets in after.targets.items():
         if before.frame != after.frame:
             commands.extend(_frame_changes(old, new, family))
@@ -332,7 +345,8 @@ def _frame_changes(old: IngressRules, new: IngressRules, family: Family) -> Iter
 
 def remove() -> str:
     """Return nftables commands that delete the node's tables, except `ip6`, if they exist."""
-    return "".join(map(nft.delete_table, (IPV4.table, EGRESS_TABLE_NAME, SHARES_TABLE)))
+    tables = (IPV4.table, EGRESS_TABLE_NAME, SHARES_TABLE, shadow_rules.SHADOW_TABLE)
+    return "".join(map(nft.delete_table, tables))
 
 
 def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[str]:

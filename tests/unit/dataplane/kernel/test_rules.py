@@ -87,7 +87,7 @@ def test_flush_removes_the_chain_for_the_guard_first() -> None:
 def test_node_tables_omit_optional_features_on_minimal_kernel() -> None:
     text = ingress_rules.full(rules(WORLD, MINIMAL_FEATURES), 0)
 
-    assert "timeout" not in text
+    assert "ct timeout" not in text
     assert "netdev" not in text
     assert "chain postrouting_mark" in text
 

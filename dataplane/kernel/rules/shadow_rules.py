@@ -1,0 +1,116 @@
+"""Renders the table that keeps all source NAT on the host away from the node's ports (pure).
+
+Docker, podman, libvirt and the operator's own rules masquerade too, and keep the source port that a
+container or VM chooses. It could thus receive the node's requests as replies (see `snat_rules`).
+
+Whether the host translates a connection is known only afterward. A first packet that has been given
+a needed port is therefore dropped, which discards its conntrack entry, and its flow is recorded.
+When the sender tries again, this table masquerades the flow first, with another port.
+
+Invariant: no forwarded connection is established with one of `IngressRules.needed_ports` as its
+translated source port, except for `port_owners` and `shared_ports`. `diff.ReclaimPorts` ends those
+that had a port before the node needed it.
+
+The table has the family `inet`, because the node serves IPv6 clients even without an `ip6` table.
+
+Source: nft(8); CVE-2021-3773; decision 0096.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from collections.abc import Set as AbstractSet
+
+from dataplane.addressing import Address
+from dataplane.kernel.names import TABLE
+from dataplane.kernel.rules import nft
+from dataplane.kernel.rules.family import IPV4, IPV6, Family
+from dataplane.kernel.rules.filter_rules import FROM_OUTSIDE
+from dataplane.kernel.rules.snat_rules import into_range
+from dataplane.plan import Protocol
+
+SHADOW_TABLE = f"inet {TABLE}"
+_ELEMENTS_PER_COMMAND = 32
+"""Keeps a transaction of `nft.TARGETS_MAX` commands within a user namespace's socket buffer."""
+_DISPLACED_MAX = 3000
+"""Limit on the recorded flows of each family. Further flows from needed ports are only dropped."""
+_DISPLACED_S = 120
+"""How long a flow is recorded. It exceeds the usual retry intervals, such as NTP's 64 s."""
+_SOURCE = "meta l4proto . th sport"
+_PORT_TYPE = "inet_proto . inet_service"
+
+Elements = Mapping[str, frozenset[str]]
+"""The elements of the table's static sets in nft syntax, by set name."""
+
+
+def elements(
+    needed: AbstractSet[tuple[Protocol, int]],
+    shared: AbstractSet[tuple[Protocol, int]],
+    owners: AbstractSet[tuple[Address, Protocol, int]],
+) -> Elements:
+    """Return the sets for `IngressRules.needed_ports`, `shared_ports` and `port_owners`."""
+    found = {
+        "needed_ports": frozenset([f"{protocol} . {port}" for protocol, port in needed]),
+        "shared_ports": frozenset([f"{protocol} . {port}" for protocol, port in shared]),
+    }
+    for family in (IPV4, IPV6):
+        found[f"owners_{family.ip}"] = frozenset(
+            f"{address} . {protocol} . {port}"
+            for address, protocol, port in owners
+            if address.version == family.version
+        )
+    return found
+
+
+NO_ELEMENTS = elements(frozenset(), frozenset(), frozenset())
+
+
+def full(contents: Elements) -> str:
+    """Return nftables commands that create or replace the table."""
+    body: list[str] = []
+    for name in ("needed_ports", "shared_ports"):
+        body += nft.set_block(name, f"type {_PORT_TYPE}", sorted(contents[name]))
+    retry: list[str] = []
+    owners: list[str] = []
+    record: list[str] = []
+    for family in (IPV4, IPV6):
+        ip = family.ip
+        address = family.address_type
+        name = f"owners_{ip}"
+        body += nft.set_block(name, f"type {address} . {_PORT_TYPE}", sorted(contents[name]))
+        flows = f"type {address} . {_PORT_TYPE} . {address} . inet_service"
+        limits = f"flags dynamic, timeout; timeout {_DISPLACED_S}s; size {_DISPLACED_MAX}"
+        body += nft.set_block(f"displaced_{ip}", f"{flows}; {limits}", ())
+        retry.append(f"{_flow(family)} @displaced_{ip} goto displace")
+        owners.append(f"ct original {ip} saddr . {_SOURCE} @{name} accept")
+        record.append(f"update @displaced_{ip} {{ {_flow(family)} }}")
+    check = [
+        "ct state != new accept",
+        "iif 0 accept",  # the host's own sockets have their ports anyway
+        *owners,
+        f"{FROM_OUTSIDE} {_SOURCE} @shared_ports accept",
+        f"ct status snat {_SOURCE} @needed_ports goto discard",
+    ]
+    body += nft.chain_block("displace", into_range("masquerade to "))
+    body += nft.chain_block("discard", [*record, "drop"])
+    # The lowest priority for NAT. The kernel skips the chains after the first that translates.
+    body += nft.chain_block("retried", retry, "type nat hook postrouting priority -199")
+    # All source NAT happens at priority 100, also that of iptables-legacy.
+    body += nft.chain_block("translated", check, "type filter hook postrouting priority 101")
+    return nft.replace_table(SHADOW_TABLE, body)
+
+
+def changes(before: Elements, after: Elements) -> Iterator[list[str]]:
+    """Yield the commands that update the sets, as parts for `nft.transactions`."""
+    for name, old in before.items():
+        for verb, differing in (("delete", old - after[name]), ("add", after[name] - old)):
+            listed = sorted(differing)
+            for at in range(0, len(listed), _ELEMENTS_PER_COMMAND):
+                part = ", ".join(listed[at : at + _ELEMENTS_PER_COMMAND])
+                yield [f"{verb} element {SHADOW_TABLE} {name} {{ {part} }}"]
+
+
+def _flow(family: Family) -> str:
+    """Return the key of a flow, which source NAT does not change as long as it keeps the port."""
+    original = f"ct original {family.ip}"
+    return f"{original} saddr . {_SOURCE} . {original} daddr . th dport"
