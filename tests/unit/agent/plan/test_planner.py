@@ -563,3 +563,13 @@ def test_sandbox_is_writable_with_net_admin() -> None:
     assert is_writable("CAP_NET_ADMIN", "CAP_SYS_TIME")
     assert is_writable("ALL")
     assert not is_writable("CAP_NET_RAW")
+
+
+def test_tasks_with_the_same_service_and_spec_form_a_cohort() -> None:
+    tasks = (ONE, task(2), replace(task(3), spec_version=ONE.spec_version + 1))
+    inputs = replace(
+        view(), assignment=assignment(*tasks), sandboxes=frozenset(it.id for it in tasks)
+    )
+    cohorts = {it.id: it.cohort for it in planned(inputs).sandboxes}
+    first, second, updated = (cohorts[it.id] for it in tasks)
+    assert first == second != updated
