@@ -9,6 +9,11 @@ import signal
 import subprocess
 from pathlib import Path
 
+KILL_TIMEOUT_S = 5.0
+"""Time to wait for a killed hook. One that waits for a disk ends only when the disk responds."""
+_EXECUTE = ("/bin/sh", "-c", 'exec "$0" "$@"')
+"""Starting a process blocks until its program is loaded, and a hook's file system may hang."""
+
 
 async def run_hook(program: Path, *arguments: str, timeout_s: float) -> str:
     """Run a program once, and return its error or "".
@@ -18,7 +23,7 @@ async def run_hook(program: Path, *arguments: str, timeout_s: float) -> str:
     """
     try:
         process = await asyncio.create_subprocess_exec(
-            program, *arguments, stdin=subprocess.DEVNULL, process_group=0
+            *_EXECUTE, program, *arguments, stdin=subprocess.DEVNULL, process_group=0
         )
     except OSError as error:
         return str(error)
@@ -31,5 +36,6 @@ async def run_hook(program: Path, *arguments: str, timeout_s: float) -> str:
         if process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
-            await process.wait()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(process.wait(), KILL_TIMEOUT_S)
     return f"exit status {status}" if status else ""

@@ -20,8 +20,8 @@ import os
 import pickle  # noqa: TID251  (only between a daemon and its child: no wire, no disk)
 import signal
 import sys
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path, PurePosixPath
 from typing import Generic, NamedTuple, TypeVar, TypeVarTuple, cast
 from weakref import WeakValueDictionary
@@ -100,6 +100,26 @@ class StorageGuard:
         """
         mount = (await self.locate(path)).mount
         return await self._call(mount, function, arguments, timeout_s)
+
+    async def call_for(
+        self, paths: Iterable[str], function: Callable[[*Arguments], T], *arguments: *Arguments
+    ) -> T:
+        """Like `call`, for a function that may access several paths. Symlink loops are ignored."""
+        mounts: list[MountEntry] = []
+        for path in paths:
+            try:
+                mounts.append((await self.locate(path)).mount)
+            except StorageTimeoutError:
+                raise
+            except OSError:
+                continue  # the function reports it in its own words
+        foreign = [it for it in dict.fromkeys(mounts) if not self._is_trusted(it)]
+        if not foreign:
+            return await asyncio.to_thread(function, *arguments)
+        async with AsyncExitStack() as stack:
+            for mount in foreign[1:]:
+                await stack.enter_async_context(self._watching(mount, None))
+            return await self._call(foreign[0], function, arguments, CALL_TIMEOUT_S)
 
     async def locate(self, path: str | Path) -> Location:
         """Resolve the symlinks in a path, one file system at a time.

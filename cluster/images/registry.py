@@ -255,7 +255,10 @@ class Registry:
         if outcome.code != 0:
             if call.access.output:
                 check_disk_full(outcome.error)
-            raise explain(outcome.error, reference)
+            error = explain(outcome.error, reference)
+            if cause := outcome.omitted_certificates:
+                raise type(error)(f"{error} (certificates in certs.d were skipped: {cause})")
+            raise error
         return outcome.output
 
 

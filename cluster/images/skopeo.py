@@ -10,13 +10,14 @@ import asyncio
 import os
 import shutil
 import signal
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 
 import msgspec
 
+from cluster.aio.storage import StorageGuard, StorageTimeoutError
 from cluster.images import sandbox
 from cluster.images.image import ImageError
 from dataplane.memfd import memfd_create
@@ -44,6 +45,8 @@ _CONFIGURATION = (
     "/etc/resolv.conf", "/etc/hosts", "/etc/nsswitch.conf", "/etc/host.conf", "/etc/gai.conf",
 )  # fmt: skip
 """The host's files that skopeo needs to reach registries."""
+_CERTIFICATE_DEPTH = 2
+"""Certificates are in certs.d/REGISTRY/FILE."""
 _PATH_VARIABLES = (REGISTRIES_CONF, "SSL_CERT_FILE", "SSL_CERT_DIR")
 _VARIABLES = (*_PATH_VARIABLES, "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "GODEBUG")
 """The daemon's environment variables that skopeo gets, in any letter case."""
@@ -70,6 +73,8 @@ class SkopeoResult(msgspec.Struct):
     output: bytes
     error: str
     """The last `ERROR_CHARS_MAX` characters of standard error."""
+    omitted_certificates: str = ""
+    """Why skopeo did not get the certificates of some registries, or empty if it got all."""
 
 
 OnLine = Callable[[str], object]
@@ -91,17 +96,24 @@ class Runner(Protocol):
         ...
 
 
-async def run(call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
+async def run(
+    call: SkopeoCall, on_line: OnLine, storage: StorageGuard | None = None
+) -> SkopeoResult:
     """Run skopeo in a sandbox and return its result. Cancellation kills the sandbox.
 
     Args:
         call: The skopeo command.
         on_line: Called with each line of standard output as it arrives.
+        storage: Finds the registries' certificates that are on a file system that hangs. They are
+            left out, so that other registries remain usable.
 
     Raises:
         ImageError: If skopeo is not installed, or its output is too long.
     """
     environment, copies = _host_settings() if call.access.has_network else ({}, [])
+    omissions: list[StorageTimeoutError] = []
+    if storage is not None:
+        copies, omissions = await _without_hung_certificates(storage, copies)
     environment["REGISTRY_AUTH_FILE"] = sandbox.AUTH_FILE
     # skopeo before 1.10 ignores this variable.
     named = environment.get(REGISTRIES_CONF)
@@ -116,12 +128,36 @@ async def run(call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
             stderr=asyncio.subprocess.PIPE, start_new_session=True,
         )  # fmt: skip
     try:
-        return await _communicate(process, call, on_line)
+        result = await _communicate(process, call, on_line)
     finally:
         if process.returncode is None:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             await process.communicate()  # the pipes close with the sandbox's last process
+    result.omitted_certificates = str(omissions[0]) if omissions else ""
+    return result
+
+
+async def _without_hung_certificates(
+    storage: StorageGuard, paths: Sequence[str]
+) -> tuple[list[str], list[StorageTimeoutError]]:
+    """Replace each certs.d with its files that respond. Also return the errors of the others."""
+    kept = [it for it in paths if Path(it).name != "certs.d"]
+    pending = [(it, _CERTIFICATE_DEPTH) for it in paths if it not in kept]
+    errors: list[StorageTimeoutError] = []
+    while pending:
+        path, depth = pending.pop()
+        try:
+            if depth:
+                names = await storage.call(path, os.listdir, path)
+                pending += [(f"{path}/{name}", depth - 1) for name in names]
+            elif await storage.call(path, os.path.isfile, path):
+                kept.append(path)
+        except StorageTimeoutError as error:
+            errors.append(error)
+        except OSError:
+            continue  # skopeo ignores a missing or inaccessible directory too
+    return kept, errors
 
 
 def find_program() -> str:

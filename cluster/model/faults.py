@@ -64,6 +64,8 @@ class FaultKind(StrEnum):
     DISK_NOT_MOUNTED = "disk-not-mounted"
     DISK_READ_ONLY = "disk-read-only"
     BACKUP_FAILED = "backup-failed"
+    PATH_NOT_MOUNTED = "path-not-mounted"
+    """The subject is the mount point of a path in the daemon's configuration."""
 
     # The file systems that tasks and settings use. See `storage_fault` for the subject.
     STORAGE_MISSING = "storage-missing"
@@ -86,7 +88,7 @@ class FaultKind(StrEnum):
     @property
     def since(self) -> Since | None:
         """The protocol level that the managers need to understand this kind."""
-        if self in STORAGE_FAULTS:
+        if self in STORAGE_FAULTS or self is FaultKind.PATH_NOT_MOUNTED:
             return Since(3, "reports of storage faults")
         if self is FaultKind.FIREWALL_BLOCKS:
             return Since(2, "reports of blocking firewalls")

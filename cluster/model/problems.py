@@ -253,7 +253,18 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     FaultKind.BACKUP_FAILED: (
         ERROR,
         "cannot write its scheduled backups",
-        "On {node}, create the backup-dir, make it writable or free space. The log has the error",
+        (
+            "On {node}, create the backup-dir, make it writable or free space. If another problem "
+            "names its disk, fix that one instead. The log has the error"
+        ),
+    ),
+    FaultKind.PATH_NOT_MOUNTED: (
+        ERROR,
+        "cannot use a path in its configuration, because nothing is mounted at {subject}",
+        (
+            "On {node}, mount the disk at {subject}. To use the path without that disk, remove the "
+            "disk from /etc/fstab, and delete mount-points.json in the data root"
+        ),
     ),
     FaultKind.DISK_READ_ONLY: (
         ERROR,

@@ -33,6 +33,7 @@ from cluster.node.process import http_log, memory_tuning, open_files, pasta, roo
 from cluster.node.process.http_parser import patch_payload_parser
 from cluster.node.storage import directories, state_file
 from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.configured_paths import ConfiguredPaths, monitored_paths
 from cluster.runtime import seccomp
 from cluster.runtime.features import missing_programs
 from cluster.runtime.supervised import repair_lock_files
@@ -113,6 +114,8 @@ async def serve_node(config: NodeConfig, node: Node, stop: asyncio.Event) -> Non
         running.append(GarbageCollector(SpareStore(node.images)).run(node.now))
         running.append(node.volumes.report_damage(node.board))
         running.append(node.volumes.disks.monitor(node.board))
+        paths = ConfiguredPaths(config.data_root, node.storage)
+        running.append(paths.monitor(node.board, "configured paths", monitored_paths(config)))
         if config.node_namespace is not None:
             running += [pasta.keep(config.node_namespace), rootless.keep(config.run_root)]
         tasks = [group.create_task(it) for it in running]

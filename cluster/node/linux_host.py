@@ -124,6 +124,7 @@ class LinuxHost:
             shared=self._config.shared,
             is_host_writable=self._config.is_host_writable,
             cgroups=self._cgroups,
+            storage=mounts.storage,
         )
 
     def create_data_plane(

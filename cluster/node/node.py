@@ -28,6 +28,7 @@ from cluster.ca.tokens import new_token
 from cluster.control.standalone.guests import StandaloneRequest, decide
 from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch.http_client import StreamedResponse
+from cluster.images import skopeo
 from cluster.images.eviction import evict_unused
 from cluster.images.registry import Registry
 from cluster.images.relay import Relay
@@ -82,7 +83,9 @@ class Node:
         self.local_events = LocalEvents()
         self.storage = StorageGuard(config.data_root)
         self.images = ImageStore(
-            config.image_root, _registry(config.registry_relay), partial(evict_unused, self.now)
+            config.image_root,
+            _registry(config.registry_relay, self.storage),
+            partial(evict_unused, self.now),
         )
         self.volumes = VolumeStore(config.data_root, self.now, self.local_events, self.storage)
         self._guard = CloneGuard(config, system, self.board)
@@ -395,5 +398,5 @@ class Node:
         )
 
 
-def _registry(relay: Path | None) -> Registry:
-    return Registry() if relay is None else Registry(Relay(relay))
+def _registry(relay: Path | None, storage: StorageGuard) -> Registry:
+    return Registry(partial(skopeo.run, storage=storage) if relay is None else Relay(relay))

@@ -7,31 +7,48 @@ process (the shim) isolates it with namespaces. Used by `supervised`.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
+from cluster.aio.storage import StorageGuard, StorageTimeoutError
 from cluster.images.image import ImageConfig
+from cluster.linux.mount_table import MountEntry, is_in, read_mountinfo, read_mounts
 from cluster.model.container import HOST_IMAGE
 from cluster.runtime import oci, prepare
 from cluster.runtime.base import ExecSpec, RunSpec
 from cluster.runtime.shim.config import HOST_ROOT, ShimConfig
+from cluster.runtime.shim.host_rootfs import other_disks
 from cluster.runtime.shim.layers import is_in_user_namespace
 from cluster.runtime.shim.users import User
 from cluster.volumes.mounts import ImageFiles
+
+_LOCAL_KINDS = frozenset({
+    "autofs", "btrfs", "erofs", "ext2", "ext3", "ext4", "f2fs", "nsfs", "overlay", "squashfs",
+    "vfat", "xfs", "zfs",
+})  # fmt: skip
+"""File system types without a server. They can be mounted and looked at even while frozen."""
 
 
 class HostTaskDriver:
     """The `TaskDriver` that runs programs from the host's file system or from a root directory."""
 
     def __init__(
-        self, *, hidden: Sequence[str], shared: Sequence[str], is_host_writable: bool
+        self,
+        storage: StorageGuard,
+        *,
+        hidden: Sequence[str],
+        shared: Sequence[str],
+        is_host_writable: bool,
     ) -> None:
         """Configure which host files tasks can access.
 
         See `SupervisedRuntime` for the arguments.
         """
+        self._storage = storage
         self._hidden = tuple(hidden)
         self._shared = tuple(shared)
         self._is_host_writable = is_host_writable
@@ -39,20 +56,43 @@ class HostTaskDriver:
     async def prepare(
         self,
         run_spec: RunSpec,
-        directory: Path,  # noqa: ARG002
+        directory: Path,
         on_progress: Callable[[str], None],  # noqa: ARG002
     ) -> None:
         """Check that the root directory, command, user and working directory of a task exist.
 
         Args:
             run_spec: The task.
-            directory: Unused.
+            directory: The task's directory, in which its user is recorded.
             on_progress: Unused, because nothing is pulled.
 
         Raises:
             TaskRuntimeError: If the task cannot start as specified.
+            StorageTimeoutError: If a file system that it needs hangs.
         """
-        prepare.check(run_spec, self._hidden)
+        unresponsive = () if run_spec.image == HOST_IMAGE else await self._hung_above(self._hidden)
+        arguments = (replace(run_spec, files=()), directory, self._hidden, unresponsive)
+        await self._storage.call_for(prepare.checked_paths(run_spec), _check, *arguments)
+
+    async def unresponsive_mounts(self) -> tuple[str, ...]:
+        """Return the mount points that hang, among those that a `host` task's root includes."""
+        with_programs, others = other_disks(read_mountinfo(), self._hidden)
+        covered = others if is_in_user_namespace() else []
+        return await self._hung_above([*with_programs, *covered, *self._hidden, *self._shared])
+
+    async def _hung_above(self, paths: Sequence[str]) -> tuple[str, ...]:
+        """Probe the remote file systems on the way to `paths`, and return those that hang."""
+        remote = (it for it in read_mounts() if it.kind not in _LOCAL_KINDS)
+        mounts = [it for it in remote if any(is_in(path, it.point) for path in paths)]
+        is_hung = await asyncio.gather(*map(self._is_hung, mounts))
+        return tuple(mount.point for mount, hangs in zip(mounts, is_hung, strict=True) if hangs)
+
+    async def _is_hung(self, mount: MountEntry) -> bool:
+        try:
+            await self._storage.usage(mount)
+        except OSError as error:
+            return isinstance(error, StorageTimeoutError)
+        return False
 
     def files(self, run_spec: RunSpec, directory: Path) -> ImageFiles:
         """Return the source of the initial files for a task's new volumes, and the volumes' owner.
@@ -97,6 +137,14 @@ class HostTaskDriver:
         """
         config = _configuration(run_spec, directory, None)
         return oci.to_exec_config(config, spec, run_spec, ImageConfig())
+
+
+def _check(
+    run_spec: RunSpec, directory: Path, hidden: Sequence[str], unresponsive: Sequence[str]
+) -> None:
+    """Check a task, and record its user, so that the daemon need not read its root again."""
+    prepare.check(run_spec, hidden, unresponsive)
+    _user(run_spec, directory)
 
 
 def _rootless_homes() -> tuple[str, ...]:

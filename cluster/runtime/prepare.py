@@ -61,7 +61,18 @@ class _MountsFile(msgspec.Struct):
     mounts: Sequence[MountPoint]
 
 
-def check(run_spec: RunSpec, hidden: Sequence[str]) -> None:
+def checked_paths(run_spec: RunSpec) -> list[str]:
+    """Return the host paths that `check` may access for a task that has no container image."""
+    if run_spec.image != HOST_IMAGE:
+        return [run_spec.image]
+    directory = Path("/", run_spec.working_directory)
+    command = run_spec.arguments[0] if run_spec.arguments else ""
+    search_path = dict(run_spec.environment).get("PATH", rootfs.DEFAULT_PATH)
+    places = [""] if "/" in command else search_path.split(":")
+    return [str(directory), *(str(directory / place / command) for place in places)]
+
+
+def check(run_spec: RunSpec, hidden: Sequence[str], unresponsive: Sequence[str] = ()) -> None:
     """Check that a task without a container image can start.
 
     Such a task runs from the host's file system or from a plain directory. Its root directory,
@@ -70,13 +81,16 @@ def check(run_spec: RunSpec, hidden: Sequence[str]) -> None:
     Args:
         run_spec: The task.
         hidden: Absolute host paths that no task may see.
+        unresponsive: Mount points that must not be accessed.
 
     Raises:
         TaskRuntimeError: If the task cannot start. The message matches Docker's where possible.
     """
     root = image_root(run_spec.image)
     if root:
-        _check_no_overlap(Path(root), hidden)
+        if not Path(root).is_absolute() or not Path(root).is_dir():
+            raise TaskRuntimeError(f"No such image: {root}", Reason.IMAGE)
+        _check_no_overlap(Path(root).resolve(), hidden, unresponsive)
     if not run_spec.arguments:
         raise TaskRuntimeError("No command specified", Reason.NO_COMMAND)
     check_groups([root or "/"], run_spec.options.groups)
@@ -95,24 +109,21 @@ def check(run_spec: RunSpec, hidden: Sequence[str]) -> None:
 def image_root(image: str) -> str:
     """Return the root directory for a task whose image is given as a directory path.
 
-    Symlinks are resolved. For the special image `host`, which means the host's own file system, the
-    result is an empty string.
-
-    Raises:
-        TaskRuntimeError: If the image is neither `host` nor the absolute path of a directory.
+    For the special image `host`, which means the host's own file system, the result is an empty
+    string. The directory is not accessed, because its file system may hang.
     """
-    if image == HOST_IMAGE:
-        return ""
-    path = Path(image)
-    if not path.is_absolute() or not path.is_dir():
-        raise TaskRuntimeError(f"No such image: {image}", Reason.IMAGE)
-    return str(path.resolve())
+    return "" if image == HOST_IMAGE else image
 
 
-def _check_no_overlap(image: Path, hidden: Sequence[str]) -> None:
+def _check_no_overlap(image: Path, hidden: Sequence[str], unresponsive: Sequence[str]) -> None:
     """Reject a directory image that overlaps a hidden path, even through a bind mount."""
     for path in map(Path, hidden):
-        if _is_in(path, image) or _is_in(image, path):
+        hung = min(filter(path.is_relative_to, unresponsive), key=len, default=None)
+        if hung is None:
+            overlaps = _is_in(path, image) or _is_in(image, path)
+        else:  # the image responds, so it can only contain that mount
+            overlaps = _is_in(Path(hung).parent, image)
+        if overlaps:
             raise TaskRuntimeError(
                 f"invalid image directory {image}: it overlaps the node's private path {path}"
             )

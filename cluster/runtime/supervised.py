@@ -41,13 +41,19 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from cluster.aio.storage import StorageTimeoutError
+from cluster.aio.storage import StorageGuard, StorageTimeoutError
 from cluster.images.image import Image
 from cluster.linux import syscalls
 from cluster.linux.atomic_file import sync_directory
 from cluster.linux.damage import open_files, read_derived
 from cluster.linux.file_tree import remove_tree
-from cluster.model.container import Mount, MountKind, is_container_image, is_engine_socket
+from cluster.model.container import (
+    HOST_IMAGE,
+    Mount,
+    MountKind,
+    is_container_image,
+    is_engine_socket,
+)
 from cluster.model.errors import ClusterError
 from cluster.model.task import OUT_OF_MEMORY
 from cluster.runtime import eviction, prepare, restart
@@ -164,6 +170,7 @@ class SupervisedRuntime:
         is_host_writable: bool = False,
         cgroups: Cgroups | None = None,
         launcher: Launcher | None = None,
+        storage: StorageGuard | None = None,
     ) -> None:
         """Create the runtime, and its directory if that is missing.
 
@@ -173,18 +180,22 @@ class SupervisedRuntime:
             images: Source of container images. If None, containers cannot run.
             mounts: Prepares volumes and other mounts. If None, the mounts of tasks are ignored.
             hidden: Other private files and directories of the node, which tasks must not see.
-            shared: Host directories that `host` tasks may read.
+                These paths have no symlinks.
+            shared: Host directories that `host` tasks may read, also without symlinks.
             is_host_writable: Whether `host` tasks can read and write all host files except
                 `hidden`.
             cgroups: Hierarchies for the cgroups of tasks. Detected by default.
             launcher: Starts the shims. By default, a new one is created.
+            storage: Accesses the paths that tasks name. By default, a new one is created.
         """
         if not directory.is_symlink():  # its disk may not be mounted
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory = directory.resolve()
+        self._storage = StorageGuard(directory) if storage is None else storage
         self._processes = HostTaskDriver(
-            hidden=sorted({str(path.resolve()) for path in (directory, *hidden)}),
-            shared=[str(path.resolve()) for path in shared],
+            self._storage,
+            hidden=sorted({str(path) for path in (self._directory, *hidden)}),
+            shared=[str(path) for path in shared],
             is_host_writable=is_host_writable,
         )
         self._containers = ContainerDriver(images)
@@ -449,6 +460,8 @@ class SupervisedRuntime:
             async with self._layer_lock:
                 self._reclaimed.discard(task_id)
                 await asyncio.to_thread(restart.clear, directory, keeps_layer=run_spec.keeps_layer)
+            if not is_container_image(run_spec.image):
+                await self._processes.prepare(run_spec, directory, ignore)
             await self._prepare_mounts(run_spec, directory)
         except (ClusterError, OSError) as error:
             _raise_if_storage_may_return(error)
@@ -579,19 +592,25 @@ class SupervisedRuntime:
         task_id, files = run_spec.task_id, self._driver_for(run_spec).files(run_spec, directory)
         if run_spec.is_standby:  # a missing bind source or device should still reject it
             others = [it for it in run_spec.mounts if it.kind is not MountKind.VOLUME]
-            self._with_devices(run_spec, await self._mounts.prepare(task_id, others, ImageFiles()))
+            await self._with_devices(
+                run_spec, await self._mounts.prepare(task_id, others, ImageFiles())
+            )
             self._standbys.add(task_id)
             return
         mounts = await self._mounts.prepare(task_id, _with_tun(run_spec), files, run_spec.slot)
         # They are saved even if there are none, so that a missing file is a loss.
-        prepare.save_mounts(directory, self._with_devices(run_spec, mounts))
+        prepare.save_mounts(directory, await self._with_devices(run_spec, mounts))
         self._standbys.discard(task_id)
 
-    def _with_devices(
+    async def _with_devices(
         self, run_spec: RunSpec, mounts: Sequence[MountPoint]
     ) -> Sequence[MountPoint]:
+        if not (devices := run_spec.options.devices):
+            return mounts
         has_cgroup = self._cgroups.device_parent is not None
-        return with_devices(mounts, run_spec.options.devices, has_cgroup=has_cgroup)
+        paths = [it.source for it in devices] + [it.source for it in mounts if it.source]
+        add = partial(with_devices, has_cgroup=has_cgroup)
+        return await self._storage.call_for(paths, add, mounts, devices)
 
     async def _release_mounts(self, task_id: str) -> None:
         if self._mounts is not None:
@@ -614,6 +633,8 @@ class SupervisedRuntime:
             launch.has_user_namespace = needs_user_namespace(run_spec.options)
             launch.log_forwarding = prepare.log_forwarding(run_spec)
             launch.is_volatile = not run_spec.is_durable
+            if run_spec.image == HOST_IMAGE:
+                launch.unresponsive = await self._processes.unresponsive_mounts()
             if run_spec.awaits_client:
                 self.announce_client(run_spec.task_id)
             await self._launcher.launch(launch)

@@ -79,6 +79,7 @@ class TaskMounts:
             socket: The node's API socket, which is mounted in place of the Docker socket.
             private: Host paths that no task may see.
         """
+        self.storage = store.storage
         self._store = store
         self.socket = socket
         self._private = tuple(private)
@@ -181,9 +182,7 @@ class TaskMounts:
     def _private_aliases(self) -> list[str]:
         """Return the node's private paths, including their aliases through other mounts."""
         mountinfo = read_mountinfo()
-        names = {
-            name for path in self._private for name in aliases_of(str(path.resolve()), mountinfo)
-        }
+        names = {name for path in self._private for name in aliases_of(str(path), mountinfo)}
         return sorted(
             name for name in names if not any(is_in(name, other) for other in names - {name})
         )

@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import itertools
 import os
@@ -166,10 +167,13 @@ class SecondDisk:
         run("mkfs.ext4", "-q", "-m0", "-b4096", "-E", "lazy_journal_init", self._image)
 
     def _serve(self) -> None:
-        server = _shell(self._enter(), _SERVE, self._ext4, self.mount_point)
+        staged = self._image.with_name("staged")  # FUSE 2 refuses a mount point that has files
+        staged.mkdir(exist_ok=True)
+        server = _shell(self._enter(), _SERVE, self._ext4, staged)
         _, self._server_pid = self._mounts.enter_context(server)
+        wait_until("bindfs has mounted the disk", self._outside(staged).is_mount)
+        self._run("mount", "--move", staged, self.mount_point)
         self._mounts.callback(self._detach, self.mount_point)
-        wait_until("bindfs has mounted the disk", self.path.is_mount)
 
     def _detach(self, mount_point: Path) -> None:
         """Unmount without a call to the file system, unless a reboot has done so."""
@@ -243,6 +247,13 @@ def private_mounts() -> Generator[None]:
             os.fchdir(root)
             os.chroot(".")
             os.fchdir(working_directory)
+
+
+@contextmanager
+def private_event_loop() -> Generator[asyncio.Runner]:
+    """Yield an event loop whose threads and processes are within `private_mounts`."""
+    with private_mounts(), asyncio.Runner() as runner:
+        yield runner
 
 
 def _keep_open(stack: ExitStack, path: str) -> int:

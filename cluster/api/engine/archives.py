@@ -7,19 +7,28 @@ import base64
 import errno
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import PurePosixPath
 from typing import cast
 
 from aiohttp import web
 
 from cluster.aio.process_output import read_output
+from cluster.aio.storage import StorageTimeoutError
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.engine.containers.routes import find_container
 from cluster.api.engine.stats import first_pid
 from cluster.api.http.request import query_flag
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import read_chunks, stream, while_connected
-from cluster.model.errors import ForbiddenError, InvalidArgumentError, NotFoundError
+from cluster.model.container import MountKind
+from cluster.model.errors import (
+    ForbiddenError,
+    InvalidArgumentError,
+    NotFoundError,
+    UnavailableError,
+)
+from cluster.model.task import Task
 from cluster.runtime.archiver import Verb, command
 
 PATH = "/containers/{id}/archive"
@@ -107,18 +116,44 @@ async def _archiver(
         raise InvalidArgumentError(
             f"invalid path {path!r}: expected a non-empty path without NUL characters"
         )
-    async with _COPIES.of(request):
-        pid = await first_pid(*find_container(backend, name))
-        process = await asyncio.create_subprocess_exec(
-            *command(pid, verb, path), stdin=PIPE, stdout=PIPE, stderr=PIPE, env={}
-        )
+    local, task = find_container(backend, name)
+    try:
+        async with AsyncExitStack() as stack:
+            for source in _sources(backend, task, path, is_recursive=verb == "pack"):
+                await stack.enter_async_context(backend.volumes.storage.watching(source))
+            await stack.enter_async_context(_COPIES.of(request))
+            pid = await first_pid(local, task)
+            yield await stack.enter_async_context(_running(pid, verb, path))
+    except StorageTimeoutError as error:
+        raise UnavailableError(f"failed to access the path in the container: {error}") from error
+
+
+def _sources(backend: LocalNode, task: Task, path: str, *, is_recursive: bool) -> list[str]:
+    """Return the source of the mount that holds a task's path, and optionally of those in it."""
+    binds = {it.target: it.source for it in task.spec.mounts if it.kind is MountKind.BIND}
+    volumes = {target: str(it) for target, (_, it) in backend.volumes.used_by(task.id).items()}
+    sources = binds | volumes
+    wanted = PurePosixPath("/", path)
+    above = sorted(filter(wanted.is_relative_to, sources), key=len)
+    below = [it for it in sources if is_recursive and PurePosixPath(it).is_relative_to(wanted)]
+    return [sources[target] for target in {*above[-1:], *below}]
+
+
+@asynccontextmanager
+async def _running(pid: int, verb: Verb, path: str) -> AsyncGenerator[_Archiver]:
+    process = await asyncio.create_subprocess_exec(
+        *command(pid, verb, path), stdin=PIPE, stdout=PIPE, stderr=PIPE, env={}
+    )
+    try:
+        yield _Archiver(process)
+    finally:
         try:
-            yield _Archiver(process)
-        finally:
             if verb != "pack" and process.stdin is not None:
                 process.stdin.close()
                 with suppress(TimeoutError):
                     await asyncio.wait_for(process.wait(), CLEANUP_S)
+        finally:
             if process.returncode is None:
                 process.kill()
-            await process.communicate()
+        with suppress(TimeoutError):  # no signal interrupts a write to a disk that hangs
+            await asyncio.wait_for(process.communicate(), CLEANUP_S)

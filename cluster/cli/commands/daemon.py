@@ -16,7 +16,7 @@ from cluster.cli.config_option import load_config, overridden_keys
 from cluster.cli.terminal.values import duration_ns, host_and_port, key_values
 from cluster.linux.state_version import StateVersionError
 from cluster.linux.user_namespace import lowest_port
-from cluster.model.errors import ClusterError
+from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.generic_resources import GenericResource, parse_offers
 from cluster.model.node import GOSSIP_PORT
 from cluster.model.protocol_level import NewerStateError, SkippedReleaseError
@@ -48,6 +48,21 @@ def _generic_resources(
         return parse_offers(texts)
     except ClusterError as error:
         raise click.BadParameter(str(error)) from None
+
+
+class _UncheckedPath(click.Path):
+    """An absolute path that is not accessed yet, because its file system may be late or hung."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(file_okay=name != "directory", dir_okay=name != "file", path_type=Path)
+
+    def convert(
+        self,
+        value: str | os.PathLike[str],
+        param: click.Parameter | None,  # noqa: ARG002
+        ctx: click.Context | None,  # noqa: ARG002
+    ) -> Path:
+        return Path(value).absolute()
 
 
 @click.command()
@@ -120,7 +135,7 @@ def _generic_resources(
 )
 @click.option(
     "--address-hook",
-    type=click.Path(path_type=Path, exists=True, dir_okay=False, executable=True),
+    type=_UncheckedPath("file"),
     metavar="PROGRAM",
     help=(
         "Run `PROGRAM take ADDRESS` as root to route a floating address to this node (see "
@@ -129,7 +144,7 @@ def _generic_resources(
 )
 @click.option(
     "--acme-dns-hook",
-    type=click.Path(path_type=Path, exists=True, dir_okay=False, executable=True),
+    type=_UncheckedPath("file"),
     metavar="PROGRAM",
     help=(
         "Run `PROGRAM present|cleanup NAME VALUE` to add or remove the TXT record that validates a "
@@ -164,7 +179,7 @@ def _generic_resources(
 @click.option(
     "--share",
     "shared",
-    type=click.Path(path_type=Path, file_okay=False, resolve_path=True),
+    type=_UncheckedPath("directory"),
     multiple=True,
     metavar="DIR",
     help=(
@@ -175,7 +190,7 @@ def _generic_resources(
 @click.option(
     "--hide",
     "hidden",
-    type=click.Path(path_type=Path, resolve_path=True),
+    type=_UncheckedPath("path"),
     multiple=True,
     metavar="PATH",
     help="Hide PATH from all tasks. The node's own files are always hidden. Repeatable.",
@@ -236,7 +251,7 @@ def _generic_resources(
 )
 @click.option(
     "--backup-dir",
-    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    type=_UncheckedPath("directory"),
     metavar="DIR",
     help="On a manager, write scheduled cluster backups to DIR (see `hivewire swarm backup`).",
 )
@@ -361,8 +376,8 @@ def daemon(
         metrics_listen=metrics_listen,
         health_listen=health_listen,
         health_stop_delay_s=health_stop_delay / 1e9,
-        address_hook=address_hook and address_hook.absolute(),
-        acme_dns_hook=acme_dns_hook and acme_dns_hook.absolute(),
+        address_hook=address_hook,
+        acme_dns_hook=acme_dns_hook,
         api_listen=api_listen,
         api_names=api_names,
         published_port_min=published_port_min,
@@ -389,7 +404,20 @@ def daemon(
         # Slow to import; `--help` and the first stage of a rootless daemon do not need it.
         from cluster.node.daemon import run_daemon  # noqa: PLC0415
     _check_level(config)
-    run_daemon(config)
+    run_daemon(_with_checked_paths(config))
+
+
+def _with_checked_paths(config: NodeConfig) -> NodeConfig:
+    """Return the result of `check_paths`, or exit with EX_CONFIG, after which systemd retries."""
+    import asyncio  # noqa: PLC0415  (slow to import)
+
+    from cluster.node.storage.configured_paths import check_paths  # noqa: PLC0415
+
+    try:
+        return asyncio.run(check_paths(config))
+    except (InvalidArgumentError, OSError) as error:
+        logger.critical("failed to start the daemon: error=%s", error)
+        sys.exit(os.EX_CONFIG)
 
 
 def _check_state(config: NodeConfig) -> None:

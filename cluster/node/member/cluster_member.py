@@ -39,6 +39,7 @@ from cluster.node.storage import state_file
 from cluster.node.storage.backup import Backup, encrypt_backup
 from cluster.node.storage.bootstrap import delete_manager_state
 from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.configured_paths import ConfiguredPaths
 from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
 from cluster.node.storage.state_file import Host, MembershipRecord
 from cluster.volumes.store import VolumeStore
@@ -196,11 +197,13 @@ class ClusterMember:
                     self.board,
                 )
                 self._supervisor_task = group.create_task(self._supervisor.run())
-                if self._config.backups is not None:
+                if plan := self._config.backups:
+                    paths = ConfiguredPaths(self._config.data_root, self._volumes.storage)
                     group.create_task(
-                        keep_backups(
-                            self._config.backups, self.backup, self._system.now, self.board
-                        )
+                        paths.monitor(self.board, "backup-dir", {plan.directory: True})
+                    )
+                    group.create_task(
+                        keep_backups(plan, self.backup, self._system.now, self.board, paths)
                     )
             else:
                 delete_manager_state(self._config.data_root)

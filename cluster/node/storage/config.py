@@ -79,7 +79,10 @@ class NodeConfig:
     such as /home.
     """
     hidden: tuple[Path, ...] = ()
-    """Paths hidden from all tasks, in addition to the node's own files."""
+    """Paths hidden from all tasks, in addition to the node's own files.
+
+    These paths and `shared` have no symlinks (`configured_paths.check_paths`).
+    """
     is_host_writable: bool = False
     """Whether tasks that run directly from the host's file system (image `host`) may modify it.
 
@@ -113,5 +116,9 @@ class NodeConfig:
 
     @property
     def private(self) -> tuple[Path, ...]:
-        """All paths hidden from tasks: the node's keys, state and API socket, and `hidden`."""
-        return (self.data_root, self.run_root, self.api_socket, self.image_root, *self.hidden)
+        """All paths hidden from tasks: the node's keys, state and API socket, and `hidden`.
+
+        They have no symlinks.
+        """
+        own = (self.data_root, self.run_root, self.api_socket, self.image_root)
+        return (*(path.resolve() for path in own), *self.hidden)

@@ -26,7 +26,7 @@ REPLACEABLE_FILES = (
     VERSION_FILE, "daemon.lock", "room", "*.next", "certificates/*.next", "raft/spare-*",
     "raft/*.new", "worker/*", "tasks/*/*image", "tasks/*/*.json", "tasks/*/*.next", "tasks/*/exit",
     "tasks/*/alive", "tasks/*/restartable", "tasks/*/output*", "tasks/*/host*", "tasks/*/*.conf",
-    "tasks/*/last-signal",
+    "tasks/*/last-signal", "mount-points.json",
 )  # fmt: skip
 """Patterns of the files in a data root that the daemon rebuilds or can do without."""
 REPLACEABLE_IMAGE_FILES = (

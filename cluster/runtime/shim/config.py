@@ -71,6 +71,7 @@ class ShimConfig:
         "sandbox",
         "shared",
         "sysctls",
+        "unresponsive",
         "user",
         "working_directory",
     )
@@ -97,6 +98,7 @@ class ShimConfig:
         hidden: tuple[str, ...] = (),
         homes: tuple[str, ...] = (),
         shared: tuple[str, ...] = (),
+        unresponsive: tuple[str, ...] = (),
         filter: bytes = b"",  # noqa: A002
         environment: Pairs = (),
         files: TaskFiles = (),
@@ -138,6 +140,7 @@ class ShimConfig:
             homes: Additional directories to replace with empty ones, like /home. Only for
                 `HOST_ROOT`.
             shared: Host directories that the task may read. Only for `HOST_ROOT`.
+            unresponsive: Mount points of the host that hang. Only for `HOST_ROOT`.
             filter: Compiled seccomp filter. If empty, all system calls are allowed.
             environment: All environment variables, in order.
             files: Secrets and configs.
@@ -172,6 +175,7 @@ class ShimConfig:
         self.hidden = hidden
         self.homes = homes
         self.shared = shared
+        self.unresponsive = unresponsive
         self.filter = filter
         self.environment = environment
         self.files = files

@@ -10,11 +10,13 @@ directories that the node shares explicitly.
 Invariants:
 - The task cannot modify the host's files.
 - Paths that the node hides stay hidden, even inside a shared directory.
+- Nothing is looked up in a file system that hangs. Its root can be mounted without its server.
 """
 # ruff: noqa: PTH101, PTH103, PTH110, PTH112, PTH123
 
 from __future__ import annotations
 
+import contextlib
 import os
 
 from cluster.linux import syscalls
@@ -65,10 +67,8 @@ def mount_host(config: ShimConfig, root: str) -> None:
             if os.path.isdir(target):
                 syscalls.mount("tmpfs", target, "tmpfs", MS_NOSUID | MS_NODEV, "mode=0755,size=64m")
         _mount_scratch(config.layer, root)
-        for path in filter(os.path.isdir, config.shared):
-            target = resolve(root, path)
-            os.makedirs(target, exist_ok=True)
-            layers.mount_read_only(path, target)
+        for path in config.shared:
+            _share(config, root, path)
     syscalls.make_nodev(root)  # before `hide`, whose /dev/null masks must stay readable
     hide(config, root)
 
@@ -80,7 +80,32 @@ def hide(config: ShimConfig, root: str) -> None:
     on nodes that are configured to give tasks write access to the host.
     """
     for path in (*config.hidden, *(_SECRETS if config.layer else ())):
-        layers.hide(resolve(root, path))
+        if (hung := _hung_mount(config, path)) is None:
+            layers.hide(resolve(root, path))
+        else:
+            with contextlib.suppress(FileNotFoundError):  # the task does not see that mount
+                layers.cover(resolve(root, hung))
+
+
+def _hung_mount(config: ShimConfig, path: str) -> str | None:
+    """Return the outermost unresponsive mount point that is `path` or lies above it, if any."""
+    above = (it for it in config.unresponsive if f"{path}/".startswith(f"{it}/"))
+    return min(above, key=len, default=None)
+
+
+def _is_mountable(config: ShimConfig, root: str, path: str) -> bool:
+    """Return whether the host's `path`, as seen below `root`, is a directory that is in reach."""
+    hung = _hung_mount(config, path)
+    return os.path.isdir(root + path) if hung is None else hung == path
+
+
+def _share(config: ShimConfig, root: str, path: str) -> None:
+    if not _is_mountable(config, "", path):
+        return
+    target = resolve(root, path)
+    with contextlib.suppress(FileExistsError):
+        os.makedirs(target)  # `exist_ok` would look at a mount that is already there
+    layers.mount_read_only(path, target)
 
 
 def _mount_disks(config: ShimConfig, root: str) -> None:
@@ -89,10 +114,15 @@ def _mount_disks(config: ShimConfig, root: str) -> None:
     if not layers.mount_layered("/", root, config.layer, is_volatile=config.is_volatile):
         layers.mount_read_only("/", root)
         for path in others:
-            if os.path.isdir(root + path):
+            if _is_mountable(config, root, path):
                 layers.cover(root + path, tuple(root + shared for shared in config.shared))
         return
     for number, path in enumerate(with_programs):
+        if hung := _hung_mount(config, path):
+            if hung == path:  # the task waits only if it uses the files
+                with contextlib.suppress(FileNotFoundError):
+                    layers.mount_read_only(path, root + path)
+            continue
         layer = f"{config.layer}/disks/{number}"
         if os.path.isdir(path) and layers.mount_layered(
             path, root + path, layer, is_volatile=config.is_volatile

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from base64 import b64encode
 from collections.abc import Callable, Generator
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -19,6 +20,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from cluster.aio.storage import StorageGuard
 from cluster.images import skopeo
 from cluster.images.image import ImageError
 from cluster.images.reference import parse_reference
@@ -29,6 +31,7 @@ from cluster.images.store import ImageStore
 from deploy.demo.registry.packing import Blob, Entry, layer, pack
 from deploy.demo.registry.server import PASSWORD
 from deploy.demo.registry.server import Registry as LoopbackRegistry
+from tests.support.disks import SECOND_DISK, private_event_loop, second_disk
 from tests.support.prerequisites import IMAGES, USER_NAMESPACES, program, requires
 from tests.unit.api.caller import auth
 from tests.unit.images.test_hostile import HONEST, compressed
@@ -214,3 +217,23 @@ async def test_failed_pull_keeps_its_complete_layers(
     with contextlib.suppress(ImageError):
         await tampering(image_store.directory, fail).ensure(f"resumed/pull@{image.index.digest}")
     assert image_store.blob(Blob(only.blob).digest).read_bytes() == only.blob
+
+
+@requires(SECOND_DISK)
+def test_hung_certificates_of_one_registry_do_not_block_another(
+    image_store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    certificates = tmp_path / ".config/containers/certs.d"
+    certificates.mkdir(parents=True)
+    (certificates / "127.0.0.1:1").symlink_to(tmp_path / "nas/certificates")
+    storage = StorageGuard(image_store.directory, probe_timeout_s=0.5)
+    client = Registry(partial(skopeo.run, storage=storage))
+    with (
+        private_event_loop() as runner,
+        second_disk(tmp_path / "nas", is_remote=True) as disk,
+        disk.hung(),
+    ):
+        assert runner.run(client.digest(parse_reference("nginx")))
+        with pytest.raises(ImageError, match=f"at {disk.path} does not respond"):
+            runner.run(client.digest(parse_reference("missing/image")))

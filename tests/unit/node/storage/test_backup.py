@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.aio.storage import StorageGuard
 from cluster.ca.authority import authority_of
 from cluster.ca.certificates import BACKDATE_S, is_key_of, verify_untrusted
 from cluster.consensus.recovery import RecoveredState, replay_log
@@ -29,6 +30,7 @@ from cluster.node.manager.backup_schedule import RETRY_S, keep_backups, name_of
 from cluster.node.storage.backup import Backup, encrypt_backup, format_key, open_untrusted
 from cluster.node.storage.bootstrap import RAFT_DIRECTORY, data_key
 from cluster.node.storage.config import BackupPlan
+from cluster.node.storage.configured_paths import ConfiguredPaths
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.recovery import force_new_cluster, pause_if_volumes_are_missing, restore
 from cluster.node.storage.state_file import MembershipRecord
@@ -92,6 +94,10 @@ def test_corrupt_backup_is_rejected(place: int, bits: int) -> None:
             open_untrusted(data, format_key(KEY))
 
 
+def paths_in(data_root: Path) -> ConfiguredPaths:
+    return ConfiguredPaths(data_root, StorageGuard(data_root))
+
+
 @virtual
 async def test_scheduled_backup_is_retried_and_old_files_are_deleted(tmp_path: Path) -> None:
     plan = BackupPlan(tmp_path, every_s=100.0, kept=2)
@@ -110,7 +116,7 @@ async def test_scheduled_backup_is_retried_and_old_files_are_deleted(tmp_path: P
 
     with suppress(TimeoutError):
         async with asyncio.timeout(90.0):
-            await keep_backups(plan, make, lambda: now, FaultBoard())
+            await keep_backups(plan, make, lambda: now, FaultBoard(), paths_in(tmp_path))
     kept = {name: (tmp_path / name).exists() for name in map(name_of, (now - 200, now - 150, now))}
     assert list(kept.values()) == [False, True, True]
     assert (tmp_path / name_of(now)).read_bytes() == b"sealed"
@@ -130,7 +136,9 @@ async def test_failing_backup_is_a_problem_until_one_is_written(tmp_path: Path) 
         ]
 
     async with asyncio.TaskGroup() as group:
-        schedule = group.create_task(keep_backups(plan, make, lambda: 1e9, board))
+        schedule = group.create_task(
+            keep_backups(plan, make, lambda: 1e9, board, paths_in(tmp_path))
+        )
         await asyncio.sleep(1)
         assert kinds() == ["backup-failed"]
         assert board.reportable(level=1) == ()  # a manager of 0.4.0 would close the session
