@@ -19,7 +19,7 @@ MOUNTS = "TaskTemplate.ContainerSpec.Mounts"
 """The path of the mounts in a service spec."""
 IMAGE_LABEL = "com.docker.stack.image"
 SOURCE_LABEL = "com.docker.stack.source"
-"""Marks a config that holds a file of a relative mount. The value is the file's path."""
+"""The path of the file of a secret, or of a config that holds a file of a relative mount."""
 _WORD_PART = re.compile(
     r"""'(?P<literal>[^']*)' | "(?P<quoted>(?:\\.|[^"\\])*)"
     | (?P<plain>`[^`]*` | \$\([^()]*\) | \\. | [^ \t\r\n'"\\])""",

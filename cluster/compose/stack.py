@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import base64
+import posixpath
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from typing import cast
 
@@ -30,7 +31,7 @@ from cluster.compose.service import (
     read_service,
 )
 from cluster.compose.tree import ComposeError, Location, Problem, Problems, YamlNode
-from cluster.model.label_names import STACK_LABEL
+from cluster.model.label_names import HTTPS_LABEL, STACK_LABEL
 from cluster.model.templates import is_template
 
 _Definitions = dict[str, dict[str, YamlNode]]
@@ -44,6 +45,21 @@ class ExternalObject:
     """`network`, `secret` or `config`."""
     name: str
     reference: YamlNode
+
+
+@dataclass(frozen=True, slots=True)
+class MissingSecret:
+    """A secret whose file does not exist. The cluster may have its value."""
+
+    request: Json
+    """The request that would create it, with empty data."""
+    problem: Problem
+    is_used: bool
+    """Whether a service of the stack needs it."""
+
+
+class _MissingFileError(ComposeError):
+    """The file of a secret or config does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +89,10 @@ class Stack:
     """For each service name, the `ContainerSpec` fields that each of its steps replaces."""
     unset_variables: tuple[Problem, ...] = ()
     """The references to unset variables in the services' `env_file` files."""
+    secret_paths: dict[str, str] = field(default_factory=dict[str, str])
+    """The path of each secret's file, by secret name, in a form that all checkouts share."""
+    missing_secrets: list[MissingSecret] = field(default_factory=list[MissingSecret])
+    """The secrets that are not in `secrets`, because their files do not exist."""
 
 
 def translate(project: Project, name: str, read: ReadFile) -> Stack:
@@ -102,22 +122,8 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
                 _add_build(stack.builds, read_build(node, _image(spec), project))
     _add_networks(stack, project, problems, definitions["network"])
     pre_start = _pre_start_steps(project, name, read, problems, definitions["service"])
-    private = build_only_secrets(project)
-    secrets = {key: node for key, node in project.secrets.items() if key not in private}
-    for kind, known, made in (
-        ("secret", secrets, stack.secrets), ("config", project.configs, stack.configs)
-    ):  # fmt: skip
-        used = used_files(project.services.values(), f"{kind}s")
-        for key, node in known.items():
-            if is_external(node):
-                if key in used:
-                    stack.externals.append(ExternalObject(kind, external_name(node, key), node))
-                continue
-            variables = project.secret_variables.get(key, project.variables)
-            # An unused object is optional. It is created if possible, for other stacks to use.
-            with problems.collect() if key in used else suppress(ComposeError):
-                made.append(read_file_object(key, node, name, variables, read))
-                definitions[kind][str(made[-1]["Name"])] = node
+    _add_secrets(stack, project, read, problems, definitions["secret"])
+    _add_configs(stack, project, read, problems, definitions["config"])
     problems.check()
     stack.externals.extend(_external_volumes(project, stack.services))
     dependencies = read_dependencies(project.services, name)
@@ -133,6 +139,83 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
         pre_start=pre_start,
         unset_variables=tuple(problems.warnings),
     )
+
+
+def _add_secrets(
+    stack: Stack,
+    project: Project,
+    read: ReadFile,
+    problems: Problems,
+    definitions: dict[str, YamlNode],
+) -> None:
+    """Add the project's secrets, except those that only builds use."""
+    private = build_only_secrets(project)
+    mounted = used_files(project.services.values(), "secrets")
+    for key, node in project.secrets.items():
+        if key in private or _add_if_external(stack, "secret", key, node, is_used=key in mounted):
+            continue
+        variables = project.secret_variables.get(key, project.variables)
+        is_used = key in mounted or _is_used_for_https(stack, key, node)
+        with _collect_if(problems, is_used=is_used):
+            try:
+                request = read_file_object(key, node, stack.name, variables, read)
+                stack.secrets.append(request)
+            except _MissingFileError as error:
+                request = read_file_object(key, node, stack.name, variables, lambda _: b"")
+                stack.missing_secrets.append(MissingSecret(request, error.problems[0], is_used))
+            name = str(request["Name"])
+            definitions[name] = node
+            if node.has("file"):
+                stack.secret_paths[name] = _shared_path(node.at("file"), variables, project)
+
+
+def _add_configs(
+    stack: Stack,
+    project: Project,
+    read: ReadFile,
+    problems: Problems,
+    definitions: dict[str, YamlNode],
+) -> None:
+    mounted = used_files(project.services.values(), "configs")
+    for key, node in project.configs.items():
+        if _add_if_external(stack, "config", key, node, is_used=key in mounted):
+            continue
+        variables = project.secret_variables.get(key, project.variables)
+        with _collect_if(problems, is_used=key in mounted):
+            request = read_file_object(key, node, stack.name, variables, read)
+            stack.configs.append(request)
+            definitions[str(request["Name"])] = node
+
+
+def _add_if_external(stack: Stack, kind: str, key: str, node: YamlNode, *, is_used: bool) -> bool:
+    """Return whether a secret or config is external, and require it if a service uses it."""
+    if is_external(node) and is_used:
+        stack.externals.append(ExternalObject(kind, external_name(node, key), node))
+    return is_external(node)
+
+
+def _collect_if(problems: Problems, *, is_used: bool) -> AbstractContextManager[None]:
+    """Ignore the errors of an unused object. It is created if possible, for other stacks to use."""
+    return problems.collect() if is_used else suppress(ComposeError)
+
+
+def _is_used_for_https(stack: Stack, key: str, secret: YamlNode) -> bool:
+    """Return whether a service names a secret as its certificate or its clients' CA."""
+    name = secret.at("name").value or file_name(stack.name, key)
+    service_labels = (cast("dict[str, str]", it.get("Labels", {})) for it in stack.services)
+    options = (f"{HTTPS_LABEL}.tls", f"{HTTPS_LABEL}.client-ca")
+    return any(it.get(option) == name for it in service_labels for option in options)
+
+
+def _shared_path(source: YamlNode, variables: Mapping[str, str], project: Project) -> str:
+    """Return a file's path without the parts that depend on the checkout or on the user."""
+    if source.text().startswith("~"):
+        return posixpath.normpath(source.text())
+    path = local_path(source, variables)
+    is_in_project = path.startswith(f"{project.directory}/")
+    if posixpath.isabs(source.text()) and not is_in_project:
+        return path
+    return posixpath.relpath(path, project.directory)
 
 
 def _pre_start_steps(
@@ -305,4 +388,5 @@ def _content(node: YamlNode, variables: Mapping[str, str], read: ReadFile) -> by
     try:
         return read(path)
     except OSError as error:
-        raise source.error(f"failed to read {path}: {error.strerror}") from None
+        kind = _MissingFileError if isinstance(error, FileNotFoundError) else ComposeError
+        raise kind([source.problem(f"failed to read {path}: {error.strerror}")]) from None

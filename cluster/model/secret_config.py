@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Annotated
 
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.ids import FileId, Meta
+from cluster.model.protocol_level import Since
 from cluster.model.templates import check
 
 SECRET_BYTES_MAX = 500 * 1024
@@ -20,6 +22,10 @@ This limit and the one for secrets match SwarmKit's manager/controlapi.
 """
 FILES_BYTES_MAX = 64 * 1024 * 1024
 """Limit on the total size of all secrets and configs, which every manager keeps in memory."""
+
+RETIRED_VALUES = Since(3, "retired values of secrets")
+RETIRED_VALUES_MAX = 1000
+"""Number of retired values that a secret remembers. The oldest are forgotten first."""
 
 TEMPLATE_FUNCTIONS = ("secret", "config", "env")
 """The functions available in a templated secret or config. Each takes a name as its argument."""
@@ -57,6 +63,11 @@ class SecretOrConfig:
     An update or rollback renames the superseded version. The field is empty for a current version.
     """
     meta: Meta = Meta()
+    retired: Annotated[tuple[bytes, ...], RETIRED_VALUES] = field(default=(), repr=False)
+    """The SHA-256 digests of the values that this secret succeeds, oldest first.
+
+    They are as confidential as the data. See `cluster.api.admission.retired_secrets`.
+    """
 
 
 def template_text(data: bytes) -> str:

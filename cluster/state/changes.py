@@ -13,8 +13,9 @@ A transaction is a sequence of changes that is applied atomically. All timestamp
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Annotated
 
 from cluster.model.cluster import Cluster
 from cluster.model.generic_resources import GenericResource
@@ -24,7 +25,7 @@ from cluster.model.local_image import ImageCopies, ImageTag
 from cluster.model.network import Network
 from cluster.model.node import Absence, Node, NodeDescription, NodeState
 from cluster.model.protocol_level import Since
-from cluster.model.secret_config import SecretOrConfig
+from cluster.model.secret_config import RETIRED_VALUES, SecretOrConfig
 from cluster.model.service import (
     Endpoint,
     JobRuns,
@@ -341,6 +342,8 @@ class RelabelFile:
     The value is stored in `SecretOrConfig.replaced`.
     """
     expect: int | None = None
+    retired: Annotated[tuple[bytes, ...], RETIRED_VALUES] = field(default=(), repr=False)
+    """If not empty, the new value of `SecretOrConfig.retired`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,6 +63,7 @@ def changed_files(
                 labels=change.labels,
                 replaced=change.replaced,
                 meta=meta,
+                retired=change.retired or file.retired,
             )
             return {**files, file.id: changed}
         case DeleteFile():
@@ -91,6 +92,11 @@ def check_references(spec: TaskSpec, files: Files) -> None:
 def references(spec: TaskSpec) -> set[FileId]:
     """Return the IDs of the secrets and configs that a task spec refers to."""
     return {reference.id for reference in (*spec.secrets, *spec.configs)}
+
+
+def versions_of(files: Files, kind: FileKind, name: str) -> list[SecretOrConfig]:
+    """Return the current version of a secret or config, if any, and its kept earlier versions."""
+    return [it for it in files.values() if it.kind is kind and name in (it.name, it.replaced)]
 
 
 def kept_by_releases(files: Files) -> set[str]:

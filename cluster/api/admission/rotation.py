@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
+from cluster.api.admission.retired_secrets import retired_by
 from cluster.api.docker_json.container_spec import with_file
 from cluster.control.slots import has_completed
 from cluster.model.errors import FailedPreconditionError
@@ -23,7 +24,7 @@ from cluster.model.label_names import STACK_LABEL
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec
 from cluster.state.changes import Change, DeleteFile, PutFile, PutService, RelabelFile
-from cluster.state.secrets_configs import kept_by_releases, references
+from cluster.state.secrets_configs import kept_by_releases, references, versions_of
 from cluster.state.snapshot import Snapshot
 
 
@@ -35,7 +36,7 @@ def next_revision(snapshot: Snapshot, kind: FileKind, name: str) -> int:
         kind: Whether the object is a secret or a config.
         name: Its name, without a revision suffix.
     """
-    return 1 + max((file.revision for file in _versions(snapshot, kind, name)), default=0)
+    return 1 + max((file.revision for file in versions_of(snapshot.files, kind, name)), default=0)
 
 
 def users(snapshot: Snapshot, file: SecretOrConfig, stack: str | None = None) -> list[Service]:
@@ -83,7 +84,7 @@ def update(
     kept.update(*(references(it.spec.task) for it in snapshot.services.values()))
     unused = [
         DeleteFile(file.id)
-        for file in _versions(snapshot, old.kind, old.name)
+        for file in versions_of(snapshot.files, old.kind, old.name)
         if file.replaced and file.id not in kept
     ]
     switched = _switch(users(snapshot, old, stack), old, new, now)
@@ -103,23 +104,22 @@ def rollback(
     Raises:
         FailedPreconditionError: If there is no previous version.
     """
-    kept = [it for it in _versions(snapshot, current.kind, current.name) if it.replaced]
+    kept = [it for it in versions_of(snapshot.files, current.kind, current.name) if it.replaced]
     if not kept:
         raise FailedPreconditionError(
             f"{current.kind} {current.name} has no previous version to roll back to"
         )
     last = max(kept, key=lambda file: file.meta.version)
-    restored = RelabelFile(last.id, current.name, last.labels, now, expect=last.meta.version)
+    restored = RelabelFile(
+        last.id,
+        current.name,
+        last.labels,
+        now,
+        expect=last.meta.version,
+        retired=retired_by(snapshot, last),
+    )
     switched = _switch(users(snapshot, current), current, last, now)
     return last, [_retire(current, now), restored, *switched]
-
-
-def _versions(snapshot: Snapshot, kind: FileKind, name: str) -> list[SecretOrConfig]:
-    return [
-        file
-        for file in snapshot.files.values()
-        if file.kind is kind and name in (file.name, file.replaced)
-    ]
 
 
 def _retire(file: SecretOrConfig, now: float) -> RelabelFile:

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from aiohttp import web
 
-from cluster.api.admission import rotation
+from cluster.api.admission import retired_secrets, rotation
 from cluster.api.admission.hostnames import check_new_secret
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.ignored_settings import ignored_file_warnings
@@ -129,8 +129,8 @@ async def replace_data(backend: ClusterStore, request: web.Request) -> web.Respo
     """Rotate the data of a secret or config, and return the IDs of the updated services.
 
     With the query parameter `stack`, the request also sets the labels and the templating, and the
-    services of that stack keep the old version. A dry run reports whether the content differs, and
-    the names of the services that would be updated.
+    services of that stack keep the old version. It is then refused for a secret's retired value.
+    A dry run reports whether the content differs, and which services would be updated.
     """
     sent = read_file_spec(_kind(request), await read_body_untrusted(request))
     return await commit(backend, lambda it: _decide_replacement(backend, request, sent, it))
@@ -150,6 +150,8 @@ def _decide_replacement(
     if query_flag(request, DRY_RUN):
         is_changed = (new.data, new.is_template) != (old.data, old.is_template)
         return [], json_response({"Changed": is_changed, "Names": [it.spec.name for it in users]})
+    if stack is not None:
+        retired_secrets.check_content(snapshot, new)
     check_new_secret(new, snapshot, backend.now())
     changes = rotation.update(snapshot, old, new, backend.now(), stack)
     return changes, _replaced(new, users)
@@ -193,7 +195,7 @@ def new_file(
     if spec.is_template:
         check_template(kind, spec.data)
     now = backend.now()
-    return SecretOrConfig(
+    file = SecretOrConfig(
         id=FileId(new_id(backend.rng)),
         kind=kind,
         name=spec.name,
@@ -203,6 +205,7 @@ def new_file(
         revision=rotation.next_revision(snapshot, kind, spec.name),
         meta=Meta(created_at=now, updated_at=now),
     )
+    return replace(file, retired=retired_secrets.retired_by(snapshot, file))
 
 
 def _find(snapshot: Snapshot, request: web.Request) -> SecretOrConfig:

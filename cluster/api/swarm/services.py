@@ -21,6 +21,7 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
+from cluster.api.admission import retired_secrets
 from cluster.api.admission.egress_checks import running_task_warnings
 from cluster.api.admission.service_changes import (
     consent_fields,
@@ -60,7 +61,7 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.problems import by_object
 from cluster.model.service import Service, ServiceSpec
 from cluster.model.stack.release import PEERS_HEADER
-from cluster.state.changes import DeleteService, PutService
+from cluster.state.changes import Change, DeleteService, PutService, RelabelFile
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.store.committer import Decision
@@ -198,9 +199,23 @@ async def _commit(
         # A volume may have been restored or used elsewhere since the nodes answered.
         unclaimed = unclaimed_volumes(granted.spec, latest)
         bindings = [it for it in found if it.binding.volume in unclaimed]
-        return [*bindings, replace(change, service=granted)], volume_warnings + login_warnings
+        secrets = _secret_changes(request, latest, granted, backend.now())
+        changes: list[Change] = [*bindings, *secrets, replace(change, service=granted)]
+        return changes, volume_warnings + login_warnings
 
     return await backend.transact(decide)
+
+
+def _secret_changes(
+    request: web.Request, snapshot: Snapshot, service: Service, now: float
+) -> list[RelabelFile]:
+    """Check the secrets of a service's new spec, and return the changes that retire others."""
+    if _deployed_with(request):
+        retired_secrets.check_versions(snapshot, service)
+    # A rollback undoes a whole update, which the next deployment may repeat with a fix.
+    if request.query.get("rollback") == "previous":
+        return []
+    return retired_secrets.retire_by_path(snapshot, service, now)
 
 
 def _dry_run_response(spec: ServiceSpec, snapshot: Snapshot, warnings: list[str]) -> web.Response:

@@ -18,7 +18,7 @@ from pathlib import PurePosixPath
 
 from aiohttp import web
 
-from cluster.api.admission import rotation
+from cluster.api.admission import retired_secrets, rotation
 from cluster.api.admission.hostnames import check_new_secret
 from cluster.api.admission.service_changes import (
     check_spec,
@@ -144,6 +144,7 @@ def _object_changes(
         )
     kind = FileKind(step.text("Kind"))
     new = new_file(backend, kind, read_file_spec(kind, body), snapshot)
+    retired_secrets.check_content(snapshot, new)
     check_new_secret(new, snapshot, now)
     if step.text("Action") == "create":
         check_file_name(new.name)
@@ -173,6 +174,7 @@ async def _try_service(
         change = create_change(backend, body.raw(), snapshot)
     elif action == "update":
         change = update_change(service, body.raw(), snapshot, backend.now(), images=backend.images)
+        retired_secrets.check_switch(service.spec, change.service.spec, snapshot, before)
     else:
         forecast.commit([DeleteService(service.id)] if action == "remove" else [])
         return service.id, {}

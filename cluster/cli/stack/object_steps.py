@@ -13,10 +13,10 @@ from cluster.cli.stack.stages import Step
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import Json
+from cluster.compose.fields import SOURCE_LABEL, Json
 from cluster.compose.plan import StackAction, StackChange, differences
 from cluster.compose.service import NODE_NETWORKS
-from cluster.compose.stack import ExternalObject, Stack
+from cluster.compose.stack import ExternalObject, MissingSecret, Stack
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import ATTACH_CONSTRAINT_LABEL
 from cluster.model.stack.trial import placeholder
@@ -48,9 +48,11 @@ class ObjectPlanner:
         for kind, requests in (("secret", self._stack.secrets), ("config", self._stack.configs)):
             for request in requests:
                 try:
-                    yield self._draft_file(kind, request)
+                    yield self._draft_file(kind, self._with_path(kind, request))
                 except ApiError as error:
                     self._report.reject(kind, str(request["Name"]), error.reason)
+        for secret in self._stack.missing_secrets:
+            yield from self._keep_secret(secret)
 
     def with_ids(self, spec: Json) -> Json:
         """Return a service spec with the IDs of those of its secrets and configs that exist."""
@@ -134,15 +136,69 @@ class ObjectPlanner:
         change = StackChange(StackAction.UPDATE, kind, name, others)
         return Step(change, partial(store, path, query), request)
 
+    def _with_path(self, kind: str, request: Json) -> Json:
+        """Return the request of a secret with the label that records the path of its file."""
+        path = self._stack.secret_paths.get(str(request["Name"])) if kind == "secret" else None
+        if path is None:
+            return request
+        return {**request, "Labels": {**JsonObject(request).fields("Labels"), SOURCE_LABEL: path}}
+
+    def _keep_secret(self, secret: MissingSecret) -> Iterator[Step]:
+        """Keep the value of a secret whose file is missing, if it was deployed from that path.
+
+        Another path is a request for other content, or a typo.
+        """
+        name = str(secret.request["Name"])
+        path = self._stack.secret_paths[name]
+        error = relative_location(secret.problem)
+        found = self._find("secret", name)
+        if found is None:
+            if secret.is_used:
+                self._report.errors.append(error)
+                yield Step(StackChange(StackAction.CREATE, "secret", name), body=placeholder(name))
+            return
+        obstacle = self._obstacle_to_keeping(found, secret.request, path)
+        if obstacle and secret.is_used:
+            self._report.errors.append(
+                f"{error}\n  Secret {name} cannot keep its value: {obstacle}"
+            )
+            return
+        self._report.notes.append(
+            f"secret {name} keeps its deployed value, because {path} is missing"
+        )
+        if not obstacle:
+            step = self._draft_labels("secret", found, self._with_path("secret", secret.request))
+            if step.change.action is not StackAction.UNCHANGED:  # the content was not compared
+                yield step
+
+    def _obstacle_to_keeping(self, found: JsonObject, request: Json, path: str) -> str:
+        """Return why a deployed secret cannot stand for the file at `path`, if it cannot."""
+        labels = found.fields("Spec.Labels")
+        if labels.get(STACK_LABEL) != self._stack.name:
+            return "it exists outside this stack, so add `external: true`"
+        if SOURCE_LABEL not in labels:
+            return "its path is not recorded, so deploy once with the file"
+        if labels[SOURCE_LABEL] != path:
+            return f"it was deployed from {labels[SOURCE_LABEL]}"
+        if found.text("Spec.Templating.Name") != JsonObject(request).text("Templating.Name"):
+            return "a change of template_driver needs the file"
+        return ""
+
     def _draft_labels(self, kind: str, found: JsonObject, request: Json) -> Step:
         name = str(request["Name"])
-        changed = differences({"Labels": found.get("Spec.Labels")}, {"Labels": request["Labels"]})
-        if not changed:
+        old = found.fields("Spec.Labels")
+        new = JsonObject(request).fields("Labels")
+        if old == new:
             return Step(StackChange(StackAction.UNCHANGED, kind, name))
         path = f"/{kind}s/{segment(found.text('ID'))}/update"
         query = {"version": str(found.number("Version.Index"))}
         update = partial(self._daemon.post, path, query, request)
-        return Step(StackChange(StackAction.UPDATE, kind, name, changed), update)
+        # The path is our own record, which the user did not ask to change.
+        old.pop(SOURCE_LABEL, None)
+        new.pop(SOURCE_LABEL, None)
+        changed = differences({"Labels": old}, {"Labels": new})
+        action = StackAction.UPDATE if changed else StackAction.UNCHANGED
+        return Step(StackChange(action, kind, name, changed), update)
 
     def _find(self, kind: str, name: str) -> JsonObject | None:
         """Fetch an object, and remember the ID of a secret or config."""

@@ -20,6 +20,7 @@ class Report:
     Attributes:
         errors: The reasons why the stack cannot be deployed.
         warnings: The warnings to print before the first change.
+        notes: Other messages to print with them.
     """
 
     def __init__(self, stack: Stack, *, is_detached: bool) -> None:
@@ -27,6 +28,7 @@ class Report:
         self._is_detached = is_detached
         self.errors: list[str] = []
         self.warnings: list[_Warning] = []
+        self.notes: list[str] = []
         self._predicted: list[_Warning] = []
         """The warnings that only a dry run prints. A deployment gets its own from its requests."""
         self._printed: set[_Warning] = set()
@@ -60,7 +62,9 @@ class Report:
             raise CliError("\n".join([*dict.fromkeys(self.errors), "Nothing was changed."]))
 
     def print_warnings(self, *, is_dry_run: bool) -> None:
-        """Print the recorded warnings."""
+        """Print the recorded notes and warnings."""
+        for note in self.notes:
+            echo(f"note: {note}", err=True)
         predicted = self._predicted if is_dry_run else []
         for service, text in predicted + self.warnings:
             self.print_warning(service, text)

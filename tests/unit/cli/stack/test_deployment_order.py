@@ -15,6 +15,7 @@ import pytest
 from cluster.cli.stack import lock
 from cluster.cli.stack.history import History
 from cluster.client.api import Client
+from cluster.client.json_object import JsonObject
 from tests.unit.cli.conftest import Shell
 
 OVERTAKEN = "started after this one"
@@ -116,7 +117,9 @@ async def test_later_deployment_follows_an_earlier_one_that_ends_after_its_start
     earlier_start = await asyncio.to_thread(lock.read_start, daemon)
     await shell.run("config", "create", "any-change", "-", stdin="x")
     async with Pause(shell, monkeypatch).during(deploy("3"), code=0):
-        monkeypatch.setattr("cluster.cli.commands.stack.read_start", lambda _: earlier_start)
+        monkeypatch.setattr(
+            "cluster.cli.commands.stack.read_start", Mock(return_value=earlier_start)
+        )
         await shell.run(*deploy("2").split())
     assert deployed(shell) == "3"
 
@@ -151,9 +154,11 @@ async def test_deployment_works_through_a_manager_that_reports_no_index(
 ) -> None:
     # COMPAT(0.5): its managers answer as for any unknown route.
     find = Client.find
-    monkeypatch.setattr(
-        Client, "find", lambda self, path: find(self, path.replace("raft-index", "unknown"))
-    )
+
+    def find_on_old_manager(daemon: Client, path: str) -> JsonObject | None:
+        return find(daemon, path.replace("raft-index", "unknown"))
+
+    monkeypatch.setattr(Client, "find", find_on_old_manager)
     for version in "12":
         await shell.run(*deploy(version).split())
     assert deployed(shell) == "2"
