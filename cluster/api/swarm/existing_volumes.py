@@ -13,11 +13,16 @@ from urllib.parse import quote
 
 import msgspec
 
+from cluster.api.admission.volume_settings import (
+    ListedVolume,
+    Listings,
+    check_settings,
+    volumes_to_compare,
+)
 from cluster.api.backend.remote_nodes import RemoteNodes
 from cluster.api.http.node_client import NodeApi
 from cluster.control.constraints import meets
 from cluster.model.errors import ClusterError
-from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Node, NodeState, node_name
 from cluster.model.service import ServiceSpec
 from cluster.model.templates import is_template
@@ -28,17 +33,10 @@ from cluster.state.snapshot import Snapshot
 EXISTING = "(existing)"
 """The service of such a binding. It counts as a removed one, whose successors follow its volume."""
 LISTING_TIMEOUT_S = 5.0
-_Options = dict[str, dict[str, str]]
-"""Driver options, by volume name."""
-
-
-class _Named(msgspec.Struct, rename="pascal"):
-    name: str
-    options: dict[str, str] | None = None
 
 
 class _Listing(msgspec.Struct, rename="pascal"):
-    volumes: list[_Named]
+    volumes: list[ListedVolume]
 
 
 async def find_existing_volumes(
@@ -48,22 +46,15 @@ async def find_existing_volumes(
     new = unclaimed_volumes(spec, snapshot)
     if len(snapshot.nodes) == 1:
         new.clear()
-    wanted = _wanted_options(spec, snapshot)
-    names = sorted(it for it in {*new, *wanted} if "/" not in it and not is_template(it))
+    compared = volumes_to_compare(spec, snapshot)
+    names = sorted(it for it in {*new, *compared} if "/" not in it and not is_template(it))
     if not names:
         return [], []
     nodes = list(snapshot.nodes.values())
     answers = await asyncio.gather(*(_volumes_of(backend, it) for it in nodes))
     listings = {node.id: it for node, it in zip(nodes, answers, strict=True) if it is not None}
     bindings, warnings = _bind(new, spec, snapshot, listings)
-    warnings += (
-        f"the volume {name} already exists with other driver options on "
-        f"{node_name(snapshot.nodes[node])}, and keeps them. To apply the new options, give the "
-        "volume another name. No data is copied"
-        for name, options in wanted.items()
-        for node, listed in listings.items()
-        if listed.get(name, options) != options
-    )
+    warnings += check_settings(spec, snapshot, listings)
     if silent := sorted(node_name(it) for it in nodes if it.id not in listings):
         warnings += (
             f"failed to look for the volume {name} on {', '.join(silent)}: no response. A copy "
@@ -83,7 +74,7 @@ def unclaimed_volumes(spec: ServiceSpec, snapshot: Snapshot) -> set[str]:
 
 
 def _bind(
-    new: set[str], spec: ServiceSpec, snapshot: Snapshot, listings: dict[NodeId, _Options]
+    new: set[str], spec: ServiceSpec, snapshot: Snapshot, listings: Listings
 ) -> tuple[list[PutVolumeBinding], list[str]]:
     """Return a binding for each `new` volume that one eligible node has, and the warnings."""
     nodes = [it for it in snapshot.nodes.values() if it.state is NodeState.READY]
@@ -114,27 +105,14 @@ def _bind(
     return bindings, warnings
 
 
-def _wanted_options(spec: ServiceSpec, snapshot: Snapshot) -> _Options:
-    """Return the driver options that existing volumes must have to match `spec`.
-
-    A mount without options accepts any volume, unless this update removes them.
-    """
-    versions = [spec, *(it.spec for it in snapshot.services.values() if it.spec.name == spec.name)]
-    names = {it.source for one in versions for it in one.task.mounts if it.driver_options}
-    wanted = {it.source: dict(it.driver_options) for it in spec.task.mounts if it.source in names}
-    return {
-        name: it for name, it in wanted.items() if name and not any(map(is_template, it.values()))
-    }
-
-
-async def _volumes_of(backend: RemoteNodes, node: Node) -> _Options | None:
+async def _volumes_of(backend: RemoteNodes, node: Node) -> dict[str, ListedVolume] | None:
     """Return a node's volumes, or None if it is silent, which must not block deployments."""
     if node.state is not NodeState.READY:
         return None
     try:
         async with asyncio.timeout(LISTING_TIMEOUT_S):
             listing = await NodeApi(backend, node).get("/volumes", _Listing)
-            return {it.name: it.options or {} for it in listing.volumes}
+            return {it.name: it for it in listing.volumes}
     except* (ClusterError, OSError):
         pass
     return None

@@ -112,7 +112,7 @@ volumes:
     assert BOUND in await shell.run(*deploy)
 
 
-async def test_options_that_a_volume_lacks_get_a_warning(shell: Shell, target: VolumeStore) -> None:
+async def test_options_that_a_volume_lacks_are_rejected(shell: Shell, target: VolumeStore) -> None:
     options = {"type": "tmpfs", "device": "tmpfs", "o": "size=1m"}
     mount = ",".join([MOUNT, *(f"volume-opt={key}={value}" for key, value in options.items())])
     update, warning = ("service", "update", "-d", "db", "--mount-add"), "other driver options on w1"
@@ -120,8 +120,30 @@ async def test_options_that_a_volume_lacks_get_a_warning(shell: Shell, target: V
     assert warning not in await shell.run(*update, mount)
     assert warning in await shell.run(*update, MOUNT)
     changed = mount.replace("1m", "2m")
-    assert warning in await shell.run(*update, changed)
+    assert warning in await shell.run(*update, changed, code=1)
     assert warning not in await shell.run(*update, changed.replace("filled", "renamed"))
+
+
+async def test_other_options_block_neither_a_deployed_service_nor_other_nodes(
+    shell: Shell, target: VolumeStore
+) -> None:
+    mount = f"--mount={MOUNT},volume-opt=type=tmpfs,volume-opt=device=tmpfs"
+    create = ("service", "create", "-d", "--name=app", mount)
+    await target.create("filled", {}, {})
+    await shell.run(*create, "host", "serve", code=1)
+    await shell.run(*create, "--constraint=node.role==manager", "host", "serve")
+    output = await shell.run("service", "update", "-d", "--constraint-rm=node.role==manager", "app")
+    assert "other driver options on w1" in output
+
+
+async def test_new_label_of_a_mounted_volume_is_rejected(shell: Shell, target: VolumeStore) -> None:
+    await target.create("filled", {}, {})
+    update = ("service", "update", "-d", "db", "--mount-add")
+    labeled = f"{MOUNT},volume-label=backup=daily"
+    assert "without the label backup=daily" in await shell.run(*update, labeled)
+    error = await shell.run(*update, labeled.replace("daily", "hourly"), code=1)
+    assert "without the label backup=hourly" in error
+    await shell.run(*update, MOUNT)
 
 
 async def test_restored_cluster_names_a_copy_that_may_be_newer(
