@@ -431,7 +431,8 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         (
             "If they need those addresses, remove the network's services, and run `hivewire "
             "network rm {network}` and `hivewire network create --subnet SUBNET {network}` with "
-            "its other options. For a stack, set the subnet in ipam.config instead"
+            "its other options. For a stack, set the subnet in ipam.config instead, and give the "
+            "network another `name`"
         ),
     ),
     "gateway-overlap": (

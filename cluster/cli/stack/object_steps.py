@@ -7,6 +7,7 @@ from copy import deepcopy
 from functools import partial
 from typing import cast
 
+from cluster.cli.stack.network_settings import network_differences
 from cluster.cli.stack.prediction import volume_exists
 from cluster.cli.stack.report import Report, relative_location
 from cluster.cli.stack.stages import Step
@@ -18,14 +19,9 @@ from cluster.compose.plan import StackAction, StackChange, differences
 from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import ExternalObject, MissingSecret, Stack
 from cluster.model.label_names import STACK_LABEL
-from cluster.model.labels import ATTACH_CONSTRAINT_LABEL
 from cluster.model.stack.trial import placeholder
 
 _FILE_KINDS = ("secret", "config")
-_VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
-"""Network option that the cluster sets itself, and that comparisons therefore ignore."""
-_ENCRYPTED_OPTION = "encrypted"
-"""Network option that the cluster sets itself if it encrypts all networks."""
 
 
 class ObjectPlanner:
@@ -94,18 +90,10 @@ class ObjectPlanner:
             return Step(StackChange(StackAction.CREATE, "network", name), create, request)
         if found.fields("Labels").get(STACK_LABEL) != self._stack.name:
             self._report.reject("network", name, "exists outside this stack: add `external: true`")
-        elif changed := self._network_differences(found, JsonObject(request)):
-            reason = f"a network cannot be changed ({'; '.join(changed)}): use another name"
+        elif changed := network_differences(self._daemon, found, JsonObject(request)):
+            reason = f"a network cannot be changed ({'; '.join(changed)}): give it another `name`"
             self._report.reject("network", name, reason)
         return Step(StackChange(StackAction.UNCHANGED, "network", name))
-
-    def _network_differences(self, found: JsonObject, request: JsonObject) -> tuple[str, ...]:
-        options = found.fields("Options")
-        options.pop(_VNI_OPTION, None)
-        is_requested = _ENCRYPTED_OPTION in request.fields("Options")
-        if not is_requested and self._daemon.get("/swarm").flag("EncryptNetworks"):
-            options.pop(_ENCRYPTED_OPTION, None)
-        return differences({**_settings(found), "Options": options}, _settings(request))
 
     def _draft_file(self, kind: str, request: Json) -> Step:
         """Return the step of a secret or config.
@@ -206,13 +194,6 @@ class ObjectPlanner:
         if found is not None and kind in _FILE_KINDS:
             self._ids[kind, name] = found.text("ID")
         return found
-
-
-def _settings(network: JsonObject) -> Json:
-    """Return the settings in which an existing network must match the Compose file."""
-    settings = {key: network.get(key) for key in ("Driver", "Internal", "Attachable", "Options")}
-    settings[ATTACH_CONSTRAINT_LABEL] = network.fields("Labels").get(ATTACH_CONSTRAINT_LABEL)
-    return settings
 
 
 def _references(spec: Json) -> Iterator[tuple[str, str, Json]]:
