@@ -30,6 +30,8 @@ class StackAction(StrEnum):
     UPDATE = "update"
     UNCHANGED = "unchanged"
     REMOVE = "remove"
+    UNKNOWN = "unknown"
+    """Only in a dry run: the result depends on an image that was not built."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +121,7 @@ def render(changes: list[StackChange]) -> list[str]:
         StackAction.UPDATE: "~",
         StackAction.UNCHANGED: " ",
         StackAction.REMOVE: "-",
+        StackAction.UNKNOWN: "?",
     }
     lines: list[str] = []
     for change in changes:

@@ -58,7 +58,8 @@ def test_build_options_take_effect_and_redeploy_changes_nothing(site: Site, tmp_
 
     for option in ("", "--no-build", "--dry-run", "--resolve-image never"):
         output = site.run(f"{DEPLOY} --detach {option} a", cwd=tmp_path)
-        assert "unchanged service a_app" in output
+        action = "unknown  " if option == "--dry-run" else "unchanged"
+        assert f"{action} service a_app" in output
         assert ": Uploaded" not in output
     assert len(manager.tasks("a_app")) == 1
 

@@ -177,7 +177,9 @@ def deploy(
     before = History(daemon, desired.name)
     recorder.check_history(before)
     if dry_run:
-        echo("\n".join([*(builds.lines() if builds else ()), *deployment.lines()]))
+        echo(
+            "\n".join([*(builds.lines() if builds else ()), *deployment.lines(is_built=not builds)])
+        )
         deployment.report.print_warnings(is_dry_run=True)
         return
     if builds:  # plan again, with the new digests and the cluster's current state

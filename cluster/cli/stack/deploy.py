@@ -31,6 +31,7 @@ from cluster.cli.stack.images import ImageResolver
 from cluster.cli.stack.object_steps import ObjectPlanner
 from cluster.cli.stack.prediction import obstacles, run_trial
 from cluster.cli.stack.progress import StackMonitor
+from cluster.cli.stack.releases import image_of
 from cluster.cli.stack.report import Report
 from cluster.cli.stack.service_steps import ServicePlanner
 from cluster.cli.stack.shared_volumes import with_shared_volumes
@@ -110,9 +111,18 @@ class Deployment:
     applied: list[StackChange] = field(default_factory=list[StackChange])
     """The changes that `perform` has made so far, without those of `pre_start` jobs."""
 
-    def lines(self) -> list[str]:
-        """Describe the planned changes for the terminal."""
-        return render([step.change for step in self.steps])
+    def lines(self, *, is_built: bool = True) -> list[str]:
+        """Describe the planned changes. Unless `is_built`, a build may change more services."""
+        unbuilt = set[str]() if is_built else {it.image for it in self.stack.builds}
+        unchecked = [
+            StackChange(StackAction.UNCHANGED, "service", spec.text("Name"))
+            for spec in map(JsonObject, self.stack.services)
+            if image_of(spec) in unbuilt
+        ]
+        changes = (step.change for step in self.steps)
+        return render(
+            [replace(it, action=StackAction.UNKNOWN) if it in unchecked else it for it in changes]
+        )
 
     def has_changes(self) -> bool:
         """Return whether any step creates, updates or removes an object."""
