@@ -128,8 +128,11 @@ def update_change(
     if body is not None:  # a rollback to a stricter spec must remain possible
         tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS)
         check_running_tasks(service.spec, spec, tasks.values())
-    # Promoting a canary changes only the update settings, and must not lose the rollback target.
-    keeps_target = body is not None and differs_only_in_update_settings(service.spec, spec)
+    # Neither promoting a canary nor renewing a login may lose the rollback target.
+    keeps_target = body is not None and (
+        differs_only_in_update_settings(service.spec, spec)
+        or _differs_only_in_login(service.spec, spec)
+    )
     has_rollout = body is None and not spec.mode.is_job  # nothing would complete a job's status
     changed = replace(
         service,
@@ -186,6 +189,12 @@ def spec_warnings(
 def _current_spec(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec | None:
     """Return the spec that `spec` replaces, or None if the service is new."""
     return next((it.spec for it in snapshot.services.values() if it.spec.name == spec.name), None)
+
+
+def _differs_only_in_login(old: ServiceSpec, new: ServiceSpec) -> bool:
+    # The equality of specs ignores their credentials.
+    is_same = replace(new, docker=old.docker) == old
+    return is_same and new.task.registry_auth != old.task.registry_auth
 
 
 def _previous(service: Service) -> ServiceSpec:

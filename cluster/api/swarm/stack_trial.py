@@ -71,11 +71,13 @@ async def run_trial(backend: StoreLocalAndRemote, request: web.Request) -> web.R
 
     The body has the name of the `Stack`, and its `Steps` in order. Each has an `Action` (`create`,
     `update`, `remove` or `unchanged`), a `Kind`, a `Name`, and the body of its request as `Spec`.
+    A service's step may have the `RegistryAuth` that its request would carry.
 
     The response has one result per step, with an `Error` if the step would be rejected. For an
     accepted service, it has the fields of a dry run: the `Spec` that would be stored, `Warnings`,
     `StopsParent` and `LoosensAccess`. It also has the `Nodes` that its tasks may get, the
-    `BindSources` that they need, and why a task would be `Unplaced`, with its `Reason`.
+    `BindSources` that they need, and why a task would be `Unplaced`, with its `Reason`. It
+    `HasOtherLogin` if its stored credentials are not those of the step.
     """
     body = Fields(await read_body_untrusted(request.clone(client_max_size=TRIAL_BYTES_MAX)))
     before = await fresh_snapshot(backend)
@@ -181,6 +183,7 @@ async def _try_service(
     spec = change.service.spec
     view = spec_view(spec)
     result: Json = {"Spec": view, **consent_fields(spec, snapshot)}
+    result["HasOtherLogin"] = step.text("RegistryAuth") not in ("", spec.task.registry_auth)
     if service is not None and view == spec_view(service.spec):
         return service.id, result  # the client will send no update
     check_spec(spec, change.service.id, _without_updates(snapshot, before), backend.now())

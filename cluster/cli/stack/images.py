@@ -27,6 +27,7 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.label_names import STACK_LABEL
 
 DOCKER_HUB = "docker.io"
+LOGIN_HEADER = "X-Registry-Auth"
 _HUB_LOGIN = "https://index.docker.io/v1/"
 """Key under which Docker's config.json stores the credentials for Docker Hub."""
 
@@ -240,9 +241,7 @@ def login_header(image: str) -> dict[str, str]:
             if encoded:
                 user, _, password = base64.b64decode(encoded).decode().partition(":")
                 login = {"username": user, "password": password, "serveraddress": name}
-                return {
-                    "X-Registry-Auth": base64.urlsafe_b64encode(json.dumps(login).encode()).decode()
-                }
+                return {LOGIN_HEADER: base64.urlsafe_b64encode(json.dumps(login).encode()).decode()}
     return {}
 
 

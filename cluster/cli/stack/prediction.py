@@ -38,7 +38,7 @@ def _requests(step: Step) -> Iterator[Json]:
         yield {**subject, "Action": StackAction.REMOVE}
     if step.body:
         action = StackAction.CREATE if step.is_recreated else step.change.action
-        yield {**subject, "Action": action, "Spec": step.body}
+        yield {**subject, "Action": action, "Spec": step.body, "RegistryAuth": step.login}
 
 
 def obstacles(

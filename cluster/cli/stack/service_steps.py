@@ -12,7 +12,7 @@ from functools import partial
 
 from cluster.cli.stack.completions import Completions
 from cluster.cli.stack.derived_jobs import parent_of
-from cluster.cli.stack.images import ImageResolver, LookupFailure
+from cluster.cli.stack.images import LOGIN_HEADER, ImageResolver, LookupFailure
 from cluster.cli.stack.object_steps import ObjectPlanner
 from cluster.cli.stack.report import Report
 from cluster.cli.stack.service_writes import (
@@ -46,6 +46,10 @@ _KEEP_IMAGES = "To deploy with the images that run now, pass `--resolve-image ch
 _SKIP_LOOKUPS = (
     "To deploy without lookups, pass `--resolve-image never`. Unchanged tags then keep their "
     "images, and each node pulls the new tags itself."
+)
+_KEEPS_LOGIN = (
+    "it keeps its old registry login, because its last update has not completed. To store the new "
+    "one and resume the update, run `hivewire service update --with-registry-auth {}`"
 )
 _RENAMED = (
     "service {} is no longer in the file, but still writes to the volume {}, and two servers "
@@ -124,9 +128,12 @@ class ServicePlanner:
             lines.append("runs again, although it has completed")
         elif name not in self.restarted and (warning := self._completions.outage(name)):
             self._report.warnings.append((name, warning))
-        if not lines:
-            return Step(StackChange(StackAction.UNCHANGED, "service", name))
-        return replace(draft, change=replace(draft.change, differences=tuple(lines)))
+        if lines:
+            return replace(draft, change=replace(draft.change, differences=tuple(lines)))
+        unchanged = StackChange(StackAction.UNCHANGED, "service", name)
+        if result.flag("HasOtherLogin"):
+            return Step(unchanged, partial(self._store_login, name, draft.login))
+        return Step(unchanged)
 
     def _draft(self, name: str, images: ImageResolver) -> Step:
         spec, headers = images.pinned(self._specs[name].fields(), self._image_source(name))
@@ -147,13 +154,29 @@ class ServicePlanner:
             lines = (_REPEATED,) if is_repeated else ()
             change = StackChange(StackAction.UPDATE, "service", name, lines)
         write = partial(self._write, name, spec, {**headers, PEERS_HEADER: " ".join(self._specs)})
-        return Step(change, write, self._objects.with_ids(spec), is_recreated=is_recreated)
+        body = self._objects.with_ids(spec)
+        login = headers.get(LOGIN_HEADER, "")
+        return Step(change, write, body, is_recreated=is_recreated, login=login)
 
     def _write(self, name: str, spec: Json, headers: Mapping[str, str]) -> None:
         spec = self._objects.with_ids(spec)  # its secrets and configs exist by now
         existing = self._existing.get(name)
         is_awaited = name in self._awaited
         for text in write_service(self._daemon, spec, headers, existing, is_awaited=is_awaited):
+            self._report.print_warning(name, text)
+
+    def _store_login(self, name: str, login: str) -> None:
+        """Give an unchanged service the user's registry login, which replaces no task."""
+        path = f"/services/{segment(name)}"
+        service = self._daemon.get(path)
+        # Any update resets this status, which would resume a paused update or promote a canary.
+        if service.text("UpdateStatus.State") not in ("", "completed"):
+            self._report.print_warning(name, _KEEPS_LOGIN.format(name))
+            return
+        query = {"version": str(service.number("Version.Index"))}
+        headers = {LOGIN_HEADER: login, PEERS_HEADER: " ".join(self._specs)}
+        response = self._daemon.post(f"{path}/update", query, service.get("Spec"), headers)
+        for text in response.texts("Warnings"):
             self._report.print_warning(name, text)
 
     def _image_source(self, name: str) -> JsonObject | None:

@@ -44,6 +44,8 @@ class Step:
     """Whether the step removes a service and creates it again."""
     removed: Json = field(default_factory=Json)
     """The spec of the service that the step removes, if any."""
+    login: str = field(default="", repr=False)
+    """The `X-Registry-Auth` header of a service's request, if any."""
 
 
 def with_pre_start_jobs(stack: Stack) -> Stack:

@@ -13,12 +13,12 @@ import pytest
 
 from cluster.client.api import Client
 from cluster.client.errors import ApiError
-from cluster.images.registry import Registry
+from cluster.images.registry import Registry, read_auth_untrusted
 from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
 from cluster.model.errors import UnavailableError
 from cluster.model.local_image import ImageTag
-from cluster.model.service import Platform, Service
-from cluster.state.changes import SetImageTag
+from cluster.model.service import Platform, Service, UpdateState, UpdateStatus
+from cluster.state.changes import PutService, SetImageTag
 from cluster.state.snapshot import Snapshot
 from deploy.demo.registry.images import image_of
 from tests.unit.cli.conftest import Shell
@@ -126,6 +126,45 @@ async def test_omitted_login_fails_the_deployment(shop: Shop) -> None:
     assert "--with-registry-auth" in await shop.refusal()
     await shop.deploy("--with-registry-auth")
     assert shop.image() != running
+
+
+async def test_new_login_reaches_an_unchanged_service(shop: Shop) -> None:
+    def password() -> str:
+        return read_auth_untrusted(shop.service().spec.task.registry_auth).password
+
+    await shop.deploy()
+    shop.version = "2"
+    await shop.deploy()
+    before = shop.service()
+    for new in ("first", "second"):
+        log_in(new)
+        assert "unchanged service" in await shop.deploy("--with-registry-auth")
+        assert password() == new
+    after = shop.service()
+    assert (after.spec.task, after.previous_spec) == (before.spec.task, before.previous_spec)
+
+    paused = replace(after, update_status=UpdateStatus(UpdateState.PAUSED, 0.0, "paused"))
+    await shop.shell.backend.commit([PutService(paused, expect=after.meta.version)])
+    log_in("third")
+    output = await shop.deploy("--with-registry-auth")
+    assert shop.service().update_status == paused.update_status
+    (command,) = re.findall("`hivewire (service update .*)`", output)
+    await shop.shell.run(*command.split(), "--detach")
+    assert password() == "third"
+
+
+async def test_dry_run_does_not_call_a_service_unchanged_without_building_its_image(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "buildah").touch(0o755)
+    (tmp_path / "Dockerfile").touch()
+    monkeypatch.setenv("PATH", str(tmp_path))
+    await upload(shop.shell)
+    shop.services["app"] = {"image": "own:1", "build": "."}
+    await shop.deploy("--no-build")
+    lines = (await shop.deploy("--dry-run")).splitlines()
+    assert "? unknown   service shop_app" in lines
+    assert "  unchanged service shop_web" in lines
 
 
 @pytest.mark.parametrize("options", ["", "--resolve-image changed"])
