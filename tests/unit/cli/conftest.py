@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from click.testing import CliRunner
 
 from cluster.api.server import serve
 from cluster.cli.main import main
+from cluster.state.snapshot import Snapshot
 from tests.fakes.backend import MemoryBackend
 
 
@@ -28,6 +30,11 @@ class Shell:
         )
         assert result.exit_code == code, result.output
         return result.output
+
+    def assert_unchanged(self, before: Snapshot) -> None:
+        """Assert that the state is as it was, except for the counters that a lock advances."""
+        after = self.backend.snapshot()
+        assert replace(after, index=before.index, specs_version=before.specs_version) == before
 
 
 @pytest.fixture(autouse=True)

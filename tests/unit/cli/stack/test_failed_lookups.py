@@ -65,7 +65,7 @@ class Shop:
         before = self.shell.backend.snapshot()
         predicted = await self.deploy(f"{options} --dry-run", code=1)
         assert await self.deploy(options, code=1) == predicted
-        assert replace(self.shell.backend.snapshot(), index=before.index) == before
+        self.shell.assert_unchanged(before)
         assert "unchanged" not in predicted
         return predicted
 

@@ -49,7 +49,7 @@ async def rejection(shell: Shell) -> str:
     assert shell.backend.snapshot() is before
     real = await shell.run("stack", "deploy", code=1)
     assert ID.sub("", real) == ID.sub("", predicted)
-    assert replace(shell.backend.snapshot(), index=before.index) == before  # the lock is gone
+    shell.assert_unchanged(before)  # the lock is gone
     return predicted
 
 

@@ -57,7 +57,7 @@ class Shop:
         before = self.shell.backend.snapshot()
         predicted = await self.deploy("--dry-run", 1, name=name, **definition)
         assert await self.deploy("", 1, name=name, **definition) == predicted
-        assert replace(self.shell.backend.snapshot(), index=before.index) == before
+        self.shell.assert_unchanged(before)
         return predicted
 
     async def rotate(self, value: str, name: str = "shop_key") -> None:
