@@ -138,7 +138,8 @@ class TaskMounts:
             if mount.kind is MountKind.VOLUME and not mount.is_read_only:
                 await self._store.abandon_fill(volumes[mount.target])
         for path in map(normpath, image.volumes):
-            if outer := enclosing_volume(path, mounts):
+            outer = enclosing_volume(path, mounts)
+            if outer and not outer.is_read_only:
                 names = Path(path).relative_to(normpath(outer.target)).parts
                 directory = str(volumes[outer.target].path)
                 await self._store.storage.call(directory, make_directories, directory, names)

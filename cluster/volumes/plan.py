@@ -92,7 +92,7 @@ def with_volumes_of(
 ) -> tuple[Mount, ...]:
     """Return `mounts`, plus an anonymous volume for each path in `image` that has no mount yet.
 
-    A path below a writable named volume gets none, so that its data is stored in that volume. The
+    A path below a named volume gets none, so that the task sees that volume's files there. The
     exception is a path in `held`, at which the task already has a volume from release 0.4.0.
     """
     taken = {normpath(mount.target) for mount in mounts}

@@ -23,9 +23,9 @@ def is_random_name(volume: str) -> bool:
 
 
 def enclosing_volume(path: str, mounts: Iterable[Mount]) -> Mount | None:
-    """Return the innermost mount above a normalized path, if that is a writable named volume."""
+    """Return the innermost mount above a normalized path, if that is a named volume."""
     above = (it for it in mounts if path.startswith(f"{normpath(it.target)}/"))
     mount = max(above, key=lambda it: len(normpath(it.target)), default=None)
-    if mount and mount.kind is MountKind.VOLUME and mount.source and not mount.is_read_only:
+    if mount and mount.kind is MountKind.VOLUME and mount.source:
         return mount
     return None

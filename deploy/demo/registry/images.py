@@ -154,6 +154,7 @@ _FEATURES: dict[str, Callable[[], PackedImage]] = {
         {"Volumes": {"/data": {}}},
         [directory("data", 0o750, 1000, 1000), Entry("data/seed", b"seed", uid=1000, gid=1000)],
     ),
+    "nested-volume": _of({"Volumes": {"/db/data": {}}}),
     # Healthy once /tmp/well exists. Uses Docker's manifest format, as older images do.
     "health": _of(
         {

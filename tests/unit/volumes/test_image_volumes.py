@@ -26,11 +26,11 @@ PARENT = Mount(MountKind.VOLUME, "/db/", "data", is_not_copied=True)
     [
         ([PARENT], 0),
         ([Mount(MountKind.VOLUME, "/d", "data")], 1),
-        ([Mount(MountKind.VOLUME, "/db", "data", is_read_only=True)], 1),
+        ([Mount(MountKind.VOLUME, "/db", "data", is_read_only=True)], 0),
         ([PARENT, Mount(MountKind.TMPFS, "/db/a")], 1),
     ],
 )
-def test_path_in_a_writable_named_volume_gets_no_volume(mounts: list[Mount], added: int) -> None:
+def test_path_in_a_named_volume_gets_no_volume(mounts: list[Mount], added: int) -> None:
     assert len(with_volumes_of(["/db/a/b"], mounts)) == len(mounts) + added
 
 
