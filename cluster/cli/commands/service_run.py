@@ -62,6 +62,7 @@ def run(
     receives none of its traffic. It is removed afterward. Options must come before SERVICE. Exits
     with the command's exit code.
     """
+    from cluster.cli.commands.tasks.job_storage import with_same_files  # noqa: PLC0415
     from cluster.cli.stack.derived_jobs import derived_job  # noqa: PLC0415
 
     command = command[1:] if command[:1] == ("--",) else command
@@ -88,6 +89,7 @@ def run(
             "Use `--volumes read-only`, `--volumes exclusive` to stop the service meanwhile, or "
             "`hivewire exec`"
         )
+    spec = with_same_files(daemon, parent.text("Name"), spec, is_required=bool(volumes))
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     try:
