@@ -40,7 +40,7 @@ from cluster.control.slots import (
     stop,
 )
 from cluster.control.stateful import takes_bound_tasks
-from cluster.control.volumes.hidden_data import find_hidden_data, summary
+from cluster.control.volumes.hidden_data import find_hidden_data, is_not_used_yet, summary
 from cluster.model.access import loosened
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks
@@ -199,8 +199,9 @@ def _rollback_problem(snapshot: Snapshot, service: Service) -> str | None:
         return message
     if subjects := loosened(service.spec, previous):
         return f"{message}: {subjects[0]} would allow connections that are now denied"
-    if hidden := find_hidden_data(replace(service, spec=previous), snapshot):
-        return f"{message}: {summary(hidden[0])}"
+    for hidden in find_hidden_data(replace(service, spec=previous), snapshot):
+        if not is_not_used_yet(hidden.binding, service, snapshot):
+            return f"{message}: {summary(hidden)}"
     return None
 
 

@@ -17,6 +17,7 @@ from cluster.control.volumes.hidden_data import (
     find_hidden_data,
     find_other_views,
     has_only_one_heir,
+    is_not_used_yet,
     own_bindings,
     replica_mounts,
     summary,
@@ -124,7 +125,7 @@ def _last_remedy(found: list[HiddenData], service: Service, snapshot: Snapshot) 
     for volume in sorted({it.successor for it in found}):
         if bindings_of(snapshot, volume):
             yield f"{volume} already has data of its own, which is not merged with this."
-    commands = [*_stop_commands(service, snapshot), *(_release(it.binding) for it in found)]
+    commands = [*_stop_commands(found, service, snapshot), *(_release(it.binding) for it in found)]
     yield f"To give up the data, run:\n{_script(commands)}"
     if others := [it.name for it in _writers(found, snapshot) if it.name != name]:
         yield f"Keep {', '.join(others)} running meanwhile, or the volume is released there too."
@@ -181,9 +182,11 @@ def _is_plain_name(volume: str) -> bool:
     return bool(volume) and "/" not in volume and not is_template(volume)
 
 
-def _stop_commands(service: Service, snapshot: Snapshot) -> list[str]:
+def _stop_commands(found: list[HiddenData], service: Service, snapshot: Snapshot) -> list[str]:
+    """Return the commands after which no task of a service uses the volumes."""
     name = service.spec.name
-    if service.id not in snapshot.services:
+    stored = snapshot.services.get(service.id)
+    if stored is None or all(is_not_used_yet(it.binding, stored, snapshot) for it in found):
         return []
     if service.spec.mode is ServiceMode.REPLICATED:
         return [f"service scale {name}=0"]

@@ -88,7 +88,7 @@ def find_hidden_data(service: Service, snapshot: Snapshot) -> list[HiddenData]:
     for binding in own_bindings(service, snapshot):
         if stored is None:
             found += _hidden_by_creation(binding, service, snapshot)
-        elif not _is_not_used_yet(binding, stored, snapshot):
+        else:
             found += _hidden_by_update(binding, stored, service, snapshot)
     return [it for it in found if not _is_succeeded(it, found, service, snapshot)]
 
@@ -107,7 +107,7 @@ def find_other_views(job: Service, snapshot: Snapshot) -> list[HiddenData]:
     found = [
         hidden
         for binding in bindings
-        if binding.slot == first_slot and not _is_not_used_yet(binding, parent, snapshot)
+        if binding.slot == first_slot
         for hidden in _hidden_by_update(binding, parent, job, snapshot)
         if hidden.successor
     ]
@@ -171,6 +171,25 @@ def has_only_one_heir(hidden: HiddenData, found: list[HiddenData], service: Serv
     return len(heirs) == 1
 
 
+def is_not_used_yet(binding: VolumeBinding, stored: Service, snapshot: Snapshot) -> bool:
+    """Return whether a replica still runs its task from before the volume was added.
+
+    A binding is created with the task's assignment. If that task fails while it waits for its
+    predecessor, as when its image is missing, the volume has received no data. Only the control
+    loops can rely on that, because they may start the next task while a request is committed.
+    """
+    if not is_at_most_one(stored.spec.task, stored.spec.settings):
+        return False
+    tasks = snapshot.tasks.by_service.get(stored.id, NO_TASKS).values()
+    of_replica = [it for it in tasks if slot_name(it) == binding.owner]
+    users = [it for it in of_replica if _mounts_volume(it, binding.volume)]
+    has_predecessor = any(
+        should_run(it) and it.status.state is TaskState.RUNNING and it not in users
+        for it in of_replica
+    )
+    return has_predecessor and all(it.standby_for for it in users)
+
+
 def _hidden_by_creation(
     binding: VolumeBinding, service: Service, snapshot: Snapshot
 ) -> list[HiddenData]:
@@ -232,24 +251,6 @@ def _takes_data(mount: Mount) -> bool:
     """Return whether a program could initialize a new data directory in a mount."""
     is_system = mount.kind is MountKind.BIND and is_system_path(mount.source)
     return not (mount.is_read_only or is_system)
-
-
-def _is_not_used_yet(binding: VolumeBinding, stored: Service, snapshot: Snapshot) -> bool:
-    """Return whether a replica still runs its task from before the volume was added.
-
-    A binding is created with the task's assignment. If that task fails while it waits for its
-    predecessor, as when its image is missing, the volume has received no data.
-    """
-    if not is_at_most_one(stored.spec.task, stored.spec.settings):
-        return False
-    tasks = snapshot.tasks.by_service.get(stored.id, NO_TASKS).values()
-    of_replica = [it for it in tasks if slot_name(it) == binding.owner]
-    users = [it for it in of_replica if _mounts_volume(it, binding.volume)]
-    has_predecessor = any(
-        should_run(it) and it.status.state is TaskState.RUNNING and it not in users
-        for it in of_replica
-    )
-    return has_predecessor and all(it.standby_for for it in users)
 
 
 def _mounts_volume(task: Task, volume: str) -> bool:

@@ -272,3 +272,12 @@ def test_automatic_rollback_removes_a_volume_whose_task_never_started() -> None:
     assert bindings_of(world.snapshot, "data")
     world.handle("report db.1#2 rejected\nrun")
     assert not world.snapshot.services[ServiceId("db")].spec.task.mounts
+
+
+def test_volume_whose_task_never_started_is_released_without_a_stop() -> None:
+    world = running()
+    world.handle("service db\nrun\nservice db volumes=data\ndecide\nreport db.1#2 rejected\nrun")
+    (command,) = printed_commands(refusal(world, service()), "To give up the data")
+    assert command.startswith("volume release")
+    world.apply(release_changes(world.snapshot, "data", NODE))
+    deploy(world, service())

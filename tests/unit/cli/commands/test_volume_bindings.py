@@ -112,3 +112,14 @@ async def test_writable_bind_mount_gets_a_warning_at_creation_and_at_a_drain(
     assert ("hivewire.node-bound=true" in await shell.run(*create.split())) is is_warned
     drained = await shell.run("node", "update", "--availability=drain", "w1")
     assert ("pg.1 moves to another node without the files in /" in drained) is is_warned
+
+
+@pytest.mark.parametrize("command", ["update -d --mount-rm /d pg", "rollback -d pg"])
+async def test_change_is_rejected_if_its_volume_is_bound_before_it_commits(
+    shell: Shell, command: str
+) -> None:
+    await shell.run("service", "create", "-d", "--name=pg", "--replicas=0", "nginx")
+    await shell.run("service", "update", "-d", "--mount-add=src=rows,dst=/d", "pg")
+    binding = VolumeBinding("rows", "pg", 1, NodeId("1" * 25), "w1")
+    shell.backend.concurrent_changes = [PutVolumeBinding(binding)]
+    assert "without its data" in await shell.run("service", *command.split(), code=1)
