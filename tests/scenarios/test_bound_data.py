@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from cluster.volumes.catalog import data_directory
-from tests.clusters.simulated import SimulatedCluster
+from tests.clusters.simulated import SimulatedCluster, SimulatedNode
 from tests.e2e.lab import wait_until
 from tests.simulator.launcher import simulated
 from tests.simulator.world import World
-from tests.support.remedies import printed_commands
+from tests.support.remedies import Remedy, printed_commands
 
 MOUNT = "src=data,dst=/data"
 
@@ -91,3 +92,83 @@ def test_printed_copy_begins_after_a_slow_database_has_stopped(world: World) -> 
     stop, _ = printed_commands(refusal, "To copy the data")
     m1.hivewire(stop)
     assert not runtime.running()
+
+
+def fill(node: SimulatedNode, rows: str) -> None:
+    node.hivewire("volume create data")
+    (data_directory(node.data_root, "data") / "rows").write_text(rows)
+
+
+@simulated
+def test_service_switches_to_the_other_existing_copy(world: World) -> None:
+    cluster = SimulatedCluster.form(world, managers=1, workers=1)
+    m1 = cluster["m1"]
+    for node in cluster.nodes:
+        fill(node, f"rows of {node.name}")
+    remedy = Remedy(m1.hivewire(f"service create --name db --mount {MOUNT} nginx"))
+    wrong = rows_file(cluster, world)
+    right = "w1" if wrong.read_text() == "rows of m1" else "m1"
+
+    m1.hivewire("service rm db")
+    wait_until("db has stopped", lambda: not m1.get("/tasks").items())
+    remedy.run(m1, "volume release", stdin="y\n")
+    m1.hivewire(
+        f"service create --name db --mount {MOUNT} --constraint node.hostname=={right} nginx"
+    )
+    assert rows_file(cluster, world).read_text() == f"rows of {right}"
+    assert wrong.exists()
+
+
+@simulated
+def test_replicas_share_the_merged_copy(world: World) -> None:
+    cluster = SimulatedCluster.form(world, managers=1, workers=1)
+    m1 = cluster["m1"]
+    m1.hivewire(f"service create --name db --replicas 2 --mount {MOUNT} nginx")
+    remedy = Remedy(m1.hivewire("service update --label-add hivewire.shared-volumes=true db"))
+
+    m1.hivewire("service scale db=0")
+    fill(cluster["w1"], "merged")
+    remedy.run(m1, "volume release", NODE="m1", stdin="y\n")
+    m1.hivewire("service scale db=2")
+    assert [it.node for it in m1.wait_running("db", 2)] == ["w1", "w1"]
+    m1.hivewire("service scale db=1")
+    assert rows_file(cluster, world).read_text() == "merged"
+
+
+@simulated
+def test_move_keeps_its_rows_after_the_copy_on_the_target_is_given_up(world: World) -> None:
+    cluster = SimulatedCluster.form(world, managers=1, workers=1)
+    m1 = cluster["m1"]
+    m1.hivewire(f"service create --name db --replicas 2 --mount {MOUNT} host sleep infinity")
+    m1.hivewire("service scale db=1")
+    rows_file(cluster, world).write_text("precious")
+    source = m1.wait_running("db", 1)[0].node
+    target = "w1" if source == "m1" else "m1"
+    move = f"volume move --from {source} data {target}"
+
+    assert "to give up that replica's data" in m1.hivewire(move, status=1)
+    m1.hivewire(f"volume release --force --node {target} data")
+    remedy = Remedy(m1.hivewire(move, status=1))
+    assert "to delete that data" in remedy.text
+    remedy.run(m1, "volume rm")
+    m1.hivewire(move)
+    assert m1.wait_running("db", 1)[0].node == target
+    assert rows_file(cluster, world).read_text() == "precious"
+
+
+@simulated
+def test_drained_replica_returns_to_its_host_path(world: World) -> None:
+    cluster = SimulatedCluster.form(world, managers=1, workers=1)
+    m1 = cluster["m1"]
+    (path := world.root / "srv").mkdir()
+    with cluster.scheduling_only_on("w1"):
+        m1.hivewire(f"service create --name db --mount type=bind,src={path},dst=/data nginx")
+    (constraint,) = re.findall(r"node\.id==\w+", m1.hivewire("node update --availability drain w1"))
+    wait_until("db has left", lambda: m1.wait_running("db", 1)[0].node == "m1")
+
+    m1.hivewire("node update --availability active w1")
+    m1.hivewire(f"service update --constraint-add {constraint} db")
+    m1.hivewire("service update --label-add hivewire.node-bound=true db")
+    m1.hivewire("node update --availability drain w1")
+    m1.hivewire("service update --force db")
+    assert m1.wait_running("db", 1)[0].node == "w1"

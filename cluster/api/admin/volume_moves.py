@@ -314,7 +314,7 @@ class _Mover:
             is_stale = all(target.id in snapshot.stale_copies.get(it, {}) for it in names)
             raise ConflictError(
                 f"node {target.name} already has {'a stale copy of' if is_stale else 'a volume'} "
-                f"{', '.join(names)}. If you no longer need it, run "
+                f"{', '.join(names)}. Choose another node or, to delete that data, run "
                 f"`hivewire volume rm --node {target.id} {' '.join(names)}`"
             )
 

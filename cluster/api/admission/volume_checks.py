@@ -66,8 +66,8 @@ def split_volume_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
             warnings.append(
                 f"the volume {mount.source} already has separate copies on "
                 f"{', '.join(sorted(nodes.values()))}, and each replica stays with its copy. Scale "
-                "its services to 0, merge the files on one node, and run `hivewire volume release "
-                f"{mount.source} --node NODE` for the others"
+                "its services to 0, merge the files on one node, and give up the other copies with "
+                f"`hivewire volume release {mount.source} --node NODE`"
             )
     return warnings
 

@@ -430,6 +430,6 @@ def _check_bound_volumes(
     if unused and not deletes:
         raise remote.failure(
             f"the host holds the volumes {', '.join(unused)} of removed services. Move them with "
-            "`hivewire volume move`, delete them with --volumes, or leave them there with --force"
+            "`hivewire volume move`, leave them there with --force, or delete them with --volumes"
         )
     return unused

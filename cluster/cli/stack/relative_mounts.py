@@ -315,5 +315,5 @@ def _check_no_data_is_hidden(use: _Use, stack: Stack, deployed: Deployed) -> Non
         if use.mount["Type"] == "volume" and mount.text("Source") and is_below(use.target, outer):
             raise use.error(
                 f"an empty volume would hide the files of {mount.text('Source')} at {use.target}. "
-                "If there are none, use a named volume"
+                "If there are none, or to give them up, use a named volume"
             )

@@ -133,8 +133,8 @@ def check_move(snapshot: Snapshot, move: VolumeMove, now: float) -> None:
                 raise ConflictError(
                     f"cannot move volume {volume}: node {move.target_name} already has a "
                     "different volume with that name, which holds the data of replica "
-                    f"{binding.owner}. Choose another node, or detach the replica from that "
-                    "volume with `hivewire volume release`"
+                    f"{binding.owner}. Choose another node or, to give up that replica's "
+                    "data, run `hivewire volume release`"
                 )
     tasks = _next_tasks(snapshot, move.source)
     users = [it for it in tasks if not mounted_volumes(it).isdisjoint(move.volumes)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import pty
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -14,7 +15,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cluster.api.http.access import READ_ONLY
+from cluster.cli.commands.backup import warn_of_other_copies
 from cluster.cli.main import main
+from cluster.client.api import Client
 from cluster.linux.confinement import helper_command
 from cluster.model.errors import ConflictError
 from cluster.model.volume import VolumeBinding
@@ -70,6 +73,21 @@ async def test_restore_rebinds_and_keeps_the_existing_data(
     }
     listing = await shell.run("volume", "ls", "--format={{.Name}} {{.Node}} {{.Status}}")
     assert listing.splitlines() == ["data n1 stale copy", "data w1 bound", f"{kept} w1 not bound"]
+
+
+async def test_remedy_for_a_restored_cluster_binds_the_newer_copy_and_keeps_the_other(
+    shell: Shell, target: VolumeStore, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (data_directory(tmp_path / "n1", "data") / "a").write_text("older")
+    await target.create("data", {}, {})
+    (data_directory(tmp_path / "w1", "data") / "a").write_text("newer")
+    await asyncio.to_thread(warn_of_other_copies, Client(f"unix://{shell.socket}"))
+    export, restore = re.findall(r"hivewire volume ([^<>]*)", capsys.readouterr().err)
+
+    await volume(shell, f"{restore} --force", (await volume(shell, export)).stdout_bytes)
+    assert [it.node_name for it in bindings_of(shell.backend.snapshot(), "data")] == ["w1"]
+    assert files(tmp_path / "w1")["volumes/data/_data/a"] == "newer"
+    assert files(tmp_path / "n1") == {"volumes/data/_data/a": "older"}
 
 
 async def test_restore_keeps_the_labels_but_no_driver_options(
