@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import secrets
 import stat
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -28,6 +28,8 @@ ENTRIES_MAX = 200
 """Maximum number of files and subdirectories in a shipped directory. Each file is one mount."""
 DIRECTORY_BYTES_MAX = 4 * 1024 * 1024
 """Maximum size of a shipped directory. Every manager keeps all configs in memory."""
+_LEVEL = "Description.Engine.ProtocolLevel"
+_BINDINGS_ENFORCED_LEVEL = 3
 _PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".DS_Store")
 """Files that are not shipped, and that do not make a directory's content worth keeping."""
 
@@ -64,14 +66,24 @@ def with_storage(
     )
     stack = resolve_mounts(stack, project, deployed, shipper, inspect, declared=survey.declared)
     if project.uses_name:
+        # COMPAT(0.5): its managers, which have level 2, let a bound source change.
+        is_enforced = all(it.number(_LEVEL) >= _BINDINGS_ENFORCED_LEVEL for it in nodes.items())
+        enforced = deployed.bindings if is_enforced else ()
         for spec in map(JsonObject, stack.services):
-            _check_renamed_sources(stack, spec, services.get(spec.text("Name"), spec))
+            _check_renamed_sources(stack, spec, services.get(spec.text("Name"), spec), enforced)
     return survey.resolve(stack)
 
 
-def _check_renamed_sources(stack: Stack, spec: JsonObject, deployed: JsonObject) -> None:
-    """Reject a mount that moves because release 0.4 gave `COMPOSE_PROJECT_NAME` another value."""
+def _check_renamed_sources(
+    stack: Stack, spec: JsonObject, deployed: JsonObject, bindings: Sequence[JsonObject]
+) -> None:
+    """Reject a mount that moves because release 0.4 gave `COMPOSE_PROJECT_NAME` another value.
+
+    The managers protect the sources in `bindings`, and print better remedies. They cannot protect
+    the others, such as NFS volumes and most host paths.
+    """
     name = spec.text("Name")
+    bound = {it.text("Name") for it in bindings if it.text("Owner").rpartition(".")[0] == name}
     sources = {it.text("Target"): it.text("Source") for it in spec.items(MOUNTS)}
     for mount in deployed.items(MOUNTS):
         old = mount.text("Source")
@@ -81,11 +93,11 @@ def _check_renamed_sources(stack: Stack, spec: JsonObject, deployed: JsonObject)
         is_renamed = new.count(stack.name) > old.count(stack.name) or re.fullmatch(
             with_any_name, old
         )
-        if old not in ("", new) and is_renamed and not mount.flag("ReadOnly"):
+        if old not in ("", new, *bound) and is_renamed and not mount.flag("ReadOnly"):
             raise stack.definitions["service"][name].error(
                 f"{new} would hide the data in {old}, because COMPOSE_PROJECT_NAME is now the "
                 "stack's name. To keep the data, write the old source without that variable. "
-                f"To switch, run `hivewire service rm {name}` first"
+                f"To start without that data, run `hivewire service rm {name}` first"
             )
 
 

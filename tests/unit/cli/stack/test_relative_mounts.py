@@ -24,6 +24,7 @@ from cluster.model.secret_config import CONFIG_BYTES_MAX
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import PutVolumeBinding
 from cluster.volumes.driver import check_name
+from tests.support.remedies import printed_commands
 from tests.unit.cli.conftest import Shell
 
 DATABASE = {"pg/PG_VERSION": b"17\n", "pg/base/1": b"\0rows"}
@@ -356,6 +357,12 @@ async def test_new_value_of_the_project_name_hides_no_data(
 
     assert "would hide" in await deploy(text, code=1)
     assert "unchanged" in await deploy(as_read_by_0_4)
+    if source == "named":  # the managers protect a bound volume, with their own remedies
+        (node,) = client.shell.backend.snapshot().nodes
+        binding = VolumeBinding("old_db", "shop_db", 1, node, "n1")
+        await client.shell.backend.commit([PutVolumeBinding(binding)])
+        for command in printed_commands(await deploy(text, code=1), "To give up the data"):
+            await client.shell.run(*command.split())
     await client.shell.run("service", "rm", "shop_db")
     await deploy(text)
     await deploy(text)
