@@ -148,7 +148,9 @@ _NOTES: Mapping[str, str] = {
         "See [relative mounts](../guides/compose.md#relative-mounts). The SELinux and consistency "
         "options, such as `:z`, are ignored."
     ),
-    "services.*.volumes_from": "A service's `volumes`, which must all have a source.",
+    "services.*.volumes_from": (
+        "A service's `volumes`, which must all have a source, and cover its image's `VOLUME` paths."
+    ),
     "services.*.volumes.bind.propagation": "All modes except `shared` and `rshared`.",
     "services.*.volumes.bind.recursive": "All values except `writable`.",
     "services.*.volumes.type": "`bind`, `volume` or `tmpfs`.",

@@ -9,7 +9,7 @@ otherwise a warning, because a cluster with a dead node must still be able to de
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from posixpath import normpath
 
@@ -20,7 +20,7 @@ from cluster.cli.stack.releases import image_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import Json
+from cluster.compose.fields import Json, service_name
 from cluster.compose.stack import Stack
 from cluster.compose.tree import Problems
 from cluster.model.container import is_container_image
@@ -82,6 +82,7 @@ class VolumeSurvey:
         """
         problems = Problems()
         notes, warnings = list(stack.notes), list(stack.warnings)
+        services: dict[str, ServiceVolumes] = {}
         for spec in stack.services:
             with problems.collect():
                 deployed = self._deployed.services.get(str(spec["Name"]))
@@ -89,6 +90,10 @@ class VolumeSurvey:
                 if service.name not in self._images.frozen:
                     warnings += self._resolve(service)
                 notes += service.notes()
+                services[service.name] = service
+        for service in services.values():
+            with problems.collect():
+                self._check_volumes_from(stack.name, service, services)
         problems.check()
         warnings += (
             f"node {self._nodes[it].text('Description.Hostname')} does not respond, so the stack "
@@ -96,6 +101,21 @@ class VolumeSurvey:
             for it in sorted(self._silent & self._nodes.keys())
         )
         return replace(stack, notes=notes, warnings=warnings)
+
+    def _check_volumes_from(
+        self, stack: str, service: ServiceVolumes, services: Mapping[str, ServiceVolumes]
+    ) -> None:
+        """Reject a `volumes_from` that would show only a part of another service's data."""
+        for item in service.definition.at("volumes_from").items():
+            key = item.text().partition(":")[0]
+            source = services.get(service_name(stack, key))
+            if source is None:  # it is in an inactive profile, or was rejected
+                continue
+            if paths := source.unshared_paths(self.declared[source.name] or ()):
+                raise item.error(
+                    f"volumes_from would omit {', '.join(paths)}: list the mounts of {key} in its "
+                    "`volumes`, each with a source that does not depend on the service"
+                )
 
     def _resolve(self, service: ServiceVolumes) -> Iterator[str]:
         declared = self.declared[service.name]
@@ -105,8 +125,11 @@ class VolumeSurvey:
                 "data. List their paths in `volumes`, or deploy again once the service is running"
             )
         anonymous = self._anonymous(service, declared or [])
-        if hidden := [it for it in anonymous if service.keeps(it.target)]:
-            raise service.definition.error(service.refusal(hidden))
+        hidden = [it for it in anonymous if service.keeps(it.target) or it.target in service.gained]
+        if hidden:
+            copies = (copy for it in hidden for copy in self._volumes(it.node))
+            existing = {it.text("Name") for it in (*self._deployed.bindings, *copies)}
+            raise service.definition.error(service.refusal(hidden, existing))
         yield from (
             f"{it.target} ({service.name}) has data in the anonymous volume {it.name}, which no "
             "new task will mount"
@@ -141,11 +164,15 @@ class VolumeSurvey:
         is_at_risk = any(map(service.keeps, service.unnamed(declared)))
         tasks = self._tasks.get(service.name, [])
         found: dict[str, AnonymousVolume] = {}
-        for task in tasks if is_at_risk or service.keeps_all else ():
+        exposed = [it for it in service.unnamed(declared) if not service.is_enclosed(it)]
+        needs_answer = (exposed and (is_at_risk or service.keeps_all)) or (
+            service.gained.intersection(declared)
+        )
+        for task in tasks if is_at_risk or service.keeps_all or service.gained else ():
             node = task.text("NodeID")
             containers = self._ask(node, "/containers/json?all=true")
             is_silent = containers is None or self._ask(node, "/volumes") is None
-            if is_silent and not all(map(service.is_enclosed, service.unnamed(declared))):
+            if is_silent and needs_answer:
                 raise service.definition.error(
                     f"{service.name} may have data in an anonymous volume on node {node}, which "
                     "does not respond. Start the node or, to discard the data, remove the service"

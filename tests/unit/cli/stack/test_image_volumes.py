@@ -279,6 +279,63 @@ async def test_files_added_later_are_shipped_after_the_printed_steps(client: Cli
     assert list(await client.files("db")) == ["/dags/a.py"]
 
 
+async def test_copy_never_replaces_a_volume_that_has_data(client: Client) -> None:
+    backend = client.shell.backend
+    (node,) = backend.snapshot().nodes
+    await backend.volumes.create("a" * 64, LABELS, {})
+    await backend.commit([PutVolumeBinding(VolumeBinding(f"{VOLUME}.1", "s_db", 1, node, "n1"))])
+    commands = printed_commands(await deploy(client, code=1), "To keep it")
+    assert [it.split()[-1] for it in commands if "restore" in it] == [
+        f"{VOLUME}.1-from-aaaaaaaaaaaa"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("mount", "replicas", "destination"),
+    [("db-data:/data", 1, "s_db-data"), ("db-data:/data", 2, ".tar"), ("/srv/db:/data", 1, ".tar")],
+)
+async def test_new_storage_does_not_hide_an_anonymous_volume(
+    client: Client, mount: str, replicas: int, destination: str
+) -> None:
+    await deploy(client, deploy={"replicas": 1})
+    await client.shell.backend.volumes.create("a" * 64, LABELS, {})
+    refusal = await deploy(client, deploy={"replicas": replicas}, volumes=[mount], code=1)
+    (copy,) = (it for it in printed_commands(refusal, "To keep it") if "export" in it)
+    assert copy.endswith(destination)
+
+
+async def deploy_services(client: Client, code: int = 0, **services: object) -> str:
+    document = {"services": services, "volumes": {"data": None}}
+    client.write({"compose.yaml": json.dumps(document).encode()})
+    return await client.shell.run("stack", "deploy", "--detach", "s", code=code)
+
+
+@pytest.mark.parametrize("keys", [{}, {"deploy": {"replicas": 1}}])
+async def test_volumes_from_omits_no_path_of_the_image(
+    client: Client, keys: dict[str, object]
+) -> None:
+    db = {"image": "test/nested-volume", **keys}
+    backup = {"image": "nginx", "volumes_from": ["db:ro"]}
+    partial = db | {"volumes": ["data:/db/conf"]}
+    assert "would omit /db/data" in await deploy_services(client, 1, db=partial, backup=backup)
+    for mount in ("data:/db/data", "data:/db"):
+        await deploy_services(client, db=db | {"volumes": [mount]}, backup=backup)
+        assert list((await client.mounts("backup")).values()) == ["volume s_data"]
+        await client.shell.run("stack", "rm", "s")
+
+
+async def test_generated_volume_does_not_cover_a_read_only_view(client: Client) -> None:
+    backup = {"image": "test/nested-volume"}
+    await deploy_services(client, backup=backup)
+    await client.bind("backup", "/db/data")
+    reader = backup | {"volumes": ["data:/db:ro"]}
+    refusal = await deploy_services(client, 1, backup=reader)
+    for command in printed_commands(refusal, "To give up the data"):
+        await client.shell.run(*command.split())
+    await deploy_services(client, backup=reader)
+    assert await client.mounts("backup") == {"/db": "volume s_data"}
+
+
 @given(st.lists(st.sampled_from(["/", "..", "dev", "proc", "{{", "\x1b", "a"]) | st.text()))
 @example(["//a/../proc/self"])
 @example(["/{{.Service.Name}}"])

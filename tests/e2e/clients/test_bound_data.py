@@ -1,0 +1,182 @@
+"""A database in an image's `VOLUME` keeps its rows with both clients, and through each remedy."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from cluster.local.layout import Layout
+from tests.clusters.base import HIVEWIRE, run
+from tests.clusters.local import LocalCluster, LocalHost
+from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
+from tests.support.remedies import printed_commands
+
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.shared_cluster]
+DATABASE = {"image": "test/volume", "command": "sleep 1000", "stop_grace_period": "0s"}
+"""Its image has `VOLUME /data`."""
+
+
+@dataclass(frozen=True)
+class Project:
+    """A stack with the service `db`."""
+
+    manager: LocalHost
+    directory: Path
+    name: str
+
+    @property
+    def service(self) -> str:
+        return f"{self.name}_db"
+
+    def write(self, volume: dict[str, str] | None = None, **keys: object) -> None:
+        """Write the Compose file, whose top-level volume `data` has the definition `volume`."""
+        document = {"version": "3.9", "services": {"db": DATABASE | keys}}
+        text = json.dumps({**document, "volumes": {"data": volume or {}}})
+        (self.directory / "compose.yaml").write_text(text)
+
+    def deploy(self, client: str = "hivewire", options: str = "", status: int = 0) -> str:
+        command = f"stack deploy -c {self.directory}/compose.yaml {options} {self.name}"
+        if client == "docker":
+            return self.manager.docker(command, status=status)
+        return self.manager.hivewire(command.replace("deploy", "deploy --detach", 1), status=status)
+
+    def follow(self, refusal: str, heading: str) -> None:
+        """Run the printed commands in a shell."""
+        script = " && ".join(f"hivewire {it}" for it in printed_commands(refusal, heading))
+        client = f'hivewire() {{ {HIVEWIRE} -H unix://{self.manager.socket} "$@"; }}'
+        run("sh", "-c", f"cd {self.directory}; {client}; {script}")
+
+    def shell(self, script: str) -> str:
+        self.manager.wait_running(self.service, 1)
+        return self.manager.hivewire(f"exec {self.service} -- sh -c '{script}'")
+
+
+@pytest.fixture
+def project(layout: Layout, tmp_path: Path, request: pytest.FixtureRequest) -> Project:
+    name = re.sub("[^a-z]", "", request.function.__name__)[4:24]
+    return Project(LocalCluster.of(layout)["m1"], tmp_path, name)
+
+
+def test_generated_volume_is_mounted_until_it_is_copied(project: Project) -> None:
+    project.write()
+    project.deploy()
+    project.shell("echo precious >/data/rows")
+    assert "would start without its data" in project.deploy("docker", status=1)
+
+    project.write(volumes=["data:/data"])
+    assert "would start without its data" in project.deploy(options="--dry-run", status=1)
+    refusal = project.deploy(status=1)
+    assert "Nothing was changed" in refusal
+    assert project.shell("cat /data/rows") == "precious"
+
+    project.follow(refusal, "To copy the data")
+    project.deploy()
+    assert project.shell("echo newer >>/data/rows; cat /data/rows") == "precious\nnewer"
+    rollback = project.manager.docker(f"service rollback --detach {project.service}", status=1)
+    assert "would start without its data" in rollback
+
+
+@pytest.mark.slow
+def test_volume_of_a_removed_stack_is_copied_for_its_new_file(project: Project) -> None:
+    project.write()
+    project.deploy()
+    project.shell("echo precious >/data/rows")
+    project.manager.hivewire(f"service scale {project.service}=0")
+    project.manager.docker(f"service rm {project.service}")
+
+    project.write(volumes=["data:/data"])
+    refusal = project.deploy("docker", status=1).replace("NEW_VOLUME", f"{project.name}_data")
+    project.follow(refusal, "To copy the data")
+    project.deploy("docker")
+    assert project.shell("cat /data/rows") == "precious"
+
+
+@pytest.mark.slow
+def test_docker_deploys_a_file_that_names_the_generated_volume(project: Project) -> None:
+    project.write()
+    project.deploy()
+    project.shell("echo precious >/data/rows")
+    (source,) = re.findall(r"To keep the data, mount (\S+)", project.deploy("docker", status=1))
+
+    project.manager.hivewire(f"service scale {project.service}=0")
+    project.write({"name": source}, volumes=["data:/data"])
+    project.deploy("docker")
+    assert project.shell("cat /data/rows") == "precious"
+
+
+def test_anonymous_volume_is_copied_when_the_file_names_one(project: Project) -> None:
+    project.write(deploy={"replicas": 1})
+    assert "loses its data" in project.deploy()
+    project.shell("echo precious >/data/rows")
+    backup = f"service run --volumes read-only {project.service} -- cat /data/rows"
+    assert "anonymous volume" in project.manager.hivewire(backup, status=1)
+
+    project.write(deploy={"replicas": 1}, volumes=["data:/data"])
+    project.follow(project.deploy(status=1), "To keep it")
+    project.deploy()
+    assert project.shell("cat /data/rows") == "precious"
+
+
+@pytest.mark.slow
+def test_archive_of_an_anonymous_volume_fills_a_new_host_path(project: Project) -> None:
+    project.write(deploy={"replicas": 1})
+    project.deploy()
+    project.shell("echo precious >/data/rows")
+
+    project.write(deploy={"replicas": 1}, volumes=[f"{project.directory}/data:/data"])
+    project.follow(project.deploy(status=1), "To keep it")
+    run("sh", "-c", f"cd {project.directory}; tar -xf *.tar --no-same-owner data")
+    project.deploy()
+    assert project.shell("cat /data/rows") == "precious"
+
+
+def test_remedy_keeps_both_an_earlier_volume_and_an_anonymous_one(project: Project) -> None:
+    """Release 0.5.0 let `docker stack deploy` unmount the generated volume, which stayed bound.
+
+    The managers now refuse that, so a restore creates the same state.
+    """
+    manager = project.manager
+    project.write()
+    (generated,) = re.findall(r"is the volume (\S+),", project.deploy(options="--dry-run"))
+    project.deploy("docker")
+    project.shell("echo earlier >/data/rows")
+    node = manager.wait_running(project.service, 1)[0].node
+    (anonymous,) = project.shell("grep -o volumes/[0-9a-f]*/ /proc/self/mountinfo").split()
+    name = anonymous.split("/")[1]
+    copy = f"volume export --from {node} {name} | hivewire volume restore -f --node {node}"
+    project.follow(f"Prepare, run:\n    hivewire {copy} {generated}", "Prepare")
+    project.shell("echo later >/data/rows")
+
+    refusal = project.deploy(status=1)
+    project.follow(refusal, "To keep it")
+    project.deploy()
+    assert project.shell("cat /data/rows") == "earlier"
+    (kept,) = re.findall(r"is kept in the volume (\S+),", refusal)
+    reader = f"hivewire volume export {kept} | tar -xO data/rows | grep -x later"
+    project.follow(f"Check, run:\n    {reader}", "Check")
+
+
+def test_backup_job_sees_the_rows_below_a_read_only_volume(project: Project) -> None:
+    manager = project.manager
+    project.write(image="test/nested-volume", volumes=["data:/db"])
+    project.deploy()
+    project.shell("echo precious >/db/data/rows")
+    backup = f"service run --volumes read-only {project.service} -- cat /db/data/rows"
+    assert "precious" in manager.hivewire(backup)
+
+
+def test_job_runs_on_the_node_of_an_unbound_volume(project: Project, layout: Layout) -> None:
+    labels = {"hivewire.node-bound": "false"}
+    project.write(volumes=["data:/data"], deploy={"labels": labels})
+    project.deploy()
+    project.shell("echo precious >/data/rows")
+    node = project.manager.wait_running(project.service, 1)[0].node
+    others = [it.name for it in layout.nodes if it.name != node]
+    backup = f"service run --volumes read-only {project.service} -- ls /data"
+    with LocalCluster.of(layout).scheduling_only_on(*others):
+        project.manager.hivewire(backup, status=1)
+    assert "rows" in project.manager.hivewire(backup)
