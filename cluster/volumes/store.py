@@ -343,7 +343,7 @@ class VolumeStore:
 
         The operator may mount a disk at the directory of any other volume, which must stay.
         """
-        options = next((it.options for it in await self.volumes() if it.name == name), {})
+        options = {it.name: it.options for it in await self.volumes()}.get(name, {})
         with suppress(ClusterError):  # a volume with invalid options has never been mounted
             if isinstance(backing(options), FileSystem) and not await self.users(name):
                 return await self._is_mount_point(self._catalog.data(name))

@@ -41,6 +41,7 @@ LINGER_S = 30.0
 
 A fault then lasts through the restart delay of the replica that it breaks.
 """
+_BOARD_SOURCE = "disks of tasks"
 _KERNEL_INTERFACES = frozenset({"proc", "sysfs", "devtmpfs", "cgroup", "cgroup2"})
 _VOLATILE = _KERNEL_INTERFACES | {"tmpfs", "ramfs"}
 """File system types that are empty after each reboot."""
@@ -74,6 +75,8 @@ class _User:
     """Where each source was when it was last checked, by its path."""
     hung_at: dict[str, str] = field(default_factory=dict[str, str])
     """The mount point at which the last check of a source has timed out, by its path."""
+    has_just_ended: bool = False
+    """Whether the files that the task has left behind are not recorded yet."""
 
 
 class TaskDisks:
@@ -121,8 +124,12 @@ class TaskDisks:
 
     def end(self, task: str) -> None:
         """Note that a task is not running."""
-        if user := self._users.get(task):
-            user.expires_at = min(user.expires_at, _now() + LINGER_S)
+        user = self._users.get(task)
+        if user is not None and user.expires_at == math.inf:
+            user.expires_at = _now() + LINGER_S
+            user.has_just_ended = any(it.is_bound for it in user.sources)
+            if user.has_just_ended:
+                self._changed.set()
 
     async def check_path(self, path: str) -> None:
         """Like `check`, for a directory that the daemon itself is about to read."""
@@ -158,17 +165,30 @@ class TaskDisks:
         while True:
             self._changed.clear()
             self._forget_expired()
-            users = tuple(self._users.values())
-            for user in users:
-                await self._refresh(user)
-            mounts = read_mounts() if users else ()
-            used = [(user, _mounts_of(user, mounts)) for user in users]
-            distinct = {mount for _, of_user in used for mount in of_user.values()}
-            kinds = await self._probe(distinct)
-            faults = [it for user, of_user in used for it in self._faults(user, of_user, kinds)]
-            board.set("disks of tasks", faults)
-            interval_s = max(MONITOR_INTERVAL_S, len(distinct) * INTERVAL_PER_MOUNT_S)
-            await wait_for_event(self._changed, interval_s if users else None)
+            if not self._users:
+                board.set(_BOARD_SOURCE, [])
+                await self._changed.wait()
+                continue
+            interval_s = MONITOR_INTERVAL_S
+            try:
+                mount_count = await self._report(board)
+                interval_s = max(interval_s, mount_count * INTERVAL_PER_MOUNT_S)
+            except OSError as error:
+                logger.warning("failed to check the disks of tasks, retrying: error=%s", error)
+            await wait_for_event(self._changed, interval_s)
+
+    async def _report(self, board: FaultBoard) -> int:
+        """Check all monitored disks once, and return the number of their mounts."""
+        users = tuple(self._users.values())
+        for user in users:
+            await self._refresh(user)
+        mounts = read_mounts()
+        used = [(user, _mounts_of(user, mounts)) for user in users]
+        distinct = {mount for _, of_user in used for mount in of_user.values()}
+        kinds = await self._probe(distinct)
+        faults = [it for user, of_user in used for it in self._faults(user, of_user, kinds)]
+        board.set(_BOARD_SOURCE, faults)
+        return len(distinct)
 
     async def _check_all(
         self, task: str, service: str, sources: Sequence[Source]
@@ -239,8 +259,9 @@ class TaskDisks:
 
     async def _refresh(self, user: _User) -> None:
         """Locate the sources of a running task, and update the records that can be outdated."""
-        if user.expires_at < math.inf:
+        if user.expires_at < math.inf and not user.has_just_ended:
             return
+        user.has_just_ended = False
         for source in user.sources:
             with suppress(OSError, ClusterError):  # `_faults` reports the cause
                 if changes := await self._new_records(user, source, await self._load()):
@@ -260,6 +281,8 @@ class TaskDisks:
             return {}
         contents = await self._storage.call(location.path, read_contents, location.path)
         found = DiskRecord(location.mount.point, has_files=contents.has_files)
+        if user.expires_at < math.inf and not found.has_files:
+            return {}  # the mount is no longer held, so this may be another disk
         is_changed = contents.exists and found != record and location.mount.kind not in _VOLATILE
         return {source.path: found} if is_changed else {}
 
@@ -275,12 +298,11 @@ class TaskDisks:
             except OSError as error:
                 logger.debug("failed to probe file system: path=%s error=%s", mount.point, error)
 
+        storage = (it for it in mounts if it.kind not in _KERNEL_INTERFACES)
+        probed = [it for it in storage if not self._storage.is_of_data_root(it)]
         async with TaskGroup() as group:
-            for mount in mounts:
-                if mount.kind not in _KERNEL_INTERFACES and not self._storage.is_of_data_root(
-                    mount
-                ):
-                    group.create_task(probe(mount))
+            for mount in probed:
+                group.create_task(probe(mount))
         return kinds
 
     def _faults(

@@ -168,6 +168,16 @@ def test_only_the_replica_itself_may_empty_its_directory(daemon: Daemon, is_remo
         assert (daemon.start(mount) / "rows").read_text() == "rows"
 
 
+def test_files_of_a_short_task_on_a_remote_disk_are_recorded(daemon: Daemon) -> None:
+    mount_point, mount = daemon.lay_out("bind")
+    with second_disk(mount_point, is_remote=True) as disk:
+        (daemon.start(mount) / "rows").touch()
+        daemon.run(daemon.mounts.release("task"))
+        daemon.monitor_until()
+        disk.replace()
+        assert daemon.refusal(mount)[0] is FaultKind.STORAGE_EMPTY
+
+
 def test_files_in_the_bare_mount_point_do_not_pass_for_the_disk(daemon: Daemon) -> None:
     mount_point, mount = daemon.lay_out("bind volume")
     with second_disk(mount_point) as disk:
