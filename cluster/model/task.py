@@ -30,6 +30,8 @@ RESTARTING = "restarting"
 """Status message of a container whose process has exited and is about to be started again."""
 NOT_LISTENING = "not listening on "
 """The start of the status message of a running replica that refuses connections."""
+STOPPING = "stopping"
+"""Status message of a replica that its node is stopping by itself, and that gets no traffic."""
 NODE_RESTARTED = "node restarted"
 """Status message of a task whose process was gone after a reboot."""
 NODE_SHUT_DOWN = "node shut down"
@@ -342,6 +344,11 @@ def sanitized_status(status: TaskStatus) -> TaskStatus:
 def is_not_listening(status: TaskStatus) -> bool:
     """Return whether the status reports a running replica that refuses connections."""
     return status.state is TaskState.RUNNING and status.message.startswith(NOT_LISTENING)
+
+
+def is_stopping(status: TaskStatus) -> bool:
+    """Return whether the status reports a replica that its node is stopping by itself."""
+    return status.state is TaskState.RUNNING and status.message == STOPPING
 
 
 def is_interruption(status: TaskStatus) -> bool:

@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from msgspec import structs
 
 from cluster.agent.endpoints.dual_stack import EPHEMERAL_PORT_MIN
-from cluster.agent.tasks.local_task import LocalTask, Port
+from cluster.agent.tasks.local_task import LocalTask, Port, closed_ports
 from cluster.agent.tasks.table import TaskTable
 from cluster.model.ids import TaskId
 from cluster.model.task import NOT_LISTENING, is_not_listening, is_standalone
@@ -56,22 +56,6 @@ def watched_sockets(found: Iterable[Listener], declared: AbstractSet[Port]) -> d
         return {port: it for port, it in sockets.items() if port in declared}
     servers = sorted(it for it in sockets if it[0] != "udp" or it[1] < EPHEMERAL_PORT_MIN)
     return {port: sockets[port] for port in servers[:1]}
-
-
-def closed_ports(local: LocalTask, declared: AbstractSet[Port], found: AbstractSet[Port]) -> str:
-    """Return the ports that a task should listen on but does not, as text, or "" if none.
-
-    A task that has never opened a declared port needs only one of them. With `NET_ADMIN`, it needs
-    none, because it may forward them with rules of its own.
-    """
-    opened = set(local.history.opened)
-    if not declared:
-        return "any port" if opened and not found else ""
-    if not opened and NET_ADMIN not in granted_capabilities(local.task.spec.options):
-        opened = set(declared)
-    return ", ".join(
-        f"{number}/{protocol}" for protocol, number in sorted((opened & declared) - found)
-    )
 
 
 def _listening(

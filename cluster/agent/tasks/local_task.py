@@ -29,8 +29,10 @@ from cluster.model.task import (
     is_ended,
     is_not_listening,
     is_standalone,
+    is_stopping,
 )
 from cluster.runtime.base import Exit, Runtime
+from cluster.runtime.capabilities import NET_ADMIN, granted_capabilities
 from dataplane.guests import GuestStatus
 
 Port = tuple[str, int]
@@ -121,6 +123,7 @@ class LocalTask:
             status = replace(status, state=TaskState.SHUTDOWN)
         is_ahead = _progress(self.task.status) < _progress(status)
         is_ahead |= is_not_listening(self.task.status) != is_not_listening(status)
+        is_ahead |= is_stopping(self.task.status) != is_stopping(status)
         return status if is_ahead and not self.is_outdated else None
 
     @property
@@ -151,6 +154,22 @@ class LocalTask:
                 return Phase.STARTING if self.status.is_opening else Phase.SERVING
             case _:
                 return None
+
+
+def closed_ports(local: LocalTask, declared: AbstractSet[Port], found: AbstractSet[Port]) -> str:
+    """Return the ports that a task should listen on but does not, as text, or "" if none.
+
+    A task that has never opened a declared port needs only one of them. With `NET_ADMIN`, it needs
+    none, because it may forward them with rules of its own.
+    """
+    opened = set(local.history.opened)
+    if not declared:
+        return "any port" if opened and not found else ""
+    if not opened and NET_ADMIN not in granted_capabilities(local.task.spec.options):
+        opened = set(declared)
+    return ", ".join(
+        f"{number}/{protocol}" for protocol, number in sorted((opened & declared) - found)
+    )
 
 
 def _progress(status: TaskStatus) -> tuple[TaskState, int, bool]:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from functools import partial
 from signal import SIGINT, SIGKILL, SIGQUIT, SIGTERM
@@ -26,7 +27,7 @@ from cluster.agent.tasks import state_machine as machine
 from cluster.agent.tasks.files import has_contents, task_files
 from cluster.agent.tasks.health import Probe, failure_message, hosts_of, probe_of
 from cluster.agent.tasks.local_restart import ExitCause, restart_delay_s, restarted
-from cluster.agent.tasks.local_task import LocalTask, TaskContext
+from cluster.agent.tasks.local_task import LocalTask, Port, TaskContext, closed_ports
 from cluster.agent.tasks.run_spec import build_run_spec
 from cluster.agent.tasks.state_machine import Failure
 from cluster.aio.waiting import wait_for_event
@@ -36,6 +37,8 @@ from cluster.model.service import RestartCondition
 from cluster.model.stack.compose_defaults import default_start_period_s, has_compose_defaults
 from cluster.model.task import (
     NODE_SHUT_DOWN,
+    NOT_LISTENING,
+    STOPPING,
     Health,
     HealthReport,
     Reason,
@@ -43,6 +46,8 @@ from cluster.model.task import (
     TaskState,
     TaskStatus,
     is_ended,
+    is_standalone,
+    is_stopping,
 )
 from cluster.runtime.base import (
     AwaitsStorageError,
@@ -146,6 +151,8 @@ class TaskRunner:
         self._begin_checks(probe)
         self._context.spawn(self._resume())
         local.status = replace(local.status, pid=self._context.runtime.pid(local.task.id))
+        if is_stopping(local.status):  # this daemon decides anew whether to stop it
+            self._set_message("started")
         if local.status.is_opening:
             self._context.spawn(self._await_open_ports())
 
@@ -594,6 +601,7 @@ class TaskRunner:
         while local.has_process and local.health.health not in passing:  # noqa: ASYNC110
             await asyncio.sleep(pause_s_max)
         deadline = clock() + (OPENING_TIMEOUT_S if declared else UNDECLARED_S)
+        listens = False
         while local.has_process and clock() < deadline:
             found = await self._context.network.open_ports(local.task.id)
             if found is None:
@@ -607,16 +615,33 @@ class TaskRunner:
                 deadline = min(deadline, clock() + OTHER_PORTS_S)
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, pause_s_max)
-        if local.has_process:
-            closed = ", ".join(f"{number}/{protocol}" for protocol, number in sorted(missing))
-            message = f"started, but nothing listens on {closed}" if closed else "started"
+        if local.has_process and not local.is_draining:
+            message = self._opened_message(missing, listens=listens)
             local.status = replace(local.status, is_opening=False, message=message)
             self._context.changed(local.task.id)
+
+    def _opened_message(self, missing: AbstractSet[Port], *, listens: bool) -> str:
+        """Return the status message of a task whose wait for its ports has ended.
+
+        Args:
+            missing: The declared ports that are not open.
+            listens: Whether it has opened another port.
+        """
+        if not missing:
+            return "started"
+        has_timed_out = not listens and not is_standalone(self.local.task)
+        if has_timed_out and (closed := closed_ports(self.local, missing, found=frozenset())):
+            return NOT_LISTENING + closed  # until `ListenerWatch` says so, it would seem to serve
+        closed = ", ".join(f"{number}/{protocol}" for protocol, number in sorted(missing))
+        return f"started, but nothing listens on {closed}"
 
     async def _drain(self) -> None:
         local = self.local
         was_serving = local.phase is not None and local.phase.is_serving
         local.is_draining = True  # also keeps a task that is not listening yet from serving
+        is_own_decision = not is_ended(local.task.desired_state) and not is_standalone(local.task)
+        if is_own_decision and local.status.state is TaskState.RUNNING:
+            self._set_message(STOPPING)  # otherwise, the managers would think that it serves
         self._context.changed(local.task.id)
         if was_serving:
             await self._context.pacing.take_turn()

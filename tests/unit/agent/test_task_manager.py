@@ -1035,7 +1035,7 @@ async def test_adopted_serving_task_keeps_its_traffic(tmp_path: Path) -> None:
         task_manager.set_cluster_info(info())
         task_manager.set_assignment(tasks)
         # the wait for its ports timed out
-        await wait_until(lambda: phase_of(bench) is Phase.SERVING)
+        await wait_until(lambda: phase_of(bench) is Phase.NOT_LISTENING)
         await asyncio.sleep(2)
     bench.started_at += 100.0
     bench.driver.plans.clear()

@@ -17,7 +17,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.allocation.records import Phase, decode_untrusted
 from cluster.model.container import HealthCheck
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
-from cluster.model.task import Health, HealthReport, LogStream, Reason, TaskState
+from cluster.model.task import Health, HealthReport, LogStream, Reason, TaskState, is_stopping
 from cluster.runtime.base import Exec, ExecSpec, RunSpec
 from tests.fakes.runtime import MemoryRuntime
 from tests.unit.agent.bench import Bench
@@ -136,6 +136,29 @@ async def test_health_checks_resume_after_a_daemon_restart(tmp_path: Path) -> No
         assert task_manager.health(bench.task.id).health is Health.HEALTHY
         assert bench.phase() is Phase.SERVING
     assert bench.states(bench.task.id) in ([], [S.RUNNING])
+
+
+@virtual
+async def test_unhealthy_task_is_reported_as_stopping_until_a_new_daemon_keeps_it(
+    tmp_path: Path,
+) -> None:
+    bench = Checked(tmp_path)
+    command = ("sh", "-c", "trap '' TERM; sleep infinity")
+    slow = task(1, health=CHECK, command=command, stop_grace_s=600.0)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(slow))
+        await wait_until(lambda: bench.phase() is Phase.SERVING)
+        bench.checked.does = FAILS
+        await asyncio.sleep(60)
+        assert is_stopping(bench.status(slow.id))
+    bench.checked.does = PASSES
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(replace(slow, status=bench.status(slow.id))))
+        await asyncio.sleep(15)
+        assert bench.phase() is Phase.SERVING
+        assert not is_stopping(bench.status(slow.id))
 
 
 @virtual
