@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from random import Random
 
-from cluster.control import moves, orchestrator, reaper, stateful
+from cluster.control import moves, orchestrator, outages, reaper, stateful
 from cluster.control.ipam import allocator
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.scheduler import assign
@@ -69,6 +69,8 @@ def decide_all(
         lambda state: orchestrator.decide(state, now, rng, services),
         lambda state: allocator.decide(state, now, services, index, barrier),
         lambda state: assign.decide(state, now, barrier),
+        # Record an outage while the task that served last still exists.
+        lambda state: outages.decide(state, now, services),
         # Trim the history of tasks that have ended.
         lambda state: reaper.delete_tasks(state, services),
     )

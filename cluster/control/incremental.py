@@ -7,7 +7,7 @@ needed no changes until one of its deadlines passes, or until one of these input
 - a node that runs one of its tasks;
 - for a global service, any node, and the tasks of a drained node;
 - for a service that follows other services' volumes, the volume bindings;
-- the cluster's settings.
+- the cluster's settings or protocol level.
 
 Services that wait for an address or port, and tasks that wait for a node, are processed in every
 pass, because any change may free the resource that they need.
@@ -131,7 +131,7 @@ class IncrementalBatch:
 
 def changed_services(before: Snapshot, after: Snapshot) -> dict[ServiceId, None]:
     """Return the services affected by the differences between two snapshots, in stable order."""
-    if before.cluster is not after.cluster:
+    if before.cluster is not after.cluster or before.level != after.level:
         return dict.fromkeys(all_services(after))
     changed = differing(before.services, after.services)
     changed |= differing(before.tasks.by_service, after.tasks.by_service)

@@ -5,6 +5,8 @@ and have no diagnosis of their own. The texts are in `cluster.model.problems`.
 
 Invariants:
 - Normal progress, such as an update, a drain or a join, is no problem unless it stalls.
+- An outage counts from the moment at which the last replica stopped serving, whatever has happened
+  to the tasks since.
 - A node's fault yields only a problem whose subject is that node, unless another node has the same
   fault with the same service.
 - Waiting times start at timestamps of the managers, which a worker cannot choose.
@@ -24,12 +26,15 @@ from cluster.control.certificates.acme_certificates import managers_without_dns_
 from cluster.control.clock import SKEW_S_MAX
 from cluster.control.ipam.overlaps import overlaps
 from cluster.control.liveness import NO_SESSION
+from cluster.control.outages import estimated_outage
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import (
     SlotKey,
+    accepts_traffic,
     creation_time,
     exited_replicas,
     is_live,
+    is_serving,
     should_run,
     slot_key,
 )
@@ -56,7 +61,14 @@ from cluster.model.node import (
     node_name,
 )
 from cluster.model.problems import KINDS, REMEDIES, Problem, problem, task_remedy
-from cluster.model.service import RestartCondition, Service, ServiceMode, ServiceSpec, UpdateState
+from cluster.model.service import (
+    Outage,
+    RestartCondition,
+    Service,
+    ServiceMode,
+    ServiceSpec,
+    UpdateState,
+)
 from cluster.model.stack.compose_defaults import default_start_period_s
 from cluster.model.stack.purpose import Purpose
 from cluster.model.task import (
@@ -68,6 +80,7 @@ from cluster.model.task import (
     has_failed,
     is_ended,
     is_standalone,
+    is_stopping,
     replica_name,
 )
 from cluster.model.thresholds import CHANGE_TIMEOUT_S, RECENT_S
@@ -86,7 +99,7 @@ _OF_SERVICES = (FaultKind.SERVER_ERRORS, FaultKind.NO_RESPONSES, FaultKind.TLS_S
 _OF_ALL_TASKS = (FaultKind.DATA_PLANE_FAILED, FaultKind.FIREWALL_BLOCKS)
 _STORAGE_SYMPTOMS = (
     "replica-failed", "replica-restarted", "replica-unhealthy", "replica-slow", "replica-stuck",
-    "job-failed", "job-stuck",
+    "service-down", "job-failed", "job-stuck",
 )  # fmt: skip
 _STORAGE_REASONS = (Reason.NONE, Reason.EXITED, Reason.UNHEALTHY)
 _NO_DATA_PLANE = Fault(FaultKind.DATA_PLANE_FAILED)
@@ -418,12 +431,15 @@ def _service_problems(
         return
     slots = snapshot.tasks.by_service.get(service.id, NO_TASKS).derive(_slots)
     by_kind: dict[str, list[_Diagnosis]] = {}
-    for found in _replica_problems(service, slots, snapshot, seen, lost):
+    outage = _overdue_outage(service, snapshot, seen.now, lost)
+    for found in _replica_problems(service, slots, snapshot, seen, lost, is_down=bool(outage)):
         by_kind.setdefault(found.kind, []).append(found)
+    if outage and outage.has_served:
+        by_kind.pop("replica-slow", None)  # only a first start may be merely slow
+        if not _is_outage_explained(by_kind, slots, snapshot):
+            yield _outage_problem(service, snapshot)
     for first, *others in by_kind.values():
-        task = first.task
-        node = snapshot.nodes.get(task.node) if task.node else None
-        replica = replica_name(task) + (f" on {safe_identifier(node_name(node))}" if node else "")
+        replica = _located(first.task, snapshot)
         more = f" and {len(others)} more" if others else ""
         yield _of_service(
             first.kind, service, first.reason, replica=replica + more, error=first.error
@@ -437,6 +453,56 @@ def _service_problems(
     missing = spec.replicas - _filled(spec, slots)
     if spec.mode is ServiceMode.REPLICATED and missing > 0 and is_settled:
         yield _of_service("replicas-missing", service, count=missing)
+
+
+def _located(task: Task, snapshot: Snapshot) -> str:
+    """Return a replica's name with that of its node, such as `web.1 on w1`."""
+    node = snapshot.nodes.get(task.node) if task.node else None
+    return replica_name(task) + (f" on {safe_identifier(node_name(node))}" if node else "")
+
+
+def _overdue_outage(
+    service: Service, snapshot: Snapshot, now: float, lost: frozenset[str]
+) -> Outage | None:
+    """Return a service's outage, if that has lasted longer than is normal during a change."""
+    tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS)
+    if any(accepts_traffic(task) and task.node not in lost for task in tasks.values()):
+        return None
+    outage = service.outage or tasks.derive(estimated_outage)
+    return outage if outage and _age_s(outage.since, now) > CHANGE_TIMEOUT_S else None
+
+
+def _is_outage_explained(kinds: Iterable[str], slots: _Slots, snapshot: Snapshot) -> bool:
+    """Return whether a replica has an error, given the kinds of the replicas' diagnoses."""
+    for task, _ in slots:
+        node = snapshot.nodes.get(task.node) if task.node else None
+        if node and Fault(FaultKind.NOT_LISTENING, task.id) in node.description.faults:
+            return True
+    return any(KINDS[kind][0] is Severity.ERROR for kind in kinds)
+
+
+def _outage_problem(service: Service, snapshot: Snapshot) -> Problem:
+    """Return the problem of a service whose replicas neither serve nor have an error."""
+    spec = service.spec
+    tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
+    unfinished = [task for task in tasks if not is_ended(task.status.state)]
+    stopping = [task for task in unfinished if not should_run(task) or is_stopping(task.status)]
+    reason = Reason.NONE
+    if spec.mode.is_global and not EligibleNodes(snapshot).usable(spec.task.placement):
+        cause = "all nodes are drained, down or excluded by its constraints"
+        reason = Reason.NO_NODE
+    elif stopping:
+        task = stopping[0]
+        grace = f"its grace period is {task.spec.stop_grace_s:g}s"
+        cause = f"{_located(task, snapshot)} is still stopping, and {grace}"
+    elif unfinished:
+        task = unfinished[0]
+        cause = f"{_located(task, snapshot)} has yet to start, listen or become healthy"
+        cause += f": {task.status.error}" if task.status.error else ""
+        reason = task.status.reason
+    else:
+        cause = "it has no task"
+    return _of_service("service-down", service, reason, error=cause)
 
 
 def _hostname_problems(snapshot: Snapshot) -> Iterator[Problem]:
@@ -495,10 +561,15 @@ def _slots(tasks: Group) -> _Slots:
 
 
 def _replica_problems(
-    service: Service, slots: _Slots, snapshot: Snapshot, seen: Observations, lost: frozenset[str]
+    service: Service,
+    slots: _Slots,
+    snapshot: Snapshot,
+    seen: Observations,
+    lost: frozenset[str],
+    *,
+    is_down: bool,
 ) -> Iterator[_Diagnosis]:
     spec = service.spec
-    is_served = any(_serves(task) and task.node not in lost for task, _ in slots)
     filled = _filled(spec, slots)
     for task, previous in slots:
         if is_live(task) and task.node in lost:
@@ -507,7 +578,7 @@ def _replica_problems(
             continue  # a worker knows neither its status nor whether it was replaced elsewhere
         elif is_live(task):
             age_s = _age_s(_waiting_since(task, snapshot), seen.now)
-            if found := _diagnose(spec, task, previous, age_s, is_served=is_served):
+            if found := _diagnose(spec, task, previous, age_s, is_down=is_down):
                 yield found
         elif _has_crashed(spec, task) and (
             task.node in EligibleNodes(snapshot).usable(spec.task.placement)
@@ -553,10 +624,6 @@ def _filled(spec: ServiceSpec, slots: _Slots) -> int:
     )
 
 
-def _serves(task: Task) -> bool:
-    return task.status.state is TaskState.RUNNING and not task.status.is_opening
-
-
 def _failure(task: Task) -> _Diagnosis:
     status = task.status
     lacks_image = status.reason in (Reason.IMAGE, Reason.DISK_FULL)
@@ -582,14 +649,17 @@ def _crash(spec: ServiceSpec, task: Task, previous: Task | None) -> _Diagnosis |
 
 
 def _diagnose(
-    spec: ServiceSpec, task: Task, previous: Task | None, age_s: float, *, is_served: bool
+    spec: ServiceSpec, task: Task, previous: Task | None, age_s: float, *, is_down: bool
 ) -> _Diagnosis | None:
-    """Return the problem of a live task, given the previous one in its slot."""
+    """Return the problem of a live task, given the previous one in its slot.
+
+    `is_down` tells whether its service has an overdue outage.
+    """
     status = task.status
     crash = _crash(spec, task, previous)
     if status.state is TaskState.RUNNING and status.error:
         return _Diagnosis("replica-unhealthy", task, status.error, status.reason)
-    if _serves(task):
+    if is_serving(task):
         if crash and age_s < RECENT_S:
             return replace(crash, kind="replica-restarted", task=task)
         return None
@@ -600,7 +670,7 @@ def _diagnose(
     if status.error and (crash or (age_s > CHANGE_TIMEOUT_S and not is_in_start_period)):
         return _Diagnosis(_waiting_kind(status), task, status.error, status.reason)
     is_waiting = task.desired_state is TaskState.READY and status.state is TaskState.READY
-    is_slow = not is_waiting and age_s > (SLOW_START_S if is_served else CHANGE_TIMEOUT_S)
+    is_slow = is_down or (not is_waiting and age_s > SLOW_START_S)
     if is_slow and not crash:
         return _Diagnosis("replica-slow", task, status.error, status.reason)
     return crash

@@ -499,6 +499,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
             "for a one-off task. The latter runs nothing"
         ),
     ),
+    "service-down": (ERROR, "has no replica that serves: {error}", _LOGS),
     "replica-slow": (
         WARNING,
         (

@@ -198,6 +198,8 @@ class SnapshotDraft:
                 self._merge_service(change)
             case c.SetJobRuns():
                 self._set_job_runs(change)
+            case c.SetOutage():
+                self._set_outage(change)
             case c.PutTask():
                 if self._tasks.get(change.task.id) is None:
                     task = replace(change.task, meta=self._stamp(change.task.meta))
@@ -423,6 +425,7 @@ class SnapshotDraft:
                 ),
                 endpoint=old.endpoint if old is not None else None,
                 runs=old.runs if old is not None else service.runs,
+                outage=old.outage if old is not None else None,
                 # The status of the previous update does not apply to the next one.
                 update_status=service.update_status if has_changed else None,
             ),
@@ -470,6 +473,10 @@ class SnapshotDraft:
             self._services = {**self._services, change.id: replace(service, runs=change.runs)}
             if change.task is not None:
                 self.apply(c.PutTask(change.task))
+
+    def _set_outage(self, change: c.SetOutage) -> None:
+        if (service := self._services.get(change.id)) is not None:
+            self._services = {**self._services, change.id: replace(service, outage=change.outage)}
 
     def _allocate_network(self, change: c.AllocateNetwork) -> None:
         network = self._networks.get(change.id)

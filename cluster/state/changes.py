@@ -27,9 +27,11 @@ from cluster.model.node import Absence, Node, NodeDescription, NodeState
 from cluster.model.protocol_level import Since
 from cluster.model.secret_config import RETIRED_VALUES, SecretOrConfig
 from cluster.model.service import (
+    OUTAGES,
     Endpoint,
     JobRuns,
     NetworkAttachmentSpec,
+    Outage,
     Placement,
     PortSpec,
     Service,
@@ -481,6 +483,18 @@ class SetJobRuns:
     task: Task | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class SetOutage:
+    """Record the beginning or the end of a service's outage.
+
+    It does not increase the service's version, so it does not make a concurrent deployment fail.
+    """
+
+    id: ServiceId
+    outage: Outage | None
+    since = OUTAGES
+
+
 class Premise:
     """A change that writes nothing, but may reject its transaction."""
 
@@ -535,6 +549,7 @@ Change = (
     | ConnectTask | AttachTask | DisconnectTask | ChangeContainer | RequestRun | BeginRun
     | SetImageTag | SetImageCopies | GrantImage | SetJobRuns | SetPlacement
     | ExpectUser | ExpectVolume | ExpectSpecs | SetTurn
+    | SetOutage
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
@@ -547,5 +562,6 @@ CHANGES: tuple[type[Change], ...] = (
     ConnectTask, AttachTask, DisconnectTask, ChangeContainer, RequestRun, BeginRun,
     SetImageTag, SetImageCopies, GrantImage, SetJobRuns, SetPlacement,
     ExpectUser, ExpectVolume, ExpectSpecs, SetTurn,
+    SetOutage,
 )  # fmt: skip
 """All change types. The position of a type is its tag on the wire, so only append to this tuple."""

@@ -22,9 +22,14 @@ it. A node without a session cannot report, so run `hivewire doctor` on a node t
 An update, a drain or a join is no problem unless it stalls for 20 seconds. A replica may take five
 minutes to start while others serve. A restart or a rollback stays listed for 45 seconds.
 
+An outage counts from the moment at which the last replica stopped serving. After 20 seconds, it is
+the error `service-down`, unless a replica has a more specific error. No grace period, start period
+or further update extends that time. A new service that has never served has only the warning
+`replica-slow`, and its failing health checks are no error during its start period.
+
 Docker's client has no column for problems. `docker node inspect` shows them in the field
 `Problems`, and the first one as the status message of a node that is Ready. The replica count in
-`docker service ls` counts running tasks, whether or not they serve.
+`docker service ls` omits tasks that are stopping or do not listen.
 
 Each cause follows the name of a node, service, floating address or guest. Words in capitals stand
 for values that vary.

@@ -26,7 +26,7 @@ from cluster.api.dashboard.rows import (
 from cluster.api.dashboard.timeline import failures
 from cluster.control.ipam.addresses import capacity
 from cluster.control.slot_updates import EligibleNodes
-from cluster.control.slots import SlotKey, completed_replicas, slot_key
+from cluster.control.slots import SlotKey, accepts_traffic, completed_replicas, slot_key
 from cluster.model.access import describe_access
 from cluster.model.ids import NetworkId, NodeId, ServiceId
 from cluster.model.label_names import STACK_LABEL
@@ -141,7 +141,6 @@ def task_rows(
         slot = slot_key(task)
         state, level, problem = _diagnose(task, latest.get(slot), lost, now)
         latest[slot] = task
-        is_open = task.status.state is TaskState.RUNNING and not task.status.is_opening
         addresses: dict[str, str] = {a.network: a.address for a in task.attachments}
         # A worker does not have the specs of other nodes' tasks, which may disable IPv6.
         has_ipv6 = bool(task.spec.image) and can_use_ipv6(task)
@@ -154,7 +153,7 @@ def task_rows(
             level=level,
             problem=problem,
             since=task.status.timestamp,
-            is_serving=is_open and level != "ended" and task.node not in lost,
+            is_serving=accepts_traffic(task) and task.node not in lost,
             addresses=addresses,
             guest="" if task.guest is None else task.guest.kind.value,
             addresses6=_addresses6(addresses, networks) if has_ipv6 else {},

@@ -17,7 +17,7 @@ from cluster.api.docker_json.mounts import mount_view
 from cluster.api.docker_json.node_network import NODE_NETWORK_IDS, dns_options_view
 from cluster.api.docker_json.service_defaults import normalized_spec, replace_network_targets
 from cluster.api.docker_json.updates import update_config_view, update_status_view
-from cluster.control.slots import completed_replicas
+from cluster.control.slots import accepts_traffic, completed_replicas
 from cluster.model.access import AccessPolicy, access_policy, service_names
 from cluster.model.generic_resources import GenericResource
 from cluster.model.https.acme_certificate import AcmeCertificate
@@ -36,7 +36,7 @@ from cluster.model.service import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.model.task import TaskState, is_ended
+from cluster.model.task import Task, TaskState, is_ended
 from cluster.state.https import acme_certificates
 from cluster.state.local_images import copies_wanted, live_copies, local_specs
 from cluster.state.sites import serving_problem
@@ -311,14 +311,18 @@ def with_prefix(address: str, network_id: NetworkId, snapshot: Snapshot) -> str:
 def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:
     """Return the running, desired and completed task counts of every service, by service ID.
 
-    Tasks on a node that is down do not count as running, because they are being replaced.
+    Unlike in Docker, a replica counts as running only while it accepts traffic. Tasks on a node
+    that is down do not count either, because they are being replaced.
     """
     up = {n.id for n in snapshot.nodes.values() if n.state is not NodeState.DOWN}
-    running = Counter(
-        t.service
-        for t in snapshot.tasks.values()
-        if t.status.state is TaskState.RUNNING and t.node in up
-    )
+    jobs = {it.id for it in snapshot.services.values() if it.spec.mode.is_job}
+
+    def is_running(task: Task) -> bool:
+        if task.service in jobs:
+            return task.status.state is TaskState.RUNNING
+        return accepts_traffic(task)
+
+    running = Counter(t.service for t in snapshot.tasks.values() if t.node in up and is_running(t))
     places = {
         (t.service, t.node)
         for t in snapshot.tasks.values()

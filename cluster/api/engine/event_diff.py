@@ -76,12 +76,21 @@ def events_between(old: Snapshot, new: Snapshot, now: float) -> list[Event]:
             continue
         attributes = {"name": file.subject.name}
         events.append(_event(file.subject.kind, file, attributes, file.subject.labels, time_ns))
-    for service in _changed(old.services, new.services):
+    for service in filter(_is_visible, _changed(old.services, new.services)):
         attributes = {"name": service.subject.spec.name, **_service_changes(service)}
         events.append(_event("service", service, attributes, service.subject.spec.labels, time_ns))
     if old.certificates is not new.certificates:
         events += _certificate_events(old, new, time_ns)
     return events
+
+
+def _is_visible(change: _Difference[Service]) -> bool:
+    """Return whether more than a service's outage record has changed, which clients cannot see."""
+    before = change.before
+    after = change.after
+    if before is None or after is None or before.outage == after.outage:
+        return True
+    return replace(before, outage=after.outage) != after
 
 
 def event_view(event: Event) -> Json:

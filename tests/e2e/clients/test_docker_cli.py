@@ -64,6 +64,11 @@ class Docker:
     def wait_for(self, name: str, replicas: str) -> None:
         wait_until(f"{name} has {replicas}", lambda: self.replicas(name) == replicas)
 
+    def wait_for_processes(self, name: str, count: int) -> None:
+        """Wait for running tasks. `service ls` does not count those that open no port."""
+        states = ("service", "ps", "--format", "{{.CurrentState}}", name)
+        wait_until(f"{name} runs {count}", lambda: self(*states).count("Running") == count)
+
     def nodes_of(self, name: str) -> set[str]:
         """Return the names of the nodes where the service's tasks run."""
         text = self(
@@ -214,7 +219,7 @@ def test_changing_host_port_replaces_task(clean: Docker) -> None:
     ports = "--format={{range .Status.PortStatus.Ports}}{{.PublishedPort}} {{end}}"
     publish = "mode=host,target=80,published="
     clean("service", "create", *FAST, "--name", "web", "-p", f"{publish}8090", *SLEEP)
-    clean.wait_for("web", "1/1")
+    clean.wait_for_processes("web", 1)
     (first,) = running(clean, "web")
     assert clean("inspect", ports, first) == "8090"
 
@@ -254,7 +259,7 @@ def test_stack_is_deployed_listed_and_removed(clean: Docker, tmp_path: Path) -> 
     }))  # fmt: skip
     for _ in range(2):
         clean("stack", "deploy", "--resolve-image", "never", "-c", str(file), "st")
-    clean.wait_for("st_web", "2/2")
+    clean.wait_for_processes("st_web", 2)
     assert clean("stack", "ls", "--format", "{{.Name}} {{.Services}}") == "st 1"
     assert "st_web.1" in clean("stack", "ps", "st")
     clean("stack", "rm", "st")

@@ -136,7 +136,9 @@ class World:
             "wakeup": lambda: str(self._wakeup()),
         }
         if verb in loops:
-            return "\n".join(map(self.describe, self.decide(loops[verb]))) or "nothing"
+            # No loop depends on outages, which `test_outages` covers.
+            shown = (it for it in self.decide(loops[verb]) if not isinstance(it, c.SetOutage))
+            return "\n".join(map(self.describe, shown)) or "nothing"
         return makers[verb](names, options) if verb in makers else shows[verb]()
 
     def _wakeup(self) -> float | None:

@@ -1,0 +1,84 @@
+"""Records since when a service has had no replica that serves (pure).
+
+Tasks cannot tell this: updates replace them, and the history keeps only a few. The leader therefore
+stores the time in the service, where it also survives a change of the leader. `problems` names an
+outage that has lasted too long. No control loop depends on the record.
+
+Invariant: only a replica that serves ends an outage, unless the service no longer needs any.
+
+Source: `docs/decisions/0058-one-account-of-health.md`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from cluster.control.restart import SELF_TERMINATED
+from cluster.control.slot_updates import EligibleNodes
+from cluster.control.slots import accepts_traffic, creation_time, has_completed, is_live, slots_of
+from cluster.model.ids import ServiceId
+from cluster.model.service import OUTAGES, Outage, Service
+from cluster.model.stack.purpose import Purpose
+from cluster.state.changes import Change, SetOutage
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS, Group
+
+
+def decide(
+    snapshot: Snapshot, now: float, services: Iterable[ServiceId] | None = None
+) -> list[Change]:
+    """Return the changes that begin and end outages.
+
+    Args:
+        snapshot: The cluster state. It must still have the tasks that served last.
+        now: Unix time in seconds.
+        services: The services to process, or None for all.
+    """
+    if snapshot.level < OUTAGES.level:
+        return []
+    changes: list[Change] = []
+    for key in snapshot.services if services is None else services:
+        if (service := snapshot.services.get(key)) is None:
+            continue
+        outage = _current_outage(snapshot, service, now)
+        if outage != service.outage:
+            changes.append(SetOutage(key, outage))
+    return changes
+
+
+def _current_outage(snapshot: Snapshot, service: Service, now: float) -> Outage | None:
+    tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
+    nodes = EligibleNodes(snapshot)
+    if any(accepts_traffic(task) and nodes.is_reachable(task) for task in tasks):
+        return None
+    outage = service.outage or Outage(now, has_served=any(task.serving_since for task in tasks))
+    return outage if _needs_replicas(snapshot, service, has_served=outage.has_served) else None
+
+
+def _needs_replicas(snapshot: Snapshot, service: Service, *, has_served: bool) -> bool:
+    spec = service.spec
+    if spec.purpose is Purpose.ONE_OFF or has_completed(snapshot, service):
+        return False
+    if not spec.mode.is_global:
+        return spec.replicas > 0
+    # An agent is not missed once its nodes are gone, but a server with clients is.
+    had_clients = has_served and bool(spec.ports or spec.https)
+    return had_clients or bool(EligibleNodes(snapshot).usable(spec.task.placement))
+
+
+def estimated_outage(tasks: Group) -> Outage | None:
+    """Return the wait for the oldest live task, including the unused tasks that it has replaced.
+
+    This stands in for the record where there is none: for one-off tasks, on a worker, and below
+    the level of `OUTAGES`. The wait may have begun while an old task still served.
+    """
+    waits: list[float] = []
+    for slot in slots_of(tasks.values()).values():
+        if not is_live(slot.newest):
+            continue
+        waits.append(creation_time(slot.newest))
+        for task in reversed(slot.tasks[:-1]):
+            if task.serving_since or task.status.state in SELF_TERMINATED:
+                break
+            waits.append(creation_time(task))
+    return Outage(min(waits), has_served=False) if waits else None

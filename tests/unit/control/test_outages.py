@@ -1,0 +1,97 @@
+"""The leader records an outage, and `find_problems` counts from that record."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from cluster.api.engine.event_diff import events_between
+from cluster.control import outages
+from cluster.control.incremental import changed_services
+from cluster.control.problems import Observations, find_problems
+from cluster.model.ids import ServiceId
+from cluster.model.service import OUTAGES, Outage
+from cluster.model.thresholds import CHANGE_TIMEOUT_S
+from cluster.state.changes import SetOutage
+from tests.unit.control.world import World
+
+WEB = "node a\nservice web\nrun\n"
+STOPPING = WEB + "at 100\nservice web image=y\ndecide\nreport web.1#2 ready\ndecide\n"
+"""The old task begins to stop at 100 s."""
+
+
+def world_of(script: str, level: int = OUTAGES.level) -> World:
+    world = World()
+    for line in f"cluster\n{script}".splitlines():
+        assert "Error: " not in world.handle(line)
+        world.snapshot = replace(world.snapshot, level=level)
+    return world
+
+
+def kinds(world: World, after_s: float = CHANGE_TIMEOUT_S + 1) -> str:
+    found = find_problems(world.snapshot, Observations(world.now + after_s))
+    return " ".join(it.kind for it in found)
+
+
+def outage_of(world: World) -> Outage | None:
+    (service,) = world.snapshot.services.values()
+    return service.outage
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        (STOPPING, "service-down"),
+        (STOPPING + "run", ""),
+        (STOPPING + "service web image=y replicas=0\ndecide", ""),
+        ("node a\nservice web\ndecide", "replica-slow"),
+        (WEB + "service web replicas=0\nrun\nservice web\ndecide", "replica-slow"),
+        (WEB + "report web.1#1 failed\ndecide", "replica-failed"),
+        ("node a\nservice web mode=global\nrun\nnode a availability=drain\nrun", ""),
+        ("node a\nservice web restart=none\nrun\nreport web.1#1 complete\ndecide", ""),
+    ],
+)
+def test_outage_yields_its_problem(script: str, expected: str) -> None:
+    assert kinds(world_of(script)) == expected
+
+
+def test_slow_preparation_does_not_count_while_the_old_task_serves() -> None:
+    world = world_of(WEB + "service web image=y\ndecide\nat 100\nreport web.1#2 ready\ndecide")
+    world.handle("report web.1#1 shutdown\ndecide")
+    assert not kinds(world, after_s=CHANGE_TIMEOUT_S - 1)
+    assert kinds(world) == "service-down"
+
+
+def test_update_after_a_crash_loop_does_not_restart_the_clock() -> None:
+    world = world_of("cluster history=0\n" + WEB + "report web.1#1 failed\ndecide\nat 100")
+    world.handle("service web image=y\ndecide")
+    assert kinds(world, after_s=0) == "service-down"
+
+
+def test_replacement_of_a_lost_replica_does_not_restart_the_clock() -> None:
+    world = world_of(WEB + "node b\nnode a state=down\ndecide\nat 100\nremove a\ndecide")
+    assert kinds(world, after_s=0) == "service-down"
+
+
+def test_outage_is_estimated_until_all_nodes_are_upgraded() -> None:
+    world = world_of(STOPPING, level=OUTAGES.level - 1)
+    assert outage_of(world) is None
+    assert kinds(world) == "replica-slow"
+    world.handle("report web.1#1 shutdown\ndecide\nat 115\nservice web image=z\ndecide")
+    world.handle("report web.1#2 shutdown\ndecide")
+    assert kinds(world, after_s=10) == "replica-slow"
+
+    upgraded = replace(world.snapshot, level=OUTAGES.level)
+    assert changed_services(world.snapshot, upgraded)
+    assert outages.decide(upgraded, world.now)
+
+
+def test_record_changes_no_version_and_causes_no_event() -> None:
+    world = world_of(WEB)
+    before = world.snapshot
+    (web,) = before.services.values()
+    outage = Outage(world.now, has_served=True)
+    world.apply([SetOutage(web.id, outage), SetOutage(ServiceId("deleted"), outage)])
+    assert world.snapshot.services == {web.id: replace(web, outage=outage)}
+    assert not events_between(before, world.snapshot, world.now)
