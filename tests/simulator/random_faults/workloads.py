@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from random import Random
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import aiohttp
 
@@ -27,6 +27,9 @@ VOLUME = "rows"
 ROWS_FILE = f"docker/volumes/{VOLUME}/_data/rows"
 REQUEST_TIMEOUT_S = 40.0
 MANAGERS_MIN = 3
+START_TIMES_S = (0, 0, 25, 40)
+"""The longest one exceeds the time for which a node waits for a task's port."""
+STOP_TIMES_S = (0, 0, 50)
 SECRET = b"a password that is easy to find"
 _ONE_RUN = {"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 1}}
 _MOUNTS = [{"Type": "volume", "Source": VOLUME, "Target": "/data"}]
@@ -51,14 +54,40 @@ class RequestError(Exception):
     """A request failed, and may or may not have had its effect."""
 
 
-def web_spec(replicas: int = 3, version: int = 0, order: str = "start-first") -> dict[str, object]:
-    spec = service_spec("web", replicas, port=WEB_PORT, network="app", Env=[f"VERSION={version}"])
+class Pace(NamedTuple):
+    """How long a server takes to listen, and for how long it ignores its stop signal."""
+
+    start_s: int = 0
+    stop_s: int = 0
+
+    def __str__(self) -> str:
+        return f"starts in {self.start_s} s, stops in {self.stop_s} s"
+
+    def container(self, version: int) -> dict[str, Any]:
+        """Return the fields of the server's `ContainerSpec`."""
+        fields: dict[str, Any] = {"Env": [f"VERSION={version}"]}
+        script = f"sleep {self.start_s}; sleep infinity"
+        if self.stop_s:
+            script = f"trap '' TERM; {script}"
+            fields["StopGracePeriod"] = self.stop_s * 10**9
+        if self != QUICK:
+            fields["Command"] = ["sh", "-c", script]
+        return fields
+
+
+QUICK = Pace()
+
+
+def web_spec(
+    replicas: int = 3, version: int = 0, order: str = "start-first", pace: Pace = QUICK
+) -> dict[str, object]:
+    spec = service_spec("web", replicas, port=WEB_PORT, network="app", **pace.container(version))
     return spec | {"UpdateConfig": {"Parallelism": 2, "Order": order, "FailureAction": "continue"}}
 
 
-def db_spec(version: int = 0) -> dict[str, object]:
+def db_spec(version: int = 0, pace: Pace = QUICK) -> dict[str, object]:
     spec = service_spec(
-        "db", port=DB_PORT, network="app", Mounts=_MOUNTS, Env=[f"VERSION={version}"]
+        "db", port=DB_PORT, network="app", Mounts=_MOUNTS, **pace.container(version)
     )
     return spec | {"UpdateConfig": {"Parallelism": 1, "FailureAction": "continue"}}
 
@@ -145,12 +174,20 @@ class Workloads:
 
     async def update_web(self) -> None:
         replicas, order = self._rng.randint(2, 5), self._rng.choice(("start-first", "stop-first"))
-        self._world.note(f"update web: {replicas} replicas, {order}")
-        await self.update("/services/web", web_spec(replicas, self._rng.randrange(3), order))
+        pace = self._draw_pace()
+        self._world.note(f"update web: {replicas} replicas, {order}, {pace}")
+        await self.update("/services/web", web_spec(replicas, self._rng.randrange(3), order, pace))
 
     async def update_db(self) -> None:
-        self._world.note("update db")
-        await self.update("/services/db", db_spec(next(self._numbers)))
+        """Update it up to three times, possibly before the previous task serves."""
+        pace = self._draw_pace()
+        for _ in range(self._rng.choice((1, 1, 3))):
+            self._world.note(f"update db: {pace}")
+            await self.update("/services/db", db_spec(next(self._numbers), pace))
+            await asyncio.sleep(self._rng.uniform(0, pace.start_s))
+
+    def _draw_pace(self) -> Pace:
+        return Pace(self._rng.choice(START_TIMES_S), self._rng.choice(STOP_TIMES_S))
 
     async def update_job(self) -> None:
         duration_s = self._rng.choice((1, 20, 70))
