@@ -11,6 +11,7 @@ from bench.reporting.output import Measurement, parse, print_line
 
 NAMES = (
     "commits",
+    "creations",
     "overlay",
     "vip",
     "policy",
