@@ -15,7 +15,9 @@ cached for its retries. They are never compared, so their wording may change.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import replace
+from ipaddress import IPv4Network
 from typing import Protocol, TypeVar, assert_never
 
 from cluster.model.access import with_access_of
@@ -29,6 +31,7 @@ from cluster.model.errors import (
     OutOfSequenceError,
 )
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId, is_same_name
+from cluster.model.network import Network
 from cluster.model.node import (
     REMOVED_NODES_MAX,
     Node,
@@ -481,6 +484,8 @@ class SnapshotDraft:
     def _allocate_network(self, change: c.AllocateNetwork) -> None:
         network = self._networks.get(change.id)
         if network is not None and not network.vni:
+            if self.level >= c.SERIAL_REQUESTS.level and not network.spec.subnets:
+                _check_subnet_is_free(change.subnet, self._networks.values())
             self._networks = {
                 **self._networks,
                 change.id: replace(
@@ -641,6 +646,17 @@ def _merged_task(
         case _:
             pass
     return task
+
+
+def _check_subnet_is_free(subnet: str, networks: Iterable[Network]) -> None:
+    """Reject a subnet from the pool if a new network has named it since the leader chose it.
+
+    The change cannot just be ignored, because its transaction allocates addresses in that subnet.
+    """
+    for named in (it.subnet for new in networks if not new.vni for it in new.spec.subnets):
+        with suppress(ValueError):  # the allocator skips an invalid subnet too
+            if IPv4Network(named).overlaps(IPv4Network(subnet)):
+                raise OutOfSequenceError(f"another network has requested subnet {named} meanwhile")
 
 
 def _serving_since(status: TaskStatus) -> float:

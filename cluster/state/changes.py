@@ -169,7 +169,10 @@ class DeleteTask:
 
 @dataclass(frozen=True, slots=True)
 class AllocateNetwork:
-    """Store the VNI, subnet and gateway that were allocated to a network."""
+    """Store the VNI, subnet and gateway that were allocated to a network.
+
+    The change is rejected if a new network has named a subnet from the pool meanwhile.
+    """
 
     id: NetworkId
     vni: int

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from cluster.model.errors import FailedPreconditionError, ForbiddenError
+from cluster.model.https import settings as https
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.labels import PUBLISH_LABEL
 from cluster.model.node import GOSSIP_PORT, Role
 from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec
 from cluster.model.syntax.host_port import split_host_port
 from cluster.model.task import Task, is_ended, is_standalone, task_name
-from cluster.state.changes import PREMISES, AllocateService, AssignTask, BeginRun
+from cluster.state.changes import PREMISES, SERIAL_REQUESTS, AllocateService, AssignTask, BeginRun
 from cluster.state.containers import is_container
 from cluster.state.guests import (
     guest_ports,
@@ -21,7 +22,7 @@ from cluster.state.guests import (
     standalone_port_error,
     standalone_ports,
 )
-from cluster.state.https import routing_conflict
+from cluster.state.https import https_problem, routing_conflict
 from cluster.state.secrets_configs import references
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
@@ -170,6 +171,8 @@ def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
         or cluster_port_error(snapshot, spec.ports)
     ):
         return False
+    if snapshot.level >= SERIAL_REQUESTS.level and _breaks_https(snapshot, service, spec):
+        return False
     return (
         all(attachment.target in snapshot.networks for attachment in spec.task.networks)
         and references(spec.task) <= snapshot.files.keys()
@@ -177,6 +180,21 @@ def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
         and not standalone_port_error(snapshot, spec.ports)
         and routing_conflict(spec, snapshot) is None
     )
+
+
+def _breaks_https(snapshot: Snapshot, service: Service, spec: ServiceSpec) -> bool:
+    """Return whether giving `spec` to a service would break its hostnames, or those of others."""
+    if spec.https != service.spec.https and https_problem(spec, snapshot):
+        return True
+    others = [it.spec for it in snapshot.services.values() if it.id != service.id]
+    if spec.https is not None:
+        return any(map(publishes_https_port, others))
+    return publishes_https_port(spec) and any(it.https is not None for it in others)
+
+
+def publishes_https_port(spec: ServiceSpec) -> bool:
+    """Return whether a service publishes the port that the HTTPS proxy needs on every node."""
+    return ("tcp", https.PORT) in _numbers(spec.ports)
 
 
 def cluster_ports(snapshot: Snapshot, *, trusts_workers: bool = True) -> set[tuple[str, int]]:

@@ -15,6 +15,7 @@ from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import PortSpec, ServiceSpec
 from cluster.state.guests import standalone_port_error
 from cluster.state.https import https_problem, name_conflict
+from cluster.state.ports import publishes_https_port
 from cluster.state.snapshot import Snapshot
 
 
@@ -42,7 +43,7 @@ def check_hostnames(
     https = spec.https
     if https is None:
         named = [other.spec.name for other in others if other.spec.https is not None]
-        if named and _publishes_port(spec):
+        if named and publishes_https_port(spec):
             raise FailedPreconditionError(
                 f"port {PORT} is used by the HTTPS proxy for other services "
                 f"({', '.join(sorted(named))}): set the label {LABEL} on this service instead "
@@ -50,7 +51,7 @@ def check_hostnames(
             )
         return
     for each in (spec, *(other.spec for other in others)):
-        if _publishes_port(each):
+        if publishes_https_port(each):
             raise FailedPreconditionError(
                 f"label {LABEL} requires port {PORT}, which service {each.name} already publishes"
             )
@@ -151,7 +152,3 @@ def check_acme(spec: ClusterSpec, snapshot: Snapshot) -> None:
             f"{', '.join(sorted(needed))}. Set the ACME directory URL and accept its terms of "
             "service (--acme-agree)"
         )
-
-
-def _publishes_port(spec: ServiceSpec) -> bool:
-    return any((port.protocol, port.published_port) == ("tcp", PORT) for port in spec.ports)
