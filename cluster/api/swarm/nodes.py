@@ -185,7 +185,12 @@ def _decide_removal(
 
 def _sole_images(snapshot: Snapshot, node: Node) -> list[str]:
     """Return the local images of services and stack releases that no other node has."""
-    sole = (it for it in snapshot.image_copies.values() if it.confirmed == (node.id,))
+    # The leader takes a moment to forget the copies of a node that was just removed.
+    sole = (
+        copies
+        for copies in snapshot.image_copies.values()
+        if snapshot.nodes.keys() & copies.confirmed == {node.id}
+    )
     return sorted({it.image.partition("@")[0] for it in sole})
 
 

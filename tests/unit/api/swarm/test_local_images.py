@@ -117,6 +117,18 @@ async def test_node_with_the_only_copy_is_not_removed(api: Caller, backend: Memo
     await api.delete("/nodes/loader")
 
 
+async def test_last_copy_is_kept_when_both_holders_are_removed_at_once(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await deploy_with_one_copy(api, backend)
+    other = make_node(NodeId("d" * 25), "other", Role.WORKER, 3)
+    await backend.commit([PutNode(other)])
+    await keep_image_on(backend, LOADER, other.id)
+    await backend.commit([SetNodeState(it, NodeState.DOWN, "") for it in (LOADER, other.id)])
+    await api.delete("/nodes/other")
+    assert "only copy of the images web:1" in await api.refused("DELETE", "/nodes/loader", 400)
+
+
 async def test_machine_rm_waits_for_another_copy(
     api: Caller, backend: MemoryBackend, tmp_path: Path
 ) -> None:
