@@ -17,6 +17,7 @@ from cluster.api.docker_json.fields import Json, as_object
 from cluster.api.docker_json.service_view import spec_view
 from cluster.api.http.lookup import find_node, find_service
 from cluster.api.http.request import commit
+from cluster.api.swarm.nodes import node_change
 from cluster.model.access import loosened
 from cluster.model.errors import (
     ConflictError,
@@ -26,7 +27,7 @@ from cluster.model.errors import (
 )
 from cluster.model.node import Availability
 from cluster.model.service import Service, ServiceMode
-from cluster.state.changes import Change, PutNode
+from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot
 
 
@@ -64,12 +65,7 @@ def _change(action: DashboardAction, snapshot: Snapshot, now: float) -> Change:
     if action.action in ("drain", "activate"):
         node = find_node(snapshot, action.id)
         availability = Availability.DRAIN if action.action == "drain" else Availability.ACTIVE
-        changed = replace(
-            node,
-            spec=replace(node.spec, availability=availability),
-            meta=replace(node.meta, updated_at=now),
-        )
-        return PutNode(changed, expect=node.meta.version)
+        return node_change(snapshot, node, replace(node.spec, availability=availability), now)
     service = find_service(snapshot, action.id)
     if service.meta.version != action.version:
         raise ConflictError(

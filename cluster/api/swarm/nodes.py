@@ -102,7 +102,7 @@ async def update(backend: ClusterStore, request: web.Request) -> web.Response:
     def decide(snapshot: Snapshot) -> Decision[tuple[Snapshot, Node]]:
         node = find_node(snapshot, request.match_info["id"])
         check_version(node.meta, version)
-        spec = _with_restore_guard(read_node_spec(body, node.spec), node.spec)
+        spec = read_node_spec(body, node.spec)
         change = node_change(snapshot, node, spec, backend.now())
         if node.spec.role is Role.MANAGER and spec.role is Role.WORKER:
             check_demotion(snapshot, backend.raft_view(), node.id)
@@ -131,6 +131,7 @@ def node_change(snapshot: Snapshot, node: Node, spec: NodeSpec, now: float) -> P
     Raises:
         FailedPreconditionError: If no node would be left to terminate TLS.
     """
+    spec = _with_restore_guard(spec, node.spec)
     changed = replace(node, spec=spec, meta=replace(node.meta, updated_at=now))
     check_tls_node_remains(snapshot, replace(snapshot, nodes={**snapshot.nodes, node.id: changed}))
     return PutNode(changed, expect=node.meta.version)

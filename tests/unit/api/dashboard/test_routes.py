@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import socket
+from dataclasses import replace
 from typing import Any
 
 from aiohttp import ClientResponse
@@ -14,9 +15,12 @@ from cluster.api.dashboard.collector import CONNECTIONS_MAX
 from cluster.api.dashboard.routes import STREAMS_MAX
 from cluster.api.http.access import ROLE_HEADER, USER_HEADER
 from cluster.dispatch.connections import DIAL_BACKS_MAX
-from cluster.model.ids import NodeId
-from cluster.model.node import Role
-from cluster.state.changes import PutNode
+from cluster.model.https.settings import Https
+from cluster.model.ids import NodeId, ServiceId
+from cluster.model.labels import VOLUMES_MISSING_LABEL
+from cluster.model.node import Availability, Role
+from cluster.model.service import Service, ServiceSpec, TaskSpec
+from cluster.state.changes import PutNode, PutService
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import ALICE, Caller, call_with, container, service_spec, serving
 
@@ -112,6 +116,29 @@ async def test_actions_require_flag_and_admin_role(api: Caller, backend: MemoryB
     for action, availability in (("drain", "drain"), ("activate", "active")):
         await api.post(ACTIONS, drain | {"action": action})
         assert (await api.get("/nodes/n1"))["Spec"]["Availability"] == availability
+
+
+async def test_drain_keeps_a_node_that_terminates_tls(api: Caller, backend: MemoryBackend) -> None:
+    backend.allows_ui_actions = True
+    version = str((await api.get("/swarm"))["Version"]["Index"])
+    await api.post("/swarm/update", {"TLSConstraints": ["node.role==manager"]}, version=version)
+    site = ServiceSpec("a", TaskSpec("host"), https=Https(("a.org",), 80, "pair"))
+    worker = make_node(NodeId("w1"), "w1", Role.WORKER, 2)
+    await backend.commit([PutNode(worker), PutService(Service(ServiceId("a"), site))])
+    drain = {"action": "drain", "id": "n1"}
+    assert "no node would be left" in await api.refused("POST", ACTIONS, 400, drain)
+
+
+async def test_activation_clears_the_label_of_a_restored_node(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    backend.allows_ui_actions = True
+    (node,) = backend.snapshot().nodes.values()
+    labels = {VOLUMES_MISSING_LABEL: "true"}
+    paused = replace(node.spec, labels=labels, availability=Availability.PAUSE)
+    await backend.commit([PutNode(replace(node, spec=paused))])
+    await api.post(ACTIONS, {"action": "activate", "id": "n1"})
+    assert backend.snapshot().nodes[node.id].spec == node.spec
 
 
 async def test_action_changes_only_its_field_and_cannot_be_repeated(
