@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -40,12 +41,13 @@ from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, Role
 from cluster.model.syntax.host_port import host_port
 from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
-from cluster.store.committer import Transact
+from cluster.store.committer import Decision, Transact
 from tests.fakes.committer import committing, transact_alone
 from tests.unit.dispatch.control_plane import REGISTRATION, World, join_with
 from tests.unit.virtual_time import virtual
 
 NOW = 1_800_000_000.0
+_T = TypeVar("_T")
 JOIN = JoinRequest("token", b"", REGISTRATION)
 
 
@@ -149,11 +151,14 @@ class Rivalry:
         self.transact: Transact = partial(transact_alone, self.world.replica, self.propose)
         self.admission = Admission(
             replica=self.world.replica,
-            transact=lambda decide: self.transact(decide),  # noqa: PLW0108  (tests replace it)
+            transact=self._transact,
             read_barrier=AsyncMock(),
             has_vote=lambda _: False,
             clock=self.world.clock,
         )
+
+    async def _transact(self, decide: Callable[[Snapshot], Decision[_T]]) -> _T:
+        return await self.transact(decide)
 
     async def propose(self, changes: Sequence[Change]) -> int:
         await asyncio.sleep(self.commit_s)
