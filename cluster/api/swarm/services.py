@@ -15,6 +15,7 @@ The response does not wait for tasks. The leader creates them later (`cluster.co
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -57,11 +58,15 @@ from cluster.api.local_images.grants import verify_login, with_grants
 from cluster.api.swarm.existing_volumes import find_existing_volumes, unclaimed_volumes
 from cluster.api.swarm.registries import registry_auth
 from cluster.control.problems import find_problems
+from cluster.images.peers.holdings import complete_images
+from cluster.images.spares import SpareStore
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.local_image import digest_of
 from cluster.model.problems import by_object
 from cluster.model.service import Service, ServiceSpec
 from cluster.model.stack.release import PEERS_HEADER
 from cluster.state.changes import Change, DeleteService, PutService, RelabelFile
+from cluster.state.local_images import has_grant
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.store.committer import Decision
@@ -132,7 +137,8 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
         warnings += running_task_warnings(service.spec, spec, tasks)
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if query_flag(request, DRY_RUN):
-        return _dry_run_response(spec, snapshot, warnings)
+        has_spare = await _has_spare(backend, change.service)
+        return _dry_run_response(spec, snapshot, warnings, has_spare=has_spare)
     warnings += await _commit(backend, request, snapshot, change.service, validate)
     return json_response({"Warnings": warnings or None})
 
@@ -218,9 +224,19 @@ def _secret_changes(
     return retired_secrets.retire_by_path(snapshot, service, now)
 
 
-def _dry_run_response(spec: ServiceSpec, snapshot: Snapshot, warnings: list[str]) -> web.Response:
+async def _has_spare(backend: StoreAndLocal, service: Service) -> bool:
+    """Return whether this manager can give a service its private image without the registry."""
+    digest = digest_of(service.spec.task.image)
+    if not has_grant(service, digest):
+        return False
+    return bool(await asyncio.to_thread(complete_images, SpareStore(backend.images), [digest]))
+
+
+def _dry_run_response(
+    spec: ServiceSpec, snapshot: Snapshot, warnings: list[str], *, has_spare: bool = False
+) -> web.Response:
     """Return a response with the spec that would be stored, its warnings and its risks."""
-    view = {"Spec": spec_view(spec), "Warnings": warnings or None}
+    view = {"Spec": spec_view(spec), "Warnings": warnings or None, "HasSpare": has_spare}
     return json_response({**view, **consent_fields(spec, snapshot)})
 
 

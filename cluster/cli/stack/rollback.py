@@ -25,6 +25,8 @@ from cluster.model.access import LOOSENED_WARNING
 from cluster.model.container import is_container_image
 from cluster.model.stack.release import PEERS_HEADER
 
+_MISSING = "failed to roll back {name}: missing {missing}. Nothing was rolled back."
+
 
 @dataclass(frozen=True, slots=True)
 class Revert:
@@ -61,11 +63,14 @@ def plan_reverts(history: History, old: Specs, *, has_login: bool) -> list[Rever
         headers = login_header(image_of(spec)) if has_login else {}
         headers[PEERS_HEADER] = " ".join(old)
         revert = Revert(name, history.services[name], spec, headers)
-        if missing := ", ".join(_missing(daemon, revert, live)):
-            raise CliError(
-                f"failed to roll back {name}: missing {missing}. Nothing was rolled back."
-            )
+        if missing := ", ".join(_missing_files(daemon, revert)):
+            raise CliError(_MISSING.format(name=name, missing=missing))
         dry_run = revert.send(daemon, {"dryRun": "true"})
+        image = image_of(spec)
+        needs_no_lookup = image == image_of(live) or dry_run.flag("HasSpare")
+        if not (needs_no_lookup or _image_exists(daemon, image, headers)):
+            missing = f"image {image} (a private registry requires --with-registry-auth)"
+            raise CliError(_MISSING.format(name=name, missing=missing))
         reasons = [*risks(live, spec), *_access_risks(dry_run)]
         reverts.append(replace(revert, risk="; ".join(reasons)))
     return reverts
@@ -77,11 +82,8 @@ def _access_risks(dry_run: JsonObject) -> list[str]:
     return [f"{subject} {LOOSENED_WARNING}" for subject in dry_run.texts("LoosensAccess")]
 
 
-def _missing(daemon: Client, revert: Revert, live: JsonObject) -> Iterator[str]:
-    """Name the objects that a spec needs and that no longer exist. The dry run checks networks."""
-    image = image_of(revert.spec)
-    if image != image_of(live) and not _image_exists(daemon, image, revert.headers):
-        yield f"image {image} (a private registry requires --with-registry-auth)"
+def _missing_files(daemon: Client, revert: Revert) -> Iterator[str]:
+    """Name the secrets and configs of a spec that no longer exist. The dry run checks networks."""
     for kind in ("Secret", "Config"):
         for reference in revert.spec.items(f"{CONTAINER}.{kind}s"):
             identifier = reference.text(f"{kind}ID")

@@ -13,14 +13,19 @@ import pytest
 
 from cluster.client.api import Client
 from cluster.client.errors import ApiError
+from cluster.images.reference import parse_reference
 from cluster.images.registry import Registry, read_auth_untrusted
 from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
+from cluster.images.spares import SpareStore
+from cluster.images.store import ImageStore
 from cluster.model.errors import UnavailableError
 from cluster.model.local_image import ImageTag
 from cluster.model.service import Platform, Service, UpdateState, UpdateStatus
 from cluster.state.changes import PutService, SetImageTag
 from cluster.state.snapshot import Snapshot
+from deploy.demo.registry import server
 from deploy.demo.registry.images import image_of
+from tests.support.prerequisites import IMAGES, requires
 from tests.unit.cli.conftest import Shell
 
 REGISTRY = "registry.example.com"
@@ -77,9 +82,9 @@ class Shop:
         return self.service(name).spec.task.image
 
 
-def log_in(password: str) -> None:
-    login = {"auth": b64encode(f"ci:{password}".encode()).decode()}
-    Path("config.json").write_text(json.dumps({"auths": {REGISTRY: login}}))
+def log_in(password: str, registry: str = REGISTRY) -> None:
+    login = {"auth": b64encode(f"{server.USER}:{password}".encode()).decode()}
+    Path("config.json").write_text(json.dumps({"auths": {registry: login}}))
 
 
 def named_option(error: str) -> str:
@@ -210,6 +215,27 @@ async def test_manager_without_a_leader_does_not_resolve_an_upload_from_its_old_
     daemon = Client(f"unix://{shop.shell.socket}")
     with pytest.raises(ApiError):
         await asyncio.to_thread(daemon.get, "/distribution/own:1/json")
+
+
+@requires(IMAGES)
+async def test_rollback_uses_the_spare_of_a_manager_after_the_login_has_expired(
+    shop: Shop, image_store: ImageStore, registry: server.Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.shell.backend.images = image_store
+    log_in(server.PASSWORD, registry.address)
+    shop.services["web"] = {"image": f"{registry.address}/private/web:1"}
+    await shop.deploy("--with-registry-auth")
+    first = shop.service().spec.task
+    shop.services["web"] = {"image": f"{registry.address}/private/web:2"}
+    await shop.deploy("--with-registry-auth")
+
+    rollback = ("stack", "rollback", "--detach", "shop")
+    assert "missing image" in await shop.shell.run(*rollback, code=1)
+    await SpareStore(image_store).pull(parse_reference(first.image), first.registry_auth)
+    monkeypatch.setattr(server, "PASSWORD", "changed")
+    assert "failed to look up" in await shop.deploy("--with-registry-auth", code=1)
+    await shop.shell.run(*rollback)
+    assert shop.image() == first.image
 
 
 async def test_service_update_fails_if_it_cannot_look_up_its_tag(shop: Shop) -> None:
