@@ -169,7 +169,8 @@ async def test_restore_fails_if_the_volume_is_bound_elsewhere_meanwhile(
     propose, (own,) = shell.backend.propose, shell.backend.snapshot().nodes.keys() - {WORKER.id}
 
     async def bind_first(changes: list[Change]) -> int:
-        if any(isinstance(it, BeginMove) for it in changes):
+        is_bound = "new" in shell.backend.snapshot().volumes
+        if not is_bound and any(isinstance(it, BeginMove) for it in changes):
             await propose([PutVolumeBinding(VolumeBinding("new", "db", 1, own, "n1"))])
         return await propose(changes)
 

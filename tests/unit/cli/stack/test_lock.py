@@ -105,7 +105,7 @@ async def test_request_is_not_committed_if_the_lock_is_lost_while_it_is_handled(
     propose = shell.backend.propose
 
     async def delayed(changes: Sequence[Change]) -> int:
-        if any(isinstance(it, PutService) for it in changes):
+        if locks(shell) and any(isinstance(it, PutService) for it in changes):
             await asyncio.to_thread(daemon.delete, f"/configs/{locks(shell)[0].id}")
         return await propose(changes)
 
