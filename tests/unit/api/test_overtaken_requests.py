@@ -5,12 +5,20 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
+from unittest.mock import AsyncMock
 
+import pytest
+
+from cluster.api.admin import addresses
 from cluster.control.standalone.guests import AttachGuest
 from cluster.model.ids import TaskId
+from cluster.model.node import Availability
 from cluster.model.service import PortSpec
 from cluster.model.standalone import GuestKind, GuestSpec
+from cluster.state.changes import PutNode
+from dataplane.floating.driver import AddressState, AddressStatus
 from tests.fakes.backend import MemoryBackend
 from tests.support.overtaking import overtaken
 from tests.unit.api.caller import Caller, service_spec
@@ -46,3 +54,20 @@ async def test_acme_cannot_be_disabled_after_a_service_has_begun_to_use_it(
     automatic = service_spec(Labels={"hivewire.https": "a.test", "hivewire.https.port": "80"})
     with overtaken(backend, "propose", partial(api.post, "/services/create", automatic, 201)):
         await api.post("/swarm/update", {"ACME": {}}, 400, version=await version())
+
+
+async def test_floating_address_is_refused_after_its_last_candidate_was_drained(
+    api: Caller, backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (node,) = backend.snapshot().nodes.values()
+    free = dict.fromkeys(("192.0.2.8", "192.0.2.9"), AddressStatus(AddressState.STANDBY))
+    monkeypatch.setattr(addresses, "_collect", AsyncMock(return_value={node.id: free}))
+    create = partial(api.post, "/hivewire/addresses/create")
+    await create({"Address": "192.0.2.8"}, 201)
+    with overtaken(backend, "propose", partial(api.delete, "/hivewire/addresses/192.0.2.8", 204)):
+        await create({"Address": "192.0.2.9"}, 201)
+
+    drained = replace(node, spec=replace(node.spec, availability=Availability.DRAIN))
+    with overtaken(backend, "propose", partial(backend.commit, [PutNode(drained)])):
+        assert "the node is drained" in (await create({"Address": "192.0.2.8"}, 400))["message"]
+    assert [it["Address"] for it in await api.get("/hivewire/addresses")] == ["192.0.2.9"]
