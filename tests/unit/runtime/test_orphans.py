@@ -164,7 +164,8 @@ async def test_command_is_killed_although_it_has_disabled_its_reaper(
         process = psutil.Process(command.pid)
         reaper = psutil.Process(process.ppid())
         await command.write(b"\n")
-        await wait_until(
-            lambda: not reaper.is_running() or reaper.status() == psutil.STATUS_STOPPED
-        )
+        if signal == "STOP":
+            await wait_until(lambda: reaper.status() == psutil.STATUS_STOPPED)
+        else:
+            assert await command.wait() == 137
     await wait_until(lambda: process.status() == psutil.STATUS_ZOMBIE)
