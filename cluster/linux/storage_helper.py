@@ -7,7 +7,7 @@ output. It is as trusted as the daemon, so it must not parse the contents of a t
 
 from __future__ import annotations
 
-import contextlib
+import errno
 import os
 import pickle  # noqa: TID251  (only between a daemon and its child: no wire, no disk)
 import signal
@@ -35,11 +35,16 @@ def probe(mount_point: str) -> os.statvfs_result:
     """Return the usage of a file system, once it accepts both reads and writes. Change nothing.
 
     statvfs(3) asks the server of a network file system, but a local one answers from memory. The
-    removal of an attribute waits like any write, even if the attribute does not exist.
+    removal of an attribute waits like any write, even if the attribute does not exist. It also
+    reveals a server that has become read-only, which the client's mount options do not show.
     """
     usage = os.statvfs(mount_point)
-    with contextlib.suppress(OSError):
+    try:
         os.removexattr(mount_point, _ABSENT_ATTRIBUTE)
+    except OSError as error:
+        if error.errno == errno.EROFS:
+            *counts, flags, name_length_max = usage
+            return os.statvfs_result((*counts, flags | os.ST_RDONLY, name_length_max))
     return usage
 
 

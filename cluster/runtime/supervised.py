@@ -100,6 +100,9 @@ _FLOCK = struct.Struct("hhqqi4x")
 """struct flock of 64-bit Linux: type, whence, start, length, pid (fcntl(2))."""
 _THREADS = 2
 """Number of threads for slow kernel operations, such as creating cgroups."""
+DISK_POLL_S = 1.0
+"""Interval between probes of the disks of a bound replica during its grace period."""
+_NO_SIGNAL = 0
 
 T = TypeVar("T")
 
@@ -366,16 +369,35 @@ class SupervisedRuntime:
                 (directory / IMAGE).rename(directory / ENDED_IMAGE)
         return self._exit(task_id)
 
-    async def stop(self, task_id: str, *, signal: str, grace_s: float) -> None:
+    async def stop(
+        self,
+        task_id: str,
+        *,
+        signal: str,
+        grace_s: float,
+        awaits_disks: Callable[[], bool] | None = None,
+    ) -> None:
         """Send `signal` to the task `task_id`, and kill it after `grace_s`. See `Runtime.stop`."""
         directory = self._task_directory(task_id)
         image = image_of(directory)
         number = prepare.signal_number(signal or (image.config.stop_signal if image else ""))
-        if not await _signal_and_wait(directory, number, grace_s) and not await _signal_and_wait(
-            directory, shim.KILL_ALL, KILL_TIMEOUT_S
-        ):
+        left_s = grace_s
+        while True:
+            step_s = left_s if awaits_disks is None else min(left_s, DISK_POLL_S)
+            if await _signal_and_wait(directory, number, step_s):
+                return
+            number = _NO_SIGNAL
+            is_paused = awaits_disks is not None and awaits_disks() and await self._hangs(task_id)
+            if not is_paused:
+                left_s -= step_s
+            if left_s <= 0:
+                break
+        if not await _signal_and_wait(directory, shim.KILL_ALL, KILL_TIMEOUT_S):
             self._kill(directory)
             await self.wait(task_id)
+
+    async def _hangs(self, task_id: str) -> bool:
+        return self._mounts is not None and await self._mounts.has_hung_data(task_id)
 
     def send_signal(self, task_id: str, signal: str) -> None:
         """Send a signal to a task's shim, which forwards it to the main process."""

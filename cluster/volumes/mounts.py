@@ -99,6 +99,10 @@ class TaskMounts:
         if sources := await self._sources(request):
             self._store.disks.resume(request.task, service_of_slot(request.slot), sources)
 
+    async def has_hung_data(self, task: str) -> bool:
+        """See `TaskDisks.has_hung_data`."""
+        return await self._store.disks.has_hung_data(task)
+
     def end(self, task: str) -> None:
         """Note that a task has exited, or has failed to start."""
         self._store.disks.end(task)

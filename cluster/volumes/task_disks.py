@@ -131,6 +131,15 @@ class TaskDisks:
             if user.has_just_ended:
                 self._changed.set()
 
+    async def has_hung_data(self, task: str) -> bool:
+        """Probe the disks with a task's bound data, and return whether one does not respond."""
+        user = self._users.get(task)
+        if user is None or not any(it.is_bound for it in user.sources):
+            return False
+        used = _mounts_of(user, read_mounts())
+        kinds = await self._probe({mount for source, mount in used.items() if source.is_bound})
+        return FaultKind.STORAGE_HUNG in kinds.values()
+
     async def check_path(self, path: str) -> None:
         """Like `check`, for a directory that the daemon itself is about to read."""
         location = await self._storage.locate(path)

@@ -77,6 +77,8 @@ class MemoryRuntime:
         self._images = images
         self._clock_ns = clock_ns
         self._tasks: dict[str, _Task] = {}
+        self.awaits_disks: dict[str, Callable[[], bool] | None] = {}
+        """The argument of the latest `stop` of each task."""
 
     async def close(self) -> None:
         """See `Runtime.close`."""
@@ -156,8 +158,16 @@ class MemoryRuntime:
         await task.ended.wait()
         return task.exit
 
-    async def stop(self, task_id: str, *, signal: str, grace_s: float) -> None:
-        """See `Runtime.stop`."""
+    async def stop(
+        self,
+        task_id: str,
+        *,
+        signal: str,
+        grace_s: float,
+        awaits_disks: Callable[[], bool] | None = None,
+    ) -> None:
+        """See `Runtime.stop`. Simulated tasks have no disks."""
+        self.awaits_disks[task_id] = awaits_disks
         number = signal_number(signal)
         task = self._tasks.get(task_id)
         if task is None or not task.is_started:

@@ -168,11 +168,18 @@ class SimulatedRuntime(MemoryRuntime):
                 observer(self._machine, run_spec)
         return pid
 
-    async def stop(self, task_id: str, *, signal: str, grace_s: float) -> None:
+    async def stop(
+        self,
+        task_id: str,
+        *,
+        signal: str,
+        grace_s: float,
+        awaits_disks: Callable[[], bool] | None = None,
+    ) -> None:
         if self.pid(task_id):
             stop_s = min(grace_s, self._machine.rng.uniform(*STOP_S))
             await asyncio.sleep(grace_s if self.ignores_stop_signals else stop_s)
-        await super().stop(task_id, signal=signal, grace_s=grace_s)
+        await super().stop(task_id, signal=signal, grace_s=grace_s, awaits_disks=awaits_disks)
 
     async def reset(self, run_spec: RunSpec) -> None:
         await super().reset(run_spec)

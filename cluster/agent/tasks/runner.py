@@ -690,11 +690,22 @@ class TaskRunner:
             self._wake.clear()
         return True
 
+    def _awaits_disks(self) -> bool:
+        """Return whether a stop should wait for a hung disk, as the replica's next task would."""
+        local = self.local
+        is_removed = local.is_deleted or local.task.desired_state is TaskState.REMOVE
+        return not (is_removed or self._context.is_shutting_down)
+
     async def _stop(self) -> None:
         local, runtime = self.local, self._context.runtime
         spec = local.task.spec
         try:
-            await runtime.stop(local.task.id, signal=spec.stop_signal, grace_s=spec.stop_grace_s)
+            await runtime.stop(
+                local.task.id,
+                signal=spec.stop_signal,
+                grace_s=spec.stop_grace_s,
+                awaits_disks=self._awaits_disks,
+            )
         except TaskRuntimeError as error:
             logger.warning(
                 "failed to stop task, sending SIGKILL: task=%s error=%s", local.task.id, error

@@ -102,3 +102,16 @@ async def test_delay_follows_the_label_and_the_endpoint_mode(
     async with stopping(bench, way, of) as task_manager:
         took_s = await wait_until(lambda: not task_manager.has_processes)
     assert expected_s <= took_s < expected_s + DRAIN_S
+
+
+@virtual
+@pytest.mark.parametrize("way", STOPS)
+async def test_stop_waits_for_a_hung_disk_only_if_the_replica_stays(
+    tmp_path: Path, way: str
+) -> None:
+    bench = Bench(tmp_path)
+    async with stopping(bench, way, service()):
+        await wait_until(lambda: ONE.id in bench.runtime.awaits_disks)
+        awaits_disks = bench.runtime.awaits_disks[ONE.id]
+        assert awaits_disks
+        assert awaits_disks() == (way == "update or drain")

@@ -959,7 +959,7 @@ async def test_port_check_tolerates_a_removed_sandbox(tmp_path: Path) -> None:
 class _Reluctant(MemoryRuntime):
     """A runtime whose tasks stop slowly."""
 
-    async def stop(self, task_id: str, *, signal: str, grace_s: float) -> None:
+    async def stop(self, task_id: str, *, signal: str, grace_s: float, **_: object) -> None:
         await asyncio.sleep(5)
         await super().stop(task_id, signal=signal, grace_s=grace_s)
 
@@ -1231,7 +1231,9 @@ async def test_at_most_one_task_waits_for_a_process_that_the_managers_forgot(
 ) -> None:
     stop = MemoryRuntime.stop
 
-    async def slow_stop(self: MemoryRuntime, task_id: str, *, signal: str, grace_s: float) -> None:
+    async def slow_stop(
+        self: MemoryRuntime, task_id: str, *, signal: str, grace_s: float, **_: object
+    ) -> None:
         await asyncio.sleep(60)
         await stop(self, task_id, signal=signal, grace_s=grace_s)
 

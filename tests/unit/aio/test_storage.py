@@ -97,11 +97,12 @@ def test_hung_file_system_is_named_and_delays_no_other(
 
 @requires(SECOND_DISK)
 @pytest.mark.remedy("storage-full", "storage-read-only")
+@pytest.mark.parametrize("is_remote", [False, True])
 def test_full_or_read_only_file_system_is_a_fault_for_writers(
-    runner: asyncio.Runner, tmp_path: Path
+    runner: asyncio.Runner, tmp_path: Path, is_remote: bool
 ) -> None:
     guard = StorageGuard(tmp_path)
-    with second_disk(tmp_path / "disk") as disk:
+    with second_disk(tmp_path / "disk", is_remote=is_remote) as disk:
 
         def fault(*, is_written: bool = True) -> Fault | None:
             return runner.run(guard.fault(disk.path / "below", is_written=is_written))

@@ -5,7 +5,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Generator
+from collections.abc import AsyncGenerator, Generator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -13,8 +14,9 @@ from typing import Any
 import pytest
 
 from cluster.aio.storage import StorageGuard
+from cluster.aio.task_group import TaskGroup
 from cluster.linux import syscalls
-from cluster.model.container import ContainerOptions
+from cluster.model.container import ContainerOptions, Mount, MountKind
 from cluster.model.syntax.devices import Device
 from cluster.model.task import Reason
 from cluster.runtime.base import RunSpec, TaskRuntimeError
@@ -25,12 +27,14 @@ from cluster.volumes.store import VolumeStore
 from tests.support.deadlines import DEADLINE_S
 from tests.support.disks import SECOND_DISK, SecondDisk, private_event_loop, second_disk
 from tests.support.prerequisites import requires
+from tests.unit.polling import wait_until
 
 pytestmark = requires(SECOND_DISK)
 
 NAS = Path("/var/spool/nas")
 """A place where `host` tasks see other disks."""
 PROBE_TIMEOUT_S = 0.5
+GRACE_S = 3.0
 _numbers = itertools.count()
 
 
@@ -51,6 +55,11 @@ class Host:
         return self.runner.run(self._run(replace(task, **fields)))
 
     async def _run(self, task: RunSpec) -> int:
+        async with self.running(task) as runtime:
+            return (await runtime.wait(task.task_id)).code
+
+    @asynccontextmanager
+    async def running(self, task: RunSpec) -> AsyncGenerator[SupervisedRuntime]:
         storage = StorageGuard(self.state, self.probe_timeout_s)
         volumes = VolumeStore(self.state, lambda: 1.0, storage=storage)
         runtime = SupervisedRuntime(
@@ -64,7 +73,7 @@ class Host:
         try:
             await runtime.prepare(task)
             await runtime.start(task, None)
-            return (await runtime.wait(task.task_id)).code
+            yield runtime
         finally:
             await runtime.remove(task.task_id)
             await runtime.close()
@@ -122,3 +131,39 @@ def test_program_on_a_remote_disk_is_checked_and_runs(host: Host) -> None:
     program.write_text("#!/bin/sh\nexit 7\n")
     program.chmod(0o755)
     assert host.run(command=(str(program),)) == 7
+
+
+@pytest.mark.parametrize(
+    ("is_bound", "awaits_disks", "status"),
+    [(True, True, 0), (True, False, 137), (False, True, 137)],
+)
+def test_grace_period_of_a_bound_replica_pauses_while_its_disk_hangs(
+    host: Host, is_bound: bool, awaits_disks: bool, status: int
+) -> None:
+    host.probe_timeout_s = 2.0
+    script = (
+        "trap 'echo clean >/mnt/state; exit 0' TERM; mkdir /mnt/ready; while :; do sleep 0.1; done"
+    )
+    task = RunSpec(
+        "db",
+        "db.1",
+        "host",
+        ("sh", "-c", script),
+        user="0",
+        mounts=(Mount(MountKind.BIND, "/mnt", str(NAS)),),
+        bound_targets=("/mnt",) if is_bound else (),
+    )
+
+    async def stop() -> int:
+        async with host.running(task) as runtime:
+            await wait_until((NAS / "ready").exists)
+            stopping = runtime.stop(
+                "db", signal="", grace_s=GRACE_S, awaits_disks=lambda: awaits_disks
+            )
+            async with TaskGroup() as group:
+                with host.disk.hung():
+                    stopped = group.create_task(stopping)
+                    await asyncio.wait((stopped,), timeout=2 * GRACE_S if status == 0 else None)
+            return (await runtime.wait("db")).code
+
+    assert host.runner.run(stop()) == status
