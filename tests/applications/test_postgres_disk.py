@@ -96,7 +96,7 @@ class Server:
         wait_until("it writes again", lambda: rows().count("row\n") > count)
 
 
-@pytest.fixture(scope="module", params=["local", pytest.param("remote", marks=pytest.mark.smoke)])
+@pytest.fixture(scope="module", params=["local", "remote"])
 def server(request: pytest.FixtureRequest) -> Generator[Server]:
     is_remote = request.param == "remote"
     with running_lab(POSTGRES, workers=0) as lab:

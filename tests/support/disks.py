@@ -93,6 +93,9 @@ class SecondDisk:
     def mount(self, *, is_read_only: bool = False) -> None:
         """Mount the disk. A host that reboots comes up without it, until this is called."""
         self.unmount()
+        if self._host_pid is not None:
+            # As under systemd, an unmount then also reaches the namespaces of running tasks.
+            self._run("mount", "--make-rshared", "/")
         mode = "ro" if is_read_only else "rw"
         self._run("mkdir", "--parents", self.mount_point, self._ext4)
         self._run("mount", "-o", f"loop,errors=remount-ro,{mode}", self._image, self._ext4)
@@ -172,7 +175,8 @@ class SecondDisk:
         server = _shell(self._enter(), _SERVE, self._ext4, staged)
         _, self._server_pid = self._mounts.enter_context(server)
         wait_until("bindfs has mounted the disk", self._outside(staged).is_mount)
-        self._run("mount", "--move", staged, self.mount_point)
+        self._run("mount", "--bind", staged, self.mount_point)
+        self._detach(staged)
         self._mounts.callback(self._detach, self.mount_point)
 
     def _detach(self, mount_point: Path) -> None:
