@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from functools import partial
 from pathlib import Path
 from typing import TypeVar, TypeVarTuple
 
@@ -50,7 +49,7 @@ class DiskSpace:
         self, step: Callable[[*Arguments], T], *arguments: *Arguments
     ) -> T:
         """Like `retrying`, for a step that blocks."""
-        return await self.retrying(partial(asyncio.to_thread, step, *arguments))
+        return await self.retrying(lambda: asyncio.to_thread(step, *arguments))
 
     async def _repeat(self, step: Callable[[], Awaitable[T]]) -> T:
         was_exhausted = False
