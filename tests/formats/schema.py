@@ -25,6 +25,7 @@ FILES = (
     "cluster.images.leases:_Copies",
     "cluster.local.layout:_File",
     "cluster.node.storage.backup",
+    "cluster.node.storage.configured_paths:_Record",
     "cluster.runtime.prepare:_MountsFile,_UserFile",
     "cluster.volumes.catalog:_File,_TaskMounts",
     "dataplane.haproxy.sites:Admitted",

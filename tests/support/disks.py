@@ -147,6 +147,8 @@ class SecondDisk:
 
     def turn_read_only(self) -> None:
         """Report an error to ext4. It then rejects writes, even to open files, until `repair`."""
+        if self._is_remote:  # NFS commits a file when it is closed; FUSE even ignores syncfs(2)
+            syscalls.sync_file_system(str(self._outside(self._ext4)))
         (device,) = self._loop_devices()
         Path(f"/sys/fs/ext4/{Path(device).name}/trigger_fs_error").write_text("test")
 
