@@ -5,8 +5,10 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
-from tests.applications.lab import running_lab
+from tests.applications.lab import Node, running_lab
+from tests.clusters.base import HIVEWIRE, run
 from tests.e2e.lab import wait_until
+from tests.support import previous_release
 
 STACK = """
 services:
@@ -22,6 +24,13 @@ services:
     healthcheck: {test: test -e /ok, interval: 1s}
     depends_on: [seed]
 volumes: {data: {}}
+"""
+UPGRADED_STACK = """
+services:
+  seed: {image: alpine, command: "true", %s}
+  declared: {image: alpine, command: "true", restart: on-failure}
+  server: {image: app, secrets: [key]}
+secrets: {key: {file: key}}
 """
 
 
@@ -66,3 +75,58 @@ def test_only_the_server_runs_again(tmp_path: Path) -> None:
         check("a node removal and an election")
         assert "1/1  complete" in m1.hivewire(f"stack deploy -c {file} s")
         assert m1.hivewire("service ls").count("0/1 (1/1 completed)") == 2
+
+
+def test_upgrade_repeats_no_seed_and_restores_no_secret(tmp_path: Path) -> None:
+    old = previous_release.unpack(tmp_path / "old")
+    file = tmp_path / "compose.yaml"
+    key = tmp_path / "key"
+
+    def prepare(node: Node) -> None:
+        node.environment = {"PYTHONPATH": str(old)}
+
+    def upgrade(node: Node) -> None:
+        node.stop_daemon()
+        node.environment = {}
+        node.start_daemon()
+        wait_until("the manager is back", lambda: node.api.call("GET", "/swarm"))
+
+    def deploy(node: Node, declaration: str, *, is_old: bool = False, status: int = 0) -> str:
+        file.write_text(UPGRADED_STACK % declaration)
+        client = ["env", f"PYTHONPATH={old}", HIVEWIRE] if is_old else [HIVEWIRE]
+        return run(
+            *client, "-H", node.api.address, "stack", "deploy", "-c", file, "s", status=status
+        )
+
+    with running_lab(managers=2, workers=0, prepare=prepare) as lab:
+        m1, m2 = lab.nodes
+
+        def tasks() -> set[str]:
+            return set(m1.docker("stack ps --quiet s").split())
+
+        key.write_text("retired")
+        deploy(m1, "", is_old=True)
+        m1.hivewire("secret update s_key -", stdin="current")
+        before = tasks()
+
+        upgrade(m2)
+        for is_old in (False, True):
+            assert "retired value" in deploy(m2, "restart: on-failure", is_old=is_old, status=1)
+        key.write_text("current")
+        for node in (m1, m2):
+            assert "Nothing was changed" in deploy(node, "", status=1)
+            assert "Finish the upgrade" in deploy(node, "restart: 'no'", status=1)
+            deploy(node, "restart: on-failure")
+            deploy(node, "", is_old=True)
+        assert tasks() == before
+
+        upgrade(m1)
+        wait_until("doctor names the seed", lambda: "s_seed may be down" in m1.findings())
+        assert "Nothing was changed" in deploy(m1, "", status=1)
+        wait_until(
+            "the upgrade is over", lambda: previous_release.RELEASE not in m1.docker("node ls")
+        )
+        deploy(m1, "restart: 'no'")
+        assert "may be down" not in m1.findings()
+        assert m1.hivewire("service ls").count("0/1 (1/1 completed)") == 2
+        assert tasks() == before

@@ -24,6 +24,11 @@ from cluster.model.stack.purpose import FINAL_CONDITIONS, Purpose
 _POLICY = "TaskTemplate.RestartPolicy"
 _CONDITION = f"{_POLICY}.Condition"
 _UNDECLARED = "it has exited with status 0, but is not declared as a one-off task"
+_POLICY_IGNORED_LEVEL = 3
+_WOULD_REPEAT = (
+    "it has completed, and a manager of release 0.5 would run it again for its new restart policy. "
+    "Finish the upgrade first, or keep its policy. The default policy is `restart: on-failure`"
+)
 
 
 class Completions:
@@ -37,6 +42,7 @@ class Completions:
 
     def __init__(self, daemon: Client, stack: Stack, existing: Mapping[str, JsonObject]) -> None:
         """Read the tasks of a stack, whose deployed services `existing` has by name."""
+        self._daemon = daemon
         self._stack = stack
         self._existing = existing
         self._desired = {str(it["Name"]): JsonObject(it) for it in stack.services}
@@ -78,6 +84,13 @@ class Completions:
         policy = self._existing[name].get(f"Spec.{_POLICY}")
         task = JsonObject(desired).fields("TaskTemplate") | {"RestartPolicy": policy}
         return {**desired, "TaskTemplate": task}
+
+    # COMPAT(0.5): its managers replace a completed task whose restart policy has changed.
+    def policy_refusal(self) -> str:
+        """Return why a completed task must keep its restart policy for now, or an empty string."""
+        nodes = self._daemon.get("/nodes").items()  # any of them may become the leader
+        levels = (it.number("Description.Engine.ProtocolLevel") for it in nodes)
+        return _WOULD_REPEAT if min(levels) < _POLICY_IGNORED_LEVEL else ""
 
     def refusal(self, name: str) -> str:
         """Return why a service must not be deployed as its file has it, or an empty string."""
