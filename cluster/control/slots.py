@@ -24,7 +24,14 @@ from cluster.model.service import (
 )
 from cluster.model.stack.compose_defaults import has_compose_defaults
 from cluster.model.stack.purpose import Purpose
-from cluster.model.task import Task, TaskState, TaskStatus, is_ended, is_not_listening, is_stopping
+from cluster.model.task import (
+    Task,
+    TaskState,
+    TaskStatus,
+    is_ended,
+    is_stopping,
+    lacks_declared_port,
+)
 from cluster.state.changes import Change, PutTask, ReportStatus, SetDesiredState
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
@@ -115,9 +122,10 @@ def accepts_traffic(task: Task) -> bool:
     """Return whether a task has begun to serve, and is neither stopping nor refusing connections.
 
     A task that is stopping gets no new connections, although it may run for its whole grace period.
+    A service that declares no port may be a worker, which can close its last socket and work on.
     """
     is_withdrawn = not should_run(task) or is_stopping(task.status)
-    return is_serving(task) and not is_withdrawn and not is_not_listening(task.status)
+    return is_serving(task) and not is_withdrawn and not lacks_declared_port(task.status)
 
 
 def creation_time(task: Task) -> float:

@@ -30,6 +30,8 @@ RESTARTING = "restarting"
 """Status message of a container whose process has exited and is about to be started again."""
 NOT_LISTENING = "not listening on "
 """The start of the status message of a running replica that refuses connections."""
+ANY_PORT = "any port"
+"""The rest of that message if its service declares no port."""
 STOPPING = "stopping"
 """Status message of a replica that its node is stopping by itself, and that gets no traffic."""
 NODE_RESTARTED = "node restarted"
@@ -344,6 +346,11 @@ def sanitized_status(status: TaskStatus) -> TaskStatus:
 def is_not_listening(status: TaskStatus) -> bool:
     """Return whether the status reports a running replica that refuses connections."""
     return status.state is TaskState.RUNNING and status.message.startswith(NOT_LISTENING)
+
+
+def lacks_declared_port(status: TaskStatus) -> bool:
+    """Return whether the status reports a running replica on which a target port is closed."""
+    return is_not_listening(status) and status.message != NOT_LISTENING + ANY_PORT
 
 
 def is_stopping(status: TaskStatus) -> bool:

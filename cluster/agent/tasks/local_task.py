@@ -21,6 +21,7 @@ from cluster.model.ids import TaskId
 from cluster.model.service import RestartCondition
 from cluster.model.standalone import ProcessHistory
 from cluster.model.task import (
+    ANY_PORT,
     NODE_SHUT_DOWN,
     HealthReport,
     Task,
@@ -164,7 +165,7 @@ def closed_ports(local: LocalTask, declared: AbstractSet[Port], found: AbstractS
     """
     opened = set(local.history.opened)
     if not declared:
-        return "any port" if opened and not found else ""
+        return ANY_PORT if opened and not found else ""
     if not opened and NET_ADMIN not in granted_capabilities(local.task.spec.options):
         opened = set(declared)
     return ", ".join(

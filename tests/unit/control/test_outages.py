@@ -12,8 +12,9 @@ from cluster.control.incremental import changed_services
 from cluster.control.problems import Observations, find_problems
 from cluster.model.ids import ServiceId
 from cluster.model.service import OUTAGES, Outage
+from cluster.model.task import NOT_LISTENING
 from cluster.model.thresholds import CHANGE_TIMEOUT_S
-from cluster.state.changes import SetOutage
+from cluster.state.changes import ReportStatus, SetOutage
 from tests.unit.control.world import World
 
 WEB = "node a\nservice web\nrun\n"
@@ -54,6 +55,18 @@ def outage_of(world: World) -> Outage | None:
 )
 def test_outage_yields_its_problem(script: str, expected: str) -> None:
     assert kinds(world_of(script)) == expected
+
+
+@pytest.mark.parametrize(("closed", "is_down"), [("80/tcp", True), ("any port", False)])
+def test_only_a_declared_port_that_closes_is_an_outage(closed: str, *, is_down: bool) -> None:
+    world = world_of(WEB)
+    (task,) = world.snapshot.tasks.values()
+    assert task.node
+    status = replace(task.status, message=NOT_LISTENING + closed)
+    world.apply([ReportStatus(task.id, task.node, status)])
+    world.handle("decide")
+    assert (outage_of(world) is not None) == is_down
+    assert kinds(world) == ("service-down" if is_down else "")
 
 
 def test_slow_preparation_does_not_count_while_the_old_task_serves() -> None:
