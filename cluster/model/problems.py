@@ -34,6 +34,9 @@ REMEDIES: Mapping[str, str] = {
         "and `docker system df` there. Unused pulled images are already deleted. `hivewire image "
         "prune --all` also deletes the unused images that were loaded or built, for good"
     ),
+    Reason.STORAGE: (
+        "The task starts by itself once its disk is back. `hivewire doctor` names the disk"
+    ),
     Reason.BIND_SOURCE: (
         "Add a constraint for the node that has the data, and the service label "
         "hivewire.node-bound=true. Do not create the path on other nodes, where the service would "

@@ -123,6 +123,8 @@ class Reason(StrEnum):
     IMAGE = "image"
     DISK_FULL = "disk-full"
     """The task's image does not fit on the node's disk."""
+    STORAGE = "storage"
+    """The task waits for a disk that is missing, replaced or hung."""
     BIND_SOURCE = "bind-source"
     TIME_ZONE_FILE = "time-zone-file"
     """A missing bind source that only sets the time zone. Many Compose files have one."""
@@ -142,6 +144,8 @@ class Reason(StrEnum):
     @property
     def since(self) -> Since | None:
         """The protocol level that the managers need to understand this reason."""
+        if self is Reason.STORAGE:
+            return Since(3, "reports of storage faults")
         return Since(3, "reports of full disks") if self is Reason.DISK_FULL else None
 
 

@@ -195,7 +195,7 @@ class TaskRunner:
         """Keep the task in its state for a while, so that it uses up no restart attempts."""
         if self.local.status.error != error:
             logger.warning("task waits for its disk: task=%s error=%s", self.local.task.id, error)
-        self._set_error(error)
+        self._set_error(error, Reason.STORAGE)
         await wait_for_event(self._wake, STORAGE_RETRY_S)
 
     def _next_step(self) -> machine.Step:

@@ -23,6 +23,7 @@ HEADLINE = KeyTree()
 SUMMARIES: Mapping[str, str] = {
     Reason.IMAGE: "image not available",
     Reason.DISK_FULL: "no space for the image",
+    Reason.STORAGE: "disk not available",
     Reason.BIND_SOURCE: "bind source path does not exist",
     Reason.TIME_ZONE_FILE: "bind source path does not exist",
     Reason.PORT: "port already in use",

@@ -20,6 +20,7 @@ from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
+from cluster.model.syntax.text import printable
 
 POLL_PERIOD_S = 0.2
 """Interval between status requests, the same as in the Docker CLI."""
@@ -172,6 +173,8 @@ def _headline(failure: Failure, status: ServiceProgress) -> str:
         return f"a task fails repeatedly; the cluster keeps restarting it{limit}"
     if failure.verdict in (Verdict.SERVER_COMPLETED, Verdict.NOT_REPLACED):
         return f"the service is not running: {failure.error}"
+    if failure.verdict is Verdict.AWAITS_STORAGE:
+        return f"a task cannot start: {printable(failure.error)}"
     return f"a task failed and will not be restarted: {failure.error}"
 
 

@@ -25,6 +25,8 @@ BEFORE_RUNNING = (
     "ready",
     "starting",
 )
+_STORAGE_REASON = "storage"
+"""The value of `Reason.STORAGE`, whose module would slow down every command's start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +124,12 @@ def is_stopping(task: JsonObject, nodes: Mapping[str, str]) -> bool:
     is_running = task.text("Status.State") in ("starting", "running")  # healthy or not
     is_reachable = nodes.get(task.text("NodeID")) == "ready"
     return is_running and is_reachable and task.text("DesiredState") == "shutdown"
+
+
+def awaits_storage(task: JsonObject) -> bool:
+    """Return whether a task cannot start, because its disk is missing, replaced or hung."""
+    has_not_started = task.text("Status.State") in BEFORE_RUNNING
+    return has_not_started and task.text("Status.Reason") == _STORAGE_REASON
 
 
 def is_job(service: JsonObject) -> bool:

@@ -14,6 +14,7 @@ from enum import Enum, auto
 from cluster.cli.terminal.service_status import (
     FAILED,
     ServiceProgress,
+    awaits_storage,
     failure_limit,
     failure_states,
     is_one_off,
@@ -43,6 +44,7 @@ class Verdict(Enum):
     NOT_REPLACED = auto()
     KEEPS_FAILING = auto()
     UNSCHEDULABLE = auto()
+    AWAITS_STORAGE = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +78,7 @@ class ServiceWatch:
         self._converged_since: float | None = None
         self._pending_since: float | None = None
         self._vacant_since: float | None = None
+        self._diskless_since: float | None = None
         self._crashing_since: float | None = None
         self._starting_since: dict[str, float] = {}
         """When each task with Compose's defaults was first seen waiting to become healthy."""
@@ -97,6 +100,7 @@ class ServiceWatch:
         self._converged_since = _since(self._converged_since, now, holds=self.status.is_converged)
         self._pending_since = _since(self._pending_since, now, holds=bool(self._unscheduled()))
         self._vacant_since = _since(self._vacant_since, now, holds=self._has_vacant_slot(nodes))
+        self._diskless_since = _since(self._diskless_since, now, holds=bool(self._diskless()))
         for task in self._failures(tasks):
             if task.text("ID") not in self._past:
                 self.failed[task.text("ID")] = task
@@ -148,6 +152,9 @@ class ServiceWatch:
         if self._pending_since is not None and now - self._pending_since >= CHANGE_TIMEOUT_S:
             task = self._unscheduled()[0]
             return Failure(Verdict.UNSCHEDULABLE, _error_of(task), task)
+        if self._diskless_since is not None and now - self._diskless_since >= CHANGE_TIMEOUT_S:
+            task = self._diskless()[0]
+            return Failure(Verdict.AWAITS_STORAGE, _error_of(task), task)
         since = self._crashing_since if may_have_dependencies else None
         may_recover = since is not None and now - since < DEPENDENCY_WAIT_S
         if self._slow & self.failed.keys() or (self._is_looping() and not may_recover):
@@ -216,6 +223,13 @@ class ServiceWatch:
             return []
         pending = (task for task in self.tasks if task.text("Status.State") == "pending")
         return [task for task in pending if task.text("Status.Err")]
+
+    def _diskless(self) -> list[JsonObject]:
+        """Return the needed tasks that wait for a disk."""
+        if self.status.is_converged:
+            return []
+        needed = (it for it in self.tasks if it.text("DesiredState") not in ("shutdown", "remove"))
+        return list(filter(awaits_storage, needed))
 
     def _is_looping(self) -> bool:
         # A crashing job gets all the attempts of its restart policy. The managers report the last.

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Collection
 
 from cluster.cli.terminal.progress import POLL_PERIOD_S, node_states
-from cluster.cli.terminal.service_status import is_stopping
+from cluster.cli.terminal.service_status import awaits_storage, is_stopping
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
@@ -16,7 +16,7 @@ _UNSCHEDULED = ("", "new", "pending")
 
 
 class UnschedulableError(CliError):
-    """No node is suitable for a task. It may still start later, unless the caller stops it."""
+    """A task lacks a node or its disk. It may still start later, unless the caller stops it."""
 
 
 class NodeDownError(CliError):
@@ -35,13 +35,14 @@ def wait_for_task(
         parent: A service that may have to stop first. The time that it takes does not count.
 
     Raises:
-        UnschedulableError: If the task gets no node within `CHANGE_TIMEOUT_S`.
+        UnschedulableError: If the task lacks a node or its disk for `CHANGE_TIMEOUT_S`.
         NodeDownError: If its node is down.
     """
     waiting_since = time.monotonic()
     while (task := fetch()).text("Status.State") not in states:
-        if task.text("Status.State") not in _UNSCHEDULED:
+        if task.text("Status.State") not in _UNSCHEDULED and not awaits_storage(task):
             _check_node(daemon, task)
+            waiting_since = time.monotonic()
         elif parent and _has_stopping_task(daemon, parent):
             waiting_since = time.monotonic()
         elif time.monotonic() - waiting_since >= CHANGE_TIMEOUT_S:

@@ -100,8 +100,9 @@ def test_removal_of_a_node_replaces_the_reason_together_with_the_error() -> None
     assert (status.error, status.reason) == ("the node was removed", Reason.NONE)
 
 
-def test_full_disk_is_reported_without_its_reason_during_an_upgrade() -> None:
-    status = TaskStatus(TaskState.REJECTED, error="no space left", reason=Reason.DISK_FULL)
+@pytest.mark.parametrize("reason", [Reason.DISK_FULL, Reason.STORAGE])
+def test_disk_error_is_reported_without_its_reason_during_an_upgrade(reason: Reason) -> None:
+    status = TaskStatus(TaskState.REJECTED, error="no space left", reason=reason)
     check_features(status_for_level(status, 2), 2)
     assert status_for_level(status, 2).error == status.error
     assert status_for_level(status, 3) == status

@@ -13,7 +13,7 @@ from cluster.agent.tasks.run_spec import NodeFacts, build_run_spec
 from cluster.model.assignment import Assignment
 from cluster.model.container import Mount, MountKind
 from cluster.model.labels import ServiceSettings
-from cluster.model.task import is_ended
+from cluster.model.task import Reason, is_ended
 from cluster.runtime.base import AwaitsStorageError
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import assignment, info, service, task
@@ -38,6 +38,7 @@ def unmount(bench: Bench, method: str, monkeypatch: pytest.MonkeyPatch) -> async
     return mounted
 
 
+@pytest.mark.remedy("reason/storage")
 @pytest.mark.parametrize("method", ["prepare", "start", "reset"])
 @virtual
 async def test_task_starts_when_its_disk_arrives(
@@ -54,6 +55,7 @@ async def test_task_starts_when_its_disk_arrives(
             bench.runtime.finish(ONE.id, 1)
         await asyncio.sleep(60)
         assert (bench.runtime.pid(ONE.id), bench.status(ONE.id).error) == (0, ERROR)
+        assert bench.status(ONE.id).reason is Reason.STORAGE
         mounted.set()
         await wait_until(lambda: bench.runtime.pid(ONE.id) and not bench.status(ONE.id).error)
         assert not any(map(is_ended, bench.states(ONE.id)))

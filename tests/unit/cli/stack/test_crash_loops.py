@@ -187,3 +187,17 @@ def test_only_a_stack_stops_waiting_for_a_node(monkeypatch: pytest.MonkeyPatch) 
     assert cluster.now == 20
     with pytest.raises(TimeoutError):
         for_service(cluster)
+
+
+@pytest.mark.parametrize("wait", [for_service, for_stack])
+@pytest.mark.parametrize("state", ["preparing", "starting"])
+def test_wait_ends_with_the_error_of_a_replica_that_lacks_its_disk(
+    monkeypatch: pytest.MonkeyPatch, wait: Callable[[Client], None], state: str
+) -> None:
+    status = {"State": state, "Err": "nothing is mounted at /srv", "Reason": Reason.STORAGE}
+    cluster = repeating(monkeypatch, status, {})
+    with pytest.raises(CliError, match="nothing is mounted at /srv") as caught:
+        wait(cluster)
+    assert "starts by itself" in caught.value.message
+    assert "will not be restarted" not in caught.value.message
+    assert cluster.now == 20

@@ -47,3 +47,17 @@ def test_task_waits_for_its_parent_but_not_for_a_lost_node(
     with pytest.raises(error):
         wait_for_task(cluster, lambda: task, JOB_ENDED, parent="db")
     assert cluster.now == ends_at
+
+
+def test_wait_ends_if_the_task_lacks_its_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fetch() -> JsonObject:
+        assert cluster.now <= 20
+        status = {"State": "preparing", "Err": "nothing is mounted at /srv", "Reason": "storage"}
+        return JsonObject({"NodeID": "n", "Status": status})
+
+    cluster = Cluster(0, 0, "")
+    monkeypatch.setattr(time, "monotonic", lambda: cluster.now)
+    monkeypatch.setattr(time, "sleep", cluster.sleep)
+    with pytest.raises(UnschedulableError, match="nothing is mounted at /srv"):
+        wait_for_task(cluster, fetch, JOB_ENDED)
+    assert cluster.now == 20
