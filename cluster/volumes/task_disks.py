@@ -152,14 +152,15 @@ class TaskDisks:
             disk: A `DiskUnavailableError.disk`, or its `safe_identifier`.
 
         Returns:
-            Whether any task was refused because of it.
+            Whether any task was refused because of it, or would be.
         """
         records = await self._load()
+        refusals = await self._recorded_refusals(disk, records) | self._refusals
         changes: dict[str, DiskRecord] = {}
-        for path, (kind, refused) in tuple(self._refusals.items()):
-            if disk not in (refused, safe_identifier(refused)):
+        for path, (kind, refused) in refusals.items():
+            if not _is_name_of(disk, refused):
                 continue
-            del self._refusals[path]
+            self._refusals.pop(path, None)
             if kind is FaultKind.STORAGE_MISSING:
                 changes = _without_mount_point(records, refused) | changes
             changes[path] = DiskRecord()
@@ -185,6 +186,19 @@ class TaskDisks:
             except OSError as error:
                 logger.warning("failed to check the disks of tasks, retrying: error=%s", error)
             await wait_for_event(self._changed, interval_s)
+
+    async def _recorded_refusals(
+        self, disk: str, records: Records
+    ) -> dict[str, tuple[FaultKind, str]]:
+        """Check the recorded paths of a disk, because a refused task may be long gone."""
+        refusals: dict[str, tuple[FaultKind, str]] = {}
+        for path, record in records.items():
+            if _is_name_of(disk, path) or _is_name_of(disk, record.mount_point):
+                try:
+                    await self.check_path(path)
+                except DiskUnavailableError as error:
+                    refusals[path] = (error.kind, error.disk)
+        return refusals
 
     async def _report(self, board: FaultBoard) -> int:
         """Check all monitored disks once, and return the number of their mounts."""
@@ -258,7 +272,7 @@ class TaskDisks:
         contents = await self._storage.call(path, read_contents, path)
         found = DiskRecord(mount.point, contents.identity, contents.has_files)
         if record is not None and has_lost_files(record, found):
-            disk = path if mount.point == "/" else mount.point
+            disk = source.path if mount.point == "/" else mount.point
             raise DiskUnavailableError(FaultKind.STORAGE_EMPTY, disk, source.path)
         if not source.is_bound or not contents.exists:
             return None
@@ -332,6 +346,10 @@ class TaskDisks:
         self._users = {task: it for task, it in self._users.items() if it.expires_at > _now()}
         paths = {source.path for user in self._users.values() for source in user.sources}
         self._refusals = {path: it for path, it in self._refusals.items() if path in paths}
+
+
+def _is_name_of(name: str, disk: str) -> bool:
+    return name in (disk, safe_identifier(disk))
 
 
 def _without_mount_point(records: Records, mount_point: str) -> dict[str, DiskRecord]:

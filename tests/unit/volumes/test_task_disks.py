@@ -191,6 +191,24 @@ def test_files_in_the_bare_mount_point_do_not_pass_for_the_disk(daemon: Daemon) 
         assert daemon.start(mount) == mount_point
 
 
+@pytest.mark.parametrize("kind", [FaultKind.STORAGE_MISSING, FaultKind.STORAGE_EMPTY])
+def test_printed_remedy_works_after_the_refused_task_is_gone(
+    daemon: Daemon, kind: FaultKind
+) -> None:
+    mount_point, mount = daemon.lay_out("symlink")
+    with second_disk(mount_point) as disk:
+        (daemon.start(mount) / "rows").write_text("rows")
+        assert not daemon.run(daemon.store.accept_disk(str(mount_point))), "nothing is lost yet"
+        if kind is FaultKind.STORAGE_MISSING:
+            disk.unmount()
+        else:
+            disk.replace()
+        assert daemon.refusal(mount, is_bound=False) == (kind, str(mount_point))
+        daemon.restart()
+        assert daemon.run(daemon.store.accept_disk(str(mount_point)))
+        assert not list(daemon.start(mount, is_bound=False).iterdir())
+
+
 def test_task_of_the_previous_release_is_recorded_while_it_runs(daemon: Daemon) -> None:
     mount_point, mount = daemon.lay_out("bind")
     with second_disk(mount_point) as disk:
