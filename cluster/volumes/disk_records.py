@@ -32,7 +32,7 @@ class DiskUnavailableError(FailedPreconditionError):
 
     Attributes:
         kind: `STORAGE_MISSING` or `STORAGE_EMPTY`.
-        disk: The mount point, or the directory itself if it is on the root file system.
+        disk: The mount point, or the directory itself if its disk still has other files.
     """
 
     def __init__(self, kind: FaultKind, disk: str, path: str) -> None:

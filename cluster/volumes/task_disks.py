@@ -272,7 +272,8 @@ class TaskDisks:
         contents = await self._storage.call(path, read_contents, path)
         found = DiskRecord(mount.point, contents.identity, contents.has_files)
         if record is not None and has_lost_files(record, found):
-            disk = source.path if mount.point == "/" else mount.point
+            of_disk = await self._storage.call(mount.point, read_contents, mount.point)
+            disk = source.path if of_disk.has_files else mount.point
             raise DiskUnavailableError(FaultKind.STORAGE_EMPTY, disk, source.path)
         if not source.is_bound or not contents.exists:
             return None

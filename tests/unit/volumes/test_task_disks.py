@@ -168,6 +168,22 @@ def test_only_the_replica_itself_may_empty_its_directory(daemon: Daemon, is_remo
         assert (daemon.start(mount) / "rows").read_text() == "rows"
 
 
+def test_lost_directory_is_given_up_without_the_others_on_its_disk(daemon: Daemon) -> None:
+    mount_point, database = daemon.lay_out("bind below")
+    cache = replace(database, source=f"{mount_point}/cache")
+    with second_disk(mount_point):
+        (mount_point / "other").touch()
+        for mount in (database, cache):
+            directory = daemon.start(mount)
+            (directory / "rows").touch()
+            shutil.rmtree(directory)
+        assert daemon.refusal(database) == (FaultKind.STORAGE_EMPTY, database.source)
+        assert daemon.refusal(cache) == (FaultKind.STORAGE_EMPTY, cache.source)
+        assert daemon.run(daemon.store.accept_disk(cache.source))
+        daemon.start(cache)
+        assert daemon.refusal(database)[0] is FaultKind.STORAGE_EMPTY
+
+
 def test_files_of_a_short_task_on_a_remote_disk_are_recorded(daemon: Daemon) -> None:
     mount_point, mount = daemon.lay_out("bind")
     with second_disk(mount_point, is_remote=True) as disk:
