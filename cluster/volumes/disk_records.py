@@ -23,7 +23,7 @@ class DiskRecord:
 
     mount_point: str = ""
     identity: str = ""
-    """See `directory_calls.Contents`."""
+    """See `directory_calls.Contents`. It is also empty while the directory has no files to lose."""
     has_files: bool = False
 
 

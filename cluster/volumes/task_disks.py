@@ -297,18 +297,23 @@ class TaskDisks:
         has_failed = source.path in self._refusals or source.path in user.hung_at
         if location is None or has_failed or (source.is_bound and record is None):
             return await self._check(user, source, records)
-        # Without an identity, only `has_files` shows a replaced disk. The task holds its mount, so
-        # no other mount can have taken that ID.
-        lacks_identity = source.is_bound and record and record.mount_point and not record.identity
+        if not source.is_bound or record is None or not record.mount_point:
+            return {}
+        # The task holds its mount, so no other mount can have taken that ID.
         is_same_mount = mount_of(location.path, read_mounts()).id == location.mount.id
-        if not lacks_identity or not is_same_mount:
+        is_settled = bool(record.identity) and record.has_files
+        if is_settled or not is_same_mount or location.mount.kind in _VOLATILE:
             return {}
         contents = await self._storage.call(location.path, read_contents, location.path)
-        found = DiskRecord(location.mount.point, has_files=contents.has_files)
-        if user.expires_at < math.inf and not found.has_files:
+        if not contents.exists or record.identity not in ("", contents.identity):
+            return {}  # the task's directory is gone, and may have had files
+        has_ended = user.expires_at < math.inf
+        if has_ended and not record.identity and not contents.has_files:
             return {}  # the mount is no longer held, so this may be another disk
-        is_changed = contents.exists and found != record and location.mount.kind not in _VOLATILE
-        return {source.path: found} if is_changed else {}
+        # Any directory can take the place of one that is known to have no files.
+        identity = contents.identity if contents.has_files else ""
+        found = DiskRecord(location.mount.point, identity, contents.has_files)
+        return {} if found == record else {source.path: found}
 
     async def _probe(self, mounts: set[MountEntry]) -> dict[MountEntry, FaultKind | None]:
         """Return the fault of each mount. The data root has its own monitors."""

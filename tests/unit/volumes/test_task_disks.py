@@ -184,6 +184,35 @@ def test_lost_directory_is_given_up_without_the_others_on_its_disk(daemon: Daemo
         assert daemon.refusal(database)[0] is FaultKind.STORAGE_EMPTY
 
 
+def test_directory_that_has_no_files_may_be_created_again(daemon: Daemon) -> None:
+    """A checkout or a restore of the host replaces it, and loses nothing."""
+    mount_point, mount = daemon.lay_out("bind below")
+    with second_disk(mount_point):
+        directory = daemon.start(mount)
+        daemon.monitor_until()
+        directory.rmdir()
+        daemon.start(mount)
+        daemon.monitor_until()
+
+        (directory / "rows").touch()
+        daemon.monitor_until()
+        shutil.rmtree(directory)
+        directory.mkdir()
+        daemon.monitor_until()
+        assert daemon.refusal(mount)[0] is FaultKind.STORAGE_EMPTY
+
+
+def test_directory_that_is_replaced_before_its_files_are_seen_is_lost(daemon: Daemon) -> None:
+    mount_point, mount = daemon.lay_out("bind below")
+    with second_disk(mount_point):
+        directory = daemon.start(mount)
+        (directory / "rows").touch()
+        directory.rename(mount_point / "moved")
+        directory.mkdir()
+        daemon.monitor_until()
+        assert daemon.refusal(mount)[0] is FaultKind.STORAGE_EMPTY
+
+
 def test_files_of_a_short_task_on_a_remote_disk_are_recorded(daemon: Daemon) -> None:
     mount_point, mount = daemon.lay_out("bind")
     with second_disk(mount_point, is_remote=True) as disk:
