@@ -171,6 +171,8 @@ class TaskMounts:
                 is_volume_directory=is_in(path, str(self._store.docker_root)),
             )
             sources.append(source)
+            if mount.is_recursive:
+                sources += await self._store.disks.disks_below(source)
         return sources
 
     async def _plan(

@@ -20,7 +20,13 @@ from dataclasses import dataclass, field, replace
 from cluster.aio.storage import Location, StorageGuard, StorageTimeoutError, write_fault
 from cluster.aio.task_group import TaskGroup
 from cluster.aio.waiting import wait_for_event
-from cluster.linux.mount_table import MountEntry, declared_mount_points, mount_of, read_mounts
+from cluster.linux.mount_table import (
+    MountEntry,
+    declared_mount_points,
+    is_in,
+    mount_of,
+    read_mounts,
+)
 from cluster.model.errors import ClusterError
 from cluster.model.faults import Fault, FaultBoard, FaultKind, safe_identifier, storage_fault
 from cluster.volumes.directory_calls import read_contents
@@ -139,6 +145,20 @@ class TaskDisks:
         used = _mounts_of(user, read_mounts())
         kinds = await self._probe({mount for source, mount in used.items() if source.is_bound})
         return FaultKind.STORAGE_HUNG in kinds.values()
+
+    async def disks_below(self, source: Source) -> list[Source]:
+        """Return the disks inside a directory with bound data, which hold a part of that data.
+
+        Only a disk that is in /etc/fstab and has been mounted counts. Others come and go.
+        """
+        if not (source.is_bound and source.is_written) or source.path == "/":
+            return []
+        below = {it for it in declared_mount_points() if is_in(it, source.path)} - {source.path}
+        if not below:
+            return []
+        known = {it.point for it in read_mounts()}
+        known |= {it.mount_point for it in (await self._load()).values()}
+        return [Source(it, is_bound=True) for it in sorted(below & known)]
 
     async def check_path(self, path: str) -> None:
         """Like `check`, for a directory that the daemon itself is about to read."""

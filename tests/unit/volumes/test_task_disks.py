@@ -272,6 +272,26 @@ def test_fstab_protects_a_slot_without_a_record(daemon: Daemon) -> None:
     assert daemon.start(mount) == mount_point / "pg"
 
 
+def test_declared_disk_below_a_bound_directory_is_needed_too(daemon: Daemon) -> None:
+    directory, mount = daemon.lay_out("bind")
+    inner = directory / "db"
+    lines = (f"LABEL=x {it} ext4 nofail 0 2\n" for it in (inner, directory / "never-mounted"))
+    mount_table.FSTAB.write_text("".join(lines))
+    with second_disk(inner) as disk:
+        (daemon.start(mount) / "db/rows").write_text("rows")
+        with disk.missing():
+            daemon.restart()
+            assert daemon.refusal(mount) == (FaultKind.STORAGE_MISSING, str(inner))
+            daemon.start(replace(mount, is_read_only=True), "monitoring", is_bound=False)
+        assert (daemon.start(mount) / "db/rows").read_text() == "rows"
+        disk.replace()
+        assert daemon.refusal(mount) == (FaultKind.STORAGE_EMPTY, str(inner))
+        disk.unmount()
+        assert daemon.refusal(mount)[0] is FaultKind.STORAGE_MISSING
+        assert daemon.run(daemon.store.accept_disk(str(inner)))
+        daemon.start(mount)
+
+
 def test_late_disk_of_all_volumes_keeps_their_options(daemon: Daemon) -> None:
     mount_point, _ = daemon.lay_out("at all volumes")
     options = {"type": "none", "o": "bind", "device": "/srv/pg"}
