@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 from pathlib import Path
 
 from cluster.volumes.catalog import data_directory
@@ -172,3 +173,29 @@ def test_drained_replica_returns_to_its_host_path(world: World) -> None:
     m1.hivewire("node update --availability drain w1")
     m1.hivewire("service update --force db")
     assert m1.wait_running("db", 1)[0].node == "w1"
+
+
+@simulated
+def test_rows_move_to_another_host_path(world: World) -> None:
+    cluster = SimulatedCluster.form(world, managers=1, workers=1)
+    m1 = cluster["m1"]
+    old = world.root / "small"
+    new = world.root / "large"
+    old.mkdir()
+    (old / "rows").write_text("precious")
+    bound = f"--label hivewire.node-bound=true --mount type=bind,src={old},dst=/data"
+    with cluster.scheduling_only_on("w1"):
+        m1.hivewire(f"service create --name db {bound} nginx")
+    change = f"service update --replicas 1 --mount-add type=bind,src={new},dst=/data"
+
+    refusal = m1.hivewire(f"{change} db", status=1)
+    assert refusal.index("To move the data") < refusal.index("To give up the data")
+    stop, release, constraint = re.findall(r"`(?:hivewire )?([^`]+)`", refusal)
+    m1.hivewire(stop)
+    shutil.copytree(old, new)
+    m1.hivewire(release)
+    m1.hivewire(f"{change} --constraint-add {constraint} db")
+    assert m1.wait_running("db", 1)[0].node == "w1"
+    (spec,) = world.machines["w1"].runtime.running()
+    assert Path(spec.mounts[0].source, "rows").read_text() == "precious"
+    assert (old / "rows").exists()

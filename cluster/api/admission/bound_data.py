@@ -98,6 +98,8 @@ def _keeping_remedies(
             yield f"To keep the data, mount {mounts}.{hint}"
             if copy := _copy_commands(found, service, snapshot):
                 yield f"To copy the data to the new volume instead, run:\n{_script(copy)}"
+            elif _can_be_moved_by_hand(found, service, snapshot):
+                yield _manual_move(found[0], service)
         case Cause.UNBOUND:
             yield (
                 "To keep the data, leave the volume's driver options and the service label "
@@ -157,6 +159,31 @@ def _copy_commands(found: list[HiddenData], service: Service, snapshot: Snapshot
     writers = (it for it in _writers(found, snapshot) if it.mode is ServiceMode.REPLICATED)
     stops = [f"service scale {it.name}=0" for it in writers]
     return [*stops, *(_copy(it.binding, it.successor) for it in found)]
+
+
+def _can_be_moved_by_hand(found: list[HiddenData], service: Service, snapshot: Snapshot) -> bool:
+    """Return whether a single copy of the data, which a constraint can find, gets a new place."""
+    hidden = found[0]
+    return (
+        len(found) == 1
+        and hidden.cause is Cause.UNMOUNTED
+        and service.spec.mode is ServiceMode.REPLICATED
+        and hidden.binding.node in snapshot.nodes
+        and len(_writers(found, snapshot)) == 1
+        and bool(hidden.successor)
+        and not bindings_of(snapshot, hidden.successor)
+    )
+
+
+def _manual_move(hidden: HiddenData, service: Service) -> str:
+    """Return the remedy for a host path, which `volume export` and `restore` cannot copy."""
+    binding = hidden.binding
+    return (
+        f"To move the data instead, run `hivewire service scale {service.spec.name}=0`. On node "
+        f"{binding.node_name}, copy the files with their owners to {hidden.successor}, which must "
+        f"be empty. Then run `hivewire {_release(binding)}`, which deletes no files, and add the "
+        f"constraint `node.id=={binding.node}` to the change."
+    )
 
 
 def _writers(found: list[HiddenData], snapshot: Snapshot) -> list[ServiceSpec]:
