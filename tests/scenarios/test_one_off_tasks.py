@@ -77,6 +77,18 @@ def test_release_that_prints_its_usage_does_not_replace_all_replicas(world: Worl
 
 
 @simulated
+def test_deployment_names_a_server_whose_port_is_not_open(world: World) -> None:
+    shop = Shop(world)
+    output = shop.deploy(
+        api=f"{GOOD}, ports: ['8080:80']",
+        deaf="command: sh -c 'sleep 600; exec serve 80', ports: ['8081:80']",
+        worker=GOOD,
+    )
+    (warning,) = (line for line in output.splitlines() if "accept connections" in line)
+    assert "shop_deaf" in warning
+
+
+@simulated
 def test_server_that_has_exited_before_is_rolled_back(world: World) -> None:
     shop = Shop(world)
     shop.deploy(api=GOOD)
