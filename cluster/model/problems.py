@@ -76,8 +76,8 @@ NEW_SOURCE_REMEDY = (
 )
 """The remedy for a bind source that is known to be on no node, so creating it hides no data."""
 _DECLARE_ONE_OFF = (
-    "If it is a one-off task, add `restart: on-failure` (--restart-condition or "
-    "deploy.restart_policy.condition); it must have no published port, HTTPS hostname or "
+    "If it is a one-off task, add `restart: on-failure` (deploy.restart_policy.condition or, "
+    "outside a stack, --restart-condition); it must have no published port, HTTPS hostname or "
     "service_healthy dependent"
 )
 CLEAN_EXIT_REMEDY = (

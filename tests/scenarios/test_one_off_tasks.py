@@ -124,6 +124,7 @@ def test_undeclared_seed_fails_each_deployment_but_runs_once(world: World) -> No
             assert ONE_OFF in shop.deploy(seed=SEED, status=1)
             time.sleep(30)
         with remedied(shop.m1, "server-completed", ONE_OFF):
+            assert "outside a stack, --restart-condition" in shop.m1.findings()
             assert "runs again" not in shop.deploy(seed=f"{SEED}, {line}")
         assert shop.states("seed") == ["complete"]
         assert "0/1 (1/1 completed)" in shop.m1.hivewire("service ls")
