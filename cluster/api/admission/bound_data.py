@@ -111,6 +111,8 @@ def _keeping_remedies(
             yield "To keep the data, create the service with one replica, and scale it later."
         case Cause.COVERED:
             yield "To keep the data, leave out the inner mount."
+        case Cause.OUTDATED_COPY:
+            yield "To keep the data, mount a volume with an unused name, and copy the data again."
         case _:
             assert_never(cause)
 
@@ -122,6 +124,12 @@ def _last_remedy(found: list[HiddenData], service: Service, snapshot: Snapshot) 
         yield (
             f"To give up the files at that path, run `hivewire service rm {name}`, and create the "
             "service again. They remain in the volume, which stays bound."
+        )
+        return
+    if found[0].cause is Cause.OUTDATED_COPY:
+        yield (
+            f"To give up whatever the copy lacks, run `hivewire service scale {name}=0`, and apply "
+            "the change again, with the replicas that you need."
         )
         return
     for volume in sorted({it.successor for it in found}):

@@ -12,7 +12,7 @@ Source: `docs/decisions/0100-managers-keep-bound-volumes-mounted.md`.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from posixpath import normpath
 
@@ -21,7 +21,7 @@ from cluster.control.slots import should_run
 from cluster.control.stateful import follows_volumes, unrecorded_bindings
 from cluster.model.container import Mount, MountKind
 from cluster.model.ids import TaskId
-from cluster.model.service import Service
+from cluster.model.service import Service, ServiceMode
 from cluster.model.task import Task, TaskState, slot_name
 from cluster.model.volume import (
     RESTORED,
@@ -50,6 +50,8 @@ class Cause(Enum):
     """The volume has another target."""
     COVERED = auto()
     """A new writable mount is inside the volume."""
+    OUTDATED_COPY = auto()
+    """A restored volume takes the place of one that the replica is still writing to."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +92,13 @@ def find_hidden_data(service: Service, snapshot: Snapshot) -> list[HiddenData]:
             found += _hidden_by_creation(binding, service, snapshot)
         else:
             found += _hidden_by_update(binding, stored, service, snapshot)
-    return [it for it in found if not _is_succeeded(it, found, service, snapshot)]
+    remaining: list[HiddenData] = []
+    for it in found:
+        if not _is_succeeded(it, found, service, snapshot):
+            remaining.append(it)
+        elif stored is not None and _is_still_written(it, stored):
+            remaining.append(replace(it, cause=Cause.OUTDATED_COPY))
+    return remaining
 
 
 def find_other_views(job: Service, snapshot: Snapshot) -> list[HiddenData]:
@@ -123,6 +131,7 @@ def summary(hidden: HiddenData) -> str:
         Cause.OTHER_MODE: "would not keep it on that node in the new mode",
         Cause.MOVED: f"would no longer be mounted at {hidden.path}",
         Cause.COVERED: f"would be covered by the new mount at {hidden.path}",
+        Cause.OUTDATED_COPY: f"is in use, and may be newer than its copy {hidden.successor}",
     }
     return (
         f"{binding.owner} would start without its data: it is bound to {binding.volume} on node "
@@ -266,6 +275,13 @@ def _is_succeeded(
         and has_only_one_heir(hidden, found, service)
         and not _has_other_data(hidden, snapshot)
     )
+
+
+def _is_still_written(hidden: HiddenData, stored: Service) -> bool:
+    """Return whether a replica is meant to run with write access. Only replicas can be stopped."""
+    spec = stored.spec
+    should_be_running = spec.mode is ServiceMode.REPLICATED and hidden.binding.slot <= spec.replicas
+    return should_be_running and hidden.mount is not None and not hidden.mount.is_read_only
 
 
 def _has_other_data(hidden: HiddenData, snapshot: Snapshot) -> bool:

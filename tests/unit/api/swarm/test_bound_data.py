@@ -175,7 +175,7 @@ def test_new_mode_must_reach_the_node_of_the_volume() -> None:
 
 
 def test_restored_successor_is_accepted_and_the_way_back_is_not() -> None:
-    world = running(service(DATA))
+    world = running(service(DATA), service(DATA, replicas=0))
     restore(world, "data")
     restore(world, "new")
     deploy(world, service(volume("new")))
@@ -184,6 +184,16 @@ def test_restored_successor_is_accepted_and_the_way_back_is_not() -> None:
     message = refusal(world, service(DATA))
     assert "data already has data of its own" in message
     assert "volume restore" not in message
+
+
+def test_copy_does_not_replace_a_volume_that_its_replica_still_writes_to() -> None:
+    world = running(service(DATA))
+    restore(world, "new")
+    message = refusal(world, service(volume("new")))
+    assert message.index("To keep the data") < message.index("To give up")
+    assert "volume restore" not in message
+    assert "`hivewire service scale db=0`" in message
+    deploy(world, service(DATA, replicas=0), service(volume("new")))
 
 
 def test_successor_must_be_restored_for_this_replica() -> None:
@@ -212,6 +222,8 @@ def test_services_that_share_a_volume_switch_to_its_copy_one_by_one() -> None:
     switched = service(volume("new"), labels=labels, replicas=2)
     commands = printed_commands(refusal(world, switched), "To copy the data")
     assert commands[:2] == ["service scale db=0", "service scale worker=0"]
+    deploy(world, service(DATA, labels=labels, replicas=0))
+    deploy(world, service(DATA, name="worker", replicas=0))
     restore(world, "new")
     deploy(world, switched, service(volume("new"), name="worker"))
 

@@ -287,6 +287,7 @@ async def test_rollback_keeps_mounts_secrets_placement_and_replicas(shop: Shop) 
     settings = {"replicas": 2, "placement": {"constraints": ["node.role==manager"]}}
     db = app(2, secrets=[{"source": "key2", "target": "key"}], volumes=["other:/data"])
     (node,) = shop.shell.backend.snapshot().nodes
+    await shop.run("service scale --detach shop_db=0")
     restored = VolumeBinding("shop_other", RESTORED, 1, node, "n1")
     await shop.shell.backend.commit([PutVolumeBinding(restored)])
     await shop.deploy(db=db, api=app(2, deploy=settings))
