@@ -186,11 +186,14 @@ def _can_be_moved_by_hand(found: list[HiddenData], service: Service, snapshot: S
 def _manual_move(hidden: HiddenData, service: Service) -> str:
     """Return the remedy for a host path, which `volume export` and `restore` cannot copy."""
     binding = hidden.binding
+    place = hidden.successor
+    if "/" not in place:
+        place = f"the directory of a new volume {place}"
     return (
         f"To move the data instead, run `hivewire service scale {service.spec.name}=0`. On node "
-        f"{binding.node_name}, copy the files with their owners to {hidden.successor}, which must "
-        f"be empty. Then run `hivewire {_release(binding)}`, which deletes no files, and add the "
-        f"constraint `node.id=={binding.node}` to the change."
+        f"{binding.node_name}, copy the files with their owners to {place}, which must be empty. "
+        f"Then run `hivewire {_release(binding)}`, which deletes no files, and add the constraint "
+        f"`node.id=={binding.node}` to the change."
     )
 
 
