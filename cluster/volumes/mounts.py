@@ -35,7 +35,7 @@ from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.directory_calls import make_directories
 from cluster.volumes.path_aliases import aliases_of
 from cluster.volumes.plan import MountPoint, plan, with_volumes_of
-from cluster.volumes.store import AttachedVolume, VolumeStore
+from cluster.volumes.store import AttachedVolume, ServerDownError, VolumeStore
 from cluster.volumes.task_disks import Source
 
 DOCKER_ROOT = Path("/var/lib/docker")
@@ -130,7 +130,11 @@ class TaskMounts:
         if not mounts:
             return ()
         requested = [_volume_request(it, slot) for it in mounts if it.kind is MountKind.VOLUME]
-        volumes = await self._store.attach(task, requested) if requested else {}
+        try:
+            volumes = await self._store.attach(task, requested) if requested else {}
+        except ServerDownError as error:
+            self._store.disks.report_server_down(error.mount_point, service_of_slot(slot))
+            raise
         points = await self._plan(mounts, volumes)
         for mount in mounts:  # copy only after all validation has passed
             if mount.kind is MountKind.VOLUME and not mount.is_not_copied:

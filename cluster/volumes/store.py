@@ -41,6 +41,8 @@ from cluster.volumes.task_disks import Records, TaskDisks
 
 MOUNT_TIMEOUT_S = 60.0
 """Timeout for mounting a volume whose server does not respond. Docker has no such timeout."""
+_SERVER_IS_DOWN = ("timed out", "connection refused", "no route to host", "unreachable", "is down")
+"""Parts of the errors of mount(8) that a server, rather than the volume's options, has caused."""
 COPY_TIMEOUT_S = 3600.0
 RECHECK_S = 2.0
 """Interval between checks for unusable volumes, while there are any."""
@@ -58,6 +60,14 @@ class AttachedVolume:
     is_bound: bool = False
     """Whether the volume is backed by an existing host directory, which may have other uses."""
     is_read_only: bool = False
+
+
+class ServerDownError(FailedPreconditionError):
+    """A volume could not be mounted at `mount_point`, because its server does not respond."""
+
+    def __init__(self, message: str, mount_point: str) -> None:
+        super().__init__(message)
+        self.mount_point = mount_point
 
 
 class VolumeStore:
@@ -385,10 +395,12 @@ class VolumeStore:
             await self._make_directory(data)
         if source is not None and not await self._is_mount_point(data):
             failure = await _mount(source, data)
+            message = f"failed to mount local volume {volume.name}: {failure}"
+            if any(it in failure.lower() for it in _SERVER_IS_DOWN):
+                raise ServerDownError(message, str(data))
+            self.disks.clear_server_down(str(data))
             if failure:
-                raise FailedPreconditionError(
-                    f"failed to mount local volume {volume.name}: {failure}"
-                )
+                raise FailedPreconditionError(message)
         return AttachedVolume(volume.name, data)
 
     async def _copy(self, volume: AttachedVolume, target: str, layers: Sequence[str]) -> None:

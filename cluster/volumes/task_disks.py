@@ -47,6 +47,8 @@ LINGER_S = 30.0
 
 A fault then lasts through the restart delay of the replica that it breaks.
 """
+SERVER_DOWN_S = 120.0
+"""Time for which a failed mount stays a fault. It spans the next attempt, which takes a minute."""
 _BOARD_SOURCE = "disks of tasks"
 _KERNEL_INTERFACES = frozenset({"proc", "sysfs", "devtmpfs", "cgroup", "cgroup2"})
 _VOLATILE = _KERNEL_INTERFACES | {"tmpfs", "ramfs"}
@@ -101,6 +103,8 @@ class TaskDisks:
         self._users: dict[str, _User] = {}
         self._refusals: dict[str, tuple[FaultKind, str]] = {}
         """The kind and the disk of the error of each path whose last check has failed."""
+        self._down_until: dict[tuple[str, str], float] = {}
+        """When the fault of each failed mount expires, by mount point and service."""
         self._changed = asyncio.Event()
 
     async def check(self, task: str, service: str, sources: Sequence[Source]) -> None:
@@ -136,6 +140,15 @@ class TaskDisks:
             user.has_just_ended = any(it.is_bound for it in user.sources)
             if user.has_just_ended:
                 self._changed.set()
+
+    def report_server_down(self, mount_point: str, service: str) -> None:
+        """Report that a volume of a service was not mounted, because its server is down."""
+        self._down_until[mount_point, service] = _now() + SERVER_DOWN_S
+        self._changed.set()
+
+    def clear_server_down(self, mount_point: str) -> None:
+        """End the faults of `report_server_down` for a mount point."""
+        self._down_until = {it: at for it, at in self._down_until.items() if it[0] != mount_point}
 
     async def has_hung_data(self, task: str) -> bool:
         """Probe the disks with a task's bound data, and return whether one does not respond."""
@@ -195,7 +208,7 @@ class TaskDisks:
         while True:
             self._changed.clear()
             self._forget_expired()
-            if not self._users:
+            if not self._users and not self._down_until:
                 board.set(_BOARD_SOURCE, [])
                 await self._changed.wait()
                 continue
@@ -230,6 +243,10 @@ class TaskDisks:
         distinct = {mount for _, of_user in used for mount in of_user.values()}
         kinds = await self._probe(distinct)
         faults = [it for user, of_user in used for it in self._faults(user, of_user, kinds)]
+        for mount_point, service in self._down_until:
+            faults += [
+                storage_fault(FaultKind.STORAGE_HUNG, mount_point, it) for it in ("", service)
+            ]
         board.set(_BOARD_SOURCE, faults)
         return len(distinct)
 
@@ -370,6 +387,7 @@ class TaskDisks:
 
     def _forget_expired(self) -> None:
         self._users = {task: it for task, it in self._users.items() if it.expires_at > _now()}
+        self._down_until = {it: at for it, at in self._down_until.items() if at > _now()}
         paths = {source.path for user in self._users.values() for source in user.sources}
         self._refusals = {path: it for path, it in self._refusals.items() if path in paths}
 

@@ -15,6 +15,7 @@ from cluster.aio.storage import StorageGuard, StorageTimeoutError
 from cluster.aio.task_group import TaskGroup
 from cluster.linux import mount_table
 from cluster.model.container import Mount, MountKind
+from cluster.model.errors import FailedPreconditionError
 from cluster.model.faults import Fault, FaultBoard, FaultKind, storage_fault
 from cluster.volumes import task_disks
 from cluster.volumes.catalog import data_directory
@@ -343,3 +344,32 @@ def test_anonymous_file_system_is_unmounted_with_its_task(daemon: Daemon) -> Non
     daemon.start(Mount(MountKind.VOLUME, "/data", driver_options=options))
     daemon.run(daemon.mounts.release("task"))
     assert str(daemon.root) not in mount_table.read_mountinfo()
+
+
+@pytest.mark.parametrize(
+    ("failure", "is_reported"),
+    [
+        ("mount timed out after 60 s", True),
+        ("mount: /x: mount(2) system call failed: Connection refused.", True),
+        ("mount: /x: unknown filesystem type 'nfs'.", False),
+    ],
+)
+def test_server_that_is_down_at_mount_time_is_a_fault_of_the_service(
+    daemon: Daemon, monkeypatch: pytest.MonkeyPatch, failure: str, is_reported: bool
+) -> None:
+    results = [failure, ""]
+
+    async def run_mount(*_arguments: str, **_options: object) -> str:
+        return results.pop(0)
+
+    monkeypatch.setattr("cluster.volumes.store.run", run_mount)
+    monkeypatch.setattr(task_disks, "LINGER_S", 0.0)  # the attempt takes longer
+    options = (("type", "nfs"), ("o", "addr=127.0.0.1"), ("device", ":/srv"))
+    mounts = [Mount(MountKind.VOLUME, "/data", "files", driver_options=options)]
+    path = str(data_directory(daemon.root, "files"))
+    with pytest.raises(FailedPreconditionError, match="failed to mount local volume files"):
+        daemon.run(daemon.mounts.prepare("first", mounts, ImageFiles(), "db.1"))
+    faults = [storage_fault(FaultKind.STORAGE_HUNG, path, service) for service in ("", "db")]
+    daemon.monitor_until(*(faults if is_reported else ()))
+    daemon.run(daemon.mounts.prepare("second", mounts, ImageFiles(), "db.1"))
+    daemon.monitor_until()
