@@ -162,6 +162,23 @@ class StorageGuard:
         async with self._watching(mount, None):
             yield
 
+    async def check(self, path: str | Path) -> bool:
+        """Probe the file system that holds `path` if it may hang, and return whether it may.
+
+        Raises:
+            StorageTimeoutError: If it hangs.
+        """
+        try:
+            mount = (await self.locate(path)).mount
+            if self._is_trusted(mount):
+                return False
+            await self.usage(mount)
+        except StorageTimeoutError:
+            raise
+        except OSError:
+            pass  # the caller's own access reports this error
+        return True
+
     async def fault(self, path: str | Path, *, is_written: bool) -> Fault | None:
         """Return the fault of the file system that holds `path`, with its mount point as subject.
 

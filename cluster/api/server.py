@@ -18,14 +18,17 @@ import socket
 import struct
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import ModuleType
 
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from cluster.aio.connection import Connection
 from cluster.aio.request_shares import RequestShares
+from cluster.aio.storage import StorageTimeoutError
 from cluster.aio.task_group import TaskGroup
 from cluster.api import node_proxy
 from cluster.api.admin import (
@@ -133,6 +136,8 @@ ROUTE_MODULES = (
     volume_restores, shutdown, jobs, stack_trial, flows, unsupported, node_proxy,
 )  # fmt: skip
 """The modules that declare the routes of the complete API, in the order of matching."""
+_IMAGE_MODULES = (images, image_transfers)
+"""The modules whose routes all access the image store."""
 _WORKER_MODULES = (nodes, services, tasks, networks, secrets_configs)
 """The modules with routes that a manager serves to workers. See `forwarding.READABLE`."""
 
@@ -157,7 +162,7 @@ def make_app(backend: Backend, history: EventHistory, requests: RequestStats) ->
     app[dashboard.OVERVIEW] = Overview(backend, history)
     app[networks.SHOWS_CONTAINERS] = True
     forwarder, proxy = Forwarder(backend), NodeProxy(backend)
-    routes = [fenced(backend, it) for module in ROUTE_MODULES for it in module.routes.bind(backend)]
+    routes = [fenced(backend, it) for module in ROUTE_MODULES for it in _bound(module, backend)]
     routed = (proxy.routed(forwarder.forwarded(admitted(backend, it))) for it in routes)
     _add_routes(app, (authorized(proxy.limited(delayed(backend, it))) for it in routed))
     return app
@@ -175,6 +180,19 @@ def make_worker_app(backend: Backend, history: EventHistory) -> web.Application:
     routes = [route for module in _WORKER_MODULES for route in module.routes.bind(backend)]
     _add_routes(app, [*worker_readable_routes(routes), *events.worker_routes.bind(backend)])
     return app
+
+
+def _bound(module: ModuleType, backend: Backend) -> list[Route]:
+    """Return a module's routes. Those of the image store fail while its file system hangs."""
+
+    async def checked(handler: Handler, request: web.Request) -> web.StreamResponse:
+        await backend.images.disk.check()
+        return await handler(request)
+
+    routes: list[Route] = list(module.routes.bind(backend))
+    if module not in _IMAGE_MODULES:
+        return routes
+    return [replace(it, handler=partial(checked, it.handler)) for it in routes]
 
 
 def _add_routes(app: web.Application, routes: Iterable[Route]) -> None:
@@ -376,6 +394,8 @@ async def _error_middleware(request: web.Request, handler: Handler) -> web.Strea
 
 
 def _describe_unexpected(error: Exception) -> str:
+    if isinstance(error, StorageTimeoutError):
+        return str(error)
     if isinstance(error, OSError) and error.errno in SHORTAGES:  # the log may be lost too
         return f"failed to complete the request: {error.strerror}"
     return "internal error: see the daemon's log for details"

@@ -24,6 +24,7 @@ class SpareStore(ImageStore):
     def __init__(self, main: ImageStore) -> None:
         """Use a subdirectory of the node's main store, and its registry client."""
         super().__init__(main.directory / "spares", main.registry)
+        self.disk = main.disk
         self.layers = _PackedLayers(self.directory / "layers")
 
     def image(self, entry: Entry) -> Image | None:

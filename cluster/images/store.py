@@ -33,7 +33,9 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from cluster.aio.storage import StorageGuard
 from cluster.images.catalog import Catalog, Entry
+from cluster.images.disk import StoreDisk
 from cluster.images.download import Download, supervise
 from cluster.images.drafts import Drafts, drafting
 from cluster.images.image import (
@@ -95,13 +97,16 @@ class ImageStore:
         directory: Path,
         registry: Registry | None = None,
         evict: Callable[[ImageStore], Awaitable[bool]] | None = None,
+        storage: StorageGuard | None = None,
     ) -> None:
         """Use `directory`, which is created by the first pull.
 
         Args:
             evict: Frees space for an image that does not fit (`eviction.evict_unused`).
+            storage: Probes the file system. Callers begin each operation with `disk.check`.
         """
         self.directory = directory
+        self.disk = StoreDisk(directory, storage)
         self.space = DiskSpace(directory, evict and partial(evict, self))
         self.registry = registry or Registry()
         self.catalog = Catalog(directory / "names")

@@ -67,7 +67,9 @@ def run_daemon(config: NodeConfig) -> None:
             logger.info("kernel limit raised: name=%s value=%d", name, value)
         files_max = open_files.raise_limit()
         _make_directories(config)
-        directories.make_replaceable(config.data_root, config.run_root, config.image_root)
+        directories.make_replaceable(
+            config.data_root, config.run_root, config.responsive_image_root
+        )
         with hold_data_root(config.data_root):
             directories.write_versions(config.data_root, config.run_root)
             repair_lock_files(config.data_root / TASKS_DIRECTORY)
@@ -98,7 +100,7 @@ async def _run(config: NodeConfig, files_max: int) -> None:
 
 async def serve_node(config: NodeConfig, node: Node, stop: asyncio.Event) -> None:
     """Run a node and its API until `stop` is set. Its tasks keep running afterwards."""
-    links = directories.dangling_links(config.data_root)
+    links = directories.dangling_links(config.data_root, with_images=not config.is_image_root_hung)
     node.board.set("links", [Fault(FaultKind.DISK_NOT_MOUNTED, name) for name in links])
     serving = serve(
         node,
@@ -112,6 +114,7 @@ async def serve_node(config: NodeConfig, node: Node, stop: asyncio.Event) -> Non
     async with serving, TaskGroup() as group:
         running = [node.run(), GarbageCollector(node.images).run(node.now)]
         running.append(GarbageCollector(SpareStore(node.images)).run(node.now))
+        running.append(node.images.disk.monitor(node.board))
         running.append(node.volumes.report_damage(node.board))
         running.append(node.volumes.disks.monitor(node.board))
         paths = ConfiguredPaths(config.data_root, node.storage)

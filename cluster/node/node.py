@@ -86,6 +86,7 @@ class Node:
             config.image_root,
             _registry(config.registry_relay, self.storage),
             partial(evict_unused, self.now),
+            self.storage,
         )
         self.volumes = VolumeStore(config.data_root, self.now, self.local_events, self.storage)
         self._guard = CloneGuard(config, system, self.board)

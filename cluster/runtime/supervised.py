@@ -590,6 +590,8 @@ class SupervisedRuntime:
     async def _begin_mounts(self, run_spec: RunSpec, directory: Path) -> None:
         """Attach a standby's volumes, and check the disks again: `prepare` may be long ago."""
         try:
+            if (image := image_of(directory)) and image.layers:
+                await self._storage.check(image.layers[0])
             if run_spec.task_id in self._standbys:
                 await self._prepare_mounts(replace(run_spec, is_standby=False), directory)
             if self._mounts is not None:

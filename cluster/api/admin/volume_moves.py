@@ -327,7 +327,10 @@ class _Mover:
             if (service := snapshot.services.get(user.service))
         }
         granted = {digest_of(key) for key, it in services.items() if has_grant(it, digest_of(key))}
-        kept = await asyncio.to_thread(complete_images, SpareStore(self._backend.images), granted)
+        spares = SpareStore(self._backend.images)
+        kept = set[str]()
+        if await spares.disk.responds():
+            kept = await asyncio.to_thread(complete_images, spares, granted)
         for image in filter(is_container_image, sorted(services)):
             await self._report(MoveProgress(f"Pulling {image.partition('@')[0]}"))
             spec, digest = services[image].spec.task, digest_of(image)

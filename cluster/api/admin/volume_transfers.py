@@ -181,6 +181,7 @@ async def ensure_image(backend: LocalNode, request: web.Request) -> web.Response
 
 async def _obtain(backend: LocalNode, wanted: ImageRequest) -> None:
     if not wanted.is_local:
+        await backend.images.disk.check()
         try:
             await backend.images.ensure(wanted.image, wanted.auth, is_restart=True)
         except (LoginRequiredError, AccessDeniedError):

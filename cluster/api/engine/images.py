@@ -150,7 +150,7 @@ def emit_image_event(backend: LocalNode, action: str, actor: str, name: str = ""
 
 async def summarize(store: ImageStore, images: Sequence[StoredImage]) -> Sequence[Json]:
     """Return the `GET /images/json` entries for the images, with their container counts."""
-    uses = await asyncio.to_thread(store.leases.current)
+    uses = await asyncio.to_thread(store.leases.current) if images else []
     return list(image_summaries(images, Counter(use.image.id for use in uses)).values())
 
 

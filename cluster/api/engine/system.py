@@ -125,7 +125,8 @@ async def get_info(backend: StoreAndLocal, _request: web.Request) -> web.Respons
     has_limits = Feature.LIMITS in facts.features
     has_root = Feature.CLEAR_NETWORKS in facts.features
     runtime = "crun" if Feature.IMAGES in facts.features else "process"
-    images = await asyncio.to_thread(backend.images.stored)
+    has_store = await backend.images.disk.responds()
+    images = await asyncio.to_thread(backend.images.stored) if has_store else []
     return json_response(
         {
             **_constant_info(),
@@ -222,6 +223,8 @@ async def disk_usage(backend: LocalNode, request: web.Request) -> web.Response:
     """Respond with the disk usage of images and volumes, or of the types given by `type`."""
     types = request.query.getall("type", ["image", "volume"])
     with SCANS.of(request).held(request):
+        if "image" in types:
+            await backend.images.disk.check()
         images = await asyncio.to_thread(backend.images.stored) if "image" in types else []
         spares = SpareStore(backend.images)
         spare_bytes = await asyncio.to_thread(spares.size_bytes) if "image" in types else 0

@@ -81,6 +81,7 @@ async def check(backend: StoreLocalAndRemote, request: web.Request) -> web.Respo
         asked = msgspec.convert(await read_body_untrusted(request), CopyCheck)
     except msgspec.ValidationError as error:
         raise InvalidArgumentError(f"invalid image check: {error}") from error
+    await backend.images.disk.check()
     found = await asyncio.to_thread(complete_images, backend.images, asked.images)
     return json_response({"images": sorted(found)})
 
@@ -168,6 +169,8 @@ async def _read_stored(
                 return open_blob(SpareStore(backend.images), image, blob)
         return open_blob(backend.images, image, blob)
 
+    if not await backend.images.disk.responds():
+        raise NotFoundError("the image store does not respond there")
     with await asyncio.to_thread(open_file) as file:
         yield _chunks(file)
 

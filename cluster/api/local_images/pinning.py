@@ -45,6 +45,7 @@ async def find_local(backend: StoreAndLocal, name: Reference) -> LocalImage | No
     Raises:
         UnavailableError: If this manager has no leader. Its own state may lack the latest upload.
     """
+    await backend.images.disk.responds()  # for `resolve_local`
     return resolve_local(name, await backend.fresh_snapshot(), backend.images)
 
 
@@ -107,7 +108,8 @@ def resolve_local(
     Args:
         name: A reference with a tag, a digest or both.
         snapshot: The cluster state.
-        store: This manager's store, whose tags may not be recorded yet.
+        store: This manager's store, whose tags may not be recorded yet. If its latest probe has
+            failed, only the recorded tags count, as on the other managers.
 
     Raises:
         ConflictError: If `name` has no digest, and only an archive has chosen its tag.
@@ -147,7 +149,9 @@ def _resolve_digest(
 
 
 def _stored(store: ImageStore | None, name: Reference) -> ImageTag | None:
-    return None if store is None else stored_tag(store, NodeId(""), name)
+    if store is None or store.disk.is_hung:
+        return None
+    return stored_tag(store, NodeId(""), name)
 
 
 def _named(image: str, store: ImageStore | None) -> Reference | None:
@@ -157,7 +161,7 @@ def _named(image: str, store: ImageStore | None) -> Reference | None:
     if not is_image_id(image):
         return parse_reference(image)
     prefix = f"sha256:{image.removeprefix('sha256:')}"
-    entries = () if store is None else store.catalog.entries()
+    entries = () if store is None or store.disk.is_hung else store.catalog.entries()
     found = [it for it, _ in entries if it.is_local and it.config.startswith(prefix)]
     is_unique = len({it.config for it in found}) == 1
     return replace(found[0].reference, tag="", digest=found[0].digest) if is_unique else None

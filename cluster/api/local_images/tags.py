@@ -107,6 +107,7 @@ async def sync_tags(backend: StoreAndLocal) -> None:
         return
     snapshot = backend.snapshot()  # first, so that it is not newer than the store
     try:
+        await backend.images.disk.check()
         stored = await asyncio.to_thread(_stored_tags, backend.images, node)
         if changes := list(tag_changes(snapshot, node, stored)):
             # Each change names the digest that it replaces, because a tag that is newer than

@@ -58,7 +58,8 @@ async def distribution(backend: StoreAndLocal, request: web.Request) -> web.Resp
         raise NotFoundError(f"{name} is not a registry image: its tasks run programs from the host")
     reference = parse_reference(name)
     store, local = backend.images, await find_local(backend, reference)
-    if local is not None and not store.local(local.reference):  # only other nodes have it
+    is_stored = local is not None and not store.disk.is_hung and store.local(local.reference)
+    if local is not None and not is_stored:  # only other nodes can provide it
         return _distribution_response({"digest": local.reference.digest}, local.platforms)
     try:
         if local is None:

@@ -81,6 +81,7 @@ routes = RouteTable()
 async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
     """Handle `POST /services/create`: create a service, or only validate it in a dry run."""
     body = await read_body_untrusted(request)
+    await backend.images.disk.responds()  # for `with_local_image`
     snapshot = await fresh_snapshot(backend)
     auth = registry_auth(request)
     change = create_change(backend, body, snapshot, auth)
@@ -111,6 +112,7 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     auth = registry_auth(request)
     auth_from = request.query.get("registryAuthFrom", "")
     body = await read_body_untrusted(request)
+    await backend.images.disk.responds()  # for `with_local_image`
     snapshot = await fresh_snapshot(backend)
     now = backend.now()
 
@@ -227,7 +229,7 @@ def _secret_changes(
 async def _has_spare(backend: StoreAndLocal, service: Service) -> bool:
     """Return whether this manager can give a service its private image without the registry."""
     digest = digest_of(service.spec.task.image)
-    if not has_grant(service, digest):
+    if not has_grant(service, digest) or not await backend.images.disk.responds():
         return False
     return bool(await asyncio.to_thread(complete_images, SpareStore(backend.images), [digest]))
 

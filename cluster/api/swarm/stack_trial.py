@@ -80,6 +80,7 @@ async def run_trial(backend: StoreLocalAndRemote, request: web.Request) -> web.R
     `HasOtherLogin` if its stored credentials are not those of the step.
     """
     body = Fields(await read_body_untrusted(request.clone(client_max_size=TRIAL_BYTES_MAX)))
+    await backend.images.disk.responds()  # for `with_local_image`
     before = await fresh_snapshot(backend)
     forecast = Forecast(before, backend.now(), backend.rng)
     results: list[Json] = []

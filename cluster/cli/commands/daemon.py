@@ -393,7 +393,7 @@ def daemon(
         backups=BackupPlan(backup_dir, backup_every / 1e9, backup_keep) if backup_dir else None,
         node_namespace=node_namespace,
     )
-    _check_state(config)
+    _check_state(config, image_root=None)
     if not rootless.has_capabilities():
         if address_hook is not None:
             raise click.UsageError("--address-hook needs root, because floating addresses do")
@@ -404,7 +404,9 @@ def daemon(
         # Slow to import; `--help` and the first stage of a rootless daemon do not need it.
         from cluster.node.daemon import run_daemon  # noqa: PLC0415
     _check_level(config)
-    run_daemon(_with_checked_paths(config))
+    config = _with_checked_paths(config)
+    _check_state(config, config.responsive_image_root)
+    run_daemon(config)
 
 
 def _with_checked_paths(config: NodeConfig) -> NodeConfig:
@@ -420,10 +422,10 @@ def _with_checked_paths(config: NodeConfig) -> NodeConfig:
         sys.exit(os.EX_CONFIG)
 
 
-def _check_state(config: NodeConfig) -> None:
+def _check_state(config: NodeConfig, image_root: Path | None) -> None:
     """Exit with EX_DATAERR, after which systemd does not retry, if the state has another format."""
     try:
-        directories.check(config.data_root, config.run_root, config.image_root)
+        directories.check(config.data_root, config.run_root, image_root)
     except StateVersionError as error:
         logger.critical(
             "refusing to start: %s. Nothing was changed, and running tasks keep running. Do not "

@@ -63,6 +63,7 @@ class CopyKeeper:
             while True:
                 has_work = self._assigned or self._protected
                 await wait_for_event(self._changed, CHECK_S if has_work else None)
+                await self._store.disk.wait()
                 self._changed.clear()
                 assigned = self._assigned or frozenset()
                 for image, task in list(fetching.items()):
@@ -96,6 +97,7 @@ class CopyKeeper:
             with self._barrier(image):
                 try:
                     async with self._slots:
+                        await self._store.disk.wait()
                         name = parse_reference(image)
                         await self._fetcher.fetch(name, is_local=True, is_repair=True)
                 except ImageError as error:
@@ -111,9 +113,11 @@ class CopyKeeper:
         """Read one blob at a time, and delete corrupt ones, which `run` then fetches again."""
         await asyncio.sleep(FIRST_VERIFY_S)
         while True:
+            await self._store.disk.wait()
             with self._barrier("verification"):
                 images = set(map(digest_of, self._assigned or ()))
                 for blob in await asyncio.to_thread(blobs_of_images, self._store, images):
+                    await self._store.disk.wait()
                     with self._barrier(blob):
                         await asyncio.to_thread(self._store.remove_if_corrupt, blob)
             await asyncio.sleep(VERIFY_S)

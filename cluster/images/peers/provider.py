@@ -60,7 +60,9 @@ class ClusterImages:
 
         Raises:
             ImageError: If the image is not stored and cannot be obtained.
+            StorageTimeoutError: If the store's file system hangs.
         """
+        await self._store.disk.check()
         if not digest_of(reference):
             return await self._store.ensure(reference, auth, on_progress, is_restart=is_restart)
         try:
@@ -76,6 +78,7 @@ class ClusterImages:
 
     async def hold(self, task: str, image: Image, record: Path) -> None:
         """Protect an image from removal while a task needs it. See `ImageStore.hold`."""
+        await self._store.disk.check()
         await self._store.hold(task, image, record)
 
     async def _ensure_local(self, name: Reference, on_progress: OnProgress) -> Image:

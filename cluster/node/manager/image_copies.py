@@ -189,6 +189,7 @@ class ImageCopyMonitor:
         try:
             async with asyncio.timeout(CHECK_S):
                 if node.id == self._backend.membership().node:
+                    await self._backend.images.disk.check()
                     claimed = await asyncio.to_thread(complete_images, self._backend.images, images)
                 else:
                     api = NodeApi(self._backend, node, CLAIM_BYTES_MAX * len(images))

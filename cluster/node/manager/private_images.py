@@ -78,6 +78,7 @@ async def keep_private_images(
                 with barrier("protection"):
                     wanted = wanted_images(snapshot(), manager)
                     if sorted(wanted) != protected:
+                        await spares.disk.wait()
                         protect(sorted(wanted))
                         protected = sorted(wanted)
                     for key in pulls.keys() - wanted.items():
@@ -89,7 +90,8 @@ async def keep_private_images(
                 await asyncio.sleep(CHECK_S)
     finally:
         with barrier("protection"):
-            protect(())  # the node may have been demoted
+            # The node may have been demoted. This ends the lease even if the store's disk hangs.
+            (data_root / RECORD_FILE).unlink(missing_ok=True)
 
 
 async def _obtain(
@@ -100,6 +102,7 @@ async def _obtain(
         with barrier(image):
             try:
                 async with slot:
+                    await spares.disk.wait()
                     if spares.find(image) is None:
                         await _copy_if_it_fits(spares, copy)
                     return

@@ -94,6 +94,10 @@ class NodeConfig:
     """Engine labels, for placement constraints."""
     shared_images: Path | None = None
     """Image store shared with other nodes on this host, or None for one in the data root."""
+    resolved_images: Path | None = field(default=None, compare=False)
+    """`image_root` without symlinks, once `check_paths` has run."""
+    is_image_root_hung: bool = False
+    """Whether the image store's file system did not respond to `check_paths`."""
     node_namespace: Path | None = None
     """Network namespace for networks and published ports, or None for the daemon's own."""
     backups: BackupPlan | None = None
@@ -115,10 +119,16 @@ class NodeConfig:
         return self.shared_images or self.data_root / "images"
 
     @property
+    def responsive_image_root(self) -> Path | None:
+        """`image_root`, or None if the start of the daemon must not access it."""
+        return None if self.is_image_root_hung else self.image_root
+
+    @property
     def private(self) -> tuple[Path, ...]:
         """All paths hidden from tasks: the node's keys, state and API socket, and `hidden`.
 
         They have no symlinks.
         """
-        own = (self.data_root, self.run_root, self.api_socket, self.image_root)
-        return (*(path.resolve() for path in own), *self.hidden)
+        own = (self.data_root, self.run_root, self.api_socket)
+        images = self.resolved_images or self.image_root.resolve()
+        return (*(path.resolve() for path in own), images, *self.hidden)

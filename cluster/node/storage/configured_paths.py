@@ -143,7 +143,7 @@ def monitored_paths(config: NodeConfig) -> dict[Path, bool]:
 
 
 async def check_paths(config: NodeConfig) -> NodeConfig:
-    """Check the paths of a new configuration, and return it with `shared` and `hidden` resolved.
+    """Check the paths of a new configuration, and return it with their symlinks resolved.
 
     Raises:
         InvalidArgumentError: If a path is wrong, although its disk is available.
@@ -160,7 +160,26 @@ async def check_paths(config: NodeConfig) -> NodeConfig:
         await _check_not_a_file(paths, "backup-dir", config.backups.directory)
     shared = [await paths.resolve(it) for it in config.shared]
     hidden = [await paths.resolve(it) for it in config.hidden]
-    return replace(config, shared=tuple(shared), hidden=tuple(hidden))
+    image_fault = await paths.storage.fault(config.image_root, is_written=False)
+    return replace(
+        config,
+        shared=tuple(shared),
+        hidden=tuple(hidden),
+        resolved_images=await _resolve_images(paths, config),
+        is_image_root_hung=image_fault is not None,
+    )
+
+
+async def _resolve_images(paths: ConfiguredPaths, config: NodeConfig) -> Path:
+    if config.shared_images is not None:
+        return await paths.resolve(config.shared_images)
+    default = config.data_root.resolve() / config.image_root.name
+    # The status of a mount point comes from its file system, but readlink(2) needs none.
+    try:
+        target = default.parent / default.readlink()
+    except OSError:
+        return default
+    return await paths.resolve(target)
 
 
 async def _check_program(paths: ConfiguredPaths, key: str, path: Path | None) -> None:

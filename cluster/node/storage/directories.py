@@ -53,10 +53,11 @@ REPLACEABLE_IMAGE_DIRECTORIES = (
 REPLACEABLE_RUN_DIRECTORIES = ("netns/", "haproxy/", "haproxy/empty/")
 
 
-def check(data_root: Path, run_root: Path, image_root: Path) -> None:
+def check(data_root: Path, run_root: Path, image_root: Path | None) -> None:
     """Check that this release can use the directories, which need not exist.
 
     Volume directories alone are accepted, because users may copy them from Docker or a backup.
+    Here and below, an `image_root` of None leaves the image store alone, because its disk may hang.
 
     Raises:
         StateVersionError: If a file or directory is from an earlier or a newer release.
@@ -64,7 +65,8 @@ def check(data_root: Path, run_root: Path, image_root: Path) -> None:
     """
     paths = [path for pattern in VERSIONED_FILES for path in data_root.glob(pattern)]
     is_current = (data_root / VERSION_FILE).exists() or FORMAT in map(version_of, paths)
-    for path in (*paths, *image_root.glob("names/*.json"), run_root / VERSION_FILE):
+    names = () if image_root is None else image_root.glob("names/*.json")
+    for path in (*paths, *names, run_root / VERSION_FILE):
         state_version.check(path, may_be_old=not is_current)
     if is_current:
         return  # the run root is temporary, so a cleanup job may have deleted its version file
@@ -74,23 +76,25 @@ def check(data_root: Path, run_root: Path, image_root: Path) -> None:
             raise StateVersionError(root / used)
 
 
-def dangling_links(data_root: Path) -> list[str]:
+def dangling_links(data_root: Path, *, with_images: bool = True) -> list[str]:
     """Return the `LINKED_DIRECTORIES` whose disk seems not to be mounted."""
-    paths = (data_root / name for name in LINKED_DIRECTORIES)
+    paths = (data_root / name for name in LINKED_DIRECTORIES if with_images or name != "images")
     return [path.name for path in paths if path.is_symlink() and is_not_a_directory(path)]
 
 
-def make_replaceable(data_root: Path, run_root: Path, image_root: Path) -> None:
+def make_replaceable(data_root: Path, run_root: Path, image_root: Path | None) -> None:
     """Delete whatever would block a replaceable file or directory. Call `check` first.
 
     The `dangling_links` stay. A new directory would hide the containers' files and the local images
     on the missing disk, and fill the wrong one.
     """
-    kept = [f"{name}/" for name in dangling_links(data_root)]
+    kept = [f"{name}/" for name in dangling_links(data_root, with_images=bool(image_root))]
+    if image_root is None:
+        kept.append("images/")
     patterns = REPLACEABLE_DIRECTORIES + REPLACEABLE_FILES
     remove_impostors(data_root, [it for it in patterns if it not in kept])
     remove_impostors(run_root, REPLACEABLE_RUN_DIRECTORIES + REPLACEABLE_RUN_FILES)
-    for store in (image_root, image_root / "spares"):
+    for store in () if image_root is None else (image_root, image_root / "spares"):
         remove_impostors(store, REPLACEABLE_IMAGE_DIRECTORIES + REPLACEABLE_IMAGE_FILES)
 
 

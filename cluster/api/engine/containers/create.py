@@ -62,6 +62,8 @@ async def create(backend: LocalNode, request: web.Request) -> web.Response:
     body = await read_body_untrusted(request)
     spec = read_run(body)
     is_stored = is_container_image(spec.image)
+    if is_stored:
+        await backend.images.disk.check()
     image = await backend.images.restore(spec.image) if is_stored else None
     if is_stored and image is None:
         raise NotFoundError(f"No such image: {spec.image}")
