@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -33,6 +34,7 @@ from cluster.acme.steps import (
     request_validation,
 )
 from cluster.aio.reconcile import reconcile
+from cluster.aio.storage import StorageGuard
 from cluster.aio.task_group import TaskGroup
 from cluster.control.certificates import acme_certificates as control
 from cluster.model.cluster import Cluster
@@ -80,6 +82,7 @@ class AcmeCertificates:
         has_record: Callable[[str], Awaitable[bool | None]] = has_dns_record,
         *,
         dns_hook: Path | None = None,
+        storage: StorageGuard | None = None,
     ) -> None:
         """Initialize the loop without starting it.
 
@@ -91,7 +94,9 @@ class AcmeCertificates:
                 probe.
             has_record: Returns whether a hostname resolves, or None if that is unknown.
             dns_hook: The daemon's `--acme-dns-hook`.
+            storage: Probes the file systems of the CA certificates that the environment names.
         """
+        self._storage = storage
         self._replica, self._proposer, self._clock = replica, proposer, clock
         self._probe, self._has_record = probe or self._answers, has_record
         self._group = TaskGroup()
@@ -195,6 +200,14 @@ class AcmeCertificates:
             await self._proposer.propose([PutCluster(cluster, expect=cluster.meta.version)])
         return cluster
 
+    async def _check_ca_paths(self) -> None:
+        """Raise StorageTimeoutError before OpenSSL would wait for a disk on the event loop."""
+        if self._storage is None:
+            return
+        paths = [os.environ.get("SSL_CERT_FILE"), *os.environ.get("SSL_CERT_DIR", "").split(":")]
+        for path in filter(None, paths):
+            await self._storage.check(path)
+
     async def _step(
         self, http: aiohttp.ClientSession, cluster: Cluster, certificate: AcmeCertificate
     ) -> AcmeCertificate:
@@ -202,6 +215,8 @@ class AcmeCertificates:
         now = self._clock()
         client, self._client = self._client, None  # after an error, look up the account again
         try:
+            if not cluster.spec.acme.ca_certificate:
+                await self._check_ca_paths()
             if client is None or client.settings != cluster.spec.acme:
                 client = AcmeClient(http, cluster.spec.acme, cluster.acme_key)
             changed = await self.advance(client, certificate, now)

@@ -460,7 +460,13 @@ class Manager:
             clock=self._clock,
             rng=self._rng,
         )
-        acme = AcmeCertificates(self.replica, proposer, self._clock, dns_hook=self._acme_dns_hook)
+        acme = AcmeCertificates(
+            self.replica,
+            proposer,
+            self._clock,
+            dns_hook=self._acme_dns_hook,
+            storage=self._backend.volumes.storage,
+        )
         async with TaskGroup() as group:
             group.create_task(leader.run())
             group.create_task(acme.run())

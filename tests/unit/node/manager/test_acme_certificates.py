@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
+from cluster.aio.storage import StorageGuard
 from cluster.control.certificates import acme_certificates as control
 from cluster.model.cluster import Acme, Cluster, ClusterSpec, JoinTokens
 from cluster.model.https.acme_certificate import AcmeCertificate, Challenge
@@ -19,6 +21,8 @@ from cluster.state.changes import PutCluster, PutNode, PutService
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
 from tests.fakes.consensus import LocalConsensus
+from tests.support.disks import SECOND_DISK, private_event_loop, second_disk
+from tests.support.prerequisites import requires
 from tests.unit.acme.directory import Directory, resolves
 from tests.unit.polling import wait_until
 
@@ -119,3 +123,27 @@ async def test_failed_order_waits_for_the_dns_record_without_raft_writes(
         running.cancel()
     assert [failures for _, failures in lookups[:7]] == [0, 1, 1, 1, 1, 1, 0]
     assert len({version for version, _ in lookups[1:6]}) == 1
+
+
+@requires(SECOND_DISK)
+@pytest.mark.parametrize("variable", ["SSL_CERT_FILE", "SSL_CERT_DIR"])
+def test_hung_ca_bundle_fails_only_the_order(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    async def order() -> str:
+        replica, proposer = await unreachable_acme_server()
+        storage = StorageGuard(tmp_path, probe_timeout_s=0.5)
+        loop = AcmeCertificates(replica, proposer, float, has_record=resolves, storage=storage)
+        async with asyncio.TaskGroup() as group:
+            running = group.create_task(loop.run())
+            await wait_until(lambda: replica.snapshot().certificates)
+            running.cancel()
+        return replica.snapshot().certificates["a.org"].error
+
+    monkeypatch.setenv(variable, str(tmp_path / "nas/certificates"))
+    with (
+        private_event_loop() as runner,
+        second_disk(tmp_path / "nas", is_remote=True) as disk,
+        disk.hung(limit_s=30),
+    ):
+        assert f"at {disk.path} does not respond" in runner.run(order())
