@@ -465,7 +465,7 @@ cluster.dispatch.messages.FullAssignment:
 cluster.dispatch.messages.Heartbeat:
   allowance_s: [float(ge=0 le=30.0), true, null]
   conditions: [frozenset(Condition), true, null]
-  faults: [vartuple(Fault max_length=448), true, null]
+  faults: [vartuple(Fault max_length=544), true, null]
   is_restarting: [bool, true, null]
   number: [int, false, null]
 cluster.dispatch.messages.HeartbeatAck:
@@ -911,10 +911,16 @@ cluster.model.faults.FaultKind:
   NODE_CLONED: ['''node-cloned''', false, null]
   NOT_LISTENING: ['''not-listening''', false, null]
   NO_RESPONSES: ['''no-responses''', false, null]
+  PATH_NOT_MOUNTED: ['''path-not-mounted''', false, null]
   PORT_TAKEN: ['''port-taken''', false, null]
   RAFT_DAMAGED: ['''raft-damaged''', false, null]
   SERVER_ERRORS: ['''server-errors''', false, null]
   SIDECAR_FAILED: ['''sidecar-failed''', false, null]
+  STORAGE_EMPTY: ['''storage-empty''', false, null]
+  STORAGE_FULL: ['''storage-full''', false, null]
+  STORAGE_HUNG: ['''storage-hung''', false, null]
+  STORAGE_MISSING: ['''storage-missing''', false, null]
+  STORAGE_READ_ONLY: ['''storage-read-only''', false, null]
   TASK_NETWORK_FAILED: ['''task-network-failed''', false, null]
   TLS_SECRET_EXPIRED: ['''tls-secret-expired''', false, null]
   VOLUME_DIRECTORY_DAMAGED: ['''volume-directory-damaged''', false, null]
@@ -1045,7 +1051,7 @@ cluster.model.labels.ServiceSettings:
   schedule_timezone: [str = 'UTC', true, 0]
   shares_volumes: [bool = False, true, 0]
   skips_missed_runs: [bool = False, true, 0]
-  stop_delay_s: [float = 0.0, true, 0]
+  stop_delay_s: [float | none = None, true, 0]
   traffic: [TrafficSettings, true, 0]
 cluster.model.labels.TrafficSettings:
   balance: ['Balance = <Balance.ROUND_ROBIN: ''round-robin''>', true, 0]
@@ -1187,6 +1193,7 @@ cluster.model.secret_config.SecretOrConfig:
   meta: [Meta, true, 0]
   name: [str, false, 0]
   replaced: [str, true, 0]
+  retired: [vartuple(bytes), true, 3]
   revision: [int, true, 0]
 cluster.model.service.Endpoint:
   allocation: [int, true, 0]
@@ -1212,6 +1219,9 @@ cluster.model.service.NetworkAttachmentSpec:
   address6: [str, true, 0]
   aliases: [vartuple(str), true, 0]
   target: [str, false, 0]
+cluster.model.service.Outage:
+  has_served: [bool, false, 0]
+  since: [float, false, 0]
 cluster.model.service.Placement:
   constraints: [vartuple(str), true, 0]
   platforms: [vartuple(Platform), true, 0]
@@ -1254,6 +1264,7 @@ cluster.model.service.Service:
   granted_images: [vartuple(str), true, 2]
   id: [str, false, 0]
   meta: [Meta, true, 0]
+  outage: [Outage | none, true, 3]
   previous_spec: [ServiceSpec | none, true, 0]
   rebalance: [Rebalance | none, true, 0]
   runs: [JobRuns, true, 0]
@@ -1398,6 +1409,7 @@ cluster.model.task.LogStream:
 cluster.model.task.Reason:
   BIND_SOURCE: ['''bind-source''', false, null]
   CONSTRAINTS: ['''constraints''', false, null]
+  DISK_FULL: ['''disk-full''', false, null]
   EXITED: ['''exited''', false, null]
   IMAGE: ['''image''', false, null]
   NONE: ['''''', false, null]
@@ -1407,6 +1419,7 @@ cluster.model.task.Reason:
   OUT_OF_MEMORY: ['''out-of-memory''', false, null]
   PORT: ['''port''', false, null]
   RESOURCES: ['''resources''', false, null]
+  STORAGE: ['''storage''', false, null]
   TIME_ZONE_FILE: ['''time-zone-file''', false, null]
   UNHEALTHY: ['''unhealthy''', false, null]
   VOLUME: ['''volume''', false, null]
@@ -1497,6 +1510,11 @@ cluster.node.storage.backup.Backup:
   record: [MembershipRecord, false, null]
   remains: [RecoveredState, false, null]
   state: [bytes, false, null]
+cluster.node.storage.configured_paths._Place:
+  mount_point: [str, false, null]
+  resolved: [str, false, null]
+cluster.node.storage.configured_paths._Record:
+  places: [dict(str _Place), false, null]
 cluster.node.storage.state_file.Host:
   address: [str, false, null]
   is_copy: [bool, true, null]
@@ -1618,6 +1636,7 @@ cluster.state.changes.CHANGES:
   DeleteTask: ['8', false, null]
   DescribeNode: ['16', false, null]
   DisconnectTask: ['32', false, null]
+  ExpectSpecs: ['43', false, null]
   ExpectUser: ['41', false, null]
   ExpectVolume: ['42', false, null]
   ForgetStaleCopy: ['28', false, null]
@@ -1641,7 +1660,9 @@ cluster.state.changes.CHANGES:
   SetImageTag: ['36', false, null]
   SetJobRuns: ['39', false, null]
   SetNodeState: ['15', false, null]
+  SetOutage: ['45', false, null]
   SetPlacement: ['40', false, null]
+  SetTurn: ['44', false, null]
   SetUpdateStatus: ['17', false, null]
 cluster.state.changes.ChangeContainer:
   id: [str, false, 0]
@@ -1675,6 +1696,8 @@ cluster.state.changes.DescribeNode:
 cluster.state.changes.DisconnectTask:
   id: [str, false, 0]
   network: [str, false, 0]
+cluster.state.changes.ExpectSpecs:
+  version: [int, false, 0]
 cluster.state.changes.ExpectUser:
   fingerprint: [str, false, 0]
 cluster.state.changes.ExpectVolume:
@@ -1721,6 +1744,7 @@ cluster.state.changes.RelabelFile:
   labels: [dict(str str), false, 0]
   name: [str, false, 0]
   replaced: [str, true, 0]
+  retired: [vartuple(bytes), true, 3]
   timestamp: [float, false, 0]
 cluster.state.changes.ReleaseVolume:
   node: [str, false, 0]
@@ -1757,10 +1781,16 @@ cluster.state.changes.SetNodeState:
   message: [str, false, 0]
   state: [NodeState, false, 0]
   timestamp: [float, true, 0]
+cluster.state.changes.SetOutage:
+  id: [str, false, 0]
+  outage: [Outage | none, false, 0]
 cluster.state.changes.SetPlacement:
   id: [str, false, 0]
   placement: [Placement, false, 0]
   spec_version: [int, false, 0]
+cluster.state.changes.SetTurn:
+  is_waiting: [bool, false, 0]
+  manager: [str, false, 0]
 cluster.state.changes.SetUpdateStatus:
   expect: [UpdateStatus | none, false, 0]
   id: [str, false, 0]
@@ -1778,8 +1808,10 @@ cluster.state.snapshot.Snapshot:
   nodes: [dict(str Node), true, 0]
   removed: [dict(str RemovedNode), true, 0]
   services: [dict(str Service), true, 0]
+  specs_version: [int, true, 3]
   stale_copies: [dict(str dict(str str)), true, 0]
   tasks: [Tasks, true, 0]
+  turns: [vartuple(str), true, 3]
   volume_versions: [dict(str int), true, 2]
   volumes: [dict(str dict(str VolumeBinding)), true, 0]
 cluster.volumes.catalog.Volume:
@@ -1796,11 +1828,16 @@ cluster.volumes.catalog.VolumeRef:
   volume: [str, false, null]
 cluster.volumes.catalog._File:
   departed: [dict(str list(str)), true, null]
+  disks: [dict(str DiskRecord), true, null]
   expected: [list(str), true, null]
   uses: [dict(str list(VolumeRef)), false, null]
   volumes: [list(Volume), false, null]
 cluster.volumes.catalog._TaskMounts:
   mounts: [list(MountPoint), false, null]
+cluster.volumes.disk_records.DiskRecord:
+  has_files: [bool, true, null]
+  identity: [str, true, null]
+  mount_point: [str, true, null]
 cluster.volumes.plan.DeviceGrant:
   group: [int, true, null]
   major: [int, false, null]
