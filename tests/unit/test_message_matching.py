@@ -21,12 +21,15 @@ EXCEPTIONS = {
     "cluster.images.transfer.archive": "_explain",
     "cluster.images.transfer.tar_file": "open_untrusted",
     "cluster.runtime.shim.bundle": "_translated",
+    "cluster.volumes.store": "_mounted",
     "dataplane.kernel.rules.rule_writer": "_write",
     # Status messages that are codes in the format (see `formats/test_frozen_texts.py`).
     "cluster.agent.tasks.local_task": "has_completed",
     "cluster.control.liveness": "_is_cut_off _message _should_delete decide",
     "cluster.control.problems": "_liveness_problems",
-    "cluster.model.task": "is_failed_start is_interruption is_not_listening is_restarting",
+    "cluster.model.task": (
+        "is_failed_start is_interruption is_not_listening is_restarting is_stopping"
+    ),
     # Only avoids printing Docker's gRPC prefix twice.
     "cluster.api.http.errors": "message_of",
 }
