@@ -5,11 +5,14 @@ Keys that refer to networks, volumes, secrets and configs are written by `stack_
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from decimal import Decimal
 
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.compose.fields import IMAGE_LABEL, non_empty
 from cluster.model.label_names import STACK_LABEL
+from cluster.model.stack.compose_defaults import has_compose_defaults
+from cluster.model.stack.purpose import PURPOSE_LABEL, Purpose
 from cluster.model.syntax.units import exact_duration, exact_size
 
 
@@ -59,7 +62,8 @@ def renamed(fields: Fields, **keys: str) -> Json:
 
 def user_labels(item: Fields) -> dict[str, str]:
     """Return an object's labels, excluding the ones that `stack deploy` adds."""
-    return {k: v for k, v in item.text_map("Labels").items() if k not in (STACK_LABEL, IMAGE_LABEL)}
+    generated = (STACK_LABEL, IMAGE_LABEL, PURPOSE_LABEL)
+    return {key: value for key, value in item.text_map("Labels").items() if key not in generated}
 
 
 def extra_hosts(container: Fields) -> list[str]:
@@ -85,7 +89,7 @@ def _health(check: Fields) -> Json:
 
 
 def _deploy(spec: Fields, task: Fields) -> Json:
-    restart, placement = task.fields("RestartPolicy"), task.fields("Placement")
+    placement = task.fields("Placement")
     endpoint_mode = spec.fields("EndpointSpec").text("Mode")
     return _mode(spec.fields("Mode")) | non_empty(
         endpoint_mode="" if endpoint_mode == "vip" else endpoint_mode,
@@ -94,8 +98,7 @@ def _deploy(spec: Fields, task: Fields) -> Json:
             limits=_resources(task.fields("Resources").fields("Limits")),
             reservations=_resources(task.fields("Resources").fields("Reservations")),
         ),
-        restart_policy=renamed(restart, condition="Condition", max_attempts="MaxAttempts")
-        | _durations(restart, delay="Delay", window="Window"),
+        restart_policy=_restart_policy(task.fields("RestartPolicy"), spec.text_map("Labels")),
         placement=non_empty(
             **renamed(placement, constraints="Constraints", max_replicas_per_node="MaxReplicas"),
             preferences=[
@@ -106,6 +109,15 @@ def _deploy(spec: Fields, task: Fields) -> Json:
         update_config=_update(spec.fields("UpdateConfig")),
         rollback_config=_update(spec.fields("RollbackConfig")),
     )
+
+
+def _restart_policy(restart: Fields, labels: Mapping[str, str]) -> Json:
+    policy = renamed(restart, condition="Condition", max_attempts="MaxAttempts")
+    # Writing out Compose's default would declare a server as a one-off task.
+    is_default = restart.text("Condition") == "on-failure" and has_compose_defaults(labels)
+    if is_default and labels.get(PURPOSE_LABEL) == Purpose.SERVER:
+        del policy["condition"]
+    return policy | _durations(restart, delay="Delay", window="Window")
 
 
 def _mode(mode: Fields) -> Json:
