@@ -104,7 +104,7 @@ def test_every_parsed_field_is_a_known_field() -> None:
     known = {"CSR", "Expiry", "UnlockKey"}  # in request bodies that have no key tree
     known |= {"Kind", "Path", "Interface", "PublicKey", "PortsReserved"}  # guests
     known |= {"Address", "Hook"}  # floating addresses
-    known |= {"Stack", "Steps", "Action", "Paths"}  # the prediction of a deployment
+    known |= {"Stack", "Steps", "Action", "Paths", "RegistryAuth"}  # the prediction of a deployment
     known |= {"Slots"}  # the departure of a volume
     known |= {"NetworkSettings"}  # read from a response, to adapt it to an older API version
     while trees:

@@ -258,7 +258,7 @@ def test_hostname_is_rejected_while_a_guest_publishes_its_port(snapshot: Snapsho
     (web,) = snapshot.services.values()
     spec = replace(web.spec, https=Https(names=("example.com",), port=80, secret="tls"))  # noqa: S106
     with pytest.raises(ClusterError, match="in use by guest 'db'"):
-        check_hostnames(spec, web.id, snapshot, 9.0, is_dry_run=True)
+        check_hostnames(spec, web.id, snapshot, 9.0)
 
 
 def test_port_that_admits_only_unserved_ipv6_clients_is_rejected(snapshot: Snapshot) -> None:

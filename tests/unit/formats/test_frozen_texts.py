@@ -21,7 +21,6 @@ OOM_ERROR = "task: non-zero exit (137): out of memory: the task exceeded its mem
         (TaskStatus(TaskState.RUNNING, message="not listening on 80/tcp"), task.is_not_listening),
         (TaskStatus(TaskState.RUNNING, message="stopping"), task.is_stopping),
         (TaskStatus(TaskState.RUNNING, message="restarting"), task.is_restarting),
-        (TaskStatus(TaskState.RUNNING, message="stopping"), task.is_stopping),
         (TaskStatus(TaskState.SHUTDOWN, message="node restarted"), task.is_interruption),
         (TaskStatus(TaskState.SHUTDOWN, message="node shut down"), task.is_interruption),
         (TaskStatus(TaskState.FAILED, message="starting"), task.is_failed_start),

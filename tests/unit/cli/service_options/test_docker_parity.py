@@ -42,7 +42,7 @@ CASES = [
     ("--ulimit core=1 --ulimit nofile=5:9", "--ulimit-rm core --ulimit-add nofile=7"),
     ("--log-driver local --log-opt max-size=1m", "--log-driver json-file"),
     (
-        "--mount src=aa,dst=/a --mount type=tmpfs,dst=/b,tmpfs-mode=1770,tmpfs-size=1m",
+        "--mount src=aa,dst=/a,ro --mount type=tmpfs,dst=/b,tmpfs-mode=1770,tmpfs-size=1m",
         "--mount-rm /a --mount-add type=bind,src=/srv,dst=/b,ro,bind-propagation=rslave",
     ),
     (f"--mount '{NFS},volume-label=a=b,volume-nocopy'", "--replicas 2"),
