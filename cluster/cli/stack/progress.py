@@ -17,7 +17,7 @@ from cluster.cli.terminal.progress import (
 from cluster.cli.terminal.service_status import is_one_off, is_scheduled, is_stopping
 from cluster.cli.terminal.service_watch import Failure, ServiceWatch, StatusAges, Verdict
 from cluster.cli.terminal.task_failure import failure_lines
-from cluster.client.api import Client
+from cluster.client.api import Client, Query
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import Condition
@@ -99,7 +99,7 @@ def _warn_about_closed_ports(daemon: Client, watches: Collection[ServiceWatch]) 
     desired = {it.service.text("ID"): it.status.desired for it in watches if _has_clients(it)}
     if not desired:
         return
-    query = {"status": "true", "filters": {"id": list(desired)}}
+    query: Query = {"status": "true", "filters": {"id": list(desired)}}
     for service in daemon.get("/services", query).items():
         serving = service.number("ServiceStatus.RunningTasks")
         needed = desired[service.text("ID")]
