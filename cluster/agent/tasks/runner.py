@@ -441,6 +441,8 @@ class TaskRunner:
         probe = self._probe()
         local.health = HealthReport(Health.NONE if probe is None else Health.STARTING)
         local.is_started, local.exit = True, None
+        # After a reboot, a prepared task is drained if it seems to run until the runtime answers.
+        local.is_draining = local.is_drained = False
         local.status = replace(local.status, pid=pid)
         now = max(self._context.now(), local.history.finished_at)  # the clock can be set back
         local.history = structs.replace(

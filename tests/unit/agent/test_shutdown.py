@@ -9,11 +9,14 @@ from pathlib import Path
 import pytest
 
 from cluster.agent.task_manager import TaskManager
+from cluster.agent.tasks.runner import ADOPT_PROBE_S
+from cluster.allocation.records import Phase, decode_untrusted
 from cluster.model.service import RestartCondition, RestartPolicy
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.task import Task, TaskState
+from cluster.runtime.base import Exit
 from tests.unit.agent.bench import Bench
-from tests.unit.agent.objects import assignment, info, task
+from tests.unit.agent.objects import NET, A, assignment, info, task
 from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
@@ -99,6 +102,30 @@ async def test_prepared_task_starts_after_reboot(tmp_path: Path) -> None:
         await start(bench, task_manager, replace(ONE, desired_state=TaskState.READY))
     bench.boot_id = "second"
     assert await restart_daemon(bench) is TaskState.RUNNING
+
+
+@virtual
+async def test_prepared_task_serves_after_reboot_if_its_adoption_is_slow(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Until the runtime answers, the task seems to run, and is drained because of the reboot."""
+    bench = Bench(tmp_path)
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager, replace(ONE, desired_state=TaskState.READY))
+    bench.boot_id = "second"
+    wait = bench.runtime.wait
+
+    async def slow_wait(task_id: str) -> Exit:
+        await asyncio.sleep(2 * ADOPT_PROBE_S)
+        return await wait(task_id)
+
+    monkeypatch.setattr(bench.runtime, "wait", slow_wait)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_assignment(assignment(ONE))
+        await asyncio.sleep(60)
+        assert bench.status(ONE.id).state is TaskState.RUNNING
+        record = bench.ether.said_by(A, NET)[ONE.id]
+        assert decode_untrusted(record).phase is Phase.SERVING
 
 
 @virtual
