@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
-from cluster.linux.mount_table import is_in
+from cluster.linux.mount_table import is_in, read_mountinfo
 from cluster.model.syntax.devices import Device
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.devices import is_default
@@ -25,7 +25,6 @@ from cluster.volumes.plan import DeviceGrant, MountPoint
 
 DIRECTORY_DEVICES_MAX = 256
 _OPEN_TO_ALL = stat.S_IROTH | stat.S_IWOTH
-_MOUNTINFO = Path("/proc/self/mountinfo")
 
 
 def with_devices(
@@ -54,7 +53,7 @@ def with_devices(
 def _check_not_replaceable(device: Device, mounts: Iterable[MountPoint]) -> None:
     """Reject a task that could put another device at the listed path, and then restart."""
     writable = [Path(it.source) for it in mounts if it.source and "ro" not in it.options]
-    mountinfo = _MOUNTINFO.read_text(errors="surrogateescape")
+    mountinfo = read_mountinfo()
     steps = [*_links_to(Path(device.source)), os.path.realpath(device.source)]
     paths = [Path(alias) for step in steps for alias in aliases_of(str(step), mountinfo)]
     for directory in writable:

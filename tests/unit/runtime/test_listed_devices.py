@@ -166,7 +166,7 @@ def test_task_that_could_replace_its_device_in_a_chroot_is_rejected(
 ) -> None:
     table = tmp_path / "mountinfo"
     table.write_text(f"1 0 0:5 / {dev} rw\n2 0 0:5 / {tmp_path}/chroot/dev rw\n")
-    monkeypatch.setattr(device_mounts, "_MOUNTINFO", table)
+    monkeypatch.setattr(device_mounts, "read_mountinfo", table.read_text)
     mounts = [MountPoint("/mnt", str(tmp_path), ("rbind",))]
     with pytest.raises(TaskRuntimeError, match="could replace it"):
         device_mounts.with_devices(mounts, listing(dev / "a").devices, has_cgroup=True)
