@@ -2,7 +2,7 @@
 
 The store reads small files on the event loop, and does the rest in the shared thread pool. On a
 disk of its own, each operation therefore begins with a probe from a helper process. An operation
-that is already under way when the disk hangs is not protected.
+that is already in progress when the disk hangs is not protected.
 
 Source: `docs/decisions/0102-paths-and-image-eviction.md`.
 """

@@ -151,7 +151,7 @@ class TaskRunner:
         self._begin_checks(probe)
         self._context.spawn(self._resume())
         local.status = replace(local.status, pid=self._context.runtime.pid(local.task.id))
-        if is_stopping(local.status):  # this daemon decides anew whether to stop it
+        if is_stopping(local.status):  # this daemon decides again whether to stop it
             self._set_message("started")
         if local.status.is_opening:
             self._context.spawn(self._await_open_ports())

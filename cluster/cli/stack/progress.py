@@ -94,7 +94,7 @@ def wait_until_up(
 def _warn_about_closed_ports(daemon: Client, watches: Collection[ServiceWatch]) -> None:
     """Name the services with clients whose running tasks do not all listen on their target ports.
 
-    That is no failure, because nothing declares how long a server without a health check may take.
+    This is only a warning, because a server without a health check declares no start period.
     """
     desired = {it.service.text("ID"): it.status.desired for it in watches if _has_clients(it)}
     if not desired:

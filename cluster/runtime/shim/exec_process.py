@@ -178,7 +178,7 @@ def _supervise(command: int, reports: socket.socket, daemon: socket.socket) -> N
         _hold_unfinished_input(daemon)
     elif result := reaper.receive_exit(reports):
         daemon.sendall(b"%d %d %d\n" % result)
-    else:  # the reaper is dead, so nobody would learn when the command ends
+    else:  # the reaper is dead, so the command's exit would go unreported
         _kill(-command)
         daemon.sendall(b"%d 0 0\n" % (128 + signal.SIGKILL))
 
