@@ -61,7 +61,7 @@ demo: setup-demo
 	@$(BIN)/python -m deploy.demo
 
 # These tests run in virtual time and depend on neither the user nor the host's load.
-PURE_TESTS := tests/scenarios tests/sim $(addprefix tests/unit/,agent allocation ca control model state)
+PURE_TESTS := tests/simulation/scenarios tests/simulation/protocols $(addprefix tests/unit/,agent allocation ca control model state)
 HOST_UNIT_TESTS := tests/unit $(addprefix --ignore=,$(PURE_TESTS) $(OMIT))
 PARALLEL_PYTEST := $(BIN)/python -m pytest -m '$(MARKERS)' -n 4 --dist worksteal
 # Empty if user namespaces are denied. pytest names its temporary directory after LOGNAME, and
@@ -109,7 +109,7 @@ suites:
 	@$(SUITE_TABLE) list
 
 check: setup-test lint types
-	$(BIN)/python -m pytest tests/sim tests/unit -n auto
+	$(BIN)/python -m pytest tests/simulation/protocols tests/unit -n auto
 
 lint: setup
 	$(BIN)/ruff format --check .
@@ -127,7 +127,7 @@ format: setup
 	$(BIN)/ruff check --fix .
 
 simulate: setup
-	@$(BIN)/python -m tests.simulator $(SEED) $(SCENARIO) $(if $(VERBOSE),--verbose)
+	@$(BIN)/python -m tests.simulation.simulator $(SEED) $(SCENARIO) $(if $(VERBOSE),--verbose)
 
 # Warnings, such as broken links, fail the build.
 docs: setup-docs

@@ -23,7 +23,7 @@ from bench.support.hosts import running_hosts
 from bench.support.resources import count_cgroups, node_resources, store_resources
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
-from tests.applications.lab import Node
+from tests.system.applications.lab import Node
 
 ROUND_S = 15.0
 """Minimum duration of a round, which keeps CPU use low."""

@@ -22,8 +22,8 @@ from bench.reporting.output import print_line, ratio
 from bench.support.baseline import baseline_code
 from bench.support.hosts import node_pids, running_hosts
 from bench.support.processes import cpu_time_s
-from tests.applications.lab import Node
-from tests.simulator.specs import service_spec
+from tests.simulation.simulator.specs import service_spec
+from tests.system.applications.lab import Node
 
 CREATIONS = 300
 CLUSTERS = 2

@@ -28,10 +28,10 @@ from pathlib import Path
 from bench.reporting.output import print_line, ratio
 from bench.support.peers import require_program
 from dataplane.kernel.netns import write_sysctl
-from tests.clusters.base import run
 from tests.e2e.lab import wait_until
-from tests.sites.internet import SiteSpec, running_router
-from tests.tutorial.site import HOST, NODE, Site, running_site
+from tests.support.clusters.base import run
+from tests.system.sites.internet import SiteSpec, running_router
+from tests.system.tutorial.site import HOST, NODE, Site, running_site
 
 ROUNDS = 3
 SERVICES = 10

@@ -13,7 +13,7 @@ from __future__ import annotations
 from bench.reporting.output import print_line, value
 from bench.support.gossip_scenarios import detect, detect_in_turn, distribution
 from bench.support.parallel import simulate
-from tests.sim.gossip_simulator.scenarios import Detection
+from tests.simulation.protocols.gossip_simulator.scenarios import Detection
 
 _RUNS = 24
 _PEER = {8: (5.68, 5.88), 16: (6.72, 7.07), 32: (7.79, 8.17), 64: (8.89, 9.47), 128: (10.19, 10.73)}

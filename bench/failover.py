@@ -12,8 +12,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 
 from bench.reporting.output import print_line, value
-from tests.applications.lab import Node, running_lab
-from tests.applications.paths import ServicePath, deploy, wait_until_balanced
+from tests.system.applications.lab import Node, running_lab
+from tests.system.applications.paths import ServicePath, deploy, wait_until_balanced
 
 _CUTS = 6
 _OBSERVED_S = 10.0

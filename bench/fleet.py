@@ -22,8 +22,8 @@ from itertools import count
 from bench.reporting.output import print_line, value
 from bench.support.fleet import MANAGERS, CpuMeter, Fleet, metric, running_fleet
 from cluster.aio.timed_loop import WINDOW_S
-from tests.applications.lab import Node
 from tests.e2e.lab import leader, wait_until
+from tests.system.applications.lab import Node
 
 IDLE_S = 10.0
 SETTLE_S = 2.0

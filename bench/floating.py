@@ -12,8 +12,8 @@ import time
 from contextlib import ExitStack
 
 from bench.reporting.output import print_line, ratio
-from tests.applications.floating import ADDRESS, measured_outage, wait_for_holder
-from tests.applications.lab import SUBNET, Lab, running_lab
+from tests.system.applications.floating import ADDRESS, measured_outage, wait_for_holder
+from tests.system.applications.lab import SUBNET, Lab, running_lab
 
 _PEER_ADDRESS = f"{SUBNET}.51"
 _CUTS = 4

@@ -17,9 +17,9 @@ from bench.reporting.output import print_line, ratio, value
 from bench.support.baseline import baseline_code
 from bench.support.hosts import node_pids, running_hosts
 from bench.support.processes import cpu_by_namespace_s, pid_namespace, process_name, pss
-from tests.applications.lab import Node
-from tests.clusters.base import fetch_responses
 from tests.e2e.lab import wait_until
+from tests.support.clusters.base import fetch_responses
+from tests.system.applications.lab import Node
 
 SETTLE_S = 10.0
 MEASURE_S = 30.0

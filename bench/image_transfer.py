@@ -15,8 +15,8 @@ import time
 from bench.reporting.output import print_line, ratio
 from deploy.demo.registry.images import base
 from deploy.demo.registry.packing import Entry, layer, pack
-from tests.applications.lab import Lab, running_lab
 from tests.e2e.lab import wait_until
+from tests.system.applications.lab import Lab, running_lab
 
 ROUNDS = 3
 LAYERS = 4

@@ -17,9 +17,9 @@ from pathlib import Path
 from bench.reporting.output import print_line, ratio
 from deploy.demo.api import Api
 from deploy.demo.registry.packing import Entry, Layer, directory, layer, pack, symlink
-from tests.applications.lab import Node, running_lab
-from tests.clusters.base import run
+from tests.support.clusters.base import run
 from tests.support.docker_engine import DockerEngine
+from tests.system.applications.lab import Node, running_lab
 
 ROUNDS = 3
 FILES = (3500, 500, 1800, 5, 1, 700, 3000, 2, 490, 2)

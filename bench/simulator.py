@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 
 from bench.reporting.output import print_line, resident_mib, value
-from tests.sim.gossip_simulator.scenarios import cluster
+from tests.simulation.protocols.gossip_simulator.scenarios import cluster
 
 _SIZES = (100, 1000)
 _SETTLE_S = 10.0

@@ -21,6 +21,6 @@ An incoming update is received by `transport` and `protocol`, decrypted by `keys
 outgoing datagrams by `outbox`.
 
 Start reading with `protocol`, then `members`, `handshake` and `swim`, then `record_log`, `scopes`
-and `replication`. `tests/sim/testdata` has annotated packet traces. Only `transport`, `connections`
-and `peer` perform I/O.
+and `replication`. `tests/simulation/protocols/testdata` has annotated packet traces. Only
+`transport`, `connections` and `peer` perform I/O.
 """

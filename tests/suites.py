@@ -40,7 +40,7 @@ RELEASE_SUITES = {
         "Coverage of the unit, simulation and network tests, in htmlcov/",
         "setup-test",
         f"{_COVERAGE} erase && "
-        f"{_COVERAGE} run -m pytest tests/netns tests/sim tests/unit "
+        f"{_COVERAGE} run -m pytest tests/netns tests/simulation/protocols tests/unit "
         "-n 4 --dist worksteal --timeout 900 && "
         f"{_COVERAGE} combine --quiet && {_COVERAGE} html --quiet && {_COVERAGE} report",
     ),
@@ -52,23 +52,23 @@ RELEASE_SUITES = {
     "release-files": Suite(
         "Two builds of the last commit, compared, verified and installed (root)",
         "setup-release-files .venv/audit/installed",
-        f"{_PYTEST} tests/release --timeout 900",
+        f"{_PYTEST} tests/system/release_files --timeout 900",
     ),
     "tutorial": Suite(
         "A deployment from source, with sshd, each builder and Chromium (root)",
         "setup-tutorial",
-        f"{_PYTEST} tests/tutorial -n 3 --dist loadfile",
+        f"{_PYTEST} tests/system/tutorial -n 3 --dist loadfile",
     ),
     # Debian has no Traefik package, so it comes from conda-forge.
     "examples": Suite(
         "The stacks in deploy/examples (root, micromamba)",
         "setup-examples",
-        f"{_PYTEST} tests/examples -n 2 --dist loadfile --timeout 900",
+        f"{_PYTEST} tests/system/examples -n 2 --dist loadfile --timeout 900",
     ),
     "compose-comparison": Suite(
         "The Compose parser against docker-compose, on random inputs (micromamba)",
         "setup",
-        f"{_PYTEST} tests/compose_comparison -n 2 -rP --timeout 1800",
+        f"{_PYTEST} tests/system/compose_comparison -n 2 -rP --timeout 1800",
     ),
     "host-comparison": Suite(
         "A task's network against its host's, under generated routes (root; CONDITIONS=24)",
@@ -78,69 +78,71 @@ RELEASE_SUITES = {
     "dns-comparison": Suite(
         "A task's lookups against its host's, with faulty resolvers (root; SEEDS=60)",
         "setup-test",
-        f"HIVEWIRE_SEEDS=${{SEEDS-60}} {_PYTEST} tests/dns_comparison -n 4 --dist worksteal",
+        f"HIVEWIRE_SEEDS=${{SEEDS-60}} {_PYTEST} tests/system/dns_comparison -n 4 --dist worksteal",
     ),
     # The netavark plugin needs a newer podman than Debian 12's.
     "guests": Suite(
         "podman, a VM and a WireGuard client on a network (root, micromamba)",
         "setup-guests",
-        f"{_PYTEST} tests/guests",
+        f"{_PYTEST} tests/system/guests",
     ),
     "streams": Suite(
         "100 MB through each command, with stalls and cut connections (root)",
         "setup-test",
-        f"{_PYTEST} tests/streams {_SHOW_LOGS}",
+        f"{_PYTEST} tests/system/streams {_SHOW_LOGS}",
     ),
     "applications": Suite(
         "PostgreSQL, nginx and HAProxy under faults (root)",
         "setup-applications",
-        f"{_PYTEST} tests/applications -n 3 --dist loadfile --timeout 900",
+        f"{_PYTEST} tests/system/applications -n 3 --dist loadfile --timeout 900",
     ),
     "real-scenarios": Suite(
         "The simulator's scenarios on real clusters (root)",
         "setup-applications",
-        f"{_PYTEST} tests/clusters -n 3 --dist worksteal",
+        f"{_PYTEST} tests/system/real_scenarios -n 3 --dist worksteal",
     ),
     "machines-all": Suite(
         "Installation with SSH and Ansible, and an upgrade under load (root)",
         "setup-test",
-        f"{_PYTEST} tests/machines {_SHOW_LOGS} --ignore tests/machines/test_life_cycle.py "
-        "--ignore tests/machines/test_sites.py --ignore tests/machines/package_upgrade",
+        f"{_PYTEST} tests/system/machines {_SHOW_LOGS} "
+        "--ignore tests/system/machines/test_life_cycle.py "
+        "--ignore tests/system/machines/test_sites.py "
+        "--ignore tests/system/machines/package_upgrade",
     ),
     "upgrade": Suite(
         "The previous release's package on three hosts, upgraded under load (root)",
         "setup-tutorial setup-fresh",
-        f"{_PYTEST} tests/machines/package_upgrade {_SHOW_LOGS}",
+        f"{_PYTEST} tests/system/machines/package_upgrade {_SHOW_LOGS}",
     ),
     "life-cycle": Suite(
         "The Django tutorial, from fresh servers to a restored database (root)",
         "setup-tutorial setup-fresh",
-        f"{_PYTEST} tests/machines/test_life_cycle.py --capture no",
+        f"{_PYTEST} tests/system/machines/test_life_cycle.py --capture no",
     ),
     "sites": Suite(
         "Cloud, rented and home hosts in one cluster, and its tutorial (root)",
         "setup-applications",
-        f"{_PYTEST} tests/sites tests/machines/test_sites.py {_SHOW_LOGS}",
+        f"{_PYTEST} tests/system/sites tests/system/machines/test_sites.py {_SHOW_LOGS}",
     ),
     "fresh": Suite(
         "The last commit on a minimal Debian 13 (root; MODE=root|user|container)",
         "setup-fresh",
-        "exec tests/fresh ${MODE:-root} demo test MARKERS=",
+        "exec tests/system/fresh ${MODE:-root} demo test MARKERS=",
     ),
     "debian13": Suite(
         "Debian 13 with Docker, in the demo and in a Debian 12 cluster (root)",
         "setup-systems",
-        f"{_PYTEST} tests/systems -k 'not arm64'",
+        f"{_PYTEST} tests/system/distributions -k 'not arm64'",
     ),
     "arm64": Suite(
         "An emulated arm64 machine in an amd64 cluster (root)",
         "setup-systems",
-        f"{_PYTEST} tests/systems -k arm64",
+        f"{_PYTEST} tests/system/distributions -k arm64",
     ),
     "pythons": Suite(
         "The last commit on each supported Python (micromamba)",
         "setup-test",
-        f"{_PYTEST} tests/pythons --timeout 900",
+        f"{_PYTEST} tests/system/pythons --timeout 900",
     ),
     "rootless": Suite(
         "The last commit as CI's unprivileged user, with the slow tests (root)",
@@ -150,35 +152,37 @@ RELEASE_SUITES = {
     "vm-clusters": Suite(
         "Clusters of virtual machines with Debian's kernels (root)",
         "setup-vm",
-        f"HIVEWIRE_KERNELS=all {_PYTEST} tests/vm {_SHOW_LOGS} --ignore tests/vm/test_package.py "
-        "--ignore tests/vm/test_reboot.py --ignore tests/vm/test_kernel_rules.py "
-        "--ignore tests/vm/test_sites.py",
+        f"HIVEWIRE_KERNELS=all {_PYTEST} tests/system/vm {_SHOW_LOGS} "
+        "--ignore tests/system/vm/test_package.py "
+        "--ignore tests/system/vm/test_reboot.py --ignore tests/system/vm/test_kernel_rules.py "
+        "--ignore tests/system/vm/test_sites.py",
     ),
     "vm-package": Suite(
         "The deb on virtual machines (root)",
         "setup-vm",
-        f"HIVEWIRE_KERNELS=all {_PYTEST} tests/vm/test_package.py {_SHOW_LOGS}",
+        f"HIVEWIRE_KERNELS=all {_PYTEST} tests/system/vm/test_package.py {_SHOW_LOGS}",
     ),
     "vm-reboot": Suite(
         "Reboots of virtual machines (root)",
         "setup-vm",
-        f"HIVEWIRE_KERNELS=all {_PYTEST} tests/vm/test_reboot.py {_SHOW_LOGS}",
+        f"HIVEWIRE_KERNELS=all {_PYTEST} tests/system/vm/test_reboot.py {_SHOW_LOGS}",
     ),
     "vm-rules": Suite(
         "The network tests on Debian's oldest kernel (root)",
         "setup-vm",
-        f"{_PYTEST} tests/vm/test_kernel_rules.py -n 2 --dist worksteal --verbose",
+        f"{_PYTEST} tests/system/vm/test_kernel_rules.py -n 2 --dist worksteal --verbose",
         shards=3,
     ),
     "vm-sites": Suite(
         "The cluster of several sites, with the kernel's WireGuard (root)",
         "setup-vm",
-        f"{_PYTEST} tests/vm/test_sites.py --capture no",
+        f"{_PYTEST} tests/system/vm/test_sites.py --capture no",
     ),
     "chaos-seeds": Suite(
         "The simulations, with many seeds (SEEDS=300)",
         "setup-test",
-        f"HIVEWIRE_SEEDS=${{SEEDS-300}} {_PYTEST} tests/sim -n auto --timeout 3600",
+        f"HIVEWIRE_SEEDS=${{SEEDS-300}} {_PYTEST} tests/simulation/protocols "
+        "-n auto --timeout 3600",
         shards=3,
     ),
     "chaos-examples": Suite(
@@ -196,12 +200,12 @@ RELEASE_SUITES = {
     "chaos-status": Suite(
         "The output of doctor during random faults (root; MINUTES=30)",
         "setup-applications",
-        f"{_MINUTES} {_PYTEST} tests/status -k test_random_faults {_SHOW_LOGS}",
+        f"{_MINUTES} {_PYTEST} tests/system/status -k test_random_faults {_SHOW_LOGS}",
     ),
     "injected-faults": Suite(
         "The output of doctor for each of a list of faults (root)",
         "setup-applications",
-        f"{_PYTEST} tests/status -k test_table {_SHOW_LOGS}",
+        f"{_PYTEST} tests/system/status -k test_table {_SHOW_LOGS}",
     ),
 }
 """The suites of `make release-check`, in its order."""
@@ -211,28 +215,29 @@ SHORT_SUITES = {
     "sim": Suite(
         "Protocols and whole clusters in virtual time",
         "setup",
-        f"{_PYTEST} tests/scenarios tests/sim -n auto --dist worksteal",
+        f"{_PYTEST} tests/simulation/scenarios tests/simulation/protocols -n auto --dist worksteal",
     ),
     "e2e": Suite("Real daemons and clients", "setup-test", f"{_PYTEST} tests/e2e"),
     "smoke": Suite(
         "The application and guest tests that CI runs (root)",
         "setup-applications setup-guests",
-        f"{_PYTEST} tests/applications tests/guests -m smoke -n 3 --dist loadfile --timeout 900",
+        f"{_PYTEST} tests/system/applications tests/system/guests -m smoke "
+        "-n 3 --dist loadfile --timeout 900",
     ),
     "postgres": Suite(
         "PostgreSQL under faults (root; HIVEWIRE_MINUTES=30 adds random ones)",
         "setup-applications",
-        f"{_PYTEST} tests/applications/test_postgres.py {_SHOW_LOGS}",
+        f"{_PYTEST} tests/system/applications/test_postgres.py {_SHOW_LOGS}",
     ),
     "machines": Suite(
         "The installation and upgrade tests that CI runs (root)",
         "setup-test",
-        f"{_PYTEST} tests/machines -m 'not thorough'",
+        f"{_PYTEST} tests/system/machines -m 'not thorough'",
     ),
     "vm-quick": Suite(
         "One cluster of virtual machines, with the oldest kernel (root)",
         "setup-vm",
-        f"{_PYTEST} tests/vm/test_cluster.py",
+        f"{_PYTEST} tests/system/vm/test_cluster.py",
     ),
 }
 """Subsets for CI and for daily work. The release check covers their tests in other suites."""

@@ -1,7 +1,8 @@
 """Runs and measures a cluster of many real daemons with the default timers and containers.
 
-The nodes are those of `tests.applications.lab`: each has its own namespaces and disk. All requests
-use the Engine API directly, because starting a client program costs more than most changes.
+The nodes are those of `tests.system.applications.lab`: each has its own namespaces and disk. All
+requests use the Engine API directly, because starting a client program costs more than most
+changes.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from bench.reporting.output import print_line
 from bench.support.processes import cpu_by_namespace_s, pid_namespace
 from cluster.client.api import Client
 from cluster.client.errors import ApiError
-from tests.applications.lab import Node, powered_off_lab
 from tests.e2e.lab import wait_until
+from tests.system.applications.lab import Node, powered_off_lab
 
 MANAGERS = 3
 TIMEOUT_S = 300.0

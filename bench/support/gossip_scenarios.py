@@ -22,9 +22,9 @@ from enum import Enum
 from gossip.core import GossipConfig
 from gossip.messages import MemberState
 from gossip.views import Event, MemberChanged
-from tests.sim.gossip_simulator.hosts import Node
-from tests.sim.gossip_simulator.network import SimNetwork
-from tests.sim.gossip_simulator.scenarios import NET, Detection, cluster, kill
+from tests.simulation.protocols.gossip_simulator.hosts import Node
+from tests.simulation.protocols.gossip_simulator.network import SimNetwork
+from tests.simulation.protocols.gossip_simulator.scenarios import NET, Detection, cluster, kill
 
 _TIMEOUT_S = 180.0
 _STEP_S = 0.001

@@ -1,6 +1,6 @@
 """Runs a small cluster with the default timers, and finds the processes of its nodes.
 
-The nodes are those of `tests.applications.lab`: each has its own namespaces and disk.
+The nodes are those of `tests.system.applications.lab`: each has its own namespaces and disk.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from bench.support.processes import namespace_pids
-from tests.applications.lab import Node, powered_off_lab
 from tests.e2e.lab import parent_pid
+from tests.system.applications.lab import Node, powered_off_lab
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from bench.support.hosts import node_pids
 from bench.support.processes import pss
 from cluster.node.storage.backup import open_untrusted
 from cluster.runtime.cgroups import Cgroups
-from tests.applications.lab import Node
+from tests.system.applications.lab import Node
 
 _KERNEL_LISTS = {
     "mounts": "cat /proc/self/mountinfo",

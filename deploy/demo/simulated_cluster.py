@@ -15,7 +15,7 @@ from deploy.demo.api import Api
 from deploy.demo.output import heading, quote, report, verbatim
 from deploy.demo.steps import DEADLINE_S, FAILURES, MANAGERS, REPLICAS, WORKERS, Steps, check
 from deploy.demo.traffic import PORT
-from tests.simulator.world import World
+from tests.simulation.simulator.world import World
 
 NOTICE = (
     "Packets and containers are SIMULATED. "

@@ -17,8 +17,8 @@ from cluster.model.task import container_id
 from dataplane.kernel.rules.nft import chain_block, delete_table, replace_table
 from dataplane.plan import VXLAN_PORT
 from deploy.demo.api import Api
-from tests.clusters.base import Cluster, Host
 from tests.e2e.lab import namespaces, supervisor_of
+from tests.support.clusters.base import Cluster, Host
 
 _SUPERVISOR = """
 trap '[ -z "$server" ] || kill $server; server=' USR1

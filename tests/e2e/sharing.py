@@ -7,8 +7,8 @@ from contextlib import contextmanager
 
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
-from tests.clusters.local import LocalCluster, LocalHost
 from tests.e2e.lab import daemon_of, wait_until
+from tests.support.clusters.local import LocalCluster, LocalHost
 from tests.support.recovery import assert_recovered
 
 

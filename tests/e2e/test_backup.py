@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from cluster.volumes.catalog import data_directory
-from tests.clusters.local import LocalCluster
 from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.e2e.test_damage import hivewire as run
-from tests.scenarios.test_backup import back_up
+from tests.simulation.scenarios.test_backup import back_up
+from tests.support.clusters.local import LocalCluster
 from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]

@@ -76,7 +76,7 @@ def follow_readme(registry: Registry, directory: Path) -> None:
 
 
 def test_readme_deploys_first_stack(registry: Registry, tmp_path: Path) -> None:
-    """The registry's `nginx` is a busybox web server. tests/examples repeats this with nginx."""
+    """The registry's `nginx` is a busybox web server. `make test-examples` uses nginx."""
     follow_readme(registry, tmp_path)
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.clusters.scenario import REAL_VARIANTS, Scenario
-from tests.scenarios import test_backup, test_jobs, test_lost_quorum
+from tests.simulation.scenarios import test_backup, test_jobs, test_lost_quorum
+from tests.support.clusters.scenario import REAL_VARIANTS, Scenario
 
 IN_CI = (
     REAL_VARIANTS[test_lost_quorum.test_force_new_cluster_recovers_from_lost_quorum],

@@ -1,7 +1,7 @@
 """The node's traffic passes Docker's drop policy, and nothing else does.
 
 The rules here imitate those of each Docker version. Node 1's private network plays a bridge with a
-custom name. `tests/applications/test_docker_engine.py` runs a real Engine.
+custom name. `tests/system/applications/test_docker_engine.py` runs a real Engine.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tests of encrypted networks between nodes with IPv6 addresses.
 
-They use the kernel's WireGuard if there is one, as in `tests/vm`, and the sidecar otherwise.
+They use the kernel's WireGuard if there is one, as in `tests/system/vm`, and the sidecar otherwise.
 """
 
 from __future__ import annotations

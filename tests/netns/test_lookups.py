@@ -1,4 +1,7 @@
-"""Lookups with the C library through the DNS sidecar. `tests/dns_comparison` has the slow cases."""
+"""Lookups with the C library through the DNS sidecar.
+
+`tests/system/dns_comparison` has the slow cases.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +20,11 @@ from dataplane.kernel.flow_reader import FlowReader
 from dataplane.kernel.names import RESOLVER, egress_table
 from dataplane.kernel.netns import open_socket_in
 from dataplane.sidecar.spawn import kill, process_id
-from tests.dns_comparison.cases import LARGE, NAME, QUICK, Case, generate
-from tests.dns_comparison.host import TASK_WAIT_S, Host, host, looking_up
-from tests.dns_comparison.resolver import DOMAIN, Resolver
 from tests.netns.test_dual_stack import shell
 from tests.netns.test_egress_policy import PORT, PUBLIC, TASK, plan, site
+from tests.system.dns_comparison.cases import LARGE, NAME, QUICK, Case, generate
+from tests.system.dns_comparison.host import TASK_WAIT_S, Host, host, looking_up
+from tests.system.dns_comparison.resolver import DOMAIN, Resolver
 
 __all__ = ["host", "site"]
 

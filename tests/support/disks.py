@@ -5,7 +5,7 @@ names or attributes. While its server is stopped, it behaves like a hard NFS mou
 
 Invariants:
 - The disk is mounted only in a throwaway mount namespace: that of `private_mounts`, or of a node of
-  `tests.applications.lab`.
+  `tests.system.applications.lab`.
 - No fault outlives its test. The server and each hang belong to a shell that ends them when its
   standard input is closed, which also happens if the test's process is killed.
 """
@@ -24,8 +24,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from cluster.linux import syscalls
-from tests.clusters.base import run
 from tests.e2e.lab import wait_until
+from tests.support.clusters.base import run
 from tests.support.deadlines import DEADLINE_S
 from tests.support.prerequisites import AS_ROOT, LOOP_DEVICES, Prerequisite, program, succeeds
 

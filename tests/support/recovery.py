@@ -15,9 +15,9 @@ from functools import partial
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
-from tests.clusters.base import Cluster, Host
-from tests.clusters.local import LocalCluster
 from tests.e2e.lab import wait_until
+from tests.support.clusters.base import Cluster, Host
+from tests.support.clusters.local import LocalCluster
 
 
 def assert_recovered(

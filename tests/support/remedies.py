@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 from cluster.model.errors import ClusterError
 from cluster.model.problems import KINDS
-from tests.clusters.base import Host
 from tests.e2e.lab import wait_until
+from tests.support.clusters.base import Host
 
 POLL_S = 2.0
 """Each run of `doctor` probes the kernel and all other nodes."""

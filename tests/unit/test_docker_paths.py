@@ -1,4 +1,4 @@
-"""The package's link at Docker's socket path. `tests/machines` covers the systemd unit."""
+"""The package's link at Docker's socket path. `tests/system/machines` covers the systemd unit."""
 
 from __future__ import annotations
 

@@ -143,7 +143,8 @@ def test_every_decision_is_listed_under_one_subsystem() -> None:
 def test_only_stale_citations_are_reported() -> None:
     text = """
         `test_prose_is_wrapped`, `test_docs.py`, `test_gone`, `test_gone.py`
-        `tests/unit/`, `tests/sim/test_raft_*.py`, `cluster/gone.py`, `/opt/cluster/other`
+        `tests/unit/`, `tests/simulation/protocols/test_raft_*.py`,
+        `cluster/gone.py`, `/opt/cluster/other`
         `cluster.model`, `cluster.model.version.VERSION`, `deploy.replicas`
         `cluster.gone`, `cluster.model.version.GONE`
     """

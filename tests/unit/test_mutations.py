@@ -13,7 +13,7 @@ from tests.mutations.catalog import DIRECTORY, ROOT, Mutation, load_mutations
 from tests.mutations.workspace import MARKERS, Outcome, Workspace
 
 MUTATIONS = load_mutations()
-SUITES_OF_MAKE_TEST = ("unit", "sim", "scenarios", "netns", "e2e", "chaos")
+SUITES_OF_MAKE_TEST = ("unit", "simulation", "netns", "e2e", "chaos")
 
 
 def test_every_mutation_still_applies() -> None:

@@ -38,8 +38,10 @@ def test_every_suite_is_in_a_stage() -> None:
     # The stage `fresh` runs `make test`.
     dry_run = ["make", "--dry-run", "test", *map(make_target, STAGES)]
     commands = subprocess.check_output(dry_run, cwd=CHECKOUT, text=True)
-    suites = {path.parent.name for path in CHECKOUT.glob("tests/*/test_*.py")}
-    assert suites <= set(re.findall(r"tests/(\w+)(?:\s|$)", commands))
+    patterns = ("tests/*/test_*.py", "tests/simulation/*/test_*.py", "tests/system/*/test_*.py")
+    files = [path for pattern in patterns for path in CHECKOUT.glob(pattern)]
+    suites = {str(path.parent.relative_to(CHECKOUT)) for path in files}
+    assert suites <= set(re.findall(r"(tests/[\w/]+)(?:\s|$)", commands))
 
 
 def test_suite_runs_after_its_setup() -> None:

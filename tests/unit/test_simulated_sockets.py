@@ -20,9 +20,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tests.e2e.lab import wait_until
-from tests.simulator.system.loop import Loop
-from tests.simulator.system.network import LOOPBACK, Interface, Network
-from tests.simulator.system.sockets import INTERFACE, HangupPoller, Socket, socket_pair
+from tests.simulation.simulator.system.loop import Loop
+from tests.simulation.simulator.system.network import LOOPBACK, Interface, Network
+from tests.simulation.simulator.system.sockets import INTERFACE, HangupPoller, Socket, socket_pair
 
 TCP_CALLS = {
     "send": methodcaller("send", b"abc"),

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from cluster.local.layout import Layout
-from tests.clusters.base import HIVEWIRE, run
-from tests.clusters.local import LocalCluster, LocalHost
+from tests.support.clusters.base import HIVEWIRE, run
+from tests.support.clusters.local import LocalCluster, LocalHost
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 from tests.support.remedies import printed_commands
 

@@ -14,7 +14,6 @@ import pytest
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
-from tests.clusters.local import LocalCluster
 from tests.e2e.lab import (
     api_of,
     create_web,
@@ -28,6 +27,7 @@ from tests.e2e.lab import (
     wait_until,
 )
 from tests.e2e.networking.test_encryption import encrypted_ingress
+from tests.support.clusters.local import LocalCluster
 from tests.support.prerequisites import LOCAL_CLUSTER, TUN, requires
 from tests.support.recovery import assert_recovered
 

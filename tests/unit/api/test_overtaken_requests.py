@@ -1,6 +1,7 @@
 """A request is checked again if another write overtakes it.
 
-`tests/scenarios/test_concurrent_requests.py` covers the requests that the simulator can run.
+`tests/simulation/scenarios/test_concurrent_requests.py` covers the requests that the simulator can
+run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The options of the SSH login. `tests/tutorial` uses a real server."""
+"""The options of the SSH login. `tests/system/tutorial` uses a real server."""
 
 from __future__ import annotations
 

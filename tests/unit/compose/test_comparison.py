@@ -8,7 +8,7 @@ from functools import cache
 import pytest
 
 from cluster.compose.project import load
-from tests.compose_comparison.cases import (
+from tests.system.compose_comparison.cases import (
     DELIBERATE,
     EXAMPLES,
     MAIN,
@@ -17,9 +17,9 @@ from tests.compose_comparison.cases import (
     TOPICS,
     Case,
 )
-from tests.compose_comparison.comparison import assert_agreement, differences
-from tests.compose_comparison.expected import Json
-from tests.compose_comparison.record import ANSWERS, recorded_cases
+from tests.system.compose_comparison.comparison import assert_agreement, differences
+from tests.system.compose_comparison.expected import Json
+from tests.system.compose_comparison.record import ANSWERS, recorded_cases
 
 
 @cache
@@ -28,7 +28,7 @@ def _answers() -> dict[str, Json | None]:
 
 
 def answer(case: Case) -> Json | None:
-    assert case.digest in _answers(), "run `python -m tests.compose_comparison.record`"
+    assert case.digest in _answers(), "run `python -m tests.system.compose_comparison.record`"
     return _answers()[case.digest]
 
 

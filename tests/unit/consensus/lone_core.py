@@ -27,7 +27,7 @@ from cluster.consensus.sessions import ApplyResult, Sessions
 from cluster.consensus.storage import wal as wal_module
 from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
 from cluster.consensus.storage.wal import BOOTSTRAP_LOG, Identity, Wal
-from tests.sim.raft_disk import SimDirectory
+from tests.simulation.protocols.raft_disk import SimDirectory
 
 KEY = bytes(32)
 MEMBERS = tuple(Member(f"n{i}", f"host{i}", 2377, f"disk{i}") for i in range(3))

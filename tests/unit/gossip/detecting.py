@@ -16,7 +16,7 @@ from gossip.scopes import Scopes
 from gossip.swim.probing import Prober, Reachability
 from gossip.swim.suspicion import Suspicions
 from gossip.timers import HybridClock
-from tests.sim.gossip_simulator.hosts import MemoryKeys
+from tests.simulation.protocols.gossip_simulator.hosts import MemoryKeys
 from tests.unit.gossip.pair import address, listed
 
 CONFIG = GossipConfig.lan()

@@ -10,8 +10,8 @@ from gossip.messages import NODES, Address, Hello, Message, Record, Stamp, Updat
 from gossip.packets import encode, pack, unpack_untrusted
 from gossip.signatures import Signatures
 from gossip.timers import HybridClock
-from tests.sim.gossip_simulator.hosts import MemoryKeys
-from tests.sim.gossip_simulator.protocol import SimProtocol
+from tests.simulation.protocols.gossip_simulator.hosts import MemoryKeys
+from tests.simulation.protocols.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.pair import address, name_of
 
 

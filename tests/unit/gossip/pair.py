@@ -9,8 +9,8 @@ from gossip.core import GossipConfig
 from gossip.members import MemberEntry
 from gossip.messages import Address
 from gossip.views import MemberView, RecordView
-from tests.sim.gossip_simulator.hosts import MemoryKeys
-from tests.sim.gossip_simulator.protocol import SimProtocol
+from tests.simulation.protocols.gossip_simulator.hosts import MemoryKeys
+from tests.simulation.protocols.gossip_simulator.protocol import SimProtocol
 
 
 def address(name: str) -> Address:

@@ -10,7 +10,7 @@ import pytest
 from gossip.core import GossipConfig
 from gossip.keys import SecretKeys, node_tag, parse_header_untrusted
 from gossip.members import MemberEntry
-from tests.sim.gossip_simulator.protocol import SimProtocol
+from tests.simulation.protocols.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.pair import address, exchange, member, name_of, records, run
 
 KEYS = {name: SecretKeys(name.encode() * 32) for name in "abz"}

@@ -23,7 +23,7 @@ from gossip.messages import (
 from gossip.queues import QUEUE_MAX
 from gossip.record_log import RecordLog
 from gossip.signatures import head_of
-from tests.sim.gossip_simulator.protocol import SimProtocol
+from tests.simulation.protocols.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import exchange, listed, make_protocol, meet, run
 

@@ -16,7 +16,7 @@ from gossip.messages import (
     Ping,
     PingRequest,
 )
-from tests.sim.gossip_simulator.protocol import SimProtocol
+from tests.simulation.protocols.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import (
     address,

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from gossip.keys import node_tag
 from gossip.messages import NODES, InvalidError, MemberState, Message, Record, Stamp, Update
 from gossip.views import LAG_BOUNDS_S, LagHistogram
-from tests.sim.gossip_simulator.protocol import SimProtocol
+from tests.simulation.protocols.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import address, exchange, make_protocol, meet, records, run
 from tests.unit.gossip.strategies import messages

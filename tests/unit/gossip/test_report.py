@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from gossip.messages import NODES
 from gossip.views import LogView, StoredView
-from tests.sim.gossip_simulator.protocol import SimProtocol
+from tests.simulation.protocols.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.pair import make_protocol, meet, run
 
 

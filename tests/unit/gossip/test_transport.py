@@ -14,7 +14,7 @@ from gossip.messages import Delta
 from gossip.packets import encode, pack
 from gossip.transport import Sockets, Transport
 from gossip.views import Event, RecordsChanged
-from tests.sim.gossip_simulator.protocol import SimProtocol
+from tests.simulation.protocols.gossip_simulator.protocol import SimProtocol
 from tests.support.deadlines import DEADLINE_S
 from tests.unit.free_port import free_port
 from tests.unit.gossip.insider import Insider

@@ -1,4 +1,4 @@
-"""The plugins' answers that need no daemon. `tests/guests` covers the others."""
+"""The plugins' answers that need no daemon. `tests/system/guests` covers the others."""
 
 from __future__ import annotations
 

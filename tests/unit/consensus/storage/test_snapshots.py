@@ -17,7 +17,7 @@ from cluster.consensus.storage.snapshots import (
     decode_image_untrusted,
     encode_image,
 )
-from tests.sim.raft_disk import PowerCut, SimDirectory
+from tests.simulation.protocols.raft_disk import PowerCut, SimDirectory
 
 KEY = bytes(range(32))
 MEMBERS = (Member("n0", "host", 2377, "d"),)

@@ -14,7 +14,7 @@ from cluster.consensus.storage.files import Directory, DiskDirectory
 from cluster.consensus.storage.frames import encode_count
 from cluster.consensus.storage.headers import HEADER_BYTES
 from cluster.consensus.storage.wal import BOOTSTRAP_LOG, FILE_NAME, JOINER_LOG, Identity, Wal
-from tests.sim.raft_disk import PowerCut, SimDirectory
+from tests.simulation.protocols.raft_disk import PowerCut, SimDirectory
 
 KEY = bytes(range(32))
 

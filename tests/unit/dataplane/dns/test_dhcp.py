@@ -1,4 +1,4 @@
-"""Tests of the DHCP codec. `tests/guests` runs the server against a real client."""
+"""Tests of the DHCP codec. `tests/system/guests` runs the server against a real client."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from gossip.messages import (
     Update,
 )
 from gossip.signatures import head_mark, head_of, head_order
-from tests.sim.gossip_simulator.protocol import SimProtocol
+from tests.simulation.protocols.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import make_protocol, records
 

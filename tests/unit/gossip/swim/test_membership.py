@@ -8,7 +8,7 @@ import pytest
 
 from gossip.messages import LEFT_KEY, NODES, MemberState, Ping, Stamp, Suspect
 from gossip.views import IdentityConflict, MemberChanged
-from tests.sim.gossip_simulator.protocol import SimProtocol
+from tests.simulation.protocols.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import (
     address,

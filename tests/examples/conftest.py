@@ -1,7 +1,0 @@
-"""Prerequisites of all example tests, which are those of the application tests."""
-
-from __future__ import annotations
-
-from tests.applications.conftest import lab_prerequisites
-
-__all__ = ["lab_prerequisites"]

@@ -1,0 +1,1 @@
+"""Tests that run in virtual time, and the simulator."""

@@ -1,0 +1,1 @@
+"""Simulations of single protocols: gossip, Raft and the control loops."""

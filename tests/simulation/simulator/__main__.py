@@ -1,0 +1,73 @@
+"""Runs one seed and prints its timeline, or a range of seeds: `make simulate SEED=7` or `1-100`."""
+# ruff: noqa: T201
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+from tests.simulation.simulator.launcher import RANDOM_FAULTS, Launcher, Request, Result
+
+
+def seed_range(text: str) -> range:
+    first, _, last = text.partition("-")
+    if not (seeds := range(int(first), int(last or first) + 1)):
+        raise ValueError(text)
+    return seeds
+
+
+def summarize(request: Request, result: Result) -> str:
+    return (
+        f"seed {request.seed} {'FAILED' if result.failure else 'passed'} after "
+        f"{result.simulated_s:.0f} simulated seconds, trace {result.digest}"
+    )
+
+
+def run_one(request: Request) -> bool:
+    result = Launcher().run(request)
+    print(result.timeline)
+    if result.failure:
+        print(f"{result.failure}\nReplay, with VERBOSE=1 for all logs: {request.command}")
+    print(summarize(request, result))
+    return not result.failure
+
+
+def run_many(requests: Sequence[Request], jobs: int) -> bool:
+    waiting, results = list(reversed(requests)), list[Result]()
+
+    def work(launcher: Launcher) -> None:
+        while waiting:
+            result = launcher.run(request := waiting.pop())
+            results.append(result)
+            details = [result.failure.splitlines()[-1], request.command] if result.failure else []
+            print("\n  ".join([summarize(request, result), *details]), flush=True)
+
+    with ThreadPoolExecutor(jobs) as pool:
+        try:
+            list(pool.map(work, [Launcher() for _ in range(jobs)]))
+        finally:
+            waiting.clear()  # after Ctrl+C
+    passed, cpu_s = sum(not it.failure for it in results), sum(it.cpu_s for it in results)
+    print(f"{passed} of {len(requests)} seeds passed, in {cpu_s:.0f} s of CPU time")
+    return passed == len(requests)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.simulation.simulator", description=__doc__
+    )
+    parser.add_argument("seeds", type=seed_range, metavar="SEED[-SEED]")
+    parser.add_argument("scenario", nargs="?", default=RANDOM_FAULTS, metavar="MODULE:FUNCTION")
+    parser.add_argument("-v", "--verbose", action="store_true", help="print the daemons' logs")
+    parser.add_argument("-j", "--jobs", type=int, default=len(os.sched_getaffinity(0)))
+    options = parser.parse_args()
+    requests = [Request(options.scenario, seed, options.verbose) for seed in options.seeds]
+    has_passed = run_many(requests, options.jobs) if requests[1:] else run_one(requests[0])
+    return 0 if has_passed else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,119 @@
+"""Compose files in the shapes that self-hosted applications publish, from a remote client.
+
+The files are in `tests/data/compose`. Their images are stand-ins that serve HTTP with busybox.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tomllib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from deploy.demo.registry.images import PATH, base
+from deploy.demo.registry.packing import Entry, PackedImage, layer, pack
+from tests.e2e.lab import wait_until
+from tests.support.clusters.base import HIVEWIRE, run
+from tests.system.applications.lab import Lab, running_lab
+
+pytestmark = pytest.mark.smoke
+
+FILES = Path(__file__).parents[2] / "data/compose"
+CHECKS: dict[str, dict[str, str]] = tomllib.loads((FILES / "checks.toml").read_text())
+FUNCTIONS = """
+reaches() { timeout 10 wget -q -O /dev/null "http://$1"; }
+read_only() { (echo > "$1") 2>&1 | grep Read-only; }
+"""
+POSTGRES = """
+for script in /docker-entrypoint-initdb.d/*.sh; do [ ! -e "$script" ] || "$script" || exit; done
+exec serve 5432
+"""
+
+
+def stand_in(command: str, files: dict[str, str]) -> PackedImage:
+    """Return an image that runs a shell command, and has additional executable files."""
+    entries = [Entry(name, text.encode(), mode=0o755) for name, text in files.items()]
+    config = {"Env": [PATH], "Cmd": ["sh", "-c", command]}
+    return pack([base(), layer(entries)], config, is_docker=False)
+
+
+@dataclass(frozen=True)
+class Laptop:
+    """A client that reaches the manager only over TLS."""
+
+    lab: Lab
+    certificates: Path
+
+    def run(self, directory: Path, *arguments: str, status: int = 0) -> str:
+        environment = (f"PWD={directory}", f"DOCKER_CERT_PATH={self.certificates}")
+        client = (HIVEWIRE, "-H", f"tcp://{self.lab['m1'].address}:2376")
+        return run("env", "-C", directory, *environment, *client, *arguments, status=status)
+
+    def check(self, service: str, script: str) -> None:
+        self.run(FILES, "exec", f"{service}.1", "--", "sh", "-exc", FUNCTIONS + script)
+
+    def remove(self, stack: str) -> None:
+        self.run(FILES, "stack", "rm", stack)
+        wait_until(
+            "its networks are removed", lambda: stack not in self.run(FILES, "network", "ls")
+        )
+
+
+@pytest.fixture(scope="module")
+def laptop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Laptop]:
+    probe = "#!/bin/sh\nexec wget -q -O /dev/null http://127.0.0.1:{}\n".format
+    with running_lab(workers=1, daemon_options=["--api-listen=0.0.0.0:2376"]) as lab:
+        lab.registry.images |= {
+            "library/postgres:17": stand_in(POSTGRES, {"bin/pg_isready": probe(5432)}),
+            "library/redis:7": stand_in("exec serve 6379", {"bin/redis-cli": probe(6379)}),
+            "library/nginx:latest": stand_in(
+                "exec serve 80", {"etc/nginx/conf.d/default.conf": ""}
+            ),
+        }
+        certificates = tmp_path_factory.mktemp("user") / "ada"
+        lab["m1"].hivewire(f"user add ada --role admin --output {certificates}")
+        yield Laptop(lab, certificates)
+
+
+@pytest.mark.parametrize("name", CHECKS)
+def test_file_runs_unchanged(laptop: Laptop, name: str) -> None:
+    laptop.run(FILES / name, "stack", "deploy")
+    for service, script in CHECKS[name].items():
+        laptop.check(f"{name}_{service}", script)
+    assert "+ create" not in laptop.run(FILES / name, "stack", "deploy", "--dry-run")
+    laptop.remove(name)
+
+
+def test_data_survives_changed_files_other_clients_and_removal(
+    laptop: Laptop, tmp_path: Path
+) -> None:
+    server, other = tmp_path / "server", tmp_path / "other"
+    for directory in (server, other):
+        directory.mkdir()
+        (directory / "app.conf").write_text(directory.name)
+        (directory / "compose.yaml").write_text("""
+name: kept
+services:
+  db: {image: mariadb, volumes: ["./old:/old", "./new:/new", "./app.conf:/app.conf:ro"]}
+""")
+    (server / "old").mkdir()
+    (server / "old/rows").write_bytes(b"\0old")
+    assert "rows is not a text file" in laptop.run(server, "stack", "deploy", status=1)
+
+    deploy, node = f"stack deploy -c {server}/compose.yaml", laptop.lab["m1"]
+    assert "rows is not a text file" in node.hivewire(deploy, status=1)  # as if forwarded
+    assert "where the service stays" in node.run(f"{HIVEWIRE} {deploy}")
+    laptop.check("kept_db", "grep server /app.conf; echo new > /new/rows")
+    has_data = "grep old /old/rows; grep new /new/rows"
+
+    shutil.copytree(server / "old", other / "new")
+    laptop.run(other, "stack", "deploy")
+    laptop.check("kept_db", f"grep other /app.conf; {has_data}")
+
+    laptop.remove("kept")
+    assert f"has data in {server}/old on node m1" in laptop.run(other, "stack", "deploy", status=1)
+    laptop.run(server, "stack", "deploy")
+    laptop.check("kept_db", has_data)

@@ -1,0 +1,26 @@
+"""A task resolves whatever its host does, under slow and random conditions."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from tests.netns.test_egress_policy import site
+from tests.support.prerequisites import KERNEL_NETWORKING, requires
+from tests.system.dns_comparison.cases import DEAD, SLOW, generate
+from tests.system.dns_comparison.host import Host, host
+
+__all__ = ["host", "site"]
+pytestmark = requires(KERNEL_NETWORKING)
+
+
+@pytest.mark.parametrize("name", SLOW)
+async def test_task_waits_as_long_as_its_host(host: Host, name: str) -> None:
+    case = SLOW[name]
+    assert await host.compare(case) == len(case.names) - case.names.count(DEAD)
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("HIVEWIRE_SEEDS") or 60)))
+async def test_task_resolves_what_its_host_does(host: Host, seed: int) -> None:
+    await host.compare(generate(seed))
