@@ -13,7 +13,8 @@ from cluster.model.stack.purpose import PURPOSE_LABEL, Purpose
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.machine import Machine
 from tests.simulation.simulator.programs import RUN_S
-from tests.simulation.simulator.random_faults.scenario import Run, leftovers
+from tests.simulation.simulator.random_faults.recovery import leftovers
+from tests.simulation.simulator.random_faults.run import Run
 from tests.simulation.simulator.random_faults.workloads import RequestError, Workloads, job_spec
 from tests.simulation.simulator.specs import service_spec
 from tests.simulation.simulator.world import World
