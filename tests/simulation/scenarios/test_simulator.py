@@ -9,11 +9,20 @@ import socket
 import subprocess
 import sys
 import time
+from contextlib import closing
 
 import pytest
 
 from cluster.linux.atomic_file import write_private
-from tests.simulation.simulator.launcher import BRIEF, CHECKOUT, simulate, simulated
+from tests.simulation.simulator.launcher import (
+    BRIEF,
+    CHECKOUT,
+    Launcher,
+    Request,
+    simulate,
+    simulated,
+)
+from tests.simulation.simulator.machine import Machine
 from tests.simulation.simulator.specs import service_spec
 from tests.simulation.simulator.system.disk import DISK
 from tests.simulation.simulator.system.loop import Process
@@ -22,7 +31,9 @@ from tests.simulation.simulator.world import World
 
 
 def test_random_faults_pass_and_replay_in_another_process() -> None:
-    digest = simulate(BRIEF, seed=1).digest
+    result = simulate(BRIEF, seed=1)
+    digest = result.digest
+    assert re.match(r"(?s)operations: \w+, .*\nfaults: \w+, ", result.timeline)
     command = [sys.executable, "-m", "tests.simulation.simulator", "1", BRIEF]
     assert subprocess.check_output(command, cwd=CHECKOUT, text=True).split()[-1] == digest
 
@@ -61,6 +72,38 @@ def test_failure_has_the_timeline_and_the_command() -> None:
     expected = f"(?s)m1 boots.*ValueError.*make simulate SEED=3 SCENARIO={re.escape(scenario)}$"
     with pytest.raises(AssertionError, match=expected):
         simulate(scenario, seed=3)
+
+
+def lose_a_worker(world: World) -> None:
+    m1, w1 = world.form_cluster(1, 1)
+    spec = service_spec("web") | {"Mode": {"Global": dict[str, object]()}}
+    m1.client.post("/services/create", body=spec)
+    m1.client.post("/services/create", body=service_spec("gone"))
+    time.sleep(3)
+    m1.client.delete("/services/gone")
+    (first,) = world.wait_until("w1 has a task", lambda: _tasks(w1, "web"))
+    w1.runtime.finish(first, 1)
+    (second,) = world.wait_until("the task is replaced", lambda: _tasks(w1, "web"))
+    w1.power_off()
+    world.wait_until("m1 notices", m1.problems)
+    world.fail(f"{second} replaced {first[:12]}")
+    time.sleep(1)
+
+
+def _tasks(machine: Machine, service: str) -> list[str]:
+    return [it.task_id for it in machine.runtime.running() if it.name.startswith(service)]
+
+
+def test_timeline_has_names_and_ends_with_the_problems() -> None:
+    request = Request(f"{__name__}:lose_a_worker", seed=1, is_verbose=True)
+    with closing(Launcher()) as launcher:
+        result = launcher.run(request)
+    assert result.failure.endswith("web.w1#2 replaced web.w1")
+    assert "session opened: node=w1 " in result.timeline
+    assert "process started: gone.1\n" in result.timeline
+    assert not re.findall(r"\b[0-9a-z]{25}\b", result.timeline)
+    ending = r"(?s)\nm1 \(leader\) shows:\n  [a-z-]+: .*w1.*\nw1 is powered off$"
+    assert re.search(ending, result.timeline)
 
 
 @simulated

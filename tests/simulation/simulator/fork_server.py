@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import pkgutil
 import resource
@@ -20,10 +19,9 @@ from tests.simulation.simulator.launcher import RANDOM_FAULTS, Request, Result
 
 with aiohttp_environment():
     from cluster.node.process.http_parser import patch_payload_parser
+    from tests.simulation.simulator.report import format_timeline
     from tests.simulation.simulator.world import World
 
-DETAILED_S = 10.0
-"""Time before a failure for which the timeline has the daemons' complete logs."""
 CPU_S_MAX = 600
 """Ends a run that hangs, whatever the host's load."""
 
@@ -38,14 +36,10 @@ def run(request: Request, root: Path) -> Result:
         getattr(found, "scenario", found)(world)
     except BaseException as error:  # noqa: BLE001  (pytest's failures are no `Exception`)
         failure = variables_at(error) + traceback.format_exc().rstrip()
-    detailed_from = world.loop.now - (DETAILED_S if failure else 0)
-    lines = [
-        str(line)
-        for line in world.timeline.lines
-        if request.is_verbose or line.level > logging.WARNING or line.at > detailed_from
-    ]
     digest = world.timeline.digest
-    return Result(failure, digest, "\n".join(lines), world.loop.now, time.process_time())
+    timeline = format_timeline(world, has_failed=bool(failure), is_verbose=request.is_verbose)
+    failure = world.timeline.names.substitute(failure)
+    return Result(failure, digest, timeline, world.loop.now, time.process_time())
 
 
 def variables_at(error: BaseException) -> str:

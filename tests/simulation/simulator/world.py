@@ -18,6 +18,7 @@ from cluster.client.errors import CliError
 from cluster.runtime.base import RunSpec
 from tests.simulation.simulator.host import LAN
 from tests.simulation.simulator.machine import Machine
+from tests.simulation.simulator.names import Names
 from tests.simulation.simulator.programs import start_program
 from tests.simulation.simulator.system.interpose import interpose
 from tests.simulation.simulator.system.loop import Loop
@@ -37,10 +38,10 @@ class World:
         self.seed = seed
         self.root = root
         self.loop = Loop()
-        self.timeline = Timeline(self.loop, root)
+        self.machines: dict[str, Machine] = {}
+        self.timeline = Timeline(self.loop, root, Names(self.machines))
         self.note = self.timeline.note
         self.network = Network(self.loop, Random(f"{seed} network"), self.timeline.record_packet)
-        self.machines: dict[str, Machine] = {}
         self.start_observers: list[Callable[[Machine, RunSpec], None]] = []
         """Called whenever a task's process has started."""
         self._addresses = iter(LAN.hosts())
@@ -88,7 +89,8 @@ class World:
         token = manager.client.get("/swarm").text(f"JoinTokens.{role}")
         request = {"ListenAddr": "0.0.0.0", "RemoteAddrs": [manager.address], "JoinToken": token}
         machine.client.post("/swarm/join", body=request)
-        self.note(f"{machine} has joined as {machine.client.get('/info').text('Swarm.NodeID')}")
+        node_id = machine.client.get("/info").text("Swarm.NodeID")
+        self.note(f"{node_id} has joined as a {role.lower()}")
 
     @contextmanager
     def partition(

@@ -44,6 +44,7 @@ class Faults:
             self.delay_stops,
         ]
         self._kinds = self._rng.sample(kinds, self._rng.randint(3, len(kinds)))
+        world.timeline.note_drawn("faults", self._kinds)
 
     async def run(self, until: float, operation_began: asyncio.Event) -> None:
         """Inject one fault after another. Faults of concurrent calls overlap.

@@ -144,6 +144,7 @@ class Workloads:
             self._rng.choice((self.remove_volume, self.recreate_db)),
         ]
         self._actions = self._rng.sample(actions, self._rng.randint(3, len(actions)))
+        world.timeline.note_drawn("operations", self._actions)
 
     async def deploy(self) -> None:
         await self.call("POST", "/networks/create", {"Name": "app", "Driver": "overlay"})
