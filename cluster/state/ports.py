@@ -85,10 +85,13 @@ def clashing_port(
     requested = [p for p in ports if p.published_port]
     if not requested:
         return None
+    numbers = {port.published_port for port in requested}
     for other in snapshot.services.values():
-        if other.id == service_id:
-            continue
-        for held in published_ports(other):
+        # Each write of a service runs this loop several times, so it avoids `published_ports`.
+        allocated = other.endpoint.ports if other.endpoint else ()
+        for held in allocated + other.spec.ports:
+            if held.published_port not in numbers or other.id == service_id:
+                continue
             for port in requested:
                 if _same(port, held):
                     return port, other
