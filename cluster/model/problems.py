@@ -96,6 +96,12 @@ NOT_REPLACED_REMEDY = (
     "once, run `hivewire service update --force {service}`"
 )
 """The remedy for a replica with the restart condition `none` whose task was stopped or lost."""
+NOT_LISTENING_REMEDY = (
+    "It keeps running. Check its target port, and that it listens on 0.0.0.0, not on 127.0.0.1. If "
+    "it needs longer to start, give it a `healthcheck` with a `start_period` (--health-cmd and "
+    "--health-start-period)"
+)
+"""The remedy for a replica that has not opened a target port while a client waited for it."""
 RESTART_LOOP_REMEDY = (
     "It keeps restarting, as a server does (`restart: always`). If it is a one-off task that must "
     'not run again, add `restart: "no"` (--restart-condition or deploy.restart_policy.condition: '

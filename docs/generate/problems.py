@@ -40,6 +40,9 @@ _REASONS = """
 The API shows a code for a task's error in `Status.Reason`, next to `Status.Err`. Scripts should use
 the code, because the error can quote paths and output. The reasons below have their own remedy,
 which replaces that of the problem. Any other non-zero exit has the reason `exited`.
+
+A running task that does not accept connections has `Status.TargetPorts`: `opening` while its node
+waits for it to listen, and `closed` after that.
 """
 
 

@@ -26,6 +26,7 @@ from cluster.model.task import (
     container_id,
     is_ended,
     is_not_listening,
+    lacks_declared_port,
     sanitized_status,
 )
 from cluster.state.snapshot import Snapshot
@@ -134,6 +135,10 @@ def _status(task: Task, snapshot: Snapshot) -> Json:
         view["Err"] = error
     if status.reason:
         view["Reason"] = status.reason.value
+    if lacks_declared_port(status):
+        view["TargetPorts"] = "closed"
+    elif status.is_opening:
+        view["TargetPorts"] = "opening"
     if task.node and status.state >= TaskState.STARTING:
         view["ContainerStatus"] = {
             "ContainerID": container_id(task.id),

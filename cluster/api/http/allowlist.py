@@ -81,7 +81,9 @@ _SERVICE = _object(
 )  # fmt: skip
 _TASK = _object(
     "ServiceID Slot NodeID DesiredState", "Labels JobIteration GenericResources", Spec=_TASK_SPEC,
-    Status=_tree("Timestamp State Message Reason", "ContainerStatus PortStatus", Err=ERROR),
+    Status=_tree(
+        "Timestamp State Message Reason TargetPorts", "ContainerStatus PortStatus", Err=ERROR
+    ),
     NetworksAttachments=_tree("Addresses", Network=_object("", "Spec DriverState IPAMOptions")),
 )  # fmt: skip
 _NODE = _object(

@@ -17,19 +17,14 @@ from cluster.cli.terminal.progress import (
 from cluster.cli.terminal.service_status import is_one_off, is_scheduled, is_stopping
 from cluster.cli.terminal.service_watch import Failure, ServiceWatch, StatusAges, Verdict
 from cluster.cli.terminal.task_failure import failure_lines
-from cluster.client.api import Client, Query
+from cluster.client.api import Client
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import Condition
-from cluster.model.label_names import HTTPS_LABEL, STACK_LABEL
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.syntax.text import printable
 
 _STARTED_STATES = ("starting", "running", "complete", "failed")
-_NOT_SERVING = (
-    "warning: {name} runs, but only {serving} of {desired} replicas accept connections so far. "
-    "Check its target ports and `hivewire service ls`. To wait until it is ready, give it a "
-    "`healthcheck`"
-)
 
 
 class ServiceFailedError(CliError):
@@ -88,30 +83,6 @@ def wait_until_up(
         if _is_result_unknown(watch) and not quiet:
             advice = "use `mode: replicated-job` to wait for it"
             echo(f"{name} is still running and will not restart: {advice}")
-    _warn_about_closed_ports(daemon, watches.values())
-
-
-def _warn_about_closed_ports(daemon: Client, watches: Collection[ServiceWatch]) -> None:
-    """Name the services with clients whose running tasks do not all listen on their target ports.
-
-    This is only a warning, because a server without a health check declares no start period.
-    """
-    desired = {it.service.text("ID"): it.status.desired for it in watches if _has_clients(it)}
-    if not desired:
-        return
-    query: Query = {"status": "true", "filters": {"id": list(desired)}}
-    for service in daemon.get("/services", query).items():
-        serving = service.number("ServiceStatus.RunningTasks")
-        needed = desired[service.text("ID")]
-        if serving < needed:
-            name = service.text("Spec.Name")
-            echo(_NOT_SERVING.format(name=name, serving=serving, desired=needed), err=True)
-
-
-def _has_clients(watch: ServiceWatch) -> bool:
-    spec = watch.service.at("Spec")
-    is_published = bool(spec.items("EndpointSpec.Ports") or spec.fields("Labels").get(HTTPS_LABEL))
-    return is_published and not watch.status.is_job
 
 
 class StackMonitor:
@@ -256,7 +227,9 @@ def _headline(watch: ServiceWatch, failure: Failure) -> str:
 def _summary(watch: ServiceWatch) -> str:
     status = watch.status
     states = set(status.slots.values())
-    if status.is_converged:
+    if watch.has_closed_ports:
+        activity = "running, but not listening"
+    elif status.is_converged:
         activity = "complete" if states == {"complete"} else "running"
     elif others := states - {"running"}:
         activity = ", ".join(sorted(others))

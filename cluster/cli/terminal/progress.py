@@ -173,6 +173,8 @@ def _headline(failure: Failure, status: ServiceProgress) -> str:
         return f"a task fails repeatedly; the cluster keeps restarting it{limit}"
     if failure.verdict in (Verdict.SERVER_COMPLETED, Verdict.NOT_REPLACED):
         return f"the service is not running: {failure.error}"
+    if failure.verdict is Verdict.NOT_LISTENING:
+        return f"a task runs, but is {printable(failure.error)}"
     if failure.verdict is Verdict.AWAITS_STORAGE:
         return f"a task cannot start: {printable(failure.error)}"
     return f"a task failed and will not be restarted: {failure.error}"
@@ -182,6 +184,8 @@ def _text(status: ServiceProgress, left_s: float | None) -> str:
     lines = [f"overall progress: {status.running} out of {status.desired} tasks"]
     if left_s is not None:
         lines.append("verify: Waiting to verify that tasks are stable...")
+    elif status.is_converged:
+        lines.append("verify: Waiting for tasks to listen on their ports...")
     elif len(status.slots) <= SLOTS_SHOWN_MAX:
         lines += [f"{key}/{status.desired}: {text}" for key, text in sorted(status.slots.items())]
     return "\n".join(lines)
@@ -199,4 +203,6 @@ def _bars(status: ServiceProgress, left_s: float | None, monitor_s: float) -> li
     if left_s is not None and left_s > 0:
         percent = int(100 * (1 - left_s / monitor_s))
         bars.append(("verify", percent, 100, "waiting to verify that tasks are stable"))
+    elif left_s is None and status.is_converged:
+        bars.append(("verify", 0, 100, "waiting for tasks to listen on their ports"))
     return bars

@@ -126,6 +126,13 @@ def is_stopping(task: JsonObject, nodes: Mapping[str, str]) -> bool:
     return is_running and is_reachable and task.text("DesiredState") == "shutdown"
 
 
+def is_opening(task: JsonObject, nodes: Mapping[str, str]) -> bool:
+    """Return whether a needed task runs, but does not accept connections on its target ports."""
+    is_running = task.text("Status.State") == task.text("DesiredState") == "running"
+    is_current = nodes.get(task.text("NodeID")) != "down"  # or the status may never change again
+    return is_running and is_current and bool(task.text("Status.TargetPorts"))
+
+
 def awaits_storage(task: JsonObject) -> bool:
     """Return whether a task cannot start, because its disk is missing, replaced or hung."""
     has_not_started = task.text("Status.State") in BEFORE_RUNNING

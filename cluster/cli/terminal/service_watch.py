@@ -18,6 +18,7 @@ from cluster.cli.terminal.service_status import (
     failure_limit,
     failure_states,
     is_one_off,
+    is_opening,
     slot_of,
     status_of,
 )
@@ -45,6 +46,7 @@ class Verdict(Enum):
     KEEPS_FAILING = auto()
     UNSCHEDULABLE = auto()
     AWAITS_STORAGE = auto()
+    NOT_LISTENING = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +82,9 @@ class ServiceWatch:
         self._vacant_since: float | None = None
         self._diskless_since: float | None = None
         self._crashing_since: float | None = None
+        self._closed_since: float | None = None
+        self._opening: list[JsonObject] = []
+        """The replicas that run, but do not accept connections on their target ports."""
         self._starting_since: dict[str, float] = {}
         """When each task with Compose's defaults was first seen waiting to become healthy."""
         self._slow: set[str] = set()
@@ -101,6 +106,8 @@ class ServiceWatch:
         self._pending_since = _since(self._pending_since, now, holds=bool(self._unscheduled()))
         self._vacant_since = _since(self._vacant_since, now, holds=self._has_vacant_slot(nodes))
         self._diskless_since = _since(self._diskless_since, now, holds=bool(self._diskless()))
+        self._opening = [] if self.status.is_job else [it for it in tasks if is_opening(it, nodes)]
+        self._closed_since = _since(self._closed_since, now, holds=bool(self._closed()))
         for task in self._failures(tasks):
             if task.text("ID") not in self._past:
                 self.failed[task.text("ID")] = task
@@ -112,6 +119,11 @@ class ServiceWatch:
                 if now - self._starting_since.setdefault(task_id, now) >= START_PERIOD_S:
                     self._slow.add(task_id)
 
+    @property
+    def has_closed_ports(self) -> bool:
+        """Whether a replica has not opened its target ports in the time that its node allows."""
+        return self._closed_since is not None
+
     def excuse_crashes(self, now: float) -> None:
         """Restart the time for which tasks may crash, because a dependency is still starting."""
         if self._crashing_since is not None:
@@ -122,8 +134,10 @@ class ServiceWatch:
         self._pending_since = None
 
     def stable_s(self, now: float) -> float | None:
-        """Return for how long the service has been converged, or None if it is not."""
-        return None if self._converged_since is None else now - self._converged_since
+        """Return for how long the service has been converged, or None unless it also serves."""
+        if self._converged_since is None or self._opening:
+            return None
+        return now - self._converged_since
 
     def was_stable(self, ages: StatusAges | None, period_s: float) -> bool:
         """Return whether the service had been healthy for a period before the wait began.
@@ -133,7 +147,7 @@ class ServiceWatch:
             period_s: Time for which its tasks must have run.
         """
         is_updating = self.service.text("UpdateStatus.State") in _RUNNING_UPDATES
-        if ages is None or is_updating or not self.status.is_converged:
+        if ages is None or is_updating or self._opening or not self.status.is_converged:
             return False
         running = [it for it in self.tasks if it.text("Status.State") == "running"]
         if any(it.text("Status.Err") or _age_s(it, ages) < period_s for it in running):
@@ -147,14 +161,8 @@ class ServiceWatch:
         """
         if self._is_update_stopped():
             return Failure(Verdict.UPDATE_STOPPED, self.service.text("UpdateStatus.Message"))
-        if stopped := self._stopped_replica(now):
-            return stopped
-        if self._pending_since is not None and now - self._pending_since >= CHANGE_TIMEOUT_S:
-            task = self._unscheduled()[0]
-            return Failure(Verdict.UNSCHEDULABLE, _error_of(task), task)
-        if self._diskless_since is not None and now - self._diskless_since >= CHANGE_TIMEOUT_S:
-            task = self._diskless()[0]
-            return Failure(Verdict.AWAITS_STORAGE, _error_of(task), task)
+        if failure := self._stopped_replica(now) or self._stuck_replica(now):
+            return failure
         since = self._crashing_since if may_have_dependencies else None
         may_recover = since is not None and now - since < DEPENDENCY_WAIT_S
         if self._slow & self.failed.keys() or (self._is_looping() and not may_recover):
@@ -188,6 +196,20 @@ class ServiceWatch:
         if self._vacant_since is not None and now - self._vacant_since >= CHANGE_TIMEOUT_S:
             error = "its task was stopped or lost, and the restart condition is none"
             return Failure(Verdict.NOT_REPLACED, error)
+        return None
+
+    def _stuck_replica(self, now: float) -> Failure | None:
+        """Return the failure of a replica that has waited too long for something."""
+        waits = (
+            (Verdict.UNSCHEDULABLE, self._pending_since, CHANGE_TIMEOUT_S, self._unscheduled),
+            (Verdict.AWAITS_STORAGE, self._diskless_since, CHANGE_TIMEOUT_S, self._diskless),
+            # Like one that crashes, a server that does not listen may be waiting for its database.
+            (Verdict.NOT_LISTENING, self._closed_since, DEPENDENCY_WAIT_S, self._closed),
+        )
+        for verdict, since, limit_s, waiting_tasks in waits:
+            if since is not None and now - since >= limit_s:
+                task = waiting_tasks()[0]
+                return Failure(verdict, _error_of(task), task)
         return None
 
     def _exited_server_task(self) -> JsonObject | None:
@@ -230,6 +252,10 @@ class ServiceWatch:
             return []
         needed = (it for it in self.tasks if it.text("DesiredState") not in ("shutdown", "remove"))
         return list(filter(awaits_storage, needed))
+
+    def _closed(self) -> list[JsonObject]:
+        """Return the replicas whose node has stopped waiting for them to listen."""
+        return [it for it in self._opening if it.text("Status.TargetPorts") == "closed"]
 
     def _is_looping(self) -> bool:
         # A crashing job gets all the attempts of its restart policy. The managers report the last.

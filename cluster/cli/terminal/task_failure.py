@@ -36,7 +36,8 @@ def failure_lines(daemon: Client, watch: ServiceWatch, failure: Failure) -> list
     with suppress(CliError):
         # After a rollback, the failed task is not among those that the watch observes.
         tasks = daemon.get("/tasks", {"filters": {"service": [service.text("ID")]}}).items()
-    last = watch.last_failed_task(tasks)
+    is_running = failure.verdict is Verdict.NOT_LISTENING
+    last = failure.task if is_running else watch.last_failed_task(tasks)
     lines = _task_lines(daemon, service, last) if last else []
     cause = failure.task or last or JsonObject(None)
     return [*lines, *(f"  {it}" for it in _remedies(failure.verdict, cause, service))]
@@ -48,6 +49,8 @@ def _remedies(verdict: Verdict, task: JsonObject, service: JsonObject) -> list[s
     name = service.text("Spec.Name")
     if verdict is Verdict.NOT_REPLACED:
         return [problems.NOT_REPLACED_REMEDY.format(service=name)]
+    if verdict is Verdict.NOT_LISTENING:
+        return [problems.NOT_LISTENING_REMEDY]
     state = task.text("Status.State")
     if state == "complete":
         is_final = task.text("Spec.RestartPolicy.Condition") in FINAL_CONDITIONS

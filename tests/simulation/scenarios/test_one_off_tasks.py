@@ -77,15 +77,28 @@ def test_release_that_prints_its_usage_does_not_replace_all_replicas(world: Worl
 
 
 @simulated
-def test_deployment_names_a_server_whose_port_is_not_open(world: World) -> None:
+def test_server_that_does_not_listen_fails_each_deployment(world: World) -> None:
     shop = Shop(world)
-    output = shop.deploy(
-        api=f"{GOOD}, ports: ['8080:80']",
-        deaf="command: sh -c 'sleep 600; exec serve 80', ports: ['8081:80']",
-        worker=GOOD,
-    )
-    (warning,) = (line for line in output.splitlines() if "accept connections" in line)
-    assert "shop_deaf" in warning
+    slow = "command: sh -c 'sleep 200; exec serve 80', ports: ['8081:80']"
+    error = shop.deploy(api=f"{GOOD}, ports: ['8080:80']", slow=slow, worker=GOOD, status=1)
+    assert "shop_slow failed to start" in error
+    assert "not listening on 80/tcp" in error
+    assert "`start_period`" in error
+    assert "shop_api failed" not in error
+    assert shop.states("slow") == ["running"]
+
+    shop.deploy(api=f"{GOOD}, ports: ['8080:80']", slow=slow, worker=GOOD, status=1)
+
+
+@simulated
+def test_service_commands_wait_until_a_server_listens(world: World) -> None:
+    m1 = Shop(world).m1
+    m1.hivewire("service create --name slow -p 8080:80 app sh -c 'sleep 60; exec serve 80'")
+    assert m1.get("/services?status=true").items()[0].number("ServiceStatus.RunningTasks") == 1
+
+    slower = "--args \"sh -c 'sleep 600; exec serve 80'\""
+    error = m1.hivewire(f"service update {slower} slow", status=1)
+    assert "not listening on 80/tcp" in error
 
 
 @simulated
