@@ -11,7 +11,7 @@ import pytest
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.local.layout import Layout
 from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
-from tests.e2e.clients.test_docker_cli import Docker
+from tests.e2e.docker_cli import Docker
 from tests.e2e.lab import local_cluster, short_directory
 from tests.e2e.sharing import borrowed
 

@@ -351,3 +351,16 @@ def _read(path: Path) -> bytes:
         return path.read_bytes()
     except OSError:
         return b""
+
+
+def encrypted_ingress(api: Api) -> None:
+    """Replace the ingress network with an encrypted one."""
+    body = {"Name": "ingress", "Driver": "overlay", "Ingress": True, "Options": {"encrypted": ""}}
+    api.call("DELETE", "/networks/ingress")
+    api.call("POST", "/networks/create", body)
+
+
+def doctor(layout: Layout, word: str) -> list[str]:
+    """Return the findings of the first node's `doctor` that contain `word`."""
+    found = json.loads(Api(layout.socket(layout.nodes[0])).call("GET", "/hivewire/doctor"))
+    return [it["Text"] for it in found if word in it["Text"]]

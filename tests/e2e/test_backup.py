@@ -12,8 +12,8 @@ import pytest
 
 from cluster.volumes.catalog import data_directory
 from tests.e2e.lab import local_cluster, short_directory, wait_until
-from tests.e2e.test_damage import hivewire as run
-from tests.simulation.scenarios.test_backup import back_up
+from tests.e2e.node_control import hivewire as run
+from tests.simulation.scenarios.backups import back_up
 from tests.support.clusters.local import LocalCluster
 from tests.support.prerequisites import LOCAL_CLUSTER, requires
 

@@ -13,7 +13,7 @@ import pytest
 from docker import DockerClient
 
 from cluster.local.layout import Layout
-from tests.e2e.clients.test_docker_cli import Docker
+from tests.e2e.docker_cli import Docker
 from tests.e2e.lab import wait_until
 from tests.support.images import libraries_of
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires

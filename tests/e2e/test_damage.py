@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
-from cluster.cli.main import main
 from cluster.images.skopeo import REGISTRIES_CONF
-from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from cluster.model.cluster import REPLACEMENT_DELAY_S
 from deploy.demo.registry.server import Registry, write_registries_conf
-from tests.e2e.clients.test_docker_cli import Docker
+from tests.e2e.docker_cli import Docker
 from tests.e2e.lab import (
     api_of,
     create_web,
@@ -27,6 +23,7 @@ from tests.e2e.lab import (
     short_directory,
     wait_until,
 )
+from tests.e2e.node_control import hivewire, stopped
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 from tests.support.recovery import assert_recovered
 from tests.support.state_files import DAMAGES, put_back, replaceable, unclassified
@@ -35,23 +32,6 @@ pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow]
 VICTIM = "m3"
 SCRIPT = "trap exit TERM; echo start >>/data/log; echo hello; sleep 900 & wait"
 ON_VICTIM = f"--constraint node.hostname=={VICTIM}"
-
-
-def hivewire(layout: Layout, node: str, command: str, *more: str, code: int | None = 0) -> str:
-    """Run a command on a node, check its exit code unless that is None, and return its output."""
-    host = f"unix://{layout.socket(layout.node(node))}"
-    result = CliRunner().invoke(main, ["-H", host, *command.split(), *more])
-    assert code in (None, result.exit_code), result.output
-    return result.output
-
-
-@contextmanager
-def stopped(layout: Layout, node: str) -> Generator[Path]:
-    """Kill a node's daemon, yield its data root, and start the daemon again."""
-    send_request(layout.control_socket, ControlRequest(command="kill", node=node))
-    yield layout.data_root(layout.node(node))
-    send_request(layout.control_socket, ControlRequest(command="start", node=node))
-    wait_until("the API responds", lambda: api_of(layout, node).call("GET", "/_ping"))
 
 
 def damage_reports(layout: Layout, node: str) -> str:

@@ -10,7 +10,7 @@ from docker import DockerClient, errors
 
 from cluster.local.layout import Layout
 from deploy.demo.registry.server import PASSWORD, USER, Registry
-from tests.e2e.clients.test_docker_cli import Docker
+from tests.e2e.docker_cli import Docker
 from tests.e2e.lab import wait_until
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 

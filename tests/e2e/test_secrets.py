@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster.local.layout import Layout
-from tests.e2e.clients.test_docker_cli import FAST, Docker
+from tests.e2e.docker_cli import FAST, Docker
 from tests.e2e.lab import wait_until
 from tests.support import live_files
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, LOCAL_CLUSTER, requires

@@ -17,7 +17,7 @@ from cluster.local.layout import Layout
 from cluster.node.storage.directories import VERSIONED_FILES
 from cluster.volumes.catalog import data_directory
 from tests.e2e.lab import wait_until
-from tests.e2e.test_damage import hivewire, stopped
+from tests.e2e.node_control import hivewire, stopped
 from tests.support import live_files
 from tests.support.prerequisites import CLUSTER_CONTAINERS, requires
 

@@ -83,17 +83,17 @@ from gossip.messages import (
     Suspect,
     Update,
 )
-from tests.unit.consensus.test_messages import EXAMPLES as RAFT_MESSAGES
-from tests.unit.dataplane.dns import test_dhcp as dhcp
-from tests.unit.dataplane.dns import test_egress as dns_egress
-from tests.unit.dataplane.proxy import test_http1 as web
-from tests.unit.dataplane.proxy import test_http1_differential as differential
-from tests.unit.dataplane.proxy.test_client_hello import hello_of, in_records
-from tests.unit.dataplane.proxy.test_proxy_protocol import V4, V6, check_any_cut
+from tests.unit.consensus.sample_messages import EXAMPLES as RAFT_MESSAGES
+from tests.unit.dataplane.dns import dhcp_requests as dhcp
+from tests.unit.dataplane.dns import upstream_responses as dns_egress
+from tests.unit.dataplane.proxy import http1_reference as differential
+from tests.unit.dataplane.proxy import http1_requests as web
+from tests.unit.dataplane.proxy.client_hellos import hello_of, in_records
+from tests.unit.dataplane.proxy.proxy_headers import V4, V6, check_any_cut
 from tests.unit.dataplane.wireguard import known as wireguard
 from tests.unit.dataplane.wireguard.link import Link, inner
 from tests.unit.dataplane.wireguard.link import packet as ip_packet
-from tests.unit.dispatch.test_messages import FROM_MANAGER, FROM_NODE
+from tests.unit.dispatch.sample_messages import FROM_MANAGER, FROM_NODE
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import address, make_protocol, meet, run
 from tests.unit.gossip.pair import records as seen

@@ -23,7 +23,7 @@ from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netlink.rtnetlink import family_of
 from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import Protocol
-from tests.netns.test_forwarding import ip
+from tests.netns.commands import ip
 
 PREFIXES = ("198.18.0.", "fd00::")
 VIPS, BACKENDS, PORTS = (1, 2), (11, 12, 13), (53, 80)

@@ -16,23 +16,18 @@ from dataplane.kernel import netns
 from dataplane.kernel.host import firewalls
 from dataplane.kernel.host.docker_rules import DockerRules
 from dataplane.plan import NodePlan
-from tests.netns import test_forwarding as ipv4
-from tests.netns import test_forwarding6 as ipv6
+from tests.netns import forwarding_site as ipv4
+from tests.netns import forwarding_site6 as ipv6
+from tests.netns.commands import ip, sysctl
+from tests.netns.docker_chains import DOCKER, DOCKER_20
+from tests.netns.forwarding_site import DESTINATIONS, HOST, Source, check, join
 from tests.netns.lab import Lab
-from tests.netns.test_forwarding import DESTINATIONS, HOST, Source, check, join
 from tests.support.prerequisites import LEGACY_IPTABLES, program, requires
 
 pytestmark = requires(program("iptables-nft"))
 site = ipv4.site
 site6 = ipv6.site6
 BACKENDS = ["nft", pytest.param("legacy", marks=requires(LEGACY_IPTABLES))]
-DOCKER = """
-    -P FORWARD DROP
-    -N DOCKER
-    -N DOCKER-USER
-    -A FORWARD -j DOCKER-USER
-"""
-DOCKER_20 = f"{DOCKER} -N DOCKER-ISOLATION-STAGE-2"
 BRIDGE_20 = """
     -I FORWARD 2 -i eth1 -j ACCEPT
     -I FORWARD 2 -o eth1 -j DOCKER
@@ -145,7 +140,7 @@ async def test_operators_later_drop_applies_to_tasks(site: Lab, chain: str) -> N
 
 async def test_dockers_policy_still_applies_to_interfaces_named_like_ours(site: Lab) -> None:
     iptables(site, DOCKER_20)
-    ipv4.sysctl(site.nodes[1].namespace, "ip_forward", 1)
+    sysctl(site.nodes[1].namespace, "ip_forward", 1)
     shell(site, "ip link set eth0 down; ip link set eth0 name hvlan; ip link set hvlan up")
     await join(site)
     ipv4.check_transit(site, is_routed=False)
@@ -221,7 +216,7 @@ async def test_dockers_unreadable_legacy_rules_are_reported(
     ids=["20", "28"],
 )
 async def test_uplink_that_docker_manages_is_reported(site: Lab, docker: str, backend: str) -> None:
-    ipv4.ip(
+    ip(
         site.nodes[1].namespace,
         "address flush dev eth1",
         "link add br0 up type bridge",

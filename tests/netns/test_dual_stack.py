@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-import subprocess
 from dataclasses import replace
 from functools import partial
 from ipaddress import IPv6Address
@@ -13,15 +12,25 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.addressing import GATEWAY_POOL
 from dataplane.affinity import bucket_of, bucket_table
 from dataplane.driver import port_target, vip_target
-from dataplane.dual_stack import SubnetPair
 from dataplane.kernel import ipv6, netns
 from dataplane.kernel.counters import KernelMeter
 from dataplane.kernel.driver import KernelDriver
 from dataplane.plan import NodePlan, Protocol
+from tests.netns.commands import ip, shell
 from tests.netns.conftest import NEEDS_TUNNELS, ON_ANY_KERNEL
+from tests.netns.dual_stack import (
+    CALLER,
+    VIP6,
+    WEB,
+    WORLD,
+    A,
+    B,
+    C,
+    overlay6,
+    start,
+)
 from tests.netns.lab import (
     Lab,
     connection,
@@ -32,51 +41,22 @@ from tests.netns.lab import (
     udp_count,
     udp_exchange,
 )
-from tests.netns.test_forwarding import ip
-from tests.netns.test_traffic import sticky_plan
 from tests.netns.wire import encode_plan
 from tests.netns.world import (
     CLIENT,
     NETWORK,
-    POOL6,
     PUBLISHED,
-    SUBNET,
-    SUBNET6,
     TCP_PORT,
     UDP_PORT,
     VIP,
-    Replica,
     World,
     lan6,
+    sticky_plan,
 )
 from tests.support.deadlines import PROMPT_S
 
-A, B, C = WEB = (Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13))
-CALLER = Replica("caller", 1, 21)
-WORLD = World(3, (*WEB, CALLER), WEB, is_dual_stack=True)
-overlay6, pooled6 = SubnetPair(SUBNET, SUBNET6).to_ipv6, SubnetPair(GATEWAY_POOL, POOL6).to_ipv6
-VIP6 = overlay6(VIP)
 EACH_ONCE = {"a": 1, "b": 1, "c": 1}
 TIMEOUT_S = PROMPT_S
-
-
-def add_lan6(made: Lab) -> None:
-    """Give the nodes and the client IPv6 addresses, and make the lab's servers dual-stack."""
-    made.family = socket.AF_INET6
-    places = {CLIENT: made.client} | {n: node.namespace for n, node in made.nodes.items()}
-    for number, place in places.items():
-        ip(place, f"addr add {lan6(number)}/64 dev eth0 nodad")
-
-
-def shell(place: Path, command: str) -> str:
-    run = partial(subprocess.check_output, ["sh", "-ec", command], text=True)
-    return netns.run_in_namespace(place, run)
-
-
-async def start(made: Lab, world: World = WORLD) -> None:
-    add_lan6(made)
-    await made.apply(world)
-    await made.serve(*world.backends)
 
 
 async def check_overlay(made: Lab) -> None:

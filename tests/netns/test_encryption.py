@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import select
 import socket
-from collections.abc import AsyncGenerator, Generator, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from collections.abc import AsyncGenerator
+from dataclasses import replace
 from datetime import UTC, datetime
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -34,10 +33,17 @@ from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import VXLAN_PORT, Protocol
 from dataplane.sidecar.controller import CRASH_LOOP_EXITS
 from tests.netns.conftest import NEEDS_TUNNELS
+from tests.netns.encrypted_overlay import (
+    SECRET,
+    WEB,
+    WORLD,
+    enable_encryption,
+    wire,
+)
+from tests.netns.forwarding_site import QUIET_S, listening
 from tests.netns.lab import Lab, connection, count, load, ping, tcp_request, udp_count
 from tests.netns.lab import lab as make_lab
-from tests.netns.test_forwarding import QUIET_S, listening
-from tests.netns.test_hostile import PORT, datagram, encapsulate, send
+from tests.netns.packets import PORT, datagram, encapsulate, send
 from tests.netns.world import (
     CLIENT,
     PUBLISHED,
@@ -45,19 +51,13 @@ from tests.netns.world import (
     VIP,
     VNI,
     WIREGUARD_PORT,
-    Replica,
     World,
     underlay,
 )
 from tests.support.prerequisites import TUN, requires
 
 pytestmark = NEEDS_TUNNELS
-WEB = (Replica("a", 1, 11), Replica("b", 2, 12))
-WORLD = World(3, WEB, WEB, keys=())
 WITH_INGRESS = replace(WORLD, is_ingress_encrypted=True)
-SECRET = b"a secret that must not be seen"
-_ETH_P_ALL = 3
-_UDP = 17
 _INITIATION_BYTES = 148
 
 
@@ -66,49 +66,6 @@ async def three(short_path: Path) -> AsyncGenerator[Lab]:
     """Yield a three-node lab in a directory that is short enough for the sidecar's socket path."""
     async with make_lab(short_path) as made:
         yield made
-
-
-async def enable_encryption(lab: Lab, world: World = WORLD) -> World:
-    """Apply `world` once to generate the nodes' keys, and again to distribute them."""
-    await lab.apply(world)
-    known = replace(world, keys=tuple(node.tunnel_key for node in lab.nodes.values()))
-    assert len(set(known.keys or ())) == len(lab.nodes)
-    await lab.apply(known)
-    return known
-
-
-@dataclass
-class Wire:
-    """A packet capture on the underlay bridge."""
-
-    listener: socket.socket
-
-    def frames(self) -> Iterator[bytes]:
-        """Yield the frames captured since the last call."""
-        while True:
-            try:
-                yield self.listener.recv(65536)
-            except BlockingIOError:
-                return
-
-    def ports(self) -> set[int]:
-        """Return the captured UDP destination ports, asserting that the secret never appears."""
-        found: set[int] = set()
-        for frame in self.frames():
-            assert SECRET not in frame
-            if frame[12:14] == b"\x08\x00" and frame[23] == _UDP:
-                found.add(int.from_bytes(frame[36:38], "big"))
-        return found
-
-
-@contextmanager
-def wire(lab: Lab) -> Generator[Wire]:
-    listener = netns.open_socket_in(
-        lab.directory / "underlay", socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL)
-    )
-    with listener:
-        listener.setblocking(False)
-        yield Wire(listener)
 
 
 async def send_secret(lab: Lab) -> None:

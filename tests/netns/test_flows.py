@@ -19,7 +19,9 @@ from dataplane.kernel import netns
 from dataplane.kernel.rules.flow_rules import ELEMENTS_MAX
 from dataplane.plan import NodePlan
 from dataplane.policy import Policy
-from tests.netns import test_guests
+from tests.netns import guest_site
+from tests.netns.commands import run_nft, shell
+from tests.netns.dual_stack import VIP6, add_lan6, overlay6
 from tests.netns.lab import (
     Lab,
     connection,
@@ -30,9 +32,8 @@ from tests.netns.lab import (
     udp_client,
     udp_exchange,
 )
-from tests.netns.test_dual_stack import VIP6, add_lan6, overlay6, shell
-from tests.netns.test_hostile import send
-from tests.netns.test_policy import API, DB, OTHER, WORLD, allowing, is_refused, plan_of, run_nft
+from tests.netns.packets import send
+from tests.netns.policy_site import API, DB, OTHER, WORLD, allowing, is_refused, plan_of
 from tests.netns.world import CLIENT, PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, lan6, underlay
 
 DUAL_STACK = replace(WORLD, is_dual_stack=True)
@@ -202,13 +203,13 @@ async def test_attempt_that_an_egress_policy_denies_is_not_also_opened(tmp_path:
 
 
 async def test_guest_is_counted_as_a_caller_and_as_a_destination(tmp_path: Path) -> None:
-    router, server, _ = test_guests.WORLD.replicas
-    guest, world = tmp_path / "guest", replace(test_guests.WORLD, nodes=1, backends=(server,))
+    router, server, _ = guest_site.WORLD.replicas
+    guest, world = tmp_path / "guest", replace(guest_site.WORLD, nodes=1, backends=(server,))
     world = replace(world, replicas=(router, server))
     netns.create_namespace(guest)
     try:
         async with lab(tmp_path, nodes=1) as made:
-            await test_guests.connect(made, test_guests.in_namespace(guest), world)
+            await guest_site.connect(made, guest_site.in_namespace(guest), world)
             await made.serve(server)
             await tcp_request(guest, VIP, TCP_PORT)
             send(made.sandbox(server), b"", router.address, UDP_PORT)

@@ -13,7 +13,7 @@ from dataplane.egress import EgressPolicy
 from dataplane.kernel import netns
 from dataplane.kernel.host.docker_rules import DockerRules
 from dataplane.plan import NodePlan, Protocol
-from tests.netns.test_docker_rules import DOCKER_20
+from tests.netns.docker_chains import DOCKER_20
 from tests.netns.world import Replica, World
 from tests.support.prerequisites import TUN, program, requires
 from tests.unit.agent.objects import info

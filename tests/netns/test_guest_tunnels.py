@@ -26,8 +26,7 @@ from dataplane.wireguard.messages import WireGuardPeer
 from dataplane.wireguard.noise import Identity
 from tests.support import live_files
 from tests.support.prerequisites import TUN, requires
-from tests.unit.dataplane.proxy.workers.test_processes import has_exited
-from tests.unit.polling import wait_until
+from tests.unit.polling import has_exited, wait_until
 
 pytestmark = requires(TUN)
 GATEWAY, ADDRESS, FORGED = "10.9.0.1", "10.9.0.7", "10.9.0.8"

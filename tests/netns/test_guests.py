@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
-from collections.abc import Generator
 from dataclasses import replace
 from ipaddress import IPv4Network
 from pathlib import Path
@@ -13,47 +12,20 @@ from pathlib import Path
 import pytest
 
 from dataplane.addressing import Address, endpoint_mac
-from dataplane.guests import Guest, HostDevice, NamespaceDevice
+from dataplane.guests import Guest, HostDevice
 from dataplane.kernel import netns
-from dataplane.kernel.guests.namespaces import inspect_target
 from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
-from dataplane.plan import Sandbox
+from tests.netns.guest_site import FOREIGN, ROUTER, SERVERS, WORLD, connect, guest, in_namespace
 from tests.netns.lab import Lab, count, tcp_request
-from tests.netns.test_hostile import PORT, datagram, ipv6_interfaces, send, send_raw
-from tests.netns.world import CLIENT, PUBLISHED, SUBNET, TCP_PORT, VIP, Replica, World, underlay
+from tests.netns.packets import PORT, datagram, ipv6_interfaces, send, send_raw
+from tests.netns.world import CLIENT, PUBLISHED, SUBNET, TCP_PORT, VIP, underlay
 
-ROUTER = Replica("router", 1, 11)
-SERVERS = (Replica("near", 1, 12), Replica("far", 2, 13))
-WORLD = World(3, (ROUTER, *SERVERS), SERVERS)
-FOREIGN = Replica("foreign", 1, 14)
+__all__ = ["guest"]
+
+
 ARP = socket.htons(0x0806)
-
-
-@pytest.fixture
-def guest(tmp_path_factory: pytest.TempPathFactory) -> Generator[Path]:
-    path = tmp_path_factory.mktemp("guest") / "net"
-    netns.create_namespace(path)
-    yield path
-    netns.delete_namespace(path)
-
-
-def in_namespace(path: Path, *, has_default_route: bool = True) -> Guest:
-    device = NamespaceDevice(
-        str(path), inspect_target(path, path.with_name("none")).identity, "net0"
-    )
-    return Guest(device, has_default_route, frozenset({("tcp", TCP_PORT)}))
-
-
-async def connect(made: Lab, guest: Guest, world: World = WORLD) -> None:
-    """Apply `world` with `guest` behind `ROUTER`, and a task of no network on the same node."""
-    for number, node in made.nodes.items():
-        plan = world.plan(number)
-        boxes = [replace(it, guest=guest) if it.id == ROUTER.name else it for it in plan.sandboxes]
-        if number == FOREIGN.node:
-            boxes.append(Sandbox(FOREIGN.name, (), FOREIGN.gateway_address))
-        await node.apply(replace(plan, sandboxes=tuple(boxes)))
 
 
 def listen(place: Path) -> socket.socket:

@@ -5,12 +5,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import select
 import socket
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from itertools import product
@@ -21,8 +20,9 @@ import pytest
 from dataplane.addressing import GATEWAY_POOL, gateway_address
 from dataplane.kernel import netns
 from dataplane.kernel.names import RULE_PROTOCOL
-from dataplane.plan import NodePlan, Protocol
-from tests.netns import test_forwarding
+from dataplane.plan import NodePlan
+from tests.netns import forwarding_site
+from tests.netns.commands import shell
 from tests.netns.comparison import workloads
 from tests.netns.comparison.conditions import (
     HIDDEN,
@@ -30,27 +30,30 @@ from tests.netns.comparison.conditions import (
     REMOTE,
     VERSIONS,
     Conditions,
-    configure,
-    connect,
     generate,
     subnet,
 )
+from tests.netns.comparison.hosts import (
+    FAR,
+    NEAR,
+    PORT,
+    PUBLISHED,
+    TASK_TIMEOUT_S,
+    apply,
+    hosts,
+    plan,
+    to_task,
+)
 from tests.netns.comparison.workloads import Call
-from tests.netns.lab import Lab, lab
-from tests.netns.test_dual_stack import shell
-from tests.netns.test_forwarding import REMOTE_WEB, WEB, site
-from tests.netns.test_host_reloads import CLIENT_ADDRESS, proxy_connection
-from tests.netns.world import VIP, Replica, World
+from tests.netns.forwarding_site import CLIENT_ADDRESS, REMOTE_WEB, WEB, proxy_connection, site
+from tests.netns.lab import Lab
+from tests.netns.world import VIP, Replica
 
 __all__ = ["site"]
 RULE_NOTIFICATIONS = 1 << 7 | 1 << 18
 """The netlink groups RTNLGRP_IPV4_RULE and RTNLGRP_IPV6_RULE."""
-NEAR, FAR = Replica("near", 1, 11), Replica("far", 2, 12)
-PORT = 9000
-PUBLISHED = {NEAR: 8081, FAR: 8082}
 HOST_TIMEOUT_S = 0.1
 """If the host is merely slow, one comparison is omitted."""
-TASK_TIMEOUT_S = 20.0
 SAMPLE = {
     "second-uplink": Conditions("by-address", connections=20, bursts=2),
     "nested-rules": Conditions("nested", "split", rp_filter=2, is_late=True, is_bare_kernel=True),
@@ -62,49 +65,6 @@ GENERATED = {
     f"seed{it}": generate(it) for it in range(int(os.environ.get("HIVEWIRE_CONDITIONS", "0")))
 }
 CONDITIONS = SAMPLE | GENERATED
-
-
-def plan(node: int) -> NodePlan:
-    """Return a plan in which each task has its own published port, and `FAR` has the VIP."""
-    near, far = (
-        World(
-            2,
-            (NEAR, FAR),
-            (replica,),
-            ports=((Protocol.TCP, published, PORT), (Protocol.UDP, published, PORT)),
-            is_dual_stack=True,
-        ).plan(node)
-        for replica, published in PUBLISHED.items()
-    )
-    return replace(far, ports=near.ports + far.ports)
-
-
-async def apply(made: Lab) -> None:
-    for number, node in made.nodes.items():
-        await node.apply(plan(number))
-
-
-@contextlib.asynccontextmanager
-async def hosts(directory: Path, conditions: Conditions) -> AsyncGenerator[Lab]:
-    options = ("bare-kernel",) if conditions.is_bare_kernel else ()
-    async with lab(directory, nodes=2, options=options) as made:
-        connect(made, conditions)
-        if conditions.is_late:
-            await apply(made)
-        configure(made, conditions)
-        await apply(made)
-        # The host would otherwise use up the ICMP errors that the kernel allows per second.
-        nodes = (it.namespace for it in made.nodes.values())
-        for place in (made.client, *nodes, *map(made.sandbox, PUBLISHED)):
-            shell(place, "cd /proc/sys/net; echo 0 | tee ipv4/icmp_ratemask ipv6/icmp/ratemask")
-        shell(made.nodes[1].namespace, "echo 0 0 >/proc/sys/net/ipv4/ping_group_range")
-        yield made
-
-
-def to_task(made: Lab, source: str, address: str, replica: Replica) -> Call:
-    """Return a remote client's call to a published port."""
-    target = address, PUBLISHED[replica]
-    return Call(made.client, source, target, made.sandbox(replica), ("", PORT), TASK_TIMEOUT_S)
 
 
 def calls(made: Lab, version: int) -> Iterator[tuple[Call, list[Call]]]:
@@ -220,7 +180,7 @@ async def test_https_proxy_reaches_its_backend_beside_a_vpn(site: Lab, backend: 
     """
     for number, node in site.nodes.items():
         shell(node.namespace, vpn)
-        await node.apply(test_forwarding.plan(number))
+        await node.apply(forwarding_site.plan(number))
     for client in (REMOTE[4], HIDDEN[4]):
         with proxy_connection(site, backend, client) as (task, proxy):
             task.sendall(b"!")

@@ -13,11 +13,11 @@ from cluster.model.node import Severity
 from cluster.node.doctor.task_network_checks import check_task_network
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.plan import NodePlan
+from tests.netns.commands import shell
 from tests.netns.comparison import workloads
 from tests.netns.comparison.conditions import HIDDEN, REMOTE, Conditions, subnet
+from tests.netns.comparison.hosts import NEAR, PORT, TASK_TIMEOUT_S, apply, hosts, plan, to_task
 from tests.netns.lab import Lab
-from tests.netns.test_dual_stack import shell
-from tests.netns.test_host_comparison import NEAR, PORT, TASK_TIMEOUT_S, apply, hosts, plan, to_task
 from tests.netns.world import CLIENT, SUBNET6
 from tests.support.remedies import Remedy
 

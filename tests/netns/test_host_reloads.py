@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import select
 import socket
-from collections.abc import Generator
 from dataclasses import replace
 
 import pytest
 
 from dataplane.kernel import names, netns
-from dataplane.kernel.node import prepare_for_proxy
 from dataplane.plan import VXLAN_PORT, IngressBackend, NodePlan, Protocol, PublishedPort
-from tests.netns.lab import Lab
-from tests.netns.test_dual_stack import shell
-from tests.netns.test_forwarding import (
+from tests.netns.commands import shell
+from tests.netns.forwarding_site import (
     BACKEND,
+    CLIENT_ADDRESS,
     DESTINATIONS,
     INGRESS,
     NOBODY,
@@ -33,40 +30,21 @@ from tests.netns.test_forwarding import (
     listening,
     open_socket,
     plan,
+    proxy_connection,
     set_ip_forward,
     site,
 )
-from tests.netns.world import CLIENT, VNI, Replica, underlay
+from tests.netns.lab import Lab
+from tests.netns.world import VNI, Replica, underlay
 
 __all__ = ["site"]
 SECRET = b"plaintext"
-RETRANSMISSION_S = 60.0
-"""TCP backs off exponentially, so its next attempt can take as long as the outage has lasted."""
 ETH_P_IP = 0x0800
-CLIENT_ADDRESS = str(underlay(CLIENT))
 UNROUTE_TASK = f"ip route add unreachable {REMOTE_WEB.gateway_address} table local"
 """A change after which the node quotes each request in an ICMP error to the client."""
 FLUSH_RULES = "ip rule flush; ip rule add priority 32766 table main"
 FLUSH_FIREWALL = "nft flush ruleset"
 FLUSH_ROUTES = "ip route flush dev vx-ing"
-
-
-@contextlib.contextmanager
-def proxy_connection(site: Lab, backend: Replica, source: str) -> Generator[list[socket.socket]]:
-    """Yield both ends of a connection from node 1's HTTPS proxy to a task."""
-    node = site.nodes[1].namespace
-    netns.run_in_namespace(node, prepare_for_proxy)
-    shell(node, f"ip route replace default via {CLIENT_ADDRESS}")
-    with (
-        listening(site.sandbox(backend), socket.SOCK_STREAM, BACKEND) as server,
-        open_socket(node, Source.PROXY, socket.AF_INET, socket.SOCK_STREAM) as proxy,
-    ):
-        proxy.settimeout(RETRANSMISSION_S)
-        proxy.bind((source, 0))
-        proxy.connect((str(backend.gateway_address), BACKEND))
-        with server.accept()[0] as task:
-            task.settimeout(RETRANSMISSION_S)
-            yield [task, proxy]
 
 
 def send_unseen(site: Lab, ends: list[socket.socket]) -> None:

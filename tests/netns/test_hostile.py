@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.addressing import INGRESS_VNI, Address, endpoint_mac, ingress_mac
+from dataplane.addressing import INGRESS_VNI, endpoint_mac, ingress_mac
 from dataplane.kernel import netns
 from dataplane.kernel.executor import Executor
 from dataplane.kernel.names import FILTER_TABLE, GENERATION, GUEST_TABLE, TABLE
@@ -25,47 +25,18 @@ from dataplane.kernel.netlink.codec import (
     attribute_text,
     pack_message,
 )
-from dataplane.kernel.netlink.rtnetlink import family_of, mac_bytes
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nft import digest, generation_chain
 from dataplane.kernel.rules.nftables import NftError, find_nft
 from dataplane.plan import VXLAN_PORT
 from tests.netns.lab import Lab
+from tests.netns.packets import PORT, datagram, encapsulate, ipv6_interfaces, send, send_raw
 from tests.netns.world import CLIENT, VNI, Replica, World, underlay
 
 VICTIM = Replica("victim", 2, 12)
 HOSTILE = Replica("hostile", 1, 11)
 WORLD = World(3, (VICTIM, HOSTILE), (VICTIM,))
-PORT = 5000
 _FORGED = IPv4Address("8.8.8.8")
-
-
-def datagram(source: IPv4Address, target: IPv4Address, payload: bytes, port: int = PORT) -> bytes:
-    """Return an IPv4 packet with a UDP datagram."""
-    udp = struct.pack("!HHHH", PORT, port, 8 + len(payload), 0) + payload
-
-    def header(checksum: int) -> bytes:
-        fixed = struct.pack("!BBHHHBBH", 0x45, 0, 20 + len(udp), 1, 0, 64, 17, checksum)
-        return fixed + source.packed + target.packed
-
-    total = sum(struct.unpack("!10H", header(0)))
-    return header(~((total & 0xFFFF) + (total >> 16)) & 0xFFFF) + udp
-
-
-def encapsulate(vni: int, mac: str, packet: bytes, source: str = "02:00:00:00:00:99") -> bytes:
-    """Wrap an IP packet in Ethernet and VXLAN headers (RFC 7348)."""
-    frame = mac_bytes(mac) + mac_bytes(source) + b"\x08\x00" + packet
-    return struct.pack("!II", 0x08000000, vni << 8) + frame
-
-
-def send(place: Path, payload: bytes, target: Address, port: int) -> None:
-    with netns.open_socket_in(place, family_of(target), socket.SOCK_DGRAM) as sender:
-        sender.sendto(payload, (str(target), port))
-
-
-def send_raw(place: Path, packet: bytes, target: IPv4Address) -> None:
-    with netns.open_socket_in(place, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as sender:
-        sender.sendto(packet, (str(target), 0))
 
 
 def tunnel_by_hand(made: Lab, place: Path) -> None:
@@ -113,12 +84,6 @@ async def test_task_cannot_spoof_source_address(three: Lab) -> None:
             send_raw(three.sandbox(HOSTILE), packet, underlay(CLIENT))
         send(three.sandbox(HOSTILE), b"honest", underlay(CLIENT), PORT)
         assert await asyncio.get_running_loop().sock_recv(bound, 100) == b"honest"
-
-
-def ipv6_interfaces() -> set[str]:
-    settings = Path("/proc/sys/net/ipv6/conf").glob("*/disable_ipv6")
-    enabled = {path.parent.name for path in settings if path.read_text() == "0\n"}
-    return enabled - {"all", "default", "lo"}
 
 
 async def test_ipv6_is_disabled_on_every_created_interface(three: Lab) -> None:

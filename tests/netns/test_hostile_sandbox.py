@@ -38,8 +38,8 @@ from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.kernel.watch import EVENTS_MAX, DriftWatcher
 from dataplane.plan import NodePlan, VirtualService
 from dataplane.policy import Callers, Policy
+from tests.netns.commands import shell
 from tests.netns.lab import Lab, lab, tcp_request
-from tests.netns.test_dual_stack import shell
 from tests.netns.wire import encode_plan
 from tests.netns.world import NETWORK, TCP_PORT, VIP, Replica, World
 from tests.support.prerequisites import LIBNFTABLES, requires

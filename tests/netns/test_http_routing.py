@@ -15,7 +15,7 @@ from dataplane.haproxy.sites import Upstream
 from dataplane.kernel import netns
 from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from tests.netns.lab import Lab, connection
-from tests.netns.test_https_proxy import APP, HTTPS, NODES, https_proxy
+from tests.netns.proxy_process import APP, HTTPS, NODES, https_proxy
 from tests.netns.world import TCP_PORT, Replica, World, underlay
 from tests.support.deadlines import DEADLINE_S, PROMPT_S
 from tests.support.prerequisites import HAPROXY, SOCKET_DESTROY, requires

@@ -22,8 +22,8 @@ from dataplane.kernel.encryption import has_wireguard, read_tunnels
 from dataplane.kernel.pmtu import ping
 from dataplane.plan import IPV6_EXTRA_BYTES, NodePlan, WireGuardConfig
 from tests.netns.conftest import NEEDS_TUNNELS
+from tests.netns.encrypted_overlay import SECRET, WEB, enable_encryption, wire
 from tests.netns.lab import Lab, connection, count, lab, tcp_request
-from tests.netns.test_encryption import SECRET, WEB, enable_encryption, wire
 from tests.netns.world import CLIENT, PUBLISHED, TCP_PORT, VIP, WIREGUARD_PORT, World, underlay
 
 pytestmark = NEEDS_TUNNELS

@@ -20,8 +20,8 @@ from dataplane.kernel.flow_reader import FlowReader
 from dataplane.kernel.names import RESOLVER, egress_table
 from dataplane.kernel.netns import open_socket_in
 from dataplane.sidecar.spawn import kill, process_id
-from tests.netns.test_dual_stack import shell
-from tests.netns.test_egress_policy import PORT, PUBLIC, TASK, plan, site
+from tests.netns.commands import shell
+from tests.netns.egress_site import PORT, PUBLIC, TASK, plan, site
 from tests.system.dns_comparison.cases import LARGE, NAME, QUICK, Case, generate
 from tests.system.dns_comparison.host import TASK_WAIT_S, Host, host, looking_up
 from tests.system.dns_comparison.resolver import DOMAIN, Resolver

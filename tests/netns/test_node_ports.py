@@ -18,8 +18,9 @@ from dataplane.addressing import GATEWAY_POOL, Address, gateway_address
 from dataplane.kernel import netns
 from dataplane.kernel.netlink.rtnetlink import family_of
 from dataplane.plan import VXLAN_PORT, Protocol
+from tests.netns.commands import shell
+from tests.netns.dual_stack import add_lan6
 from tests.netns.lab import Lab, connection, lab, udp_request
-from tests.netns.test_dual_stack import add_lan6, shell
 from tests.netns.world import CLIENT, PUBLISHED, UDP_PORT, Replica, World, lan6, underlay
 from tests.support.prerequisites import LEGACY_IPTABLES, program, requires
 

@@ -16,11 +16,10 @@ from dataplane.kernel.listeners import changed_listeners
 from dataplane.kernel.names import NETNS_DIRECTORY, PROBE_ID, PROBE_PORT
 from dataplane.plan import OVERLAY_MTU, VXLAN_PORT, Protocol
 from dataplane.state import Base
+from tests.netns.commands import firewall, shell
 from tests.netns.conftest import NEEDS_TUNNELS
+from tests.netns.encrypted_overlay import enable_encryption
 from tests.netns.lab import Lab, lab
-from tests.netns.test_dual_stack import shell
-from tests.netns.test_encryption import enable_encryption
-from tests.netns.test_pmtu import firewall
 from tests.netns.world import TCP_PORT, WIREGUARD_PORT, Replica, World, underlay
 
 WEB = (Replica("a", 1, 11), Replica("b", 2, 12))

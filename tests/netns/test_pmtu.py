@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dataplane.kernel import netns
 from dataplane.kernel.pmtu import measure
-from dataplane.kernel.rules.nftables import LibraryNft
+from tests.netns.commands import firewall
 from tests.netns.lab import Lab, lab
 from tests.netns.world import World
 
@@ -20,10 +20,6 @@ def paths(made: Lab, number: int, world: World = WORLD) -> dict[int, int]:
     underlay, peers = plan.underlay, plan.peers
     place = made.nodes[number].namespace
     return netns.run_in_namespace(place, lambda: measure(underlay, peers, 1500))
-
-
-def firewall(place: Path, rules: str) -> None:
-    netns.run_in_namespace(place, lambda: LibraryNft().run(f"table inet t {{ {rules}; }}"))
 
 
 async def test_probe_detects_reduced_mtu_and_blocked_path(tmp_path: Path) -> None:

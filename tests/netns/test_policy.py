@@ -13,63 +13,26 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.addressing import Address, endpoint_mac
+from dataplane.addressing import endpoint_mac
 from dataplane.kernel import filters, netns
 from dataplane.kernel.netlink.rtnetlink import mac_bytes
-from dataplane.plan import NodePlan
 from dataplane.policy import Callers, Policy, SourceCheck
-from tests.netns.lab import Lab, connection, lab, tcp_request, udp_request
-from tests.netns.test_dual_stack import overlay6, pooled6, shell
-from tests.netns.test_hostile import PORT, datagram, send
+from tests.netns.commands import run_nft, shell
+from tests.netns.dual_stack import overlay6, pooled6
+from tests.netns.lab import Lab, connection, lab, tcp_request
+from tests.netns.packets import PORT, datagram, send
+from tests.netns.policy_site import API, DB, NEIGHBOR, OTHER, WORLD, allowing, is_refused, plan_of
 from tests.netns.wire import encode_plan
-from tests.netns.world import PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, World, underlay
+from tests.netns.world import PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, underlay
 from tests.support.deadlines import PROMPT_S
 
-DB, API, OTHER = Replica("db", 1, 11), Replica("api", 2, 21), Replica("other", 2, 22)
-NEIGHBOR = Replica("neighbor", 1, 23)
-WORLD = World(2, (DB, API, OTHER, NEIGHBOR), (DB,))
 IPV6_FREEBIND = 78
 BROADCAST, LLDP = "ff:ff:ff:ff:ff:ff", "01:80:c2:00:00:0e"
-
-
-def allowing(*callers: Replica) -> Policy:
-    allowed = frozenset(it.address for it in (DB, *callers))
-    denied = frozenset(it.address for it in WORLD.replicas) - allowed
-    return Policy((Callers(allowed, denied),), frozenset({("tcp", TCP_PORT)}))
-
-
-def plan_of(
-    node: int,
-    policy: Policy | None,
-    other_check: SourceCheck = SourceCheck.REQUIRED,
-    world: World = WORLD,
-) -> NodePlan:
-    """Return a node's plan, with a policy for `DB` and a source check for `OTHER`."""
-    plan = world.plan(node)
-    sandboxes = {it.id: it for it in plan.sandboxes}
-    if node == DB.node:
-        sandboxes[DB.name] = replace(sandboxes[DB.name], policy=policy)
-    else:
-        interface = replace(sandboxes[OTHER.name].interfaces[0], source_check=other_check)
-        sandboxes[OTHER.name] = replace(sandboxes[OTHER.name], interfaces=(interface,))
-    return replace(plan, sandboxes=tuple(sandboxes.values()))
 
 
 async def apply(made: Lab, policy: Policy | None) -> None:
     for number, node in made.nodes.items():
         await node.apply(plan_of(number, policy))
-
-
-async def is_refused(place: Path, address: Address, port: int = TCP_PORT) -> bool:
-    try:
-        await (udp_request if port == UDP_PORT else tcp_request)(place, address, port)
-    except ConnectionRefusedError:
-        return True
-    return False
-
-
-def run_nft(place: Path, command: str) -> None:
-    netns.run_in_namespace(place, partial(subprocess.run, ["nft", command], check=True))
 
 
 async def test_policy_admits_only_callers_and_published_ports(tmp_path: Path) -> None:

@@ -18,9 +18,9 @@ from dataplane.kernel import netns
 from dataplane.kernel.counters import KernelMeter
 from dataplane.kernel.netlink.conntrack import SCANS_MAX
 from dataplane.plan import NodePlan, Protocol
+from tests.netns.dual_stack import start
 from tests.netns.lab import Lab, connection, tcp_request, udp_client, udp_exchange, udp_request
-from tests.netns.test_dual_stack import start
-from tests.netns.test_hostile import datagram, send
+from tests.netns.packets import datagram, send
 from tests.netns.wire import encode_plan
 from tests.netns.world import CLIENT, PUBLISHED, TCP_PORT, UDP_PORT, Replica, World, lan6, underlay
 

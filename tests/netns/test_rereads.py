@@ -25,8 +25,8 @@ from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, NETLINK_ROUTE
 from dataplane.kernel.netns import open_socket_in, run_in_namespace
 from dataplane.kernel.rules import ingress_rules, vip_rules
 from dataplane.plan import NodePlan
+from tests.netns.commands import shell
 from tests.netns.lab import lab
-from tests.netns.test_dual_stack import shell
 from tests.netns.world import Replica, World, with_service
 
 NAMES = ("a", "b", "c", "d")

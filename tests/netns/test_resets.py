@@ -15,7 +15,7 @@ from dataplane.kernel.netns import open_socket_in
 from dataplane.kernel.networks import drop_remotes
 from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from tests.netns.lab import Lab, connection, tcp_request, udp_client, udp_exchange
-from tests.netns.test_https_proxy import HTTPS, NODES, https_proxy
+from tests.netns.proxy_process import HTTPS, NODES, https_proxy
 from tests.netns.world import NETWORK, PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, World, underlay
 from tests.support.prerequisites import SOCKET_DESTROY, require
 

@@ -16,10 +16,10 @@ from dataplane.kernel.pmtu import measure_tunnels
 from dataplane.plan import NodePlan
 from dataplane.state import desired_state
 from tests.e2e.lab import wait_until
+from tests.netns.commands import firewall
 from tests.netns.conftest import NEEDS_TUNNELS
+from tests.netns.encrypted_overlay import WEB, enable_encryption
 from tests.netns.lab import Lab, connection, lab
-from tests.netns.test_encryption import WEB, enable_encryption
-from tests.netns.test_pmtu import firewall
 from tests.netns.world import PUBLISHED, SUBNET, SUBNET6, TCP_PORT, World, underlay
 from tests.support.deadlines import PROMPT_S
 

@@ -12,11 +12,20 @@ from pathlib import Path
 import pytest
 
 from dataplane.addressing import endpoint_mac
-from dataplane.affinity import Balancing, bucket_of, bucket_table
+from dataplane.affinity import bucket_of, bucket_table
 from dataplane.kernel import netns
 from dataplane.plan import Interface, Network, NodePlan, Protocol, VirtualService
 from tests.netns.lab import Lab, connection, count, lab, ping, tcp_request, udp_count
-from tests.netns.world import PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, World, underlay
+from tests.netns.world import (
+    PUBLISHED,
+    TCP_PORT,
+    UDP_PORT,
+    VIP,
+    Replica,
+    World,
+    sticky_plan,
+    underlay,
+)
 
 WEB = (Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13))
 OTHER = Replica("other", 1, 21)
@@ -330,14 +339,6 @@ async def test_ingress_works_on_minimal_kernel(tmp_path: Path) -> None:
         await made.apply(replace(WORLD, nodes=2, replicas=WEB[:2], backends=WEB[:2]))
         answers = await count(tcp_request, made.client, underlay(1), PUBLISHED, 30)
         assert answers == ({"a": 15, "b": 15}, {"198.18.0.100"})
-
-
-def sticky_plan(world: World, node: int) -> NodePlan:
-    plan = world.plan(node)
-    (network,) = plan.networks
-    services = tuple(replace(it, balancing=Balancing(is_sticky=True)) for it in network.services)
-    ports = tuple(replace(it, balancing=Balancing(is_sticky=True)) for it in plan.ports)
-    return replace(plan, networks=(replace(network, services=services),), ports=ports)
 
 
 async def test_client_keeps_its_replica_through_every_node(three: Lab) -> None:

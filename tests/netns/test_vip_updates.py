@@ -22,8 +22,8 @@ from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.rules import vip_messages, vip_rules
 from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import VirtualService
+from tests.netns.commands import shell
 from tests.netns.lab import lab, tcp_request
-from tests.netns.test_dual_stack import shell
 from tests.netns.world import TCP_PORT, VIP, Replica, World, with_service
 from tests.support.prerequisites import LIBNFTABLES, requires
 

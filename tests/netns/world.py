@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
 from dataplane.addressing import GATEWAY_POOL, endpoint_mac, gateway_subnet, wireguard_address
+from dataplane.affinity import Balancing
 from dataplane.plan import (
     OVERLAY_MTU,
     WIREGUARD_OVERHEAD_BYTES,
@@ -176,3 +177,11 @@ def with_service(plan: NodePlan, number: int, network: int = 0) -> NodePlan:
     port = PublishedPort(Protocol.TCP, 20_000 + number, (IngressBackend(node, gateway, TCP_PORT),))
     ports = (*plan.ports, port)
     return replace(plan, networks=tuple(networks.values()), sandboxes=sandboxes, ports=ports)
+
+
+def sticky_plan(world: World, node: int) -> NodePlan:
+    plan = world.plan(node)
+    (network,) = plan.networks
+    services = tuple(replace(it, balancing=Balancing(is_sticky=True)) for it in network.services)
+    ports = tuple(replace(it, balancing=Balancing(is_sticky=True)) for it in plan.ports)
+    return replace(plan, networks=(replace(network, services=services),), ports=ports)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+import psutil
+
 from tests.unit.steady_time import SteadyLoop
 
 
@@ -26,3 +28,10 @@ async def wait_until(condition: Callable[[], object], *, timeout_s: float | None
         while not condition():
             await asyncio.sleep(0.001 if loop.time() - begun < 0.1 else 0.01)
     return loop.time() - begun
+
+
+def has_exited(process: psutil.Process) -> bool:
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True

@@ -29,7 +29,7 @@ from cluster.swarm_import.bundle import ImportBundle, bundle_untrusted
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, auth, call_with, serving
 from tests.unit.api.round_trip import with_values
-from tests.unit.api.swarm.test_hostnames import secret
+from tests.unit.api.swarm.https_services import secret
 from tests.unit.cli.conftest import Shell
 from tests.unit.service_fields import (
     BASE,

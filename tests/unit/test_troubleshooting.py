@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.test_advice import source_strings
+from tests.unit.advice import source_strings
 
 GUIDE = Path(__file__).parents[2] / "docs/guides/troubleshooting.md"
 QUOTED = re.compile(r"^(?:###|\|) `([^`]+)`", re.MULTILINE)

@@ -10,7 +10,7 @@ import pytest
 from cluster.local.layout import Layout
 from deploy.demo.registry.images import base
 from deploy.demo.registry.packing import archive
-from tests.e2e.clients.test_docker_cli import Docker
+from tests.e2e.docker_cli import Docker
 from tests.e2e.lab import wait_until
 from tests.support.image_archives import docker_entries, text_layer
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires

@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from cluster.local.layout import Layout
-from tests.e2e.clients.test_docker_cli import Docker
+from tests.e2e.docker_cli import Docker
 from tests.e2e.lab import wait_until
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
-from tests.unit.swarm_import import test_command
+from tests.unit.swarm_import import import_command
 from tests.unit.swarm_import.recorded import docker_api, recorded
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow, pytest.mark.shared_cluster]
@@ -200,7 +200,7 @@ def test_imported_stack_serves_requests(docker: Docker, layout: Layout, tmp_path
         return ended.returncode, ended.stderr
 
     with docker_api(answers) as swarm:
-        test_command.run(swarm, moved, "--port-offset", "100")
+        import_command.run(swarm, moved, "--port-offset", "100")
         assert "requires a hivewire manager" in apply(swarm)[1]
     assert "secrets/st_se" in apply(docker.environment["DOCKER_HOST"])[1]
     (moved / "secrets/st_se").write_text("password")

@@ -18,6 +18,7 @@ from tests.e2e.lab import (
     api_of,
     create_web,
     daemon_of,
+    encrypted_ingress,
     local_cluster,
     managers,
     namespaces,
@@ -26,7 +27,6 @@ from tests.e2e.lab import (
     supervisor_of,
     wait_until,
 )
-from tests.e2e.networking.test_encryption import encrypted_ingress
 from tests.support.clusters.local import LocalCluster
 from tests.support.prerequisites import LOCAL_CLUSTER, TUN, requires
 from tests.support.recovery import assert_recovered

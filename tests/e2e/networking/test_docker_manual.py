@@ -19,7 +19,7 @@ import pytest
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from deploy.demo.traffic import fetch
-from tests.e2e.clients.test_docker_cli import Docker
+from tests.e2e.docker_cli import Docker
 from tests.e2e.lab import api_of, delayed_replacement, wait_until
 from tests.support.deadlines import PROMPT_S
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires

@@ -9,16 +9,10 @@ from cluster.local.layout import Layout
 from deploy.demo import probe
 from deploy.demo.api import Api
 from tests.e2e import lab
+from tests.e2e.lab import encrypted_ingress
 from tests.support.prerequisites import LOCAL_CLUSTER, TUN, requires
 
 pytestmark = requires(LOCAL_CLUSTER, TUN)
-
-
-def encrypted_ingress(api: Api) -> None:
-    """Replace the ingress network with an encrypted one."""
-    body = {"Name": "ingress", "Driver": "overlay", "Ingress": True, "Options": {"encrypted": ""}}
-    api.call("DELETE", "/networks/ingress")
-    api.call("POST", "/networks/create", body)
 
 
 def test_service_is_reachable_on_encrypted_network(layout: Layout) -> None:

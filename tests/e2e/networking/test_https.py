@@ -21,6 +21,7 @@ from dataplane.sidecar.privileges import TLS_PROXY
 from dataplane.sidecar.spawn import connect, kill
 from deploy.demo.api import Api
 from tests.e2e import lab
+from tests.e2e.networking.https_client import exchange
 from tests.support.prerequisites import HAPROXY, LOCAL_CLUSTER, requires
 from tests.unit.dataplane.proxy.authority import authority
 
@@ -62,23 +63,6 @@ for address in addresses:
         sock.sendall(f"GET / HTTP/1.1\r\nHost: {name}\r\n\r\n".encode())
         print(sock.recv(4096).split()[1].decode())
 """
-
-
-def exchange(
-    layout: Layout, node: LocalNode, context: ssl.SSLContext, name: str, fields: str = ""
-) -> bytes:
-    request = ControlRequest(
-        command="connect", node=node.name, port=443, source=UNDERLAY_CLIENTS[0]
-    )
-    _, connection = send_request_with_socket(layout.control_socket, request)
-    assert connection is not None
-    connection.settimeout(5)
-    with context.wrap_socket(connection, server_hostname=name) as secure:
-        secure.sendall(f"GET / HTTP/1.1\r\nHost: {name}\r\n{fields}\r\n".encode())
-        data = b""
-        while chunk := secure.recv(65536):
-            data += chunk
-    return data
 
 
 def get_whoami(layout: Layout, node: LocalNode, context: ssl.SSLContext) -> dict[str, str]:

@@ -7,40 +7,35 @@ addresses of each family. The tests share one cluster and depend on their order.
 from __future__ import annotations
 
 import base64
-import json
 import subprocess
 import sys
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Generator, Iterable
 from itertools import product
-from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
-from cluster.cli.main import main
 from cluster.local import whoami
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout
 from deploy.demo.api import Api
-from tests.e2e import lab, port_probe
-from tests.support.deadlines import PROMPT_S
+from tests.e2e import lab
+from tests.e2e.networking.port_clients import (
+    PROTOCOLS,
+    Request,
+    expect,
+    hivewire_at,
+    publish,
+    run_in,
+)
 from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 from tests.unit.dataplane.proxy.authority import authority
 
 pytestmark = requires(LOCAL_CLUSTER, program("ip"))
-Request = tuple[str, str, str, int]
-"""Protocol or HTTPS hostname, source, destination and port."""
 NAME = "app.example.com"
 FRIEND, STRANGER = UNDERLAY_CLIENTS[:2]
 FRIEND6, STRANGER6 = "2001:db8::a", "2001:db8::b"
 SECOND = ("198.51.100.1", "198.51.100.2")
 FIRST6, SECOND6 = ("2001:db8::1:1", "2001:db8::1:2"), ("2001:db8::2:1", "2001:db8::2:2")
-PROTOCOLS = ("tcp", "udp")
 WHOAMI = ("host", sys.executable, "-I", "-S", whoami.__file__, "80")
-
-
-def run_in(pid: int, *command: str) -> str:
-    enter = ["nsenter", f"--target={pid}", *lab.namespaces()]
-    return subprocess.run([*enter, *command], capture_output=True, text=True, check=True).stdout
 
 
 def add_addresses(pid: int, beside: str, addresses: Iterable[str]) -> None:
@@ -54,17 +49,6 @@ def add_addresses(pid: int, beside: str, addresses: Iterable[str]) -> None:
 
 def hivewire(layout: Layout, *arguments: str) -> str:
     return hivewire_at(layout.socket(layout.nodes[0]), *arguments)
-
-
-def hivewire_at(socket: Path, *arguments: str) -> str:
-    host = f"unix://{socket}"
-    result = CliRunner().invoke(main, ["--host", host, *arguments], catch_exceptions=False)
-    assert result.exit_code == 0, result.output
-    return result.output
-
-
-def publish(*ports: str) -> list[str]:
-    return [f"--publish={port}/{protocol}" for port in ports for protocol in PROTOCOLS]
 
 
 @pytest.fixture(scope="module")
@@ -100,24 +84,6 @@ def from_the_link(layout: Layout, protocols: Iterable[str], *ports: int) -> list
 
 def everyone(_source: str, _destination: str, _port: int) -> bool:
     return True
-
-
-def expect(pid: int, requests: list[Request], is_admitted: Callable[[str, str, int], bool]) -> None:
-    """Wait until exactly the admitted (source, destination, port) are answered in a namespace."""
-    wrong: list[Request] = []
-
-    def matches() -> bool:
-        seen = json.loads(
-            run_in(pid, sys.executable, "-I", "-S", port_probe.__file__, json.dumps(requests))
-        )
-        pairs = zip(requests, seen, strict=True)
-        wrong[:] = [it for it, client in pairs if bool(client) != is_admitted(*it[1:])]
-        return not wrong
-
-    try:
-        lab.wait_until("exactly the admitted clients are answered", matches, seconds=PROMPT_S)
-    finally:
-        assert not wrong
 
 
 def test_neighbor_reaches_only_the_ports_that_admit_it(layout: Layout) -> None:

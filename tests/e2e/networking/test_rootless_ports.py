@@ -16,12 +16,7 @@ from cluster.local import whoami
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from tests.e2e import lab
-from tests.e2e.networking.test_published_ports import (
-    PROTOCOLS,
-    expect,
-    hivewire_at,
-    publish,
-)
+from tests.e2e.networking.port_clients import PROTOCOLS, expect, hivewire_at, publish
 from tests.support.daemon_logs import kept_on_failure
 from tests.support.prerequisites import LOCAL_CLUSTER, TUN, USER_NAMESPACES, program, requires
 from tests.unit.dataplane.proxy.authority import authority

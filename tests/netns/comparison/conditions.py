@@ -14,8 +14,8 @@ from ipaddress import ip_network
 
 from dataplane.addressing import Prefix
 from dataplane.kernel import netns
+from tests.netns.commands import shell
 from tests.netns.lab import Lab, disable_offload
-from tests.netns.test_dual_stack import shell
 from tests.netns.world import CLIENT, SUBNET, SUBNET6
 
 LINKS = ("eth0", "eth1", "vpn")

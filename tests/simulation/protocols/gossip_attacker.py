@@ -5,7 +5,7 @@ It cannot encrypt as another node, so it sends harmful messages under its own id
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from dataclasses import replace
 from random import Random
 
@@ -19,6 +19,7 @@ from gossip.messages import (
     DigestEntry,
     DigestStage,
     Hello,
+    MemberState,
     Message,
     Nack,
     Note,
@@ -32,6 +33,7 @@ from gossip.messages import (
 )
 from gossip.packets import encode, pack
 from gossip.signatures import head_of
+from gossip.views import Event, MemberChanged
 from tests.simulation.protocols.gossip_network import Node, SimNetwork, decrypt_packet
 from tests.simulation.protocols.gossip_simulator.hosts import MemoryKeys
 from tests.simulation.protocols.gossip_simulator.network import UNIX_S
@@ -197,3 +199,53 @@ class Attacker:
             ],
         ]
         return rng.choice(lies)
+
+
+class World:
+    """Honest nodes and one attacker, with the state that must remain unchanged."""
+
+    def __init__(self, seed: int, *, size: int | None = None) -> None:
+        rng = Random(seed)
+        self.net = net = AttackerNetwork(size or rng.randint(3, 6), seed=seed)
+        net.add(NAME)
+        self.truth: dict[tuple[str, str], bytes] = {}
+        self.alarms: Counter[str] = Counter()
+        """Number of state changes that honest nodes observed for each other, by new state."""
+        for name in net.nodes:
+            net.attach(name, SCOPE)
+            net.publish(name, SCOPE, "key", name.encode())
+            if name != NAME:
+                self.truth[name, "key"] = name.encode()
+        net.attach("n1", "elsewhere")
+        assert net.run(10, lambda: net.all_alive() and self.agrees())
+        net.run(2)
+        self.homes = {n.name: (n.protocol.identity[1], *n.address) for n in self.honest}
+        self.attacker = Attacker(net, rng)
+        net.on_event = self._note
+
+    @property
+    def honest(self) -> list[Node]:
+        return [node for node in self.net.up if node.name != NAME]
+
+    def agrees(self) -> bool:
+        """Return whether all honest nodes see exactly the records that honest nodes published."""
+        return all(self._seen(node) == self.truth for node in self.honest)
+
+    def check(self) -> None:
+        """Check that the honest nodes' views of each other are unchanged."""
+        assert self.agrees()
+        for node in self.honest:
+            assert self.net.seen(node.name, "elsewhere") == {}
+            views = {view.node_id: view for view in node.protocol.members()}
+            for name, home in self.homes.items():
+                view = views[name]
+                assert view.state in {MemberState.ALIVE, MemberState.SUSPECT}
+                assert (view.incarnation, view.address, view.port) == home
+
+    def _seen(self, node: Node) -> dict[tuple[str, str], bytes]:
+        seen = self.net.seen(node.name, SCOPE)
+        return {place: value for place, value in seen.items() if place[0] != NAME}
+
+    def _note(self, node: Node, event: Event) -> None:
+        if isinstance(event, MemberChanged) and NAME not in {node.name, event.node_id}:
+            self.alarms[event.state.name] += 1

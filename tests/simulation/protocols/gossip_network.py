@@ -34,3 +34,7 @@ def decrypt_packet(net: SimNetwork, packet: bytes) -> tuple[str, str, list[Messa
     cipher = MemoryKeys(receiver).pair(MemoryKeys(sender).public)
     body = PacketCipher(receiver, "cluster", b"").decrypt_untrusted(packet, cipher)
     return sender, receiver, unpack_untrusted(body)
+
+
+def unresponsive(net: SimNetwork, observer: str) -> set[str]:
+    return {it.node_id for it in net.protocol(observer).members() if it.is_unresponsive}

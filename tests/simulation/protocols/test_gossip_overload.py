@@ -8,12 +8,10 @@ import pytest
 
 from gossip.core import GossipConfig
 from gossip.messages import MemberState, Ping, Suspect
-from tests.simulation.protocols.gossip_attacker import NAME
-from tests.simulation.protocols.gossip_network import Node, SimNetwork, decrypt_packet
+from tests.simulation.protocols.gossip_attacker import NAME, World
+from tests.simulation.protocols.gossip_network import Node, SimNetwork, decrypt_packet, unresponsive
 from tests.simulation.protocols.gossip_simulator.scenarios import cluster
 from tests.simulation.protocols.gossip_simulator.shared_cores import SharedCores
-from tests.simulation.protocols.test_gossip_malicious import World
-from tests.simulation.protocols.test_gossip_unresponsive import unresponsive
 
 _IDLE_PACKETS_PER_S = 3.0
 _NODES_PER_CORE = 25

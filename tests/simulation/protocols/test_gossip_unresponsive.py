@@ -8,14 +8,9 @@ import pytest
 
 from gossip.core import GossipConfig
 from gossip.messages import Suspect
-from tests.simulation.protocols.gossip_attacker import NAME
-from tests.simulation.protocols.gossip_simulator.network import SimNetwork
+from tests.simulation.protocols.gossip_attacker import NAME, World
+from tests.simulation.protocols.gossip_network import unresponsive
 from tests.simulation.protocols.gossip_simulator.scenarios import cluster
-from tests.simulation.protocols.test_gossip_malicious import World
-
-
-def unresponsive(net: SimNetwork, observer: str) -> set[str]:
-    return {it.node_id for it in net.protocol(observer).members() if it.is_unresponsive}
 
 
 @pytest.mark.parametrize("seed", range(30))

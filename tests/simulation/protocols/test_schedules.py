@@ -16,7 +16,7 @@ from cluster.control.incremental import IncrementalBatch
 from cluster.model.errors import ConflictError
 from cluster.model.task import TaskState, TaskStatus, is_ended
 from cluster.state.changes import Change, ReportStatus, SetJobRuns
-from tests.unit.control.test_jobs import HOUR, JOB, JobWorld
+from tests.unit.control.job_world import HOUR, JOB, JobWorld
 
 SEEDS = int(os.environ.get("HIVEWIRE_SEEDS") or "5")
 DUE_TIMES = 1000

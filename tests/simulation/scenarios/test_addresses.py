@@ -12,7 +12,7 @@ from ipaddress import IPv4Address
 import pytest
 
 from tests.e2e.lab import managers, wait_until
-from tests.simulation.scenarios.test_liveness import is_serving, promote_workers
+from tests.simulation.scenarios.node_steps import is_serving, promote_workers
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.world import World
 from tests.support.clusters.base import Host

@@ -2,35 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from functools import partial
 
 from tests.e2e.lab import managers, wait_until
-from tests.support.clusters.base import Host
+from tests.simulation.scenarios.autolock import KEY, STATE, has_encrypted_keys
+from tests.simulation.scenarios.node_steps import restart
 from tests.support.clusters.scenario import (
     AnyCluster,
-    AnyHost,
     cluster_scenario,
     wait_until_served,
 )
 from tests.support.recovery import assert_recovered
-
-KEY = re.compile(r"SWMKEY-1-[A-Za-z0-9+/]{43}")
-STATE = "info --format {{.Swarm.LocalNodeState}}"
-
-
-def restart(node: AnyHost) -> None:
-    node.kill_daemon()
-    node.start_daemon()
-    node.wait_for_api()
-
-
-def has_encrypted_keys(node: Host) -> bool:
-    return (
-        b"ENCRYPTED" in (node.data_root / "certificates/node.key").read_bytes()
-        and (node.data_root / "raft.key").read_bytes().startswith(b"HWSECRET")
-        and (node.data_root / "gossip.secret").read_bytes().startswith(b"HWSECRET")
-    )
 
 
 @cluster_scenario(managers=3, workers=0)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.e2e.lab import states, wait_until
-from tests.simulation.scenarios.test_lost_quorum import join_tokens, preserved_state
+from tests.simulation.scenarios.backups import back_up, join_tokens, preserved_state
 from tests.support.clusters.scenario import (
     AnyCluster,
     cluster_scenario,
@@ -11,13 +11,6 @@ from tests.support.clusters.scenario import (
 )
 from tests.support.deadlines import PROMPT_S
 from tests.support.recovery import assert_recovered
-
-
-def back_up(cluster: AnyCluster) -> str:
-    """Back up m1, and return the command that restores the backup."""
-    file, key = cluster.directory / "hive.backup", cluster.directory / "key"
-    key.write_text(cluster["m1"].hivewire(f"swarm backup {file}"))
-    return f"swarm restore {file} --key-file {key}"
 
 
 @cluster_scenario(managers=1, workers=2)

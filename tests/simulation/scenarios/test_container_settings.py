@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from tests.simulation.scenarios.test_member_restarts import CONTAINER
 from tests.simulation.simulator.launcher import simulated
-from tests.simulation.simulator.specs import service_spec
+from tests.simulation.simulator.specs import CONTAINER, service_spec
 from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster
 

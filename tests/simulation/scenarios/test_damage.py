@@ -2,32 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from contextlib import contextmanager
-from pathlib import Path
-
 import pytest
 
 from cluster.linux.file_tree import remove_tree
 from tests.e2e.lab import wait_until
-from tests.simulation.scenarios.test_backup import back_up
+from tests.simulation.scenarios.backups import back_up
+from tests.simulation.scenarios.node_steps import stopped
 from tests.support.clusters.base import Host
 from tests.support.clusters.scenario import (
     AnyCluster,
-    AnyHost,
     cluster_scenario,
 )
 from tests.support.recovery import assert_recovered
 from tests.support.remedies import wait_for_remedy
 from tests.support.state_files import DAMAGES
-
-
-@contextmanager
-def stopped(node: AnyHost) -> Generator[Path]:
-    node.kill_daemon()
-    yield node.data_root
-    node.start_daemon()
-    node.wait_for_api()
 
 
 def wait_for_report(node: Host, *words: str) -> None:

@@ -7,7 +7,7 @@ import time
 from cluster.linux.atomic_file import next_of
 from cluster.node.member.clones import ASK_INTERVAL_S
 from cluster.node.storage.keystore import GOSSIP_SECRET
-from tests.simulation.scenarios.test_autolock import KEY, STATE, has_encrypted_keys
+from tests.simulation.scenarios.autolock import KEY, STATE, has_encrypted_keys
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster

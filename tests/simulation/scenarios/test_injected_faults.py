@@ -10,8 +10,8 @@ from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster
 from tests.system.status import world as status
+from tests.system.status.fault_check import check_fault
 from tests.system.status.faults import SIMULATED_FAULTS
-from tests.system.status.test_table import check_fault
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ import signal
 import time
 
 from tests.e2e.lab import wait_until
+from tests.simulation.scenarios.node_steps import is_serving, promote_workers
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.specs import service_spec
 from tests.simulation.simulator.world import World
@@ -43,10 +44,6 @@ def deploy(lab: AnyLab) -> set[TaskRow]:
         m1.wait_running("shop_db", 1)
     wait_until("all replicas answer", lambda: all(is_serving(lab, it) for it in lab.nodes))
     return all_tasks(lab)
-
-
-def is_serving(lab: AnyLab, entry: Host) -> bool:
-    return len(set(lab.responses(entry.address, 8080, 6))) == 3
 
 
 def state(manager: Host, name: str) -> str:
@@ -209,14 +206,6 @@ def test_stack_is_removed_and_replica_replaced_while_a_node_is_down(lab: AnyLab)
     wait_until("the old replica stops", lambda: not w1.containers("web"))
     assert "Traceback" not in w1.read_log()
     assert_recovered(lab)
-
-
-def promote_workers(lab: AnyLab) -> None:
-    m1 = lab["m1"]
-    m1.docker("node promote w1 w2")
-    wait_until(
-        "all three managers are reachable", lambda: m1.docker("node ls").count("Reachable") == 2
-    )
 
 
 @lab_scenario(managers=1, workers=2)

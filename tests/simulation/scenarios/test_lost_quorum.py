@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import time
 
-from deploy.demo.api import Api
 from tests.e2e.lab import managers, wait_until
+from tests.simulation.scenarios.backups import join_tokens, preserved_state, running_tasks
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.world import World
 from tests.support.clusters.scenario import (
@@ -17,30 +16,6 @@ from tests.support.deadlines import PROMPT_S
 from tests.support.recovery import assert_recovered
 
 FORCE = "swarm init --force-new-cluster"
-
-
-def running_tasks(api: Api) -> set[str]:
-    """Return the running tasks, including those that are kept on a node that is down."""
-    tasks = json.loads(api.call("GET", "/tasks"))
-    return {it["ID"] for it in tasks if it["Status"]["State"] == it["DesiredState"] == "running"}
-
-
-def join_tokens(api: Api) -> set[str]:
-    return set(json.loads(api.call("GET", "/swarm"))["JoinTokens"].values())
-
-
-def preserved_state(api: Api) -> dict[str, object]:
-    """Return the cluster state that a recovery must preserve."""
-    swarm = json.loads(api.call("GET", "/swarm"))
-    services = json.loads(api.call("GET", "/services"))
-    networks = json.loads(api.call("GET", "/networks"))
-    return {
-        "swarm": (swarm["ID"], swarm["TLSInfo"]),
-        "services": [(s["ID"], s["Spec"], s["Endpoint"]) for s in services],
-        "networks": sorted((n["Id"], str(n["IPAM"])) for n in networks),
-        "secrets": [s["ID"] for s in json.loads(api.call("GET", "/secrets"))],
-        "tasks": running_tasks(api),
-    }
 
 
 @cluster_scenario(managers=3, workers=1)

@@ -13,10 +13,9 @@ from cluster.client.json_object import decode
 from tests.e2e.lab import managers
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.machine import Machine
+from tests.simulation.simulator.specs import CONTAINER
 from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster
-
-CONTAINER = {"Image": "host", "Cmd": ["sleep", "infinity"]}
 
 
 def connect(machine: Machine) -> aiohttp.ClientSession:

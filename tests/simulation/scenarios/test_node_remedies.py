@@ -10,8 +10,8 @@ import pytest
 from cluster.model.node import Feature
 from cluster.node.storage.config import BackupPlan
 from tests.e2e.lab import managers, wait_until
-from tests.simulation.scenarios.test_autolock import KEY, has_encrypted_keys, restart
-from tests.simulation.scenarios.test_damage import stopped
+from tests.simulation.scenarios.autolock import KEY, has_encrypted_keys
+from tests.simulation.scenarios.node_steps import restart, stopped
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.world import World
 from tests.support.clusters.base import Host

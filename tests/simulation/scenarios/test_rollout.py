@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from tests.e2e.lab import wait_until
+from tests.simulation.scenarios.rollouts import CREATE, UPDATE, wait_for_update
 from tests.support.clusters.base import Host
 from tests.support.clusters.scenario import (
     AnyLab,
@@ -12,17 +11,9 @@ from tests.support.clusters.scenario import (
 )
 from tests.support.deadlines import PROMPT_S
 
-CREATE = "service create --detach --no-resolve-image --update-monitor 1s --restart-delay 1s"
-UPDATE = "service update --detach --no-resolve-image"
-
 
 def running_on(manager: Host, service: str) -> list[str]:
     return sorted(it.node for it in manager.tasks(service) if it.state == "running")
-
-
-def wait_for_update(manager: Host, service: str, state: str) -> None:
-    read = partial(manager.get, f"/services/{service}")
-    wait_until(f"update is {state}", lambda: read().text("UpdateStatus.State") == state, seconds=90)
 
 
 @lab_scenario(managers=1, workers=2)

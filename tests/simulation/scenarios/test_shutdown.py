@@ -9,6 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.lab import leader, wait_until
+from tests.simulation.scenarios.shutdowns import POLICY, PORT, deploy, wait_until_back
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.world import World
 from tests.support.clusters.base import Host
@@ -19,26 +20,9 @@ from tests.support.clusters.scenario import (
 from tests.support.clusters.simulated import SimulatedCluster
 from tests.support.recovery import assert_recovered
 
-PORT = 8080
-POLICY = "--restart-condition on-failure --restart-max-attempts 1"
-
-
-def deploy(m1: Host) -> None:
-    m1.docker(f"service create -d --name web --replicas 3 -p {PORT}:80 {POLICY} nginx")
-    m1.wait_running("web", 3)
-
 
 def placement(manager: Host, service: str, count: int) -> list[str]:
     return sorted(task.node for task in manager.wait_running(service, count))
-
-
-def wait_until_back(lab: AnyLab, manager: Host, node: Host) -> None:
-    def is_back() -> bool:
-        found = manager.get(f"/nodes/{node.name}")
-        return (found.text("Status.State"), found.text("Status.Message")) == ("ready", "")
-
-    wait_until(f"{node.name} is back", is_back)
-    wait_until(f"{node.name} forwards", lambda: lab.answers(node, PORT))
 
 
 @pytest.mark.slow

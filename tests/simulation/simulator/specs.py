@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+CONTAINER = {"Image": "host", "Cmd": ["sleep", "infinity"]}
+
 
 def service_spec(
     name: str, replicas: int = 1, *, port: int = 0, network: str = "", **container: object

@@ -10,14 +10,13 @@ from pathlib import Path
 import pytest
 
 from deploy.demo.api import Api
-from tests.e2e.lab import local_cluster, short_directory, wait_until
-from tests.e2e.networking.test_acme import LABELS, SERVICE, configure_acme, get
+from tests.e2e.lab import doctor, local_cluster, short_directory, wait_until
+from tests.e2e.networking.acme_service import LABELS, SERVICE, configure_acme, get
 from tests.e2e.pebble import running_pebble_without_records
 from tests.support.clusters.local import LocalCluster
 from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 from tests.support.recovery import assert_recovered
 from tests.support.remedies import wait_for_remedy
-from tests.system.applications.test_server_errors import doctor
 
 pytestmark = requires(LOCAL_CLUSTER, *map(program, ("pebble", "pebble-challtestsrv", "openssl")))
 GOOD, LATE, MOVED, OLD = "good.test", "late.test", "moved.test", "old.test"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tests.e2e.lab import wait_until
-from tests.simulation.scenarios.test_clones import errors, sessions_started, wait_until_refused
+from tests.simulation.scenarios.clones import errors, sessions_started, wait_until_refused
 from tests.support.prerequisites import program, requires
 from tests.support.recovery import assert_recovered
 from tests.system.applications.database import SERVICE, running_database

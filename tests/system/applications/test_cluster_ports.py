@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.e2e.lab import wait_until
 from tests.system.applications.lab import running_lab
-from tests.system.applications.test_ipv6_hosts import PYTHON
+from tests.system.applications.task_commands import PYTHON
 
 OPTIONS = ("--api-listen=0.0.0.0:2376", "--metrics-listen=0.0.0.0:9323", "--gossip-port=17946")
 FILES = ("ca.pem", "cert.pem", "key.pem")

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.e2e.lab import wait_until
-from tests.simulation.scenarios.test_problems import conditions
+from tests.simulation.scenarios.problem_reports import conditions
 from tests.support.deadlines import PROMPT_S
 from tests.support.remedies import remedied, wait_for_remedy
 from tests.system.applications.images import REDIS

@@ -15,7 +15,7 @@ from tests.e2e.lab import (
     short_directory,
     wait_until,
 )
-from tests.e2e.test_damage import hivewire, stopped
+from tests.e2e.node_control import hivewire, stopped
 from tests.support.recovery import assert_recovered
 from tests.support.remedies import remedied
 from tests.support.state_files import NOT_DIRECTORIES

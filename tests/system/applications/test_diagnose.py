@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Generator, Iterator
-from contextlib import contextmanager
-from pathlib import Path
+from collections.abc import Iterator
 
 import pytest
 
-from dataplane.kernel.names import NETNS_DIRECTORY, sandbox_path
 from tests.e2e.lab import wait_until
 from tests.system.applications.images import NGINX
-from tests.system.applications.lab import GATEWAY, Lab, Node, running_lab
+from tests.system.applications.lab import GATEWAY, Lab, running_lab
+from tests.system.applications.packet_drops import ON_M1, ON_W1, dropping
 
 pytestmark = pytest.mark.smoke
-ON_M1, ON_W1 = "--constraint node.hostname==m1", "--constraint node.hostname==w1"
-NAMESPACES = Path("/run/hivewire") / NETNS_DIRECTORY
 IDLE = "--stop-signal KILL nginx sleep infinity"
 LOOPBACK_ONLY = "server { listen 127.0.0.1:80; return 200; }"
 IPV6_ONLY = "server { listen [::]:80; return 200; }"
@@ -80,21 +76,6 @@ def wait_reachable(lab: Lab, *questions: str) -> None:
         return {step["Result"] for step in steps} == {"ok"}
 
     wait_until(f"{questions} succeed", lambda: all(map(is_reachable, questions)))
-
-
-@contextmanager
-def dropping(node: Node, match: str, *, slot: str = "") -> Generator[None]:
-    """Drop the matching packets that arrive at a host, or at one of its tasks."""
-    enter = ""
-    if slot:
-        name = node.docker(f"ps --format {{{{.Names}}}} --filter name={slot}.")
-        enter = f"nsenter --net={sandbox_path(NAMESPACES, name.rpartition('.')[2])}"
-    chain = f"chain input {{ type filter hook prerouting priority -450; {match} drop; }}"
-    node.run(f"{enter} nft 'table ip fault {{ {chain}; }}'")
-    try:
-        yield
-    finally:
-        node.run(f"{enter} nft delete table ip fault")
 
 
 def test_working_path_passes_every_step(lab: Lab) -> None:

@@ -14,7 +14,7 @@ from tests.e2e.lab import wait_until
 from tests.support.clusters.base import run
 from tests.support.remedies import Remedy
 from tests.system.applications.lab import GATEWAY, Lab, running_lab
-from tests.system.applications.test_diagnose import ON_M1, ON_W1, dropping
+from tests.system.applications.packet_drops import ON_M1, ON_W1, dropping
 
 CREATE = "service create -d --stop-grace-period 0s --update-monitor 0s --name"
 

@@ -14,7 +14,7 @@ import pytest
 from tests.e2e.lab import wait_until
 from tests.support.clusters.base import run
 from tests.system.applications.lab import IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
-from tests.system.applications.test_ipv6_hosts import PYTHON, in_task
+from tests.system.applications.task_commands import PYTHON, in_task
 
 pytestmark = pytest.mark.smoke
 SERVER = """

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.support.prerequisites import HAPROXY, program, requires
 from tests.unit.dataplane.haproxy.node import running_node
-from tests.unit.dataplane.haproxy.test_controller import reconfigure_under_load
+from tests.unit.dataplane.haproxy.reload_load import reconfigure_under_load
 
 
 @requires(HAPROXY, program("curl"))

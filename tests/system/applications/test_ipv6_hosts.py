@@ -26,13 +26,12 @@ from tests.e2e.lab import wait_until, wait_until_writable
 from tests.support.clusters.base import HIVEWIRE, run
 from tests.support.recovery import assert_recovered
 from tests.system.applications.lab import IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
+from tests.system.applications.task_commands import PYTHON, in_task
 from tests.unit.dataplane.proxy.authority import authority
 
 pytestmark = pytest.mark.smoke
 
 PORT = 8080
-PYTHON = str(Path(sys.executable).resolve())
-"""The interpreter itself, outside the virtual environment, which tasks do not see."""
 WHOAMI = shlex.join(["host", PYTHON, "-ISc", Path(whoami.__file__).read_text(), "80"])
 FETCH = """
 import json, sys, urllib.request
@@ -58,11 +57,6 @@ def lab() -> Generator[Lab]:
         made["m1"].docker(f"service create -d {service} {WHOAMI}")
         made["m1"].wait_running("web", 3)
         yield made
-
-
-def in_task(node: Node, *command: str, service: str = "web") -> str:
-    task = node.docker(f"ps -q -f name={service}.")
-    return node.docker(shlex.join(["exec", task, *command]))
 
 
 def wait_for_replicas(node: Node, count: int, url: str = "http://web") -> None:

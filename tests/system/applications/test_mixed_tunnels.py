@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from tests.chaos.traffic_faults import broken_tunnel
-from tests.e2e.lab import wait_until
-from tests.e2e.networking.test_encryption import encrypted_ingress
+from tests.e2e.lab import encrypted_ingress, wait_until
 from tests.support.deadlines import PROMPT_S
 from tests.support.prerequisites import TUN, requires
 from tests.support.recovery import assert_recovered

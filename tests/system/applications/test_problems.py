@@ -10,7 +10,12 @@ import psutil
 import pytest
 
 from tests.e2e.lab import wait_until
-from tests.simulation.scenarios.test_problems import assert_named, assert_no_problem, deploy, kinds
+from tests.simulation.scenarios.problem_reports import (
+    assert_named,
+    assert_no_problem,
+    deploy,
+    kinds,
+)
 from tests.support.deadlines import PROMPT_S
 from tests.support.recovery import assert_recovered
 from tests.system.applications.lab import Lab, Node, running_lab

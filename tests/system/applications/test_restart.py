@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.scenarios.test_restart import PORTS, crash, deploy, wait_for_traffic
+from tests.simulation.scenarios.crashing_services import PORTS, crash, deploy, wait_for_traffic
 from tests.system.applications.lab import Lab, running_lab
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.e2e.lab import wait_until
-from tests.simulation.scenarios.test_rollout import CREATE, UPDATE, wait_for_update
+from tests.simulation.scenarios.rollouts import CREATE, UPDATE, wait_for_update
 from tests.support.deadlines import PROMPT_S
 from tests.system.applications.lab import Lab, running_lab
 from tests.system.applications.load import get, http_load

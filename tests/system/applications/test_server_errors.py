@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import base64
-import json
 import ssl
 import sys
 from contextlib import suppress
 
-from cluster.local.layout import Layout
 from deploy.demo.api import Api
-from tests.e2e.lab import local_cluster, short_directory, wait_until
-from tests.e2e.networking.test_https import exchange
+from tests.e2e.lab import doctor, local_cluster, short_directory, wait_until
+from tests.e2e.networking.https_client import exchange
 from tests.support.prerequisites import HAPROXY, LOCAL_CLUSTER, requires
 from tests.support.recovery import assert_recovered
 from tests.unit.dataplane.proxy.authority import authority
@@ -34,12 +32,6 @@ SERVICES: dict[str, tuple[int, dict[str, str]]] = {
     "opaque": (500, {"hivewire.https.backend-protocol": "bytes"}),
 }
 """The status that clients get from each service, and its labels."""
-
-
-def doctor(layout: Layout, word: str) -> list[str]:
-    """Return the findings of the first node's `doctor` that contain `word`."""
-    found = json.loads(Api(layout.socket(layout.nodes[0])).call("GET", "/hivewire/doctor"))
-    return [it["Text"] for it in found if word in it["Text"]]
 
 
 def create(api: Api, name: str, status: int, more: dict[str, str]) -> None:

@@ -10,7 +10,14 @@ import pytest
 
 from deploy.demo.api import Api
 from tests.e2e.lab import local_cluster, short_directory, wait_until
-from tests.e2e.networking.test_acme import LABELS, NAMES, SERVICE, configure_acme, get, public_key
+from tests.e2e.networking.acme_service import (
+    LABELS,
+    NAMES,
+    SERVICE,
+    configure_acme,
+    get,
+    public_key,
+)
 from tests.e2e.pebble import running_pebble
 from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 

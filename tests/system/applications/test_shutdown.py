@@ -7,7 +7,7 @@ from collections.abc import Generator
 
 import pytest
 
-from tests.simulation.scenarios.test_shutdown import PORT, deploy, wait_until_back
+from tests.simulation.scenarios.shutdowns import PORT, deploy, wait_until_back
 from tests.support.recovery import assert_recovered
 from tests.system.applications.images import NGINX
 from tests.system.applications.lab import Lab, running_lab

@@ -8,11 +8,8 @@ from functools import partial
 import pytest
 
 from tests.e2e.lab import wait_until
-from tests.simulation.scenarios.test_interrupted_moves import (
-    Database,
-    move_with_fault,
-    wait_for_nodes,
-)
+from tests.simulation.scenarios.interrupted_moves import Database, move_with_fault
+from tests.simulation.scenarios.node_steps import wait_for_nodes
 from tests.system.applications.lab import Lab, Node, running_lab
 
 

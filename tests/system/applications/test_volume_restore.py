@@ -12,9 +12,9 @@ import pytest
 from cluster.local.layout import Layout
 from cluster.volumes.catalog import data_directory
 from tests.e2e.lab import local_cluster, short_directory, wait_until
-from tests.e2e.test_damage import hivewire, stopped
+from tests.e2e.node_control import hivewire, stopped
 from tests.support.deadlines import PROMPT_S
-from tests.unit.volumes.test_tar_format import archive_of, member
+from tests.unit.volumes.exports import archive_of, member
 
 ROWS = b"rows" * 2**22
 ARCHIVE = archive_of(member("data/rows", content=ROWS))

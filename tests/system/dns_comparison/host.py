@@ -27,7 +27,7 @@ from dataplane.kernel.names import RESOLVER_LISTENER
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.plan import NodePlan
 from dataplane.sidecar.spawn import start_sidecar
-from tests.netns.test_egress_policy import TASK, Site, plan
+from tests.netns.egress_site import TASK, Site, plan
 from tests.system.dns_comparison import client
 from tests.system.dns_comparison.cases import DEAD, Case
 from tests.system.dns_comparison.resolver import running

@@ -20,7 +20,7 @@ from dataplane.dns import codec
 from dataplane.dns.codec import AnswerRecords, Rcode
 from dataplane.kernel.netlink.rtnetlink import family_of
 from dataplane.kernel.netns import open_socket_in
-from tests.netns.test_egress_policy import PUBLIC
+from tests.netns.egress_site import PUBLIC
 
 DOMAIN = "example.com"
 

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from tests.netns.test_egress_policy import site
+from tests.netns.egress_site import site
 from tests.support.prerequisites import KERNEL_NETWORKING, requires
 from tests.system.dns_comparison.cases import DEAD, SLOW, generate
 from tests.system.dns_comparison.host import Host, host

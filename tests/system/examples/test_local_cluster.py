@@ -9,8 +9,8 @@ import pytest
 from cluster.images.skopeo import REGISTRIES_CONF
 from deploy.demo.registry.server import running_registry, write_registries_conf
 from tests.e2e.lab import local_cluster, short_directory, wait_until
+from tests.e2e.manual_pages import follow_readme
 from tests.e2e.pebble import DIRECTORY, running_pebble
-from tests.e2e.test_manual import follow_readme
 from tests.support.clusters.base import HIVEWIRE, run
 from tests.support.prerequisites import program, requires
 from tests.support.walkthrough import walkthrough

@@ -266,3 +266,10 @@ def _process(*command: str) -> Generator[int]:
 
 def _output(*command: str | Path) -> str:
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
+
+
+def nodes(manager: Host) -> dict[str, str]:
+    """Return each node's status by hostname, such as `Ready Active Leader`."""
+    style = "{{.Hostname}} {{.Status}} {{.Availability}} {{.ManagerStatus}}"
+    lines = manager.run(f"hivewire node ls --format '{style}'").splitlines()
+    return {name: " ".join(rest) for name, *rest in map(str.split, lines)}

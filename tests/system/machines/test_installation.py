@@ -18,7 +18,7 @@ import pytest
 from cluster.model.version import VERSION
 from tests.e2e.lab import wait_until
 from tests.support import previous_release
-from tests.system.machines.hosts import CHECKOUT, DEPLOY, PACKAGES, Host, Site
+from tests.system.machines.hosts import CHECKOUT, DEPLOY, PACKAGES, Host, Site, nodes
 from tests.unit.dataplane.proxy.authority import authority
 
 PASSWORD = "it's a $ecret"  # noqa: S105
@@ -52,13 +52,6 @@ def play(at: Host, managers: list[Host], workers: list[Host], options: str = "")
     output = at.run(f"ansible-playbook -v -i /root/hosts.json {options} {DEPLOY}/ansible/site.yml")
     assert "SWMTKN" not in output
     return output
-
-
-def nodes(manager: Host) -> dict[str, str]:
-    """Return each node's status by hostname, such as `Ready Active Leader`."""
-    style = "{{.Hostname}} {{.Status}} {{.Availability}} {{.ManagerStatus}}"
-    lines = manager.run(f"hivewire node ls --format '{style}'").splitlines()
-    return {name: " ".join(rest) for name, *rest in map(str.split, lines)}
 
 
 def serve_packages(host: Host) -> str:

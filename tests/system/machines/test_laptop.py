@@ -12,8 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.lab import wait_until
-from tests.system.machines.hosts import PACKAGES, Host, Site
-from tests.system.machines.test_installation import nodes
+from tests.system.machines.hosts import PACKAGES, Host, Site, nodes
 
 pytestmark = [pytest.mark.timeout(1200), pytest.mark.thorough]
 SHARING = "ControlMaster auto\nControlPath ~/.ssh/control-%C\nControlPersist 10m\n"

@@ -23,8 +23,9 @@ from tests.e2e.lab import wait_until
 from tests.e2e.pebble import Pebble, running_pebble_at
 from tests.support.prerequisites import CONTAINERS, IMAGES, program, requires
 from tests.support.walkthrough import Walkthrough, walkthrough
-from tests.system.applications.images import POSTGRES, Image
+from tests.system.applications.images import POSTGRES
 from tests.system.machines.hosts import CHECKOUT, GATEWAY, Host, Site
+from tests.system.machines.images import DEBIAN
 
 pytestmark = [
     pytest.mark.thorough,
@@ -32,16 +33,6 @@ pytestmark = [
     requires(CONTAINERS, IMAGES, *map(program, ("buildah", "mmdebstrap", "pebble"))),
 ]
 DOMAIN = "notes.example.com"
-DEBIAN = Image(
-    "debian",
-    (
-        *("apt", "gunicorn", "python3-django", "python3-psycopg2"),
-        *("openssh-client", "postgresql-client-15", "restic"),
-    ),
-    {"Env": ["PATH=/usr/local/bin:/usr/lib/postgresql/15/bin:/usr/sbin:/usr/bin"]},
-    ": >/etc/apt/sources.list",
-)
-"""Already has the packages that the Dockerfiles install, because the site has no uplink."""
 _ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin", "HOME": "/root", "BUILDAH_ISOLATION": "chroot"}
 _FORM = (
     '--x\r\nContent-Disposition: form-data; name="title"\r\n\r\n{0}\r\n'

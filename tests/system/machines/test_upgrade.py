@@ -39,7 +39,7 @@ from cluster.model.version import VERSION
 from deploy.demo.api import Api
 from deploy.demo.traffic import HTTPS_HOSTNAME, PORT
 from tests.e2e import lab
-from tests.e2e.networking.test_encryption import encrypted_ingress
+from tests.e2e.lab import encrypted_ingress
 from tests.support import next_release, previous_release
 from tests.support.prerequisites import LOCAL_CLUSTER, TUN, program, requires
 from tests.system.machines.upgrade_load import (

@@ -7,7 +7,7 @@ import pkgutil
 
 import pytest
 
-from tests.e2e.test_scenarios import IN_CI
+from tests.e2e.ci_scenarios import IN_CI
 from tests.simulation import scenarios
 from tests.support.clusters.scenario import REAL_VARIANTS, Scenario
 

@@ -11,11 +11,11 @@ import time
 import pytest
 
 from tests.system.vm.cluster import wait_until
+from tests.system.vm.echo_service import PORT, has_answer
 from tests.system.vm.machine import Machine
 
 logger = logging.getLogger(__name__)
 pytestmark = pytest.mark.timeout(1800)
-PORT = 8080
 INSTALL = "DEBIAN_FRONTEND=noninteractive apt-get install -qq --reinstall /hivewire.deb"
 SERVICE = (
     f"hivewire service create --name echo -p {PORT}:8000"
@@ -74,12 +74,6 @@ def test_purge_restores_host_state(debian: Machine) -> None:
     debian.run("apt-get purge -qq hivewire")
     debian.run(f"({TRACES}) >/after 2>&1; diff /before /after")
     assert debian.run("find /etc /run /usr /var/lib -xdev -name '*hivewire*'") == ""
-
-
-def has_answer(machine: Machine) -> bool:
-    """Return whether the echo service responds."""
-    request = f"echo hello | busybox nc -w 5 {machine.address} {PORT}"
-    return "hello" in machine.try_run(request)[1]
 
 
 def pids(machine: Machine) -> tuple[str, str]:

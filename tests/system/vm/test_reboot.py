@@ -19,8 +19,8 @@ import pytest
 
 from tests.system.vm import kernels
 from tests.system.vm.cluster import SOCKET, wait_until
+from tests.system.vm.echo_service import PORT, has_answer
 from tests.system.vm.machine import Machine
-from tests.system.vm.test_package import PORT, has_answer
 
 logger = logging.getLogger(__name__)
 pytestmark = pytest.mark.timeout(3600)

@@ -10,14 +10,16 @@ from pathlib import Path
 from cluster.agent.plan.https_routes import HttpsRoutes
 from cluster.agent.task_manager import TaskManager
 from cluster.agent.tasks.files import Contents
+from cluster.allocation.records import Phase, decode_untrusted
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.task import RESTARTING, Task, TaskState, TaskStatus, is_ended, is_standalone
+from dataplane.addressing import Address
 from dataplane.driver import ApplyResult, Driver, DriverError
 from dataplane.plan import NodePlan
 from tests.fakes.dataplane import MemoryDriver
 from tests.fakes.runtime import MemoryRuntime
 from tests.unit.agent.ether import Ether, EtherPeer
-from tests.unit.agent.objects import A
+from tests.unit.agent.objects import NET, ONE, A
 
 
 class FlakyDriver(MemoryDriver):
@@ -119,3 +121,13 @@ class Bench:
             running = group.create_task(task_manager.run())
             yield task_manager
             running.cancel()
+
+
+def phase_of(bench: Bench, scope: str = NET) -> Phase | None:
+    value = bench.ether.said_by(A, scope).get(ONE.id)
+    return None if value is None else decode_untrusted(value).phase
+
+
+def backends(bench: Bench) -> list[Address]:
+    networks = bench.driver.plan.networks
+    return [b for network in networks for service in network.services for b in service.backends]

@@ -45,6 +45,7 @@ CLUSTER = ClusterId("cluster")
 KEY = new_key(bytes(range(32)))
 SIGNER = Signer(CLUSTER, KEY)
 VERIFIER = Verifier(CLUSTER, (KEY.public,))
+ONE_ADDRESS = IPv4Address("10.0.1.11")
 
 
 def info(*nodes: NodeId) -> ClusterInfo:
@@ -210,3 +211,10 @@ def ingress_record(node: NodeId, number: int, phase: Phase = Phase.SERVING) -> E
 
 def endpoint(owner: NodeId, number: int, phase: Phase = Phase.SERVING) -> Endpoint:
     return Endpoint(owner, record(number, phase))
+
+
+def replicas(count: int) -> Assignment:
+    return assignment(*map(task, range(1, count + 1)))
+
+
+ONE, TWO = task(1), task(2)

@@ -36,7 +36,7 @@ from tests.unit.agent.objects import (
     service,
     task,
 )
-from tests.unit.agent.test_nodes import benches, on, told
+from tests.unit.agent.several_nodes import benches, on, told
 from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 

@@ -18,12 +18,11 @@ from cluster.model.assignment import Assignment, HttpsInfo
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState
 from cluster.model.service import EndpointMode
-from cluster.model.task import Task, TaskState, is_ended
+from cluster.model.task import TaskState, is_ended
 from dataplane.plan import Protocol
 from dataplane.proxy.routes import ProtocolMode
 from gossip.messages import MemberState
 from tests.unit.agent.bench import Bench
-from tests.unit.agent.ether import Ether
 from tests.unit.agent.objects import (
     A,
     B,
@@ -35,28 +34,12 @@ from tests.unit.agent.objects import (
     service,
     task,
 )
+from tests.unit.agent.several_nodes import backends, benches, on, told
 from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
 S = TaskState
 PUBLISHED = service(EndpointMode.VIP, published())
-
-
-def on(node: NodeId, number: int) -> Task:
-    return replace(task(number), node=node)
-
-
-def benches(directory: Path, *nodes: NodeId) -> dict[NodeId, Bench]:
-    ether = Ether(*nodes)
-    made = {node: Bench(directory / node, node=node) for node in nodes}
-    for bench in made.values():
-        bench.ether = ether
-    return made
-
-
-def backends(bench: Bench) -> set[str]:
-    networks = bench.driver.plan.networks
-    return {str(b) for n in networks for s in n.services for b in s.backends}
 
 
 def sees(bench: Bench, addresses: set[str]) -> bool:
@@ -69,12 +52,6 @@ def reaches(bench: Bench, remotes: int) -> bool:
 
 def answers_from(bench: Bench, tasks: int) -> bool:
     return len({bench.driver.connect_port(Protocol.TCP, 8080) for _ in range(tasks)}) == tasks
-
-
-def told(task_manager: TaskManager, assigned: Assignment) -> TaskManager:
-    task_manager.set_cluster_info(info())
-    task_manager.set_assignment(assigned)
-    return task_manager
 
 
 @virtual

@@ -24,7 +24,16 @@ from cluster.model.task import NODE_SHUT_DOWN, TaskState, TaskStatus
 from cluster.runtime.base import Exit
 from tests.support.operations import count_calls
 from tests.unit.agent.bench import Bench
-from tests.unit.agent.objects import NET, B, assignment, desire, info, record, signed, task
+from tests.unit.agent.objects import (
+    NET,
+    B,
+    desire,
+    info,
+    record,
+    replicas,
+    signed,
+    task,
+)
 from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
@@ -57,10 +66,6 @@ class Work:
 
     def _end_turn(self, turn: int) -> None:
         self._turn = max(self._turn, turn + 1)
-
-
-def replicas(count: int) -> Assignment:
-    return assignment(*map(task, range(1, count + 1)))
 
 
 async def reach(bench: Bench, told: Assignment, state: TaskState) -> None:

@@ -17,7 +17,7 @@ from cluster.agent.endpoints.gossip_watcher import JOIN_S, JOIN_S_MAX
 from cluster.agent.plan.port_conflicts import FREE_AFTER_S, POLL_INTERVAL_S
 from cluster.agent.state_file import AgentState, StateFile
 from cluster.agent.tasks.runner import AWAITS_FILES
-from cluster.allocation.records import INGRESS_SCOPE, Phase, decode_untrusted
+from cluster.allocation.records import INGRESS_SCOPE, Phase
 from cluster.linux.atomic_file import next_of
 from cluster.model.assignment import Assignment, FileContent
 from cluster.model.container import ContainerOptions, FileReference, HealthCheck, NodeNetwork
@@ -29,13 +29,15 @@ from cluster.model.labels import (
 from cluster.model.service import EndpointMode, PublishMode
 from cluster.model.task import Reason, TaskState, TaskStatus
 from cluster.runtime.base import RunSpec, ignore
-from dataplane.addressing import Address
 from dataplane.plan import NodePlan, Protocol
 from gossip.messages import MemberState
 from tests.fakes.runtime import MemoryRuntime
-from tests.unit.agent.bench import Bench
+from tests.unit.agent.bench import Bench, backends, phase_of
 from tests.unit.agent.objects import (
     NET,
+    ONE,
+    ONE_ADDRESS,
+    TWO,
     VIP,
     A,
     B,
@@ -53,20 +55,8 @@ from tests.unit.agent.objects import (
 from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
-ONE, TWO = task(1), task(2)
-ONE_ADDRESS = IPv4Address("10.0.1.11")
 S = TaskState
 LIFE = [S.ACCEPTED, S.PREPARING, S.READY, S.STARTING, S.RUNNING]
-
-
-def phase_of(bench: Bench, scope: str = NET) -> Phase | None:
-    value = bench.ether.said_by(A, scope).get(ONE.id)
-    return None if value is None else decode_untrusted(value).phase
-
-
-def backends(bench: Bench) -> list[Address]:
-    networks = bench.driver.plan.networks
-    return [b for network in networks for service in network.services for b in service.backends]
 
 
 @virtual

@@ -20,8 +20,7 @@ from cluster.node.manager.leader import Leader
 from cluster.state.changes import PutCluster, PutNode, PutService, PutTask
 from tests.fakes.backend import START, MemoryBackend, make_node
 from tests.unit.api.caller import container, serving
-from tests.unit.dispatch.control_plane import Manager, World, running
-from tests.unit.dispatch.test_plane import session_of
+from tests.unit.dispatch.control_plane import Manager, World, running, session_of
 from tests.unit.polling import wait_until
 
 BAD, GOOD = ServiceId("b" * 25), ServiceId("g" * 25)

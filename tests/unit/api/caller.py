@@ -111,3 +111,8 @@ async def call_with(
     """Send a request with custom headers, and return its status and decoded JSON body."""
     async with api.client.request(method, path, headers=headers, json=body) as response:
         return response.status, await response.json()
+
+
+async def update(api: Caller, spec: object, **query: str) -> Any:  # noqa: ANN401
+    version = str((await api.get("/services/web"))["Version"]["Index"])
+    return await api.post("/services/web/update", spec, 200, version=version, **query)

@@ -14,14 +14,11 @@ from cluster.ca.certificates import BACKDATE_S, PeerIdentity, issue, new_request
 from cluster.ca.files import CertificateDirectory, Credentials
 from cluster.ca.renewal import RETRY_S_MAX, keep_renewed, renew_after_s, retry_after_s
 from cluster.model.errors import UnavailableError
-from cluster.model.ids import ClusterId, NodeId
+from cluster.model.ids import NodeId
 from cluster.model.node import Role
+from tests.unit.ca.identities import CLUSTER, LIFETIME_S, NODE, NOW
 from tests.unit.virtual_time import virtual
 
-NOW = 1_800_000_000.0
-LIFETIME_S = 90 * 24 * 3600.0
-NODE = NodeId("n" * 25)
-CLUSTER = ClusterId("c" * 25)
 FRESH = PeerIdentity(NODE, Role.WORKER, CLUSTER, NOW - BACKDATE_S, NOW + LIFETIME_S)
 
 

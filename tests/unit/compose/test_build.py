@@ -11,22 +11,8 @@ from cluster.cli.stack.build import choose_platform
 from cluster.cli.stack.builders import Builder, find_builder
 from cluster.client.errors import CliError
 from cluster.compose.build import Build
-from cluster.compose.project import load
-from cluster.compose.stack import Stack, translate
 from cluster.compose.tree import ComposeError
-
-VARIABLES = {"HOME": "/home/ann", "SET": "1", "TOKEN": "hunter2"}
-
-
-def stack_of(*texts: str) -> Stack:
-    files = {f"/s/{n}.yaml": text for n, text in enumerate(texts)}
-
-    def read(path: str) -> bytes:
-        if path not in files:
-            raise FileNotFoundError(path)
-        return files[path].encode()
-
-    return translate(load(list(files), VARIABLES, read), "Shop", read)
+from tests.unit.compose.projects import VARIABLES, stack_of
 
 
 def build_of(section: str, rest: str = "") -> Build:

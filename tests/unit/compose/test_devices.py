@@ -13,7 +13,7 @@ from cluster.compose.tree import ComposeError
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import ServiceSpec
 from cluster.model.syntax.devices import DEVICES_MAX, Device, parse_devices
-from tests.unit.compose.test_support_matrix import deploy
+from tests.unit.compose.stored_objects import deploy
 
 BY_PATH = "/dev/serial/by-path/pci-0000:00:14.0-usb-0:2:1.0"
 LABEL = {"hivewire.devices": "/dev/b"}

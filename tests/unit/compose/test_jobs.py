@@ -4,15 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.api.docker_json.service_spec import read_service_spec
 from cluster.compose.tree import ComposeError
-from cluster.model.service import ServiceMode, ServiceSpec
-from tests.unit.compose.test_build import stack_of
-
-
-def specs(*texts: str) -> dict[str, ServiceSpec]:
-    found = map(read_service_spec, stack_of(*texts).services)
-    return {it.name.removeprefix("Shop_"): it for it in found}
+from cluster.model.service import ServiceMode
+from tests.unit.compose.projects import specs, stack_of
 
 
 def test_job_is_a_service_with_a_schedule() -> None:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,40 +12,18 @@ from cluster.compose.dependencies import Condition, Dependency
 from cluster.compose.plan import differences
 from cluster.compose.project import load
 from cluster.compose.reader import write_yaml
-from cluster.compose.stack import Stack, translate
+from cluster.compose.stack import translate
 from cluster.compose.tree import ComposeError
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.stack.purpose import PURPOSE_LABEL
 from tests.unit.compose.record import HOME, NAME, RECORDED, STACKS
-
-FILES = sorted(path.stem for path in STACKS.glob("*.yml"))
-
-
-def read(path: str) -> bytes:
-    return Path(path).read_bytes()
-
-
-def deploy(text: str, files: Mapping[str, str] | None = None, /, **variables: str) -> Stack:
-    """Translate one Compose file. `files` holds the content of other files by name."""
-    known = {"/s/compose.yaml": text, **{f"/s/{k}": v for k, v in (files or {}).items()}}
-
-    def read_known(path: str) -> bytes:
-        if path not in known:
-            raise FileNotFoundError(2, "No such file or directory")
-        return known[path].encode()
-
-    return translate(load(["/s/compose.yaml"], variables, read_known), NAME, read_known)
+from tests.unit.compose.stack_files import FILES, container, deploy, read
 
 
 def problems(text: str, **variables: str) -> list[str]:
     with pytest.raises(ComposeError) as caught:
         deploy(text, {}, **variables)
     return [str(problem).removeprefix("/s/compose.yaml:") for problem in caught.value.problems]
-
-
-def container(stack: Stack, index: int = 0) -> dict[str, Any]:
-    task: Any = stack.services[index]["TaskTemplate"]
-    return task["ContainerSpec"]  # type: ignore[no-any-return]
 
 
 @pytest.mark.parametrize("name", FILES)

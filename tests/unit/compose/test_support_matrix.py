@@ -7,33 +7,21 @@ translated requests. A key that the translator or the API silently drops therefo
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import replace
 from functools import cache
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
-from cluster.api.docker_json.network import read_network_spec
-from cluster.api.docker_json.secret_config import read_file_spec
-from cluster.api.docker_json.service_spec import read_service_spec
-from cluster.compose.project import load
 from cluster.compose.reader import read_yaml
 from cluster.compose.schema import Schema
-from cluster.compose.stack import translate
 from cluster.compose.tree import ComposeError, plain
 from cluster.model.errors import ClusterError, UnimplementedError
-from cluster.model.secret_config import FileKind
 from docs.generate.compose import KeySupport, schema_keys, schema_variants
-from tests.unit.swarm_import.test_bundle import places
+from tests.unit.compose.stored_objects import deploy, mappings
+from tests.unit.json_places import places
 
-FILES = {
-    "/s/a.env": "A='a'",
-    "/s/base.yaml": "services: {base: {image: db}}",
-    "/s/other.yaml": "services: {other: {image: x, hostname: '${A:-b}', volumes: ['./a:/a']}}",
-}
 SCHEMAS = {path: schema for path, _, schema in schema_keys()}
 ONLY_DEFAULT = {"networks.*.driver", "networks.*.ipam.driver", "services.*.pre_start.per_replica"}
 """Supported keys that accept only their default value."""
@@ -52,51 +40,9 @@ def supported_json() -> str:
     return json.dumps(plain(read_yaml(text, "supported.yaml", "/s")[0]))
 
 
-def deploy(document: object) -> tuple[list[object], list[str]]:
-    """Return the objects that the daemon would store for a Compose document, and the notes."""
-    files = {**FILES, "/s/compose.yaml": json.dumps(document)}
-
-    def read(path: str) -> bytes:
-        if path not in files:
-            raise FileNotFoundError(path)
-        return files[path].encode()
-
-    project = load(["/s/compose.yaml"], {"VALUE": "v"}, read)
-    stack = translate(project, project.name or "unnamed", read)
-    for service in stack.services:
-        for kind in ("Secret", "Config"):
-            for reference in mappings(service, ["TaskTemplate", "ContainerSpec", f"{kind}s"]):
-                reference[f"{kind}ID"] = "id"  # `stack deploy` adds the IDs
-    objects: list[object] = [
-        *(replace(read_service_spec(it), docker="") for it in stack.services),
-        *(replace(read_network_spec(it), docker="") for it in stack.networks),
-        *(read_file_spec(FileKind.SECRET, it) for it in stack.secrets),
-        *(read_file_spec(FileKind.CONFIG, it) for it in stack.configs),
-        *(it.name for it in stack.externals),
-        *stack.builds,
-        stack.dependencies,
-        stack.pre_start,
-    ]
-    return objects, stack.notes
-
-
 @cache
 def baseline() -> tuple[list[object], list[str]]:
     return deploy(json.loads(supported_json()))
-
-
-def mappings(value: object, steps: list[str]) -> Iterator[dict[str, object]]:
-    """Yield the mappings at a key path."""
-    if isinstance(value, list):
-        for item in cast("list[object]", value):
-            yield from mappings(item, steps)
-    elif isinstance(value, dict):
-        mapping = cast("dict[str, object]", value)
-        if not steps:
-            yield mapping
-        for key, child in mapping.items():
-            if steps and steps[0] in ("*", key):
-                yield from mappings(child, steps[1:])
 
 
 def with_key(path: str, value: object) -> object:

@@ -13,7 +13,7 @@ from cluster.control.slots import is_live
 from cluster.model.protocol_level import LEVEL
 from cluster.model.task import TaskState
 from cluster.state.changes import ReportStatus
-from tests.unit.control.test_problems import kinds, world_of
+from tests.unit.control.found_problems import kinds, world_of
 from tests.unit.control.world import World
 
 COMPOSE = "label.com.docker.stack.defaults=compose"

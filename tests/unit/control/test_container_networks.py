@@ -26,7 +26,7 @@ from cluster.model.task import Task, interface_layout
 from cluster.state.apply import apply
 from cluster.state.changes import DeleteNetwork, PutNetwork, PutNode
 from cluster.state.snapshot import Snapshot
-from tests.unit.control.test_standalone import ME, OTHER, after, make
+from tests.unit.control.container_requests import ME, OTHER, after, make
 from tests.unit.control.world import World
 
 BOX = make().id

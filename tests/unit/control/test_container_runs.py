@@ -39,7 +39,7 @@ from cluster.model.task import TaskState, TaskStatus, is_ended
 from cluster.state.apply import apply
 from cluster.state.changes import PutNetwork, PutNode, PutService, ReportStatus, SetNodeState
 from cluster.state.snapshot import Snapshot
-from tests.unit.control.test_standalone import ME, OTHER, after
+from tests.unit.control.container_requests import ME, OTHER, after
 from tests.unit.control.world import World
 
 SHOP = NetworkId("shop")

@@ -40,7 +40,7 @@ from cluster.state.changes import (
 from cluster.state.guests import guest_ports, guests
 from cluster.state.ports import TASK_PORTS, published_ports, used_ports
 from cluster.state.snapshot import Snapshot
-from tests.unit.control.test_standalone import after, make
+from tests.unit.control.container_requests import after, make
 from tests.unit.control.world import World
 
 TRUSTED, WORKER = NodeId("n1"), NodeId("n2")

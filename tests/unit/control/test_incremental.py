@@ -11,7 +11,7 @@ from cluster.control.batch import decide_all
 from cluster.control.incremental import SOON_S, IncrementalBatch
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.rollout import is_updating
-from tests.unit.control.test_properties import NODES, perform, steps
+from tests.unit.control.random_steps import NODES, perform, steps
 from tests.unit.control.world import ROUNDS_MAX, World
 
 SETUP = "cluster\nnetwork app\nnetwork db subnet=10.9.0.0/29\n" + "\n".join(

@@ -7,47 +7,17 @@ import pytest
 from cluster.api.docker_json.service_spec import JOB_RESTARTS_MAX, read_service_spec
 from cluster.control import batch, jobs
 from cluster.control.orchestrator import failed_job_task
-from cluster.control.problems import Observations, find_problems
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.service import Service
 from cluster.model.task import TaskState, is_ended
 from cluster.model.volume import VolumeMove
 from cluster.state.changes import BeginMove, PutService, SetDesiredState
-from tests.unit.control.world import START, World
+from tests.unit.control.job_world import HOUR, JOB, JobWorld
+from tests.unit.control.world import START
 
-HOUR = 3600
 FIRST = HOUR - START % HOUR
 """The scenario time at which an hourly job is first due."""
-JOB = "service j mode=replicated-job restart=none label.hivewire.schedule=@hourly"
-
-
-class JobWorld(World):
-    """A cluster with the node `a` and the job `j`."""
-
-    def __init__(self, job: str = JOB) -> None:
-        super().__init__()
-        self.play("cluster", "node a", job)
-
-    def play(self, *lines: str) -> None:
-        """Run each command, and then the loops and the nodes."""
-        for line in lines:
-            assert "Error" not in self.handle(f"{line}\nrun")
-
-    @property
-    def job(self) -> Service:
-        return self.snapshot.services[ServiceId("j")]
-
-    def states(self) -> str:
-        return " ".join(task.status.state.name for task in self.tasks())
-
-    def problems(self) -> str:
-        found = find_problems(self.snapshot, Observations(self.now))
-        return " ".join(it.kind for it in found if it.services)
-
-    def start_now(self) -> None:
-        self.apply([jobs.start_now(self.snapshot, self.job, self.now, self.rng)])
-        self.run()
 
 
 def due(number: int, late_s: float = 0) -> str:

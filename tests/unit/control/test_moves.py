@@ -11,26 +11,11 @@ from cluster.control.incremental import IncrementalBatch
 from cluster.model.task import TaskState, TaskStatus, is_ended
 from cluster.state.changes import ReportStatus
 from cluster.state.volumes import may_be_running
+from tests.unit.control.placements import on_node_a, serving
 from tests.unit.control.world import World
 
 DRAIN = "node a availability=drain"
 ORDERS = ["start-first", "stop-first"]
-
-
-def on_node_a(*services: str) -> World:
-    """Return a cluster whose tasks all run on node a, and whose node b is empty."""
-    world = World()
-    world.handle("\n".join(["cluster\nnode a label.ok=1", *services, "run\nnode b label.ok=1"]))
-    return world
-
-
-def serving(world: World, service: str = "web") -> str:
-    """Return the nodes of the tasks that are running and are not being stopped."""
-    return "".join(
-        str(it.node)
-        for it in world.tasks()
-        if it.service == service and it.status.state is it.desired_state is TaskState.RUNNING
-    )
 
 
 @pytest.mark.parametrize("cause", [f"{DRAIN} label.ok=1", "node a"])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from typing import Any
 
 import pytest
 from hypothesis import given
@@ -27,28 +26,14 @@ from cluster.model.https.acme_certificate import AcmeCertificate
 from cluster.model.https.settings import Https
 from cluster.model.ids import ClusterId, NodeId, ServiceId
 from cluster.model.node import NodeState
-from cluster.model.problems import BREAKS_LINKS, KINDS, Problem
+from cluster.model.problems import BREAKS_LINKS, KINDS
 from cluster.model.task import TaskState, TaskStatus
-from cluster.model.thresholds import CHANGE_TIMEOUT_S, RECENT_S
+from cluster.model.thresholds import RECENT_S
 from cluster.state.changes import ReportStatus, SetNodeState
+from tests.unit.control.found_problems import LATER, kinds, problems, world_of
 from tests.unit.control.world import World
 
-LATER = f"at {CHANGE_TIMEOUT_S + 1}"
 WEB = "node a\nservice web\nrun\n"
-
-
-def world_of(script: str) -> World:
-    world = World()
-    assert "Error: " not in world.handle(f"cluster\n{script}")
-    return world
-
-
-def problems(world: World, **seen: Any) -> list[Problem]:  # noqa: ANN401
-    return find_problems(world.snapshot, Observations(world.now, **seen))
-
-
-def kinds(world: World, **seen: Any) -> str:  # noqa: ANN401
-    return " ".join(it.kind for it in problems(world, **seen))
 
 
 def report(world: World, name: str, *faults: Fault) -> None:

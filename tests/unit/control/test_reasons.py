@@ -25,7 +25,7 @@ from cluster.model.task import (
 from cluster.state.apply import apply
 from cluster.state.changes import ReportStatus
 from cluster.state.snapshot import Snapshot
-from tests.unit.control.test_problems import LATER, world_of
+from tests.unit.control.found_problems import LATER, world_of
 
 WORDS = (
     "no suitable node (volume ", "/srv/registry", "manifest unknown", "pull", "No such image",

@@ -10,7 +10,7 @@ from cluster.control.rebalance import plan
 from cluster.model.ids import ServiceId
 from cluster.model.service import Rebalance
 from cluster.state.changes import PutService
-from tests.unit.control.test_moves import on_node_a, serving
+from tests.unit.control.placements import on_node_a, serving
 from tests.unit.control.world import World
 
 

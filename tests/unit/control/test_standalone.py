@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from random import Random
 
 import pytest
 
-from cluster.control.batch import decide_all
 from cluster.control.standalone import containers as standalone
 from cluster.control.standalone.containers import (
     ConnectContainer,
-    CreateContainer,
     RemoveContainer,
     StartContainer,
     decide,
@@ -27,23 +24,17 @@ from cluster.model.errors import (
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import SubnetSpec
 from cluster.model.node import Role
-from cluster.model.service import NetworkAttachmentSpec, TaskSpec
+from cluster.model.service import NetworkAttachmentSpec
 from cluster.model.task import TaskState, TaskStatus
 from cluster.model.volume import VolumeMove
 from cluster.state.apply import apply
-from cluster.state.changes import BeginMove, Change, DeleteNode, PutNetwork, PutNode, ReportStatus
+from cluster.state.changes import BeginMove, DeleteNode, PutNetwork, PutNode, ReportStatus
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
+from tests.unit.control.container_requests import ME, OTHER, after, make, settled
 from tests.unit.control.world import World
 
-ME, OTHER = NodeId("n1"), NodeId("n2")
 ID = TaskId("1" * 25)
-
-
-def make(number: int = 1, name: str = "box", *networks: str, **more: object) -> CreateContainer:
-    attachments = tuple(NetworkAttachmentSpec(NetworkId(n)) for n in networks)
-    spec = TaskSpec("alpine", networks=attachments, **more)  # type: ignore[arg-type]
-    return CreateContainer(TaskId(str(number).rjust(25, "0")), name, spec)
 
 
 @pytest.fixture
@@ -53,17 +44,6 @@ def snapshot() -> Snapshot:
     shop = world.snapshot.networks[NetworkId("shop")]
     attachable = replace(shop, spec=replace(shop.spec, attachable=True))
     return apply(world.snapshot, [PutNetwork(attachable)], world.snapshot.index + 1)
-
-
-def after(snapshot: Snapshot, *changes: Change) -> Snapshot:
-    return settled(apply(snapshot, changes, snapshot.index + 1))
-
-
-def settled(snapshot: Snapshot) -> Snapshot:
-    """Return the snapshot after the control loops have converged."""
-    while changes := decide_all(snapshot, 10.0, Random(1)):
-        snapshot = apply(snapshot, changes, snapshot.index + 1)
-    return snapshot
 
 
 def test_container_is_created_started_and_removed(snapshot: Snapshot) -> None:

@@ -26,22 +26,11 @@ from cluster.node.storage.recovery import pause_if_volumes_are_missing
 from cluster.state import changes as c
 from cluster.state.codec import decode_changes, decode_snapshot, encode_changes, encode_snapshot
 from cluster.state.volumes import may_be_running
+from tests.unit.control.placements import DB, run
 from tests.unit.control.world import World
 
-DB = "service db volumes=data"
 SINGLETON = "service db label.hivewire.at-most-one=true"
 PREFER_B = "service filler replicas=3 constraints=node.id==a"
-
-
-def run(world: World, *commands: str) -> dict[str, str | None]:
-    """Converge after each command, and return each slot's node or its pending task's error."""
-    for command in commands:
-        assert world.handle(f"{command}\nrun") == ""
-    return {
-        slot_name(task): task.status.error or task.node
-        for task in world.tasks()
-        if task.desired_state is TaskState.RUNNING and task.service != "filler"
-    }
 
 
 @pytest.fixture

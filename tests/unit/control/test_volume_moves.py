@@ -17,7 +17,7 @@ from cluster.model.volume import VolumeMove
 from cluster.state.changes import AdvanceMove, BeginMove, DeleteNode, MoveStep, ReleaseVolume
 from cluster.state.codec import decode_snapshot, encode_snapshot
 from cluster.state.volumes import may_be_running
-from tests.unit.control.test_stateful import DB, run
+from tests.unit.control.placements import DB, run
 from tests.unit.control.world import World
 
 A, B = NodeId("a"), NodeId("b")

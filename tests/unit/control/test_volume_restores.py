@@ -12,7 +12,7 @@ from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
 from cluster.model.volume import VolumeMove
 from cluster.state.changes import AdvanceMove, BeginMove, MoveStep
-from tests.unit.control.test_stateful import DB, run
+from tests.unit.control.placements import DB, run
 from tests.unit.control.world import World
 
 RESTORE = VolumeMove("restore", ("data",), NodeId(""), NodeId(""), "", is_restore=True)

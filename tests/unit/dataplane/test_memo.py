@@ -20,7 +20,7 @@ from dataplane.plan import NodePlan, VirtualService
 from dataplane.state import NodeState, desired_state
 from tests.netns.world import POOL6, SUBNET6, VIP, World, with_service
 from tests.support.operations import count_calls
-from tests.unit.dataplane.test_diff import REPLICAS, plans
+from tests.unit.dataplane.random_plans import REPLICAS, plans
 
 T = TypeVar("T")
 KERNEL = KernelFeatures()

@@ -18,6 +18,7 @@ from cluster.ca.certificates import PeerIdentity, new_request, new_root_ca
 from cluster.ca.files import CertificateDirectory, Credentials
 from cluster.ca.tls import TlsContexts, tls_contexts
 from cluster.dispatch.admission import Admission
+from cluster.dispatch.client import SessionClient
 from cluster.dispatch.connections import PortLimits
 from cluster.dispatch.handlers import Handlers
 from cluster.dispatch.http_client import http_session
@@ -327,3 +328,21 @@ class RecordingAgent:
 
     async def dial_back(self, ticket: str) -> None:
         self.tickets.append(ticket)
+
+
+@asynccontextmanager
+async def session_of(
+    certified: Certified, managers: Sequence[ManagerAddress]
+) -> AsyncGenerator[tuple[SessionClient, RecordingAgent]]:
+    agent = RecordingAgent()
+    async with certified.peers() as peers, asyncio.TaskGroup() as group:
+        client = SessionClient(
+            agent=agent,
+            connect=peers.open_session,
+            registration=lambda: REGISTRATION,
+            managers=managers,
+            rng=Random(3),
+        )
+        running_client = group.create_task(client.run())
+        yield client, agent
+        running_client.cancel()

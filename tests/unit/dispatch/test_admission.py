@@ -44,17 +44,12 @@ from cluster.state.snapshot import Snapshot
 from cluster.store.committer import Decision, Transact
 from tests.fakes.committer import committing, transact_alone
 from tests.unit.dispatch.control_plane import REGISTRATION, World, join_with
+from tests.unit.dispatch.snapshots import node_with
 from tests.unit.virtual_time import virtual
 
 NOW = 1_800_000_000.0
 _T = TypeVar("_T")
 JOIN = JoinRequest("token", b"", REGISTRATION)
-
-
-def node_with(index: int) -> Node:
-    return Node(
-        NodeId(f"n{index}"), NodeSpec(Role.WORKER), NodeDescription("h"), index, "192.0.2.1"
-    )
 
 
 def snapshot_with(indexes: Sequence[int]) -> Snapshot:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
 
@@ -11,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.allocation.issue import Issuer
-from cluster.allocation.tokens import Verifier, new_key
+from cluster.allocation.tokens import Verifier
 from cluster.dispatch.assignment_diff import PAGE_OBJECTS, diff_pages, difference, full_pages, patch
 from cluster.dispatch.assignments import affected_nodes, assignment_of, sources_of
 from cluster.dispatch.inbox import AssignmentInbox, SequenceError
@@ -35,7 +34,6 @@ from cluster.model.container import FileReference
 from cluster.model.https.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
 from cluster.model.https.settings import Https
 from cluster.model.ids import ClusterId, FileId, Meta, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Availability, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import (
@@ -46,7 +44,7 @@ from cluster.model.service import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.model.task import Attachment, Task, TaskState, TaskStatus
+from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.apply import apply
 from cluster.state.changes import ReportStatus
 from cluster.state.snapshot import Snapshot
@@ -54,38 +52,7 @@ from cluster.state.tasks import tasks_of
 from tests.fakes.backend import make_node
 from tests.fakes.specs import with_labels
 from tests.support.operations import count_calls
-
-N1, N2 = NodeId("n1"), NodeId("n2")
-SPEC = TaskSpec("host", ("true",))
-
-
-def task(number: int, node: NodeId | None = N1, service: str = "s1", **more: object) -> Task:
-    made = Task(
-        TaskId(f"t{number}"),
-        ServiceId(service),
-        "web",
-        SPEC,
-        slot=number,
-        node=node,
-        status=TaskStatus(TaskState.ASSIGNED),
-        attachments=(Attachment(NetworkId(f"w{number % 3}"), f"10.0.0.{number}"),),
-    )
-    return replace(made, **more)  # type: ignore[arg-type]
-
-
-def network(number: int) -> Network:
-    return Network(NetworkId(f"w{number}"), NetworkSpec(f"net{number}"), 4097 + number)
-
-
-def snapshot_of(
-    tasks: Sequence[Task], index: int = 1, services: Sequence[Service] = ()
-) -> Snapshot:
-    return Snapshot(
-        index=index,
-        networks={n.id: n for n in map(network, range(4))},
-        services={s.id: s for s in services},
-        tasks=tasks_of(tasks),
-    )
+from tests.unit.dispatch.snapshots import KEY, N1, N2, SPEC, allocating, network, snapshot_of, task
 
 
 def test_assignment_has_tasks_with_their_networks_and_services() -> None:
@@ -159,22 +126,6 @@ def test_assignment_has_the_secrets_and_configs_of_its_tasks() -> None:
     assert changes is not None
     assert changes.removed == Removed(files=(FileId("s1"),))
     assert "s1s1" not in repr(assignment)
-
-
-KEY = new_key(bytes(32))
-
-
-def allocating(tasks: Sequence[Task], **more: object) -> Snapshot:
-    """Return the state of a cluster with a key, one node and one service."""
-    service = Service(ServiceId("s1"), ServiceSpec("web", SPEC), endpoint=Endpoint())
-    made = replace(
-        snapshot_of(tasks, services=[service]),
-        cluster=Cluster(
-            ClusterId("c"), ClusterSpec(), b"", b"", JoinTokens("", ""), allocation_keys=(KEY,)
-        ),
-        nodes={N1: Node(N1, NodeSpec(Role.WORKER), NodeDescription("h"), index=3)},
-    )
-    return replace(made, **more)  # type: ignore[arg-type]
 
 
 def test_nodes_serve_acme_challenges_and_then_the_hostname() -> None:

@@ -26,7 +26,7 @@ from cluster.model.service import (
 )
 from cluster.model.templates import slot_hostnames
 from cluster.store.replica import Replica
-from tests.unit.dispatch.test_assignments import N1, N2, snapshot_of, task
+from tests.unit.dispatch.snapshots import N1, N2, snapshot_of, task
 from tests.unit.virtual_time import virtual
 
 W1, W2 = NetworkId("w1"), NetworkId("w2")

@@ -15,24 +15,14 @@ from cluster.dispatch.messages import (
     NODE_MESSAGE_BYTES_MAX,
     NODE_MESSAGES,
     STATUSES_MAX,
-    AssignmentDiff,
-    Challenge,
-    ChallengeAck,
-    ClusterInfoDiff,
-    DialBack,
-    FullAssignment,
     Heartbeat,
-    HeartbeatAck,
     Hello,
     MalformedMessageError,
     ManagerMessage,
     NodeMessage,
     Registration,
-    Removed,
-    StatusAck,
     StatusBatch,
     StatusReport,
-    Welcome,
     decode_from_manager_untrusted,
     decode_from_node_untrusted,
     encode,
@@ -48,67 +38,19 @@ from cluster.dispatch.requests import (
     decode_untrusted,
     encode_body,
 )
-from cluster.model.assignment import Assignment, ClusterInfo, NodeInfo, ServiceInfo
-from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.network import Network, NetworkSpec
-from cluster.model.node import NodeDescription, NodeState, Role
-from cluster.model.service import Endpoint, EndpointMode, PortSpec, TaskSpec, VirtualAddress
+from cluster.model.ids import NodeId, TaskId
+from cluster.model.node import NodeDescription
 from cluster.model.task import (
     STATUS_TEXT_LENGTH_MAX,
-    Attachment,
-    Task,
     TaskState,
     TaskStatus,
     sanitized_status,
 )
-
-TASK = Task(
-    TaskId("t1"),
-    ServiceId("s1"),
-    "web",
-    TaskSpec("host", ("sleep", "1"), environment=(("A", "ä"),)),
-    slot=1,
-    node=NodeId("n1"),
-    attachments=(Attachment(NetworkId("w1"), "10.0.0.3", ("web",)),),
+from tests.unit.dispatch.sample_messages import (
+    FROM_MANAGER,
+    FROM_NODE,
+    REGISTRATION,
 )
-ASSIGNMENT = Assignment(
-    tasks={TASK.id: TASK},
-    networks={NetworkId("w1"): Network(NetworkId("w1"), NetworkSpec("net"), 4097, "10.0.0.0/24")},
-    services={
-        ServiceId("s1"): ServiceInfo(
-            ServiceId("s1"),
-            "web",
-            EndpointMode.VIP,
-            Endpoint((PortSpec("tcp", 80, 8080),), (VirtualAddress(NetworkId("w1"), "10.0.0.2"),)),
-        )
-    },
-)
-INFO = ClusterInfo(
-    ClusterId("c1"),
-    (
-        NodeInfo(
-            NodeId("n1"), 1, "h", Role.MANAGER, NodeState.READY, "::1", 7946, "::1", "[::1]:2377"
-        ),
-    ),
-)
-REGISTRATION = Registration(NodeDescription("host", engine_labels={"a": "b"}), "192.0.2.1")
-FROM_NODE: list[NodeMessage] = [
-    Hello(REGISTRATION, 7),
-    Heartbeat(3),
-    StatusBatch(1, (StatusReport(TaskId("t1"), TaskStatus(TaskState.RUNNING, 1.5, pid=7)),)),
-    ChallengeAck(),
-]
-FROM_MANAGER: list[ManagerMessage] = [
-    Welcome("session", 5.0),
-    HeartbeatAck(3),
-    INFO,
-    FullAssignment(9, ASSIGNMENT, is_last=True),
-    AssignmentDiff(9, 10, ASSIGNMENT, Removed((TaskId("t2"),)), is_last=False),
-    StatusAck(1),
-    ClusterInfoDiff(INFO.nodes, (NodeId("n2"),), INFO),
-    DialBack("ticket"),
-    Challenge(NodeId("n1"), bytes(32), "192.0.2.2"),
-]
 
 
 def test_samples_cover_every_message_type() -> None:

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import gc
 from asyncio.sslproto import SSLProtocol
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from random import Random
 from unittest.mock import AsyncMock, patch
 
 import pytest
@@ -28,11 +27,10 @@ from cluster.control.standalone.containers import (
     StartContainer,
 )
 from cluster.dispatch.channel import CloseCode
-from cluster.dispatch.client import SessionClient
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
 from cluster.dispatch.http_client import call, http_session
 from cluster.dispatch.join import join
-from cluster.dispatch.messages import Challenge, ManagerAddress
+from cluster.dispatch.messages import Challenge
 from cluster.dispatch.requests import CA_PATH, SESSION_PATH, original_of
 from cluster.dispatch.sessions import write_budget
 from cluster.dispatch.sessions.server import SessionServer
@@ -54,11 +52,11 @@ from tests.unit.dispatch.control_plane import (
     REGISTRATION,
     Certified,
     Manager,
-    RecordingAgent,
     World,
     join_with,
     running,
     running_managers,
+    session_of,
 )
 from tests.unit.polling import wait_until
 from tests.unit.untrusted_clients import FIVE_HOSTS, half_open_connections
@@ -70,24 +68,6 @@ T1 = TaskId("t1")
 def world(tmp_path: Path) -> World:
     # A loaded host can delay a worker's heartbeat by a second.
     return World(tmp_path, lambda: datetime.now(UTC).timestamp(), heartbeat_period_s=1.0)
-
-
-@asynccontextmanager
-async def session_of(
-    certified: Certified, managers: Sequence[ManagerAddress]
-) -> AsyncGenerator[tuple[SessionClient, RecordingAgent]]:
-    agent = RecordingAgent()
-    async with certified.peers() as peers, asyncio.TaskGroup() as group:
-        client = SessionClient(
-            agent=agent,
-            connect=peers.open_session,
-            registration=lambda: REGISTRATION,
-            managers=managers,
-            rng=Random(3),
-        )
-        running_client = group.create_task(client.run())
-        yield client, agent
-        running_client.cancel()
 
 
 async def joined_worker(world: World, manager: Manager) -> Certified:

@@ -14,8 +14,6 @@ from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AsyncExitStack
 from dataclasses import fields, replace
-from pathlib import Path
-from random import Random
 from typing import Any, get_args
 from unittest.mock import Mock
 
@@ -28,7 +26,6 @@ from hypothesis import strategies as st
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.allocation.issue import Issuer
 from cluster.allocation.records import Phase, decode_body_untrusted
-from cluster.allocation.tokens import new_key
 from cluster.api.backend.exposition import collect, render
 from cluster.api.dashboard import merge, reports
 from cluster.api.dashboard.state import ServiceRows, node_row
@@ -40,7 +37,6 @@ from cluster.ca.authority import authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import new_request
 from cluster.cli.commands.monitoring import stats, top
 from cluster.client.json_object import JsonObject
-from cluster.control.batch import decide_all
 from cluster.control.problems import Observations, find_problems
 from cluster.control.standalone import guests
 from cluster.control.standalone.containers import (
@@ -64,18 +60,14 @@ from cluster.model.assignment import Assignment
 from cluster.model.container import FileReference
 from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.faults import Fault, FaultKind
-from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.network import Network, NetworkSpec, SubnetSpec
-from cluster.model.node import Availability, ListeningPort, NodeDescription, NodeSpec, Role
+from cluster.model.ids import FileId, NodeId, TaskId
+from cluster.model.node import ListeningPort, NodeDescription, Role
 from cluster.model.problems import by_object
 from cluster.model.protocol_level import LEVEL
 from cluster.model.service import (
     NetworkAttachmentSpec,
     PortSpec,
     PublishMode,
-    Service,
-    ServiceSpec,
-    TaskSpec,
 )
 from cluster.model.standalone import (
     ContainerRestart,
@@ -85,22 +77,32 @@ from cluster.model.standalone import (
     PortRequest,
     RestartMode,
 )
-from cluster.model.task import Task, TaskState, TaskStatus
+from cluster.model.task import TaskState, TaskStatus
 from cluster.node.metrics.manager import CLUSTER
 from cluster.state import changes as c
 from cluster.state import codec
-from cluster.state.apply import apply
 from cluster.state.snapshot import Snapshot
 from dataplane.addressing import GATEWAY_POOL
 from dataplane.driver import port_target
-from tests.fakes.backend import START, MemoryBackend, make_node
+from tests.fakes.backend import START, MemoryBackend
 from tests.unit.api.caller import serving
-from tests.unit.dispatch.control_plane import World
+from tests.unit.dispatch.worker_state import (
+    ATTACHED,
+    BASE,
+    CONTAINER,
+    CREATED,
+    NETWORK,
+    NEW,
+    RUNNING,
+    SERVICE,
+    SPARE,
+    TASK,
+    WORKER,
+    WORLD,
+    commit,
+    container,
+)
 
-WORKER, SERVICE, NETWORK = NodeId("w" * 25), ServiceId("s" * 25), NetworkId("n" * 25)
-SPARE, SUBNET = NetworkId("p" * 25), SubnetSpec("10.60.0.0/24")
-TASK, CONTAINER, NEW = TaskId("t" * 25), TaskId("c" * 25), TaskId("1" * 25)
-CREATED = TaskId("d" * 25)
 ESCAPE = "\x1b]0;x\x07\x9b\n"
 HOSTILE: dict[type, list[object]] = {
     str: ["", ESCAPE, "\0", "{{", "x" * 30_000, f"::1%{ESCAPE}", SERVICE],
@@ -109,10 +111,7 @@ HOSTILE: dict[type, list[object]] = {
     bytes: [b"", bytes(32), b"\xff" * 30_000],
     bool: [False, True],
 }
-WORLD = World(Path("/nonexistent"), lambda: START)
 CSR = new_request().csr
-ATTACHED = TaskSpec("alpine", networks=(NetworkAttachmentSpec(NETWORK),))
-RUNNING = TaskStatus(TaskState.RUNNING, START)
 REGISTRATION = m.Registration(
     NodeDescription(
         "w1", engine_labels={"a": "b"}, networks=("192.0.2.0/24",), addresses=("192.0.2.1",),
@@ -202,46 +201,6 @@ ROUTES = {
 LISTS = ("/nodes", "/tasks", "/services?status=1", "/networks", f"/networks/{NETWORK}?verbose=1")
 
 Get = Callable[[Snapshot, str], object]
-
-
-def commit(snapshot: Snapshot, *changes: c.Change) -> Snapshot:
-    """Apply changes as Raft does, and run the control loops until they are idle."""
-    for _ in range(10):
-        stored = codec.decode_changes(codec.encode_changes(changes))
-        snapshot = apply(snapshot, stored, snapshot.index + 1)
-        changes = tuple(decide_all(snapshot, START, Random(snapshot.index)))
-        if not changes:
-            return snapshot
-    pytest.fail("the control loops do not converge")
-
-
-def container(task_id: str, spec: TaskSpec = ATTACHED, name: str = "box") -> Task:
-    return Task(TaskId(task_id), ServiceId(task_id), name, spec, node=WORKER)
-
-
-def initial_state() -> Snapshot:
-    manager = make_node(NodeId("m" * 25), "m1", Role.MANAGER)
-    snapshot = commit(
-        Snapshot(),
-        c.PutCluster(replace(WORLD.cluster, allocation_keys=(new_key(bytes(32)),))),
-        c.PutNode(make_node(WORKER, "w1", Role.WORKER)),
-        c.PutNode(
-            replace(manager, spec=NodeSpec(Role.MANAGER, availability=Availability.DRAIN), index=2)
-        ),
-        c.PutNetwork(Network(NETWORK, NetworkSpec("shop", attachable=True))),
-        c.PutNetwork(Network(SPARE, NetworkSpec("spare", attachable=True, subnets=(SUBNET,)))),
-        c.PutNetwork(Network(NetworkId("z" * 25), NetworkSpec("ingress", ingress=True))),
-        c.PutService(
-            Service(SERVICE, ServiceSpec("web", ATTACHED, ports=(PortSpec("tcp", 80, 8080),)))
-        ),
-        c.PutTask(replace(container(CREATED, name="new-box"), desired_state=TaskState.READY)),
-        c.PutTask(Task(TASK, SERVICE, "web", ATTACHED, slot=1)),
-        c.PutTask(container(CONTAINER)),
-    )
-    return commit(snapshot, c.ReportStatus(TASK, WORKER, RUNNING))
-
-
-BASE = initial_state()
 
 
 @pytest.fixture(scope="module")

@@ -28,7 +28,7 @@ from cluster.volumes.catalog import Catalog
 from tests.formats import RECORDS, SAMPLES_FILE, recorded_versions
 from tests.formats.samples import IMAGE, PASSWORD, VOLUME, replayed
 from tests.support.prerequisites import USER_NAMESPACES, requires
-from tests.unit.volumes.test_archive import ROOTLESS, helper
+from tests.unit.volumes.archive_process import ROOTLESS, helper
 
 
 @pytest.fixture(params=recorded_versions())

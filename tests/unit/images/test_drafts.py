@@ -35,8 +35,7 @@ from deploy.demo.registry.packing import Entry, archive, directory, layer, pack,
 from deploy.demo.registry.server import Registry as LoopbackRegistry
 from tests.support import live_files
 from tests.support.prerequisites import IMAGES, requires
-from tests.unit.images.test_hostile import hard_link
-from tests.unit.images.test_unpack_fuzz import unpack
+from tests.unit.images.layers import hard_link, unpack
 from tests.unit.polling import wait_until
 
 pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]

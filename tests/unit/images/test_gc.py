@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from datetime import UTC, datetime
 from pathlib import Path
 
 import msgspec
@@ -19,15 +18,12 @@ from cluster.linux.atomic_file import sync_directory, write_private
 from cluster.model.errors import ConflictError
 from tests.support.deadlines import DEADLINE_S
 from tests.support.prerequisites import IMAGES, requires
+from tests.unit.images.stored_images import now
 from tests.unit.polling import wait_until
 from tests.unit.power_loss import SyncedFiles
 from tests.unit.trees import nest
 
 pytestmark = requires(IMAGES)
-
-
-def now() -> float:
-    return datetime.now(UTC).timestamp()
 
 
 async def start_task(store: ImageStore, image: Image, record: Path) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import encodings
 import errno
-import gzip
 import os
 import tarfile
 import traceback
@@ -33,36 +32,15 @@ from deploy.demo.registry.packing import (
 )
 from deploy.demo.registry.server import Registry
 from tests.support.prerequisites import IMAGES, requires
+from tests.unit.images.layers import HONEST, TAR, ZSTD_FRAME, compressed, hard_link, top_file
 
 pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
 
 Pull = Callable[..., Awaitable[Image]]
-TAR = "application/vnd.oci.image.layer.v1.tar"
-ZSTD_FRAME = b"\x28\xb5\x2f\xfd\x00\x38"
-"""Magic number and a header for a 128 KiB window (RFC 8878, 3.1.1)."""
-HONEST = archive([Entry("file", b"honest")])
-
-
-def zstd(content: bytes) -> bytes:
-    """Return a frame of one raw block."""
-    return ZSTD_FRAME + (len(content) << 3 | 1).to_bytes(3, "little") + content
-
-
-def compressed(content: bytes, kind: str = "+gzip") -> Layer:
-    blob = zstd(content) if kind == "+zstd" else gzip.compress(content, 1) if kind else content
-    return Layer(blob, Blob(content).digest, TAR + kind)
-
-
-def hard_link(name: str, target: str) -> Entry:
-    return Entry(name, kind=tarfile.LNKTYPE, link=target, mode=0o777)
 
 
 def names(top: str) -> set[str]:
     return {str(it.relative_to(top)) for it in Path(top).rglob("*")}
-
-
-def top_file(image: Image, name: str = "file") -> Path:
-    return Path(image.layers[0], name)
 
 
 @pytest.fixture

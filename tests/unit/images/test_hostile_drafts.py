@@ -32,8 +32,7 @@ from deploy.demo.registry.packing import Blob, Entry, Layer, archive, layer, pac
 from deploy.demo.registry.server import Registry as LoopbackRegistry
 from tests.support import live_files
 from tests.support.prerequisites import IMAGES, requires
-from tests.unit.images.test_hostile import HONEST, compressed, top_file
-from tests.unit.images.test_unpack_fuzz import unpack
+from tests.unit.images.layers import HONEST, compressed, top_file, unpack
 from tests.unit.polling import wait_until
 
 pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]

@@ -34,7 +34,7 @@ from deploy.demo.registry.server import Registry as LoopbackRegistry
 from tests.support.disks import SECOND_DISK, private_event_loop, second_disk
 from tests.support.prerequisites import IMAGES, USER_NAMESPACES, program, requires
 from tests.unit.api.caller import auth
-from tests.unit.images.test_hostile import HONEST, compressed
+from tests.unit.images.layers import HONEST, compressed
 
 pytestmark = requires(IMAGES)
 

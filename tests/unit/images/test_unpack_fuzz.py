@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import stat
 import tarfile
-import tempfile
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,9 +11,10 @@ from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
 from cluster.images.image import ImageError
-from cluster.images.layers import Layers, LayerSource, unpack_draft
-from cluster.linux.file_tree import remove_tree, walk
-from deploy.demo.registry.packing import Blob, Entry, archive, symlink
+from cluster.images.layers import Layers
+from cluster.linux.file_tree import walk
+from deploy.demo.registry.packing import Entry, archive, symlink
+from tests.unit.images.layers import unpack
 
 PARTS = st.sampled_from(["a", "up", "root", "canary", "file", "..", "lower"])
 NAMES = st.sampled_from(["a", "up", "file", "canary/file", ".wh.file", ".wh.a", ".wh..wh..opq"])
@@ -34,24 +33,6 @@ DAMAGE = st.lists(
     st.tuples(st.integers(0, tarfile.RECORDSIZE - 1), st.integers(0, 255)), max_size=1
 )
 LOWER = [symlink("up", "../" * 20), symlink("root", "/"), Entry("a/file", b"x"), Entry("file")]
-
-
-def unpack(
-    store: Path, name: str, below: list[str], content: bytes, *, is_drafted: bool = True
-) -> bool:
-    """Add a layer, and return whether it had a draft."""
-    digest = Blob(content).digest
-    with tempfile.NamedTemporaryFile(buffering=0, dir=store.parent) as file:
-        file.write(content)
-        path, draft = Path(file.name), None
-        try:
-            if is_drafted:
-                with suppress(ImageError):
-                    draft = asyncio.run(unpack_draft(path, store / "draft"))
-            asyncio.run(Layers(store).add(name, below, LayerSource(digest, path, digest, draft)))
-        finally:
-            remove_tree(store / "draft")
-    return draft is not None
 
 
 def changes(*tops: Path) -> list[tuple[str, int]]:

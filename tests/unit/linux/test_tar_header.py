@@ -17,7 +17,7 @@ from cluster.images.layer_archive import LayerArchive
 from cluster.images.transfer.tar_file import open_untrusted
 from cluster.linux import tar_header
 from cluster.linux.tar_stream import Destination, unpack_untrusted
-from tests.unit.volumes.test_tar_format import archive_of, decode, member
+from tests.unit.volumes.exports import archive_of, decode, member
 
 
 def read_layer(path: Path) -> None:

@@ -10,12 +10,7 @@ import pytest
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.https.settings import HttpRouting, Https, read_https
 from cluster.model.labels import read_settings
-
-
-def read(*ports: int, **options: str) -> Https | None:
-    names = options.pop("names", "app.example.com")
-    labels = {f"hivewire.https.{key.replace('_', '-')}": value for key, value in options.items()}
-    return read_https({"hivewire.https": names, "other": "x", **labels}, ports)
+from tests.unit.model.https_labels import read
 
 
 def test_labels_are_parsed_into_https_settings() -> None:

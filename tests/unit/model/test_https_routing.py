@@ -19,7 +19,7 @@ from cluster.model.https.settings import (
 )
 from cluster.model.labels import RateLimit, RequestOptions
 from dataplane.haproxy import sites
-from tests.unit.model.test_https import read
+from tests.unit.model.https_labels import read
 
 PIECES = ("a", "B", "9", ".", "..", "/", "*.", "-", ",", "=", " ", "\n", "%2f", "#", "'", "$", "\\")
 VALUES = ("true", "false", "cookie", "1/s", "365d", "٣", "\u212a", "\u017f")

@@ -15,7 +15,7 @@ from cluster.model.labels import (
     read_settings,
 )
 from cluster.model.syntax import units
-from tests.unit.compose.test_stack import container, deploy
+from tests.unit.compose.stack_files import container, deploy
 
 UNITS_NS = {
     "ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9,

@@ -3,30 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
-import os
 import signal
 
 import pytest
 
 from cluster.model.task import LogStream
-from cluster.runtime.base import Exit, LogLine, RunSpec, Runtime, TaskRuntimeError
+from cluster.runtime.base import Exit, LogLine, Runtime, TaskRuntimeError
 from tests.support.deadlines import DEADLINE_S
+from tests.unit.runtime.run_specs import FOREVER, run_spec
 
-_numbers = itertools.count(1)
-FOREVER = ("sh", "-c", "echo ready; sleep 1000")
 STUBBORN = ("sh", "-c", "trap '' TERM; echo ready; sleep 1000")
-
-
-def run_spec(*command: str, image: str = "host", stop_signal: str = "SIGTERM") -> RunSpec:
-    number = next(_numbers)
-    return RunSpec(
-        f"task{os.getpid()}x{number}",
-        f"web.{number}",
-        image,
-        tuple(command),
-        stop_signal=stop_signal,
-    )
 
 
 async def started(runtime: Runtime, *command: str) -> str:

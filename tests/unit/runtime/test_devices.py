@@ -15,7 +15,11 @@ from cluster.model.container import ContainerOptions
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.cgroups import Cgroups
 from tests.support.prerequisites import DEVICE_CGROUPS, LOOP_DEVICES, requires
+from tests.unit.runtime.cgroup_versions import cgroups
 from tests.unit.runtime.harness import KINDS, Harness
+
+__all__ = ["cgroups"]
+
 
 pytestmark = requires(LOOP_DEVICES, DEVICE_CGROUPS)
 MKNOD = ContainerOptions(capabilities_added=("CAP_MKNOD",))
@@ -29,14 +33,6 @@ def disk(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     device = subprocess.check_output(["losetup", "--find", "--show", file], text=True).strip()
     yield Path(device).stat().st_rdev
     subprocess.run(["losetup", "--detach", device], check=True)
-
-
-@pytest.fixture(params=["detected", "v2"])
-def cgroups(request: pytest.FixtureRequest) -> Cgroups:
-    """Return the default cgroups, then those without v1. A hybrid host tests both versions."""
-    if request.param == "v2" and Path("/sys/fs/cgroup/unified").is_dir():
-        return Cgroups.detect(own_groups=Path(os.devnull))
-    return Cgroups.detect()
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -14,7 +14,7 @@ from cluster.runtime.base import Exit, Runtime, TaskRuntimeError
 from cluster.runtime.eviction import HISTORY_SAMPLES_MAX, Pressure
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.unit.polling import wait_until
-from tests.unit.runtime.test_behavior import FOREVER, run_spec
+from tests.unit.runtime.run_specs import FOREVER, run_spec
 
 
 @pytest.mark.parametrize(

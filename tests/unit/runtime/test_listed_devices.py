@@ -21,8 +21,8 @@ from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.cgroups import Cgroups
 from cluster.volumes.plan import MountPoint
 from tests.support.prerequisites import DEVICE_CGROUPS, LOOP_DEVICES, requires
+from tests.unit.runtime.cgroup_versions import cgroups
 from tests.unit.runtime.harness import KINDS, Harness
-from tests.unit.runtime.test_devices import cgroups
 
 __all__ = ["cgroups"]
 pytestmark = requires(LOOP_DEVICES, DEVICE_CGROUPS)

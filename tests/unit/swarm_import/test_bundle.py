@@ -12,14 +12,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.api.docker_json.fields import as_list, as_object
 from cluster.compose.plan import differences
 from cluster.compose.project import load
 from cluster.compose.stack import Stack, translate
 from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.swarm_import.bundle import GUIDE, SCRIPT, ImportBundle, bundle_untrusted
 from tests.unit.compose.record import HOME, NAME, STACKS
-from tests.unit.compose.test_stack import FILES, container, read
+from tests.unit.compose.stack_files import FILES, container, read
+from tests.unit.json_places import places
 from tests.unit.swarm_import.recorded import recorded
 
 
@@ -113,12 +113,6 @@ def test_swarm_values_cannot_inject_shell_commands(tmp_path: Path) -> None:
     script = b"hivewire() { :; }\n" + bundle_untrusted(responses).files[SCRIPT]
     subprocess.run(["sh"], input=script, cwd=tmp_path, check=True)
     assert list(tmp_path.iterdir()) == []
-
-
-def places(value: object) -> list[tuple[Any, object]]:
-    """Return the container and key of every value in a JSON document."""
-    items = [*(as_object(value) or {}).items(), *enumerate(as_list(value) or [])]
-    return [place for key, item in items for place in ((value, key), *places(item))]
 
 
 @given(st.data(), st.sampled_from(["null", "-1", "1e30", "true", '""', '"é ="', "[[]]", "{}"]))

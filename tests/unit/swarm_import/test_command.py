@@ -7,17 +7,9 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from click.testing import CliRunner
-
-from cluster.cli.main import main
-from tests.unit import test_advice
+from tests.unit import advice
+from tests.unit.swarm_import.import_command import run
 from tests.unit.swarm_import.recorded import docker_api, recorded
-
-
-def run(host: str, directory: Path, *options: str, code: int = 0) -> str:
-    result = CliRunner().invoke(main, ["import", "--from", host, *options, str(directory)])
-    assert result.exit_code == code, result.output
-    return result.output
 
 
 def test_import_writes_files_and_lists_differences(tmp_path: Path) -> None:
@@ -51,7 +43,7 @@ def test_generated_commands_exist_in_cli(tmp_path: Path) -> None:
     assert "network create --ingress --subnet 10.0.0.0/24" in script
     commands = re.findall(r"(?:  |[`(]|\| |then )(hivewire [a-z][^`\n)]*)", guide + script)
     for command in commands:
-        test_advice.assert_hivewire_command_exists(command.partition(" -- ")[0])
+        advice.assert_hivewire_command_exists(command.partition(" -- ")[0])
 
 
 def test_nothing_is_written_without_a_swarm(tmp_path: Path) -> None:

@@ -9,7 +9,6 @@ import struct
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
 from contextlib import chdir
 from pathlib import Path
 from random import Random
@@ -23,27 +22,12 @@ from cluster.linux.file_tree import remove_tree
 from cluster.volumes.record import Record
 from cluster.volumes.tar_format import encode_member
 from tests.support.prerequisites import OTHER_USERS, USER_NAMESPACES, requires
-from tests.unit.volumes.test_tar_format import MANIFEST, archive_of
+from tests.unit.volumes.archive_process import ROOTLESS, helper
+from tests.unit.volumes.exports import MANIFEST, archive_of
 
 pytestmark = pytest.mark.usefixtures("canary")
-ROOTLESS = ("unshare", "--user", "--map-root-user")
 ACL = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 5, 0, 4, 5, -1, 16, 5, -1, 32, 0, -1)
 CAPABILITY = struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0)
-
-
-def helper(
-    verb: str,
-    directory: Path,
-    stdin: bytes = b"",
-    prefix: tuple[str, ...] = (),
-    usage: Sequence[int] = (2**30, 2**20, 100),
-) -> subprocess.CompletedProcess[bytes]:
-    directory.mkdir(exist_ok=True)
-    command = (
-        *prefix,
-        *helper_command("cluster.volumes.archive", verb, str(directory), *map(str, usage)),
-    )
-    return subprocess.run(command, input=stdin, capture_output=True, check=False)
 
 
 def describe(root: Path) -> dict[Path, object]:

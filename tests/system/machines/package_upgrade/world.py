@@ -33,8 +33,8 @@ from tests.e2e.lab import wait_until
 from tests.e2e.pebble import Pebble, running_pebble_at
 from tests.system.applications.images import POSTGRES
 from tests.system.machines.hosts import GATEWAY, Host, Site, download_packages, unpack_packages
+from tests.system.machines.images import DEBIAN
 from tests.system.machines.package_upgrade.programs import ECHO_PORT, OUTSIDE, TIMEOUT_S
-from tests.system.machines.test_life_cycle import DEBIAN
 from tests.system.sites.internet import CLOUD, running_internet
 
 OLD_PACKAGE = "/root/old.deb"

@@ -19,7 +19,7 @@ from dataplane.driver import PeerPath
 from tests.support.operations import count_calls
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import NET, B, assignment, info, record, signed, task
-from tests.unit.agent.test_nodes import backends
+from tests.unit.agent.several_nodes import backends
 from tests.unit.virtual_time import stall, virtual
 
 

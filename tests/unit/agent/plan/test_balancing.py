@@ -29,7 +29,7 @@ from dataplane.state import desired_state
 from tests.fakes.specs import with_labels
 from tests.unit.agent import objects
 from tests.unit.agent.objects import NET, WEB, A, B, ingress_record, record, task
-from tests.unit.dataplane.proxy.test_messages import received
+from tests.unit.dataplane.proxy.sample_config import received
 
 BACKENDS = st.lists(st.ip_addresses(v=4), min_size=2, max_size=6, unique=True).map(tuple)
 

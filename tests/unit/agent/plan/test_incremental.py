@@ -23,8 +23,8 @@ from cluster.allocation.records import (
     RecordPort,
 )
 from cluster.model.access import AccessPolicy
-from cluster.model.assignment import DirectoryEntry, HttpsInfo, PathInfo, RoutingInfo
-from cluster.model.ids import FileId, NodeId, ServiceId, TaskId
+from cluster.model.assignment import DirectoryEntry
+from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.service import EndpointMode, PublishMode
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
 from dataplane.driver import PeerPath
@@ -43,6 +43,7 @@ from tests.unit.agent.objects import (
     service,
     task,
 )
+from tests.unit.agent.plan.plan_inputs import site
 
 NAMES = ("web", "db", "DB", "tasks.db", "tasks.tasks.db", "db.my-net1", *"efghijklmnopqrst")
 """Includes names that collide only after the planner has derived others from them."""
@@ -136,11 +137,6 @@ def changed(rng: Random, view: PlanInputs) -> PlanInputs:
             return replace(view, info=changes)
         case _:
             return replace(view, reading=with_random_records(rng, view.reading))
-
-
-def site(key: ServiceId, *, is_routed: bool = False) -> HttpsInfo:
-    routing = RoutingInfo((PathInfo("", key, key),)) if is_routed else None
-    return HttpsInfo(key, (f"{key}.test",), "http", FileId("pair"), routing=routing)
 
 
 def plan_as_one_group(view: PlanInputs) -> PlanResult | None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 from tests.unit.agent.objects import B, endpoint
-from tests.unit.agent.plan.test_planner import overlay, planned, view
+from tests.unit.agent.plan.plan_inputs import overlay, planned, view
 
 LEARNED = IPv4Address("198.51.100.2")
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 from ipaddress import IPv4Address
-from random import Random
 
 import pytest
 
@@ -13,25 +12,16 @@ from cluster.agent.endpoints.gossip_view import Endpoint
 from cluster.agent.plan.network_plan import plan_network
 from cluster.allocation.records import EndpointRecord, Phase
 from cluster.model.ids import ServiceId
-from cluster.model.service import EndpointMode
 from dataplane.dns.codec import Type
 from dataplane.dns.from_plan import names_in
-from dataplane.dns.zone import Names, Reply, View, Zone
+from dataplane.dns.zone import Names, View, Zone
 from tests.unit.agent.objects import B, network, record
+from tests.unit.agent.plan.name_lookups import container, resolve
 from tests.unit.dataplane.dns.names import received
-from tests.unit.dataplane.dns.test_zone import question
 
 SERVICE = replace(record(1), aliases=("shop",))
 NAMES = ("web", "tasks.web", "shop", "tasks.shop", SERVICE.task_name)
 QUERIES = (*NAMES, *(f"{name}.my-net1" for name in NAMES))
-
-
-def container(name: str, subnet: int = 1) -> EndpointRecord:
-    task = record(9).task
-    address = IPv4Address(f"10.0.{subnet}.99")
-    return EndpointRecord(
-        task, name, ServiceId(task), name, Phase.SERVING, mode=EndpointMode.DNSRR, address=address
-    )
 
 
 def zone(*records: EndpointRecord) -> Zone:
@@ -41,12 +31,6 @@ def zone(*records: EndpointRecord) -> Zone:
     networks = {plan.id: names_in(plan) for plan in plans}
     names = Names(networks, {"task": View(tuple(networks), has_upstream=False)})
     return received(names).zone("task")
-
-
-def resolve(names: Zone, query: str, kind: int = Type.A) -> set[object]:
-    reply = names.answer(question(query, kind), Random(0))
-    assert isinstance(reply, Reply)
-    return set(reply.answer.data)
 
 
 @pytest.mark.parametrize("subnet", [1, 2], ids=["same network", "earlier network"])

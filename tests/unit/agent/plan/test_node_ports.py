@@ -16,9 +16,9 @@ from cluster.model.node import Node, NodeDescription
 from dataplane.driver import Listener
 from dataplane.plan import NodePlan
 from tests.unit.agent.objects import info, published
-from tests.unit.agent.plan.test_planner import planned, view
-from tests.unit.dispatch.test_admission import node_with
-from tests.unit.dispatch.test_worker_input import BASE
+from tests.unit.agent.plan.plan_inputs import planned, view
+from tests.unit.dispatch.snapshots import node_with
+from tests.unit.dispatch.worker_state import BASE
 
 
 def test_cluster_ports_follow_the_own_node_and_the_managers_but_no_other_worker() -> None:

@@ -57,48 +57,13 @@ from tests.unit.agent.objects import (
     service,
     task,
 )
+from tests.unit.agent.plan.plan_inputs import LIVE, ONE, losing, names, overlay, planned, view
 
-LIVE = {B: "", C: "192.0.2.33"}
-ONE = task(1, aliases=("Shop",))
 OWN_ADDRESS = IPv4Address("10.0.1.11")
 
 
 def ip(text: str) -> IPv4Address:
     return IPv4Address(text)
-
-
-def view(*endpoints: Endpoint, live: dict[NodeId, str] | None = None) -> PlanInputs:
-    return PlanInputs(
-        node=A,
-        assignment=assignment(ONE, services=(service(EndpointMode.VIP, published()),)),
-        info=info(),
-        sandboxes=frozenset({ONE.id}),
-        phases={ONE.id: Phase.SERVING},
-        reading=DecodedRecords(
-            live=LIVE if live is None else live,
-            endpoints={
-                NET: endpoints,
-                INGRESS_SCOPE: (Endpoint(B, ingress_record(B, 2)),),
-            },
-        ),
-    )
-
-
-def planned(seen: PlanInputs) -> NodePlan:
-    """Return the plan, after checking that the plan cache does not change the result."""
-    made, cache, other = plan(seen), Memo(), view(endpoint(B, 2))
-    assert made is not None
-    for each in (other, seen, seen, other):
-        assert plan(each, cache) == plan(each)
-    return made.plan
-
-
-def overlay(seen: PlanInputs) -> Network:
-    return planned(seen).networks[0]
-
-
-def names(seen: PlanInputs) -> dict[str, list[str]]:
-    return {name.name: [str(a) for a in name.addresses] for name in overlay(seen).names}
 
 
 def by_name(*names: Name) -> tuple[Name, ...]:
@@ -385,13 +350,6 @@ def test_gateway_address_outside_the_owners_subnet_is_ignored() -> None:
     seen = view()
     seen = replace(seen, reading=replace(seen.reading, endpoints={INGRESS_SCOPE: (forged,)}))
     assert planned(seen).ports[0].backends == (IngressBackend(1, ip("100.64.1.11"), 80),)
-
-
-def losing(
-    *endpoints: Endpoint, lost: dict[NodeId, str], words: tuple[Endpoint, ...]
-) -> PlanInputs:
-    seen = view(*endpoints, live={C: ""})
-    return replace(seen, reading=replace(seen.reading, lost=lost, stranded_endpoints={NET: words}))
 
 
 def test_lost_node_keeps_its_routes_but_gets_no_new_connections() -> None:

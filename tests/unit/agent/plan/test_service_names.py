@@ -23,9 +23,9 @@ from dataplane.dns.codec import AnswerRecords, Rcode, Type
 from dataplane.dns.zone import Forward, Reply, Zone
 from dataplane.plan import NodePlan, VirtualService
 from tests.unit.agent.objects import NET, VIP, WEB, A, B, assignment, info, record, task
-from tests.unit.agent.plan.test_name_precedence import container, resolve
+from tests.unit.agent.plan.name_lookups import container, resolve
 from tests.unit.dataplane.dns.names import names_of, received
-from tests.unit.dataplane.dns.test_zone import question
+from tests.unit.dataplane.dns.sample_plan import question
 
 DB_VIP = IPv4Address("10.0.1.3")
 DB = DirectoryEntry("DB", str(DB_VIP), ("store",), ("db-1",), allocation=5000)

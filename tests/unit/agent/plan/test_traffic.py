@@ -15,8 +15,7 @@ from cluster.model.network import ENCRYPTED_OPTION
 from cluster.model.service import EndpointMode
 from dataplane.driver import PeerPath
 from tests.unit.agent.objects import NET, WEB, B, C, endpoint
-from tests.unit.agent.plan.test_incremental import site
-from tests.unit.agent.plan.test_planner import ONE, losing, names, overlay, planned, view
+from tests.unit.agent.plan.plan_inputs import ONE, losing, names, overlay, planned, site, view
 
 ONLY_B = frozenset({B})
 VXLAN_TO_B, VXLAN_TO_C = PeerPath(B, 2, is_encrypted=False), PeerPath(C, 3, is_encrypted=False)

@@ -23,9 +23,10 @@ from cluster.model.service import EndpointMode
 from cluster.model.task import Task, TaskState
 from dataplane.driver import Listener
 from dataplane.plan import Protocol
-from tests.unit.agent.bench import Bench
+from tests.unit.agent.bench import Bench, phase_of
 from tests.unit.agent.objects import (
     NET,
+    ONE,
     B,
     allocation,
     assignment,
@@ -33,13 +34,12 @@ from tests.unit.agent.objects import (
     info,
     published,
     record,
+    replicas,
     service,
     signed,
     task,
 )
-from tests.unit.agent.test_nodes import backends
-from tests.unit.agent.test_task_costs import replicas
-from tests.unit.agent.test_task_manager import ONE, phase_of
+from tests.unit.agent.several_nodes import backends
 from tests.unit.virtual_time import virtual
 
 HTTP, HTTPS, ADMIN = ("tcp", 80), ("tcp", 443), ("tcp", 9000)

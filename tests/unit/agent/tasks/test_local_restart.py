@@ -21,10 +21,20 @@ from cluster.model.service import (
 )
 from cluster.model.task import TaskState, is_ended
 from cluster.runtime.base import Exec, ExecSpec, RunSpec
-from tests.unit.agent.bench import Bench
+from tests.unit.agent.bench import Bench, backends, phase_of
 from tests.unit.agent.ether import EtherPeer
-from tests.unit.agent.objects import NET, A, B, assignment, info, record, service, signed
-from tests.unit.agent.test_task_manager import ONE, ONE_ADDRESS, backends, phase_of
+from tests.unit.agent.objects import (
+    NET,
+    ONE,
+    ONE_ADDRESS,
+    A,
+    B,
+    assignment,
+    info,
+    record,
+    service,
+    signed,
+)
 from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 

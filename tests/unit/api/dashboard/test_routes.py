@@ -7,13 +7,10 @@ import contextlib
 import json
 import socket
 from dataclasses import replace
-from typing import Any
-
-from aiohttp import ClientResponse
 
 from cluster.api.dashboard.collector import CONNECTIONS_MAX
 from cluster.api.dashboard.routes import STREAMS_MAX
-from cluster.api.http.access import ROLE_HEADER, USER_HEADER
+from cluster.api.http.access import USER_HEADER
 from cluster.dispatch.connections import DIAL_BACKS_MAX
 from cluster.model.https.settings import Https
 from cluster.model.ids import NodeId, ServiceId
@@ -23,17 +20,7 @@ from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.state.changes import PutNode, PutService
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import ALICE, Caller, call_with, container, service_spec, serving
-
-LIVE, ACTIONS = "/hivewire/ui/live", "/hivewire/ui/actions"
-READER = {ROLE_HEADER: "read-only"}
-
-
-async def next_with(response: ClientResponse, table: str) -> Any:  # noqa: ANN401
-    """Return the changes of the next event that affects the given table."""
-    async for line in response.content:
-        if line.strip() and table in (found := json.loads(line[len("data:") :])["changes"]):
-            return found
-    raise AssertionError("the stream closed before the expected event")
+from tests.unit.api.dashboard.live_events import ACTIONS, LIVE, READER, next_with
 
 
 async def test_stream_sends_all_rows_without_secrets_then_only_changes(api: Caller) -> None:

@@ -24,7 +24,7 @@ from cluster.runtime.base import TaskUsage, Throttling
 from cluster.state.changes import PutNode
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import Caller, service_spec
-from tests.unit.api.dashboard.test_routes import LIVE, READER, next_with
+from tests.unit.api.dashboard.live_events import LIVE, READER, next_with
 from tests.unit.cli.conftest import Shell
 from tests.unit.control.world import World
 

@@ -18,7 +18,7 @@ from cluster.model.service import NetworkAttachmentSpec
 from cluster.model.task import Attachment
 from cluster.state.tasks import tasks_of
 from tests.fakes.specs import with_labels
-from tests.unit.api.diagnose.test_steps import BLOG, REPLICA, SHOP, VIP, A, case_for, cluster
+from tests.unit.api.diagnose.two_stacks import BLOG, REPLICA, SHOP, VIP, A, case_for, cluster
 
 WORKING = ProbeResult(DnsResult(0, (VIP,)), (REPLICA,), mtu=1450, pings={REPLICA: 1450})
 

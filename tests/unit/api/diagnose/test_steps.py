@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.api.diagnose.case import Case, Target, parse_target_untrusted, resolve_case
+from cluster.api.diagnose.case import Target, parse_target_untrusted, resolve_case
 from cluster.api.diagnose.evidence import Evidence
 from cluster.api.diagnose.messages import (
     ConnectResult,
@@ -20,50 +20,9 @@ from cluster.api.diagnose.messages import (
 )
 from cluster.api.diagnose.steps import check_network, explain
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
-from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec
-from cluster.model.node import NodeState, Role
-from cluster.model.service import (
-    Endpoint,
-    NetworkAttachmentSpec,
-    Service,
-    ServiceSpec,
-    TaskSpec,
-    VirtualAddress,
-)
-from cluster.model.task import Attachment, Task, TaskState, TaskStatus
-from cluster.state.snapshot import Snapshot
-from cluster.state.tasks import tasks_of
-from tests.fakes.backend import make_node
-
-SHOP, BLOG = NetworkId("shop"), NetworkId("blog")
-A, B = NodeId("a"), NodeId("b")
-VIP, REPLICA = "10.0.0.3", "10.0.0.103"
-
-
-def cluster() -> Snapshot:
-    """Return two stacks whose databases have the same alias."""
-    services: dict[ServiceId, Service] = {}
-    tasks: list[Task] = []
-    rows = (("blog_db", BLOG, B), ("shop_web", SHOP, A), ("shop_db", SHOP, B))
-    for number, (name, network, node) in enumerate(rows, start=1):
-        spec = TaskSpec("nginx", networks=(NetworkAttachmentSpec(network, (name[5:],)),))
-        endpoint = Endpoint(virtual_addresses=(VirtualAddress(network, f"10.0.0.{number}"),))
-        service = Service(ServiceId(name), ServiceSpec(name, spec), endpoint=endpoint)
-        services[service.id] = service
-        task = Task(TaskId(f"t{number}"), service.id, name, spec, slot=1, node=node)
-        attached = (Attachment(network, f"10.0.0.{100 + number}"),)
-        tasks.append(replace(task, status=TaskStatus(TaskState.RUNNING), attachments=attached))
-    return Snapshot(
-        nodes={it: make_node(it, it, Role.WORKER) for it in (A, B)},
-        networks={it: Network(it, NetworkSpec(it)) for it in (SHOP, BLOG)},
-        services=services,
-        tasks=tasks_of(tasks),
-    )
-
-
-def case_for(destination: str) -> Case:
-    return resolve_case(cluster(), "shop_web", parse_target_untrusted(destination))
+from cluster.model.node import NodeState
+from tests.unit.api.diagnose.two_stacks import REPLICA, SHOP, VIP, A, case_for, cluster
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ from cluster.runtime.base import RunSpec
 from cluster.state.changes import DeleteTask, PutTask, ReportStatus
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, filters
-from tests.unit.api.engine.test_execs import JSON, hijacked
+from tests.unit.api.engine.raw_requests import JSON, hijacked
 
 
 def body(host: dict[str, object] | None = None, **more: object) -> dict[str, object]:

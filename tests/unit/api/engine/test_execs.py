@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
-import msgspec
 import pytest
 from aiohttp import ClientSession, UnixConnector
 from hypothesis import given
@@ -22,6 +20,7 @@ from cluster.model.task import Task
 from tests.fakes.backend import MemoryBackend
 from tests.support.deadlines import DEADLINE_S
 from tests.unit.api.caller import Caller, container
+from tests.unit.api.engine.raw_requests import JSON, hijacked
 
 HELLO = b"\1\0\0\0\0\0\0\6hello\n"
 
@@ -39,27 +38,6 @@ async def created(api: Caller, *command: str, **more: object) -> str:
     """Create an exec instance and return its ID."""
     body = {"Cmd": command, "AttachStdout": True, "AttachStderr": True, **more}
     return str((await api.post("/containers/web.1/exec", body, 201))["Id"])
-
-
-@asynccontextmanager
-async def hijacked(
-    api: Caller, path: str, body: object, socket: Path | None = None
-) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """Send an upgrade request as Docker clients do, and yield the connection after the 101."""
-    if socket is None:
-        reader, writer = await asyncio.open_connection(api.client.host, api.client.port)
-    else:
-        reader, writer = await asyncio.open_unix_connection(socket)
-    data = msgspec.json.encode(body)
-    head = (f"POST {path} HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n"
-            f"Content-Type: application/json\r\nContent-Length: {len(data)}\r\n\r\n")  # fmt: skip
-    writer.write(head.encode() + data + b"early input")
-    answer = await reader.readuntil(b"\r\n\r\n")
-    assert answer.startswith(b"HTTP/1.1 101 UPGRADED\r\n")
-    if socket is None:
-        writer.write_eof()  # immediately, as the Docker CLI does without -i
-    yield reader, writer
-    writer.close()
 
 
 async def test_exec_sends_only_the_requested_streams(api: Caller) -> None:
@@ -171,11 +149,6 @@ async def test_invalid_exec_requests_are_rejected(api: Caller) -> None:
     await api.refused("POST", "/containers/nobody/exec", 404, {"Cmd": ["true"]})
 
 
-JSON = st.recursive(
-    st.none() | st.booleans() | st.integers() | st.text(max_size=8),
-    lambda inner: st.lists(inner, max_size=3),
-    max_leaves=5,
-)
 KEYS = ("Cmd", "Env", "User", "WorkingDir", "Tty", "ConsoleSize", "AttachStdin", "Privileged")
 
 

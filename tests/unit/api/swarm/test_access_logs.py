@@ -21,7 +21,7 @@ from cluster.state.snapshot import Snapshot
 from dataplane.http_traffic import AccessEntry, AccessPage
 from tests.fakes.backend import IDLE_VIEW, MemoryBackend, make_node
 from tests.unit.api.caller import Caller
-from tests.unit.api.swarm.test_hostnames import secret, web
+from tests.unit.api.swarm.https_services import secret, web
 
 PATH = "/hivewire/services/web/access-log"
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.api.caller import Caller, container, service_spec
-from tests.unit.api.swarm.test_port_access import update
+from tests.unit.api.caller import Caller, container, service_spec, update
 
 LABEL = {"hivewire.egress": "api.example.com:443"}
 SOCKET = {"Type": "bind", "Source": "/var/run/docker.sock", "Target": "/var/run/docker.sock"}

@@ -2,28 +2,11 @@
 
 from __future__ import annotations
 
-import base64
-
 from tests.fakes.backend import MemoryBackend
-from tests.unit.api.caller import Caller, service_spec
-from tests.unit.dataplane.proxy.authority import authority
+from tests.unit.api.caller import Caller
+from tests.unit.api.swarm.https_services import secret, version, web
 
 IN_2150 = 5_680_000_000.0
-
-
-def secret(*names: str) -> dict[str, object]:
-    pair = authority().issue(*names)
-    return {"Name": "site", "Data": base64.b64encode(pair.chain + pair.key).decode()}
-
-
-def web(name: str = "a.test", replicas: int = 1, **more: str) -> dict[str, object]:
-    labels = {"hivewire.https": name, "hivewire.https.port": "80", "hivewire.https.tls": "site"}
-    labels |= {f"hivewire.https.{key}": value for key, value in more.items()}
-    return service_spec(Labels=labels, Mode={"Replicated": {"Replicas": replicas}})
-
-
-async def version(api: Caller, path: str) -> str:
-    return str((await api.get(path))["Version"]["Index"])
 
 
 async def test_rotated_certificate_must_cover_hostnames_in_use(api: Caller) -> None:

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
-from random import Random
 
 import pytest
 
@@ -14,30 +13,31 @@ from cluster.agent.plan.https_routes import plan_proxy_ports
 from cluster.api.admission.tls_checks import admission_warnings
 from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.client.json_object import JsonObject
-from cluster.control.orchestrator import decide
 from cluster.dispatch.snapshot_view import cluster_info
 from cluster.model.https.settings import Https
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Role
 from cluster.model.service import (
     PortSpec,
-    Service,
     ServiceSpec,
     TaskSpec,
     UpdateState,
-    UpdateStatus,
 )
-from cluster.model.task import TaskState, TaskStatus
-from cluster.state.apply import apply
-from cluster.state.changes import Change, PutService, ReportStatus
+from cluster.state.changes import Change, PutService
 from dataplane.memo import Memo
 from dataplane.proxy.table import RouteTable
 from tests.fakes.backend import MemoryBackend, make_node
-from tests.unit.api.caller import Caller, container
-from tests.unit.api.swarm.test_hostnames import secret, version, web
+from tests.unit.api.caller import Caller
+from tests.unit.api.swarm.https_services import (
+    CA,
+    fail_update,
+    secret,
+    stored,
+    update_with_rollback,
+    web,
+)
 
 MISSING = "secret ca of label hivewire.https.client-ca does not exist"
-CA = {**secret("ca.test"), "Name": "ca"}
 
 
 def other(hostname: str) -> dict[str, object]:
@@ -48,35 +48,11 @@ def with_ca(name: str) -> dict[str, object]:
     return web("a.test", 1, **{"client-ca": name})
 
 
-def stored(backend: MemoryBackend) -> Service:
-    return next(it for it in backend.snapshot().services.values() if it.spec.name == "web")
-
-
 async def store_unchecked(backend: MemoryBackend, https: Https) -> None:
     """Store HTTPS settings without validation, as a race can."""
     service = stored(backend)
     changed = replace(service, spec=replace(service.spec, https=https))
     await backend.propose([PutService(changed, expect=service.meta.version)])
-
-
-async def update_with_rollback(api: Caller, spec: dict[str, object]) -> None:
-    task = container(Env=["VERSION=2"])["TaskTemplate"]
-    spec = {**spec, "TaskTemplate": task, "UpdateConfig": {"FailureAction": "rollback"}}
-    await api.post("/services/web/update", spec, version=await version(api, "/services/web"))
-
-
-def fail_update(backend: MemoryBackend) -> UpdateStatus:
-    """Return the update status after the orchestrator has seen the new tasks fail."""
-    state, now, service = backend.snapshot(), backend.now(), stored(backend)
-    updating = replace(service, update_status=UpdateStatus(UpdateState.UPDATING, 0.0, ""))
-    state = replace(state, services={**state.services, service.id: updating})
-    failed = TaskStatus(state=TaskState.FAILED, timestamp=now)
-    reports = [ReportStatus(it.id, it.node, failed) for it in state.tasks.values() if it.node]
-    state = apply(state, reports, state.index + 1)
-    state = apply(state, decide(state, now, Random(1)), state.index + 1)
-    status = state.services[service.id].update_status
-    assert status is not None
-    return status
 
 
 async def test_site_is_not_served_while_client_ca_is_missing(

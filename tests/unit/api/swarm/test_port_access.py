@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any
 
 import pytest
 from hypothesis import given
@@ -17,7 +16,7 @@ from cluster.model.syntax.label_values import read_restriction
 from cluster.state.changes import AllocateService
 from dataplane.access import contains
 from tests.fakes.backend import MemoryBackend
-from tests.unit.api.caller import Caller, container, service_spec
+from tests.unit.api.caller import Caller, container, service_spec, update
 
 ADDRESS, FROM = "hivewire.port.8080.address", "hivewire.port.8080.from"
 OFFICE = {FROM: "203.0.113.0/28"}
@@ -38,11 +37,6 @@ def publishing(labels: dict[str, str], port: int = 8080) -> dict[str, object]:
 def stored(backend: MemoryBackend) -> Service:
     (service,) = backend.snapshot().services.values()
     return service
-
-
-async def update(api: Caller, spec: object, **query: str) -> Any:  # noqa: ANN401
-    version = str((await api.get("/services/web"))["Version"]["Index"])
-    return await api.post("/services/web/update", spec, 200, version=version, **query)
 
 
 @pytest.mark.parametrize(

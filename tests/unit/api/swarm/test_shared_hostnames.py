@@ -24,8 +24,15 @@ from dataplane.memo import Memo
 from dataplane.proxy.routes import ProxyBackend
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, service_spec
-from tests.unit.api.swarm.test_hostnames import secret, version, web
-from tests.unit.api.swarm.test_https_safety import CA, fail_update, stored, update_with_rollback
+from tests.unit.api.swarm.https_services import (
+    CA,
+    fail_update,
+    secret,
+    stored,
+    update_with_rollback,
+    version,
+    web,
+)
 
 WITH_CA = {"client-ca": "ca"}
 OFFICE = {"from": "192.0.2.0/24"}

@@ -31,7 +31,7 @@ from cluster.state.volumes import all_bindings
 from dataplane.driver import PathMtus
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.cli.conftest import Shell
-from tests.unit.node.doctor.test_doctor import NODE
+from tests.unit.node.doctor.sample_node import NODE
 
 OWN, VICTIM = NodeId("a" * 25), NodeId("b" * 25)
 

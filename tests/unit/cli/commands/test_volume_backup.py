@@ -12,11 +12,9 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from click.testing import CliRunner, Result
 
 from cluster.api.http.access import READ_ONLY
 from cluster.cli.commands.backup import warn_of_other_copies
-from cluster.cli.main import main
 from cluster.client.api import Client
 from cluster.linux.confinement import helper_command
 from cluster.model.errors import ConflictError
@@ -28,18 +26,12 @@ from cluster.volumes.store import VolumeStore
 from tests.support import live_files
 from tests.support.prerequisites import NAMESPACES, requires
 from tests.unit.cli.commands.conftest import WORKER
+from tests.unit.cli.commands.volume_command import volume
 from tests.unit.cli.conftest import Shell
 from tests.unit.polling import wait_until
-from tests.unit.volumes.test_tar_format import MANIFEST, SMALL, archive_of, member
+from tests.unit.volumes.exports import MANIFEST, SMALL, archive_of, member
 
 pytestmark = [requires(NAMESPACES), pytest.mark.usefixtures("target")]
-
-
-async def volume(shell: Shell, command: str, stdin: bytes = b"", code: int = 0) -> Result:
-    arguments = ["-H", f"unix://{shell.socket}", "volume", *command.split()]
-    result = await asyncio.to_thread(CliRunner().invoke, main, arguments, stdin)
-    assert result.exit_code == code, result.stderr
-    return result
 
 
 def files(root: Path) -> dict[str, str]:

@@ -20,9 +20,9 @@ from cluster.volumes.store import VolumeStore
 from tests.support.overtaking import overtaken
 from tests.support.prerequisites import NAMESPACES, requires
 from tests.unit.cli.commands.conftest import WORKER
-from tests.unit.cli.commands.test_volume_backup import volume
+from tests.unit.cli.commands.volume_command import volume
 from tests.unit.cli.conftest import Shell
-from tests.unit.volumes.test_tar_format import SMALL
+from tests.unit.volumes.exports import SMALL
 
 pytestmark = [requires(NAMESPACES), pytest.mark.usefixtures("target")]
 

@@ -14,7 +14,7 @@ from cluster.model.stack.purpose import PURPOSE_LABEL, Purpose
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import PutVolumeBinding
 from tests.unit.cli.conftest import Shell
-from tests.unit.cli.stack.test_stages import deploy, end, here, running, specs
+from tests.unit.cli.stack.staged_deployments import deploy, end, here, running, specs
 
 __all__ = ["here"]
 SEEDED = """

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.cli.conftest import Shell
-from tests.unit.compose.test_jobs import specs
+from tests.unit.compose.projects import specs
 
 PROJECT = """
     services:

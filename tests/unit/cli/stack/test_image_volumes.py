@@ -28,8 +28,8 @@ from tests.fakes.backend import make_node
 from tests.support.prerequisites import IMAGES, requires
 from tests.support.remedies import printed_commands
 from tests.unit.cli.conftest import Shell
-from tests.unit.cli.stack.test_relative_mounts import Client
-from tests.unit.cli.stack.test_stages import end, running, specs
+from tests.unit.cli.stack.project_directory import Client
+from tests.unit.cli.stack.staged_deployments import end, running, specs
 
 pytestmark = requires(IMAGES)
 VOLUME = "s_db-data-5e7d950e76"

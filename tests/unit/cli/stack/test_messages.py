@@ -11,7 +11,7 @@ from cluster.model.volume import VolumeBinding
 from cluster.node.doctor.service_checks import diagnose_policies
 from cluster.state.changes import PutVolumeBinding
 from tests.unit.cli.conftest import Shell
-from tests.unit.cli.stack.test_prediction import write
+from tests.unit.cli.stack.stack_files import write
 
 DEPLOY = ("stack", "deploy", "--detach")
 

@@ -22,11 +22,11 @@ from cluster.model.volume import VolumeBinding
 from cluster.state.changes import DeleteTask, PutNode, PutVolumeBinding
 from tests.fakes.backend import make_node
 from tests.unit.cli.conftest import Shell
+from tests.unit.cli.stack.stack_files import SSD, large_configs, write
 
 ID = re.compile(r"\b\w{25}\b")
 GPU = "{generic_resources: [{discrete_resource_spec: {kind: gpu, value: 1}}]}"
 HTTPS = "hivewire.https=a.test, hivewire.https.port=80, hivewire.https.tls=x_tls"
-SSD = "deploy: {placement: {constraints: [node.labels.disk==ssd]}}"
 HOST_PORT = "ports: [{target: 80, published: 80, mode: host}]"
 CPUS = "deploy: {resources: {reservations: {cpus: '1.5'}}, update_config: {order: %s}}"
 
@@ -34,12 +34,6 @@ CPUS = "deploy: {resources: {reservations: {cpus: '1.5'}}, update_config: {order
 @pytest.fixture(autouse=True)
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-
-
-def write(*services: str, rest: str = "", command: str = "serve") -> None:
-    """Write a stack whose services s0, s1... are each given as the inside of a YAML mapping."""
-    lines = [f"  s{n}: {{image: host, command: {command}, {it}}}" for n, it in enumerate(services)]
-    Path("compose.yaml").write_text("\n".join(["name: x", "services:", *lines, rest]))
 
 
 async def rejection(shell: Shell) -> str:
@@ -115,12 +109,6 @@ configs: {c: {name: no/slash, content: c}}
         "service x_s1",
     ]
     assert "port '80' is already in use" in lines[-1]
-
-
-def large_configs() -> str:
-    """Return a section with configs that together exceed the usual limit of a request."""
-    Path("large").write_text("x" * 900_000)
-    return "configs: {a: &c {file: large}, b: *c, c: *c, d: *c}"
 
 
 async def test_stack_with_large_configs_is_predicted(shell: Shell) -> None:

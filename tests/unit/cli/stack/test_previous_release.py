@@ -13,7 +13,7 @@ import pytest
 from tests.fakes.backend import MemoryBackend
 from tests.support import previous_release
 from tests.unit.cli.conftest import Shell
-from tests.unit.cli.stack.test_prediction import SSD, large_configs, write
+from tests.unit.cli.stack.stack_files import SSD, large_configs, write
 
 # These scripts run in the previous release, so they use its module and class names.
 CLIENT = "from cluster.cli.main import main; main()"

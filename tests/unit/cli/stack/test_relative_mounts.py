@@ -6,17 +6,13 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.api.docker_json.secret_config import check_file_name
-from cluster.cli.stack import local_sources
 from cluster.cli.stack.local_sources import DIRECTORY_BYTES_MAX, ENTRIES_MAX, read_source
 from cluster.cli.stack.shipping import hashed_name
 from cluster.model.container import VOLUME_OWNER_LABEL
@@ -26,63 +22,9 @@ from cluster.state.changes import PutVolumeBinding
 from cluster.volumes.driver import check_name
 from tests.support.remedies import printed_commands
 from tests.unit.cli.conftest import Shell
+from tests.unit.cli.stack.project_directory import Client
 
 DATABASE = {"pg/PG_VERSION": b"17\n", "pg/base/1": b"\0rows"}
-
-
-@dataclass
-class Client:
-    """A project directory from which the stack `s` is deployed."""
-
-    shell: Shell
-    root: Path
-    patch: pytest.MonkeyPatch
-
-    def move(self, name: str, *, is_on_node: bool = False) -> None:
-        """Continue in another directory. Off a node, the socket behaves like a forwarded one."""
-        self.root = self.root.with_name(name)
-        self.root.mkdir(exist_ok=True)
-        self.patch.undo()
-        self.patch.chdir(self.root)
-        if not is_on_node:
-            self.patch.setattr(local_sources, "file_identity", "other-host:{}".format)
-
-    def write(self, files: Mapping[str, bytes]) -> None:
-        for name, data in files.items():
-            (self.root / name).parent.mkdir(parents=True, exist_ok=True)
-            (self.root / name).write_bytes(data)
-
-    async def deploy(self, *, code: int = 0, **mounts: str) -> str:
-        """Deploy one service per keyword, whose value has its mounts, separated by spaces."""
-        services = {
-            name: {"image": "host", "command": "true", "volumes": text.split()}
-            for name, text in mounts.items()
-        }
-        document: object = {"services": services, "volumes": {"named": None}}
-        (self.root / "compose.yaml").write_text(json.dumps(document))
-        return await self.shell.run("stack", "deploy", "--detach", "s", code=code)
-
-    async def task(self, service: str) -> dict[str, Any]:
-        (found,) = json.loads(await self.shell.run("service", "inspect", f"s_{service}"))
-        task: dict[str, Any] = found["Spec"]["TaskTemplate"]
-        return task
-
-    async def mounts(self, service: str) -> dict[str, str]:
-        """Return `TYPE SOURCE` by target."""
-        mounts = (await self.task(service))["ContainerSpec"].get("Mounts") or ()
-        return {it["Target"]: f"{it['Type']} {it.get('Source', '')}".strip() for it in mounts}
-
-    async def files(self, service: str) -> dict[str, int]:
-        """Return the mode of each config by target."""
-        configs = (await self.task(service))["ContainerSpec"].get("Configs") or ()
-        return {it["File"]["Name"]: it["File"]["Mode"] for it in configs}
-
-    async def bind(self, service: str, target: str) -> None:
-        """Record the binding of a mount, as the scheduler does."""
-        source = (await self.mounts(service))[target].split()[1].replace("{{.Task.Slot}}", "1")
-        (node,) = self.shell.backend.snapshot().nodes
-        binding = VolumeBinding(source, f"s_{service}", 1, node, "n1")
-        await self.shell.backend.commit([PutVolumeBinding(binding)])
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 from cluster.cli.terminal.service_status import JOB_ENDED
 from cluster.cli.terminal.task_wait import NodeDownError, UnschedulableError, wait_for_task
 from cluster.client.json_object import JsonObject
-from tests.unit.cli.stack.test_crash_loops import Cluster
+from tests.unit.cli.stack.slow_database import Cluster
 
 PARENT_STOPS_AT = 100
 

@@ -16,12 +16,10 @@ from cluster.consensus.storage.encrypted_files import decrypt_padded_file, encry
 from cluster.consensus.storage.headers import FileKind
 from cluster.consensus.storage.reserve import ReservedDirectory
 from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
-from cluster.consensus.storage.wal import BOOTSTRAP_LOG, Identity, Wal, create_log
+from cluster.consensus.storage.wal import BOOTSTRAP_LOG, Wal, create_log
 from tests.e2e import lab
 from tests.support.prerequisites import LOOP_DEVICES, NAMESPACES, require
-
-KEY = bytes(32)
-IDENTITY = Identity("node", "cluster", "disk", 0, ())
+from tests.unit.consensus.storage.identities import IDENTITY, KEY
 
 
 @pytest.fixture(params=["tmpfs", "ext4"])

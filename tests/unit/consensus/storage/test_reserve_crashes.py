@@ -28,7 +28,7 @@ from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
 from cluster.consensus.storage.wal import BOOTSTRAP_LOG, Wal, create_log
 from cluster.linux import syscalls
 from cluster.linux.file_tree import remove_tree
-from tests.unit.consensus.storage.test_reserve import IDENTITY, KEY
+from tests.unit.consensus.storage.identities import IDENTITY, KEY
 
 FILE_BYTES_MAX = 65_536
 

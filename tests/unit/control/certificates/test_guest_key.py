@@ -13,7 +13,7 @@ from cluster.model.service import TaskSpec
 from cluster.model.standalone import GuestKind, GuestSpec
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.changes import PutCluster
-from tests.unit.dispatch.test_assignments import N1, allocating
+from tests.unit.dispatch.snapshots import N1, allocating
 
 SECRET = bytes(range(32))
 LAPTOP = Task(

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 from dataclasses import replace
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from ipaddress import IPv4Network
 
 import pytest
 from hypothesis import given
@@ -12,38 +11,22 @@ from hypothesis import strategies as st
 
 from dataplane.dns.dhcp.codec import (
     BROADCAST,
-    Lease,
     MalformedRequestError,
     MessageType,
     Option,
-    Reply,
     decode_request_untrusted,
     read_options_untrusted,
-    reply_to,
 )
-
-LEASE = Lease(IPv4Interface("10.9.0.7/24"), IPv4Address("10.9.0.1"), 1450, "hivewire.internal")
-OWN, OTHER, NONE = bytes((10, 9, 0, 7)), bytes((10, 9, 0, 8)), bytes(4)
-MAC = bytes.fromhex("525400123456")
-
-
-def request(kind: int, options: bytes = b"", client: bytes = NONE) -> bytes:
-    header = b"\1\1\6\0xid!" + bytes(4) + client + bytes(12) + MAC + bytes(202)
-    return header + bytes((99, 130, 83, 99, 53, 1, kind)) + options + b"\xff"
-
-
-def answer(data: bytes, lease: Lease = LEASE) -> Reply | None:
-    return reply_to(decode_request_untrusted(data), lease)
-
-
-def check_any_request(data: bytes) -> None:
-    """Assert that a client cannot obtain another address, or direct a reply elsewhere."""
-    with contextlib.suppress(MalformedRequestError):
-        if (reply := answer(data)) is not None:
-            assert reply.destination in (BROADCAST, LEASE.address.ip)
-            assert {reply.data[12:16], reply.data[16:20]} <= {OWN, NONE}
-            assert 300 <= len(reply.data) <= 576
-            assert read_options_untrusted(reply.data)[Option.SERVER_ID] == LEASE.gateway.packed
+from tests.unit.dataplane.dns.dhcp_requests import (
+    LEASE,
+    MAC,
+    NONE,
+    OTHER,
+    OWN,
+    answer,
+    check_any_request,
+    request,
+)
 
 
 def test_discover_is_offered_the_lease_whichever_address_it_requests() -> None:

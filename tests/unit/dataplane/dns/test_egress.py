@@ -21,28 +21,9 @@ from dataplane.dns.sidecar.messages import DnsStatus, decode_request, decode_sta
 from dataplane.dns.sidecar.process import FILE_BYTES_MAX
 from dataplane.egress import EgressPolicy
 from dataplane.kernel.rules.egress_rules import GRANTS_MAX
+from tests.unit.dataplane.dns.upstream_responses import ALIASED, NAME, PUBLIC, QUERY, response
 
-NAME, PUBLIC = "api.example.com", "93.184.216.34"
 POLICY = EgressPolicy((f"{NAME}:443",))
-QUERY = dns.message.make_query("API.example.com", "A", id=7).to_wire()
-
-
-def response(*records: str, query: bytes = QUERY, flags: int = 0) -> bytes:
-    """Encode a response whose answers are given as `NAME TYPE DATA`."""
-    message = dns.message.make_response(dns.message.from_wire(query))
-    message.flags |= flags
-    for name, kind, data in map(str.split, records):
-        message.answer.append(dns.rrset.from_text(f"{name}.", 86_400, "IN", kind, data))
-    return message.to_wire()
-
-
-ALIASED = response(
-    "unrelated.example.org A 93.184.216.1",
-    f"{NAME} CNAME edge.example.net.",
-    f"edge.example.net A {PUBLIC}",
-    "edge.example.net A 10.0.0.5",
-    "edge.example.net AAAA 2606:2800::1",
-)
 
 
 class Kernel:

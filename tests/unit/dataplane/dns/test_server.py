@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from random import Random
 from typing import cast
@@ -19,27 +19,15 @@ import pytest
 from dataplane.dns.codec import Rcode, decode_query_untrusted
 from dataplane.dns.forwarder import QUERY_BYTES_MAX, STAGGER_S, TIMEOUT_S, Forwarder
 from dataplane.dns.server import DnsServer, open_listening_sockets
-from dataplane.plan import Name, NodePlan
 from tests.support.deadlines import DEADLINE_S
+from tests.unit.dataplane.dns.loopback_server import LOOPBACK, MANY, fixed, serve, with_rcode
 from tests.unit.dataplane.dns.names import names_of, received
-from tests.unit.dataplane.dns.test_zone import PLAN, RED, address
+from tests.unit.dataplane.dns.sample_plan import PLAN
 from tests.unit.free_port import free_port
 from tests.unit.virtual_time import virtual
 
-LOOPBACK = ("127.0.0.1", 0)
 WIRE = dns.message.make_query("example.com", "AAAA").to_wire()
 QUERY = decode_query_untrusted(WIRE)
-MANY = replace(
-    PLAN,
-    networks=(
-        replace(RED, names=(Name("tasks.web", tuple(address(n) for n in range(100))),)),
-        PLAN.networks[1],
-    ),
-)
-
-
-def fixed(*upstreams: tuple[str, int]) -> Callable[[], Sequence[tuple[str, int]]]:
-    return lambda: upstreams
 
 
 class Upstream(asyncio.DatagramProtocol):
@@ -58,15 +46,6 @@ class Upstream(asyncio.DatagramProtocol):
         response = self.answer(message)
         if response is not None:
             self.transport.sendto(response, addr)
-
-
-def with_rcode(rcode: dns.rcode.Rcode) -> Callable[[dns.message.Message], bytes]:
-    def answer(message: dns.message.Message) -> bytes:
-        response = dns.message.make_response(message, recursion_available=True)
-        response.set_rcode(rcode)
-        return response.to_wire()
-
-    return answer
 
 
 def silence(_: dns.message.Message) -> None:
@@ -106,17 +85,6 @@ async def server() -> AsyncIterator[DnsServer]:
     server = DnsServer(fixed(), Random(1))
     yield server
     server.close()
-
-
-async def serve(server: DnsServer, plan: NodePlan) -> dict[str, int]:
-    """Serve all sandboxes of a plan, and return the loopback port of each."""
-    server.set_names(names_of(plan))
-    ports: dict[str, int] = {}
-    for sandbox in plan.sandboxes:
-        udp, tcp = open_listening_sockets(("127.0.0.1", free_port()))
-        ports[sandbox.id] = udp.getsockname()[1]
-        await server.serve(sandbox.id, udp, tcp)
-    return ports
 
 
 async def udp(port: int, name: str, type_: str = "A") -> dns.message.Message:

@@ -17,8 +17,8 @@ from dataplane.dns.dhcp.server import DhcpServer
 from dataplane.dns.forwarder import EXCHANGES_MAX, TIMEOUT_S
 from dataplane.dns.listener import TCP_CLIENTS_MAX, TCP_IDLE_S
 from dataplane.dns.server import DnsServer
-from tests.unit.dataplane.dns.test_dhcp import LEASE
-from tests.unit.dataplane.dns.test_server import LOOPBACK, MANY, fixed, serve, with_rcode
+from tests.unit.dataplane.dns.dhcp_requests import LEASE
+from tests.unit.dataplane.dns.loopback_server import LOOPBACK, MANY, fixed, serve, with_rcode
 from tests.unit.virtual_time import virtual
 
 GREEDY, HONEST = "in-red", "in-both"

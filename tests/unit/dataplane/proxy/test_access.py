@@ -19,27 +19,18 @@ from dataplane.proxy.controller import ProxyController
 from dataplane.proxy.routes import UDP, V6, ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from tests.support.deadlines import DEADLINE_S
 from tests.unit.dataplane.proxy.authority import authority
+from tests.unit.dataplane.proxy.echo_connections import (
+    FRIEND,
+    FRIENDS,
+    STRANGER,
+    Streams,
+    echo,
+    is_open,
+)
 from tests.unit.dataplane.proxy.site import LOOPBACK, Site, client_context, replica, running_site
 from tests.unit.free_port import free_port
 
 APP = authority().issue("app.test")
-FRIEND, STRANGER = "127.0.0.2", "127.0.0.3"
-FRIENDS = Access(sources=(f"{FRIEND}/32",))
-Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-
-
-async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    while line := await reader.readline():
-        writer.write(line)
-
-
-async def is_open(streams: Streams) -> bool:
-    reader, writer = streams
-    writer.write(b"ping\n")
-    try:
-        return await reader.readline() == b"ping\n"
-    except (ConnectionError, ssl.SSLError):
-        return False
 
 
 def plain(port: int, backend: ProxyBackend, access: Access, address: str = "0.0.0.0") -> ProxyPort:

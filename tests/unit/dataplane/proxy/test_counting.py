@@ -15,8 +15,8 @@ from dataplane.http_traffic import LATENCY_BOUNDS_MS, STATUSES, UNKNOWN_STATUS, 
 from dataplane.proxy.http1 import RESPONSE_START_BYTES_MAX
 from dataplane.proxy.routes import ProtocolMode
 from dataplane.sidecar.privileges import reset_connection
+from tests.unit.dataplane.proxy.http1_requests import rewriter
 from tests.unit.dataplane.proxy.stepped import SteppedProxy
-from tests.unit.dataplane.proxy.test_http1 import rewriter
 
 GET = b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n"
 HEAD = b"HEAD" + GET[3:]

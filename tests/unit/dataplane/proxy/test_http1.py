@@ -7,22 +7,20 @@ from random import Random
 import pytest
 
 from dataplane.proxy.http1 import HEAD_BYTES_MAX, MalformedRequestError, RequestRewriter
+from tests.unit.dataplane.proxy.http1_requests import (
+    CHUNKED,
+    GET,
+    POST,
+    UPGRADE,
+    check_any_cut,
+    feed_all,
+    rewriter,
+)
 
 SET = (
     b"X-Forwarded-For: 192.0.2.7\r\nX-Forwarded-Proto: https\r\nX-Forwarded-Port: 443\r\n"
     b'Forwarded: for=192.0.2.7;proto=https;host="a.test"\r\nX-Forwarded-Host: a.test\r\n'
 )
-GET = b"GET /x?y HTTP/1.1\r\nHost: a.test\r\nAccept: */*\r\n\r\n"
-POST = b"POST / HTTP/1.1\r\nHost: a.test\r\nContent-Length: 5\r\n\r\nGET /"
-CHUNKED = (
-    b"PUT / HTTP/1.1\r\nhost: a.test\r\nTransfer-Encoding: chunked\r\n\r\n"
-    b"5;x=y\r\nGET /\r\nA\r\n\r\n\r\n\r\n\r\n\r\n\r\n0\r\nDigest: x\r\n\r\n"
-)
-UPGRADE = b"GET /ws HTTP/1.1\r\nHost: a.test\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
-
-
-def rewriter() -> RequestRewriter:
-    return RequestRewriter("192.0.2.7", 443, lambda _: True)
 
 
 def edited(request: bytes) -> bytes:
@@ -151,13 +149,6 @@ def test_upgrade_needs_new_connection_unless_it_is_the_first_request() -> None:
     assert editor.feed_untrusted(b"") == edited(UPGRADE)
 
 
-def feed_all(editor: RequestRewriter, data: bytes) -> bytes:
-    passed = editor.feed_untrusted(data)
-    while editor.has_backlog:
-        passed += editor.feed_untrusted(b"")
-    return passed
-
-
 def test_tiny_chunks_are_parsed_in_bounded_steps() -> None:
     request = CHUNKED.replace(b"5;x", b"1\r\nx\r\n" * 10_000 + b"5;x")
     editor = rewriter()
@@ -175,25 +166,6 @@ def test_empty_lines_are_bounded_per_request() -> None:
 def test_trailers_are_bounded_in_total() -> None:
     with pytest.raises(MalformedRequestError):
         rewriter().feed_untrusted(CHUNKED[:-2] + b"X: %b\r\n" % (b"x" * 1000) * 40)
-
-
-def check_any_cut(data: bytes, rng: Random) -> None:
-    """Assert that random fragments of `data` give the same result as feeding it at once."""
-    whole, pieces = rewriter(), rewriter()
-    try:
-        expected = feed_all(whole, data)
-    except MalformedRequestError:
-        expected = None
-    passed, at = b"", 0
-    try:
-        while at < len(data):
-            size = rng.randint(1, 1 + len(data) // 3)
-            passed += feed_all(pieces, data[at : at + size])
-            at += size
-    except MalformedRequestError:
-        assert expected is None
-    else:
-        assert passed == expected
 
 
 def test_output_is_independent_of_fragmentation() -> None:

@@ -2,48 +2,27 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
-from ipaddress import IPv4Address, IPv4Network
 
 import msgspec
 import pytest
 
 from dataplane.proxy.messages import (
-    NO_CONFIG,
     Command,
     ProxyRequest,
     ProxyStatus,
     RouteStats,
-    decode_config,
     decode_request,
     decode_status,
-    encode_config,
     encode_request,
 )
 from dataplane.proxy.routes import (
     Credential,
-    ProtocolMode,
-    ProxyBackend,
     ProxyConfig,
     ProxyPort,
-    ProxyRoute,
-    TproxyConfig,
 )
 from dataplane.sidecar.sync import Update
-
-CREDENTIAL = Credential(b"chain", b"secret", b"ca")
-ROUTE = ProxyRoute(
-    "a.test", (ProxyBackend(IPv4Address("10.0.0.1"), 80),), ProtocolMode.HTTP, CREDENTIAL.digest, 2
-)
-TPROXY = TproxyConfig(
-    frozenset({IPv4Address("192.0.2.1")}), IPv4Network("100.64.0.0/10"), IPv4Address("100.64.1.254")
-)
-
-
-def received(config: ProxyConfig) -> ProxyConfig:
-    """Return a configuration as a new process decodes it."""
-    return decode_config(NO_CONFIG, json.loads(json.dumps(encode_config(NO_CONFIG, config))))
+from tests.unit.dataplane.proxy.sample_config import CREDENTIAL, ROUTE, TPROXY, received
 
 
 def test_request_and_status_round_trip() -> None:

@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dataplane.proxy.proxy_protocol import (
-    HEADER_BYTES_MAX,
     LOCAL_HEADER,
     AddressPair,
     MalformedProxyHeaderError,
@@ -18,9 +17,8 @@ from dataplane.proxy.proxy_protocol import (
     read_proxy_header_untrusted,
     write_proxy_header,
 )
+from tests.unit.dataplane.proxy.proxy_headers import V4, V6, check_any_cut
 
-V4 = AddressPair("192.0.2.7", 50000, "198.51.100.1", 443)
-V6 = AddressPair("2001:db8::7", 50000, "2001:db8::1", 443)
 SIGNATURE = bytes.fromhex("0d0a0d0a000d0a515549540a")
 HELLO = bytes.fromhex("160301")
 
@@ -28,24 +26,6 @@ _ports = st.integers(0, 65535)
 _v4 = st.integers(1, 2**32 - 1).map(lambda number: str(IPv4Address(number)))
 _v6 = st.integers(2**64, 2**128 - 1).map(lambda number: str(IPv6Address(number)))
 ENDS = st.one_of(*(st.builds(AddressPair, each, _ports, each, _ports) for each in (_v4, _v6)))
-
-
-def check_any_cut(data: bytes, rng: Random) -> None:
-    """Assert that a header's prefix parses as incomplete, and that trailing data has no effect."""
-    try:
-        header = read_proxy_header_untrusted(data)
-    except MalformedProxyHeaderError:
-        return
-    if header is None:
-        return
-    assert header.size_bytes <= min(len(data), HEADER_BYTES_MAX)
-    assert read_proxy_header_untrusted(data[: header.size_bytes] + rng.randbytes(9)) == header
-    assert read_proxy_header_untrusted(data[: rng.randrange(header.size_bytes)]) is None
-    if header.ends is not None:
-        for version in (1, 2):
-            again = read_proxy_header_untrusted(write_proxy_header(version, header.ends))
-            assert again is not None
-            assert again.ends == header.ends
 
 
 @given(ENDS, st.sampled_from((1, 2)), st.randoms(use_true_random=False))

@@ -15,6 +15,7 @@ from dataplane.proxy.connections import FIRST_REQUEST_S_MAX
 from dataplane.proxy.routes import ProtocolMode, ProxyRoute
 from dataplane.proxy.tls import RECORD_BYTES
 from tests.unit.dataplane.proxy.authority import authority
+from tests.unit.dataplane.proxy.client_hellos import hello_of
 from tests.unit.dataplane.proxy.site import (
     Serve,
     Site,
@@ -24,7 +25,6 @@ from tests.unit.dataplane.proxy.site import (
     replica,
     running_site,
 )
-from tests.unit.dataplane.proxy.test_client_hello import hello_of
 
 APP = authority().issue("app.test")
 BULK = Random(1).randbytes(1 << 20) * 30

@@ -29,7 +29,7 @@ from dataplane.sidecar.ipc import as_sockets
 from dataplane.sidecar.server import RequestHandler
 from dataplane.sidecar.spawn import code_version
 from tests.support.operations import count_calls
-from tests.unit.dataplane.dns.test_zone import PLAN, RED
+from tests.unit.dataplane.dns.sample_plan import PLAN, RED
 from tests.unit.dataplane.proxy.authority import authority
 
 SMALL, LARGE = 10, 50

@@ -26,7 +26,7 @@ from dataplane.proxy.client import ProxyClient
 from dataplane.sidecar import ipc
 from dataplane.sidecar.controller import RETRY_S
 from dataplane.wireguard import messages as wireguard
-from tests.unit.dataplane.dns.test_zone import PLAN
+from tests.unit.dataplane.dns.sample_plan import PLAN
 from tests.unit.polling import wait_until
 
 KEY = base64.b64encode(bytes(32)).decode()

@@ -28,8 +28,8 @@ from dataplane.proxy.routes import Credential, ProtocolMode, ProxyConfig, ProxyP
 from dataplane.proxy.tls import TlsContexts
 from dataplane.sidecar.sync import Receiver, Sender, Update
 from tests.unit.dataplane.dns.names import names_of
-from tests.unit.dataplane.dns.test_zone import BLUE, PLAN, RED
-from tests.unit.dataplane.proxy.test_messages import ROUTE, TPROXY
+from tests.unit.dataplane.dns.sample_plan import BLUE, PLAN, RED
+from tests.unit.dataplane.proxy.sample_config import ROUTE, TPROXY
 from tests.unit.free_port import free_port
 
 T = TypeVar("T")

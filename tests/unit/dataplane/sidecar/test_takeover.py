@@ -24,7 +24,7 @@ from dataplane.sidecar.spawn import kill, process_id
 from dataplane.wireguard.client import WireGuardClient
 from dataplane.wireguard.messages import WireGuardPeer
 from tests.support import previous_release
-from tests.unit.dataplane.dns.test_zone import PLAN
+from tests.unit.dataplane.dns.sample_plan import PLAN
 from tests.unit.dataplane.proxy.authority import authority
 from tests.unit.dataplane.proxy.site import LOOPBACK, Site, answering, replica
 from tests.unit.free_port import free_port

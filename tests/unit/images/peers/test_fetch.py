@@ -37,8 +37,7 @@ from cluster.model.ids import NodeId
 from cluster.model.node import go_architecture
 from tests.support.image_archives import text_layer
 from tests.support.prerequisites import IMAGES, requires
-from tests.unit.images.test_gc import now
-from tests.unit.images.transfer.test_importer import NAME, add, contents
+from tests.unit.images.stored_images import NAME, add, contents, now
 from tests.unit.polling import wait_until
 
 pytestmark = requires(IMAGES)

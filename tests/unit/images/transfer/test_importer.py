@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster.images.catalog import Entry
 from cluster.images.gc import GarbageCollector
 from cluster.images.image import ImageError
 from cluster.images.inventory import KEEP_S
@@ -19,28 +18,11 @@ from cluster.images.store import ImageStore
 from cluster.images.transfer.importer import NewImage, add_images
 from deploy.demo.registry import packing
 from deploy.demo.registry.server import Registry
-from tests.support import live_files
 from tests.support.image_archives import text_layer
 from tests.support.prerequisites import IMAGES, requires
-from tests.unit.images.test_gc import now
+from tests.unit.images.stored_images import NAME, add, contents, now
 
 pytestmark = requires(IMAGES)
-
-NAME = parse_reference("shop-web")
-
-
-async def add(store: ImageStore, *layers: packing.Layer) -> Entry:
-    image = packing.pack(layers, {}, is_docker=False)
-    async with store.staging.temporary() as staging:
-        for blob in (*image.manifests, *image.blobs):
-            staging.put(blob.content)
-        (entry,) = await add_images(store, staging, [NewImage(image.manifests[0].digest, (NAME,))])
-    return entry
-
-
-def contents(store: ImageStore) -> list[Path]:
-    """Return all files of the store except its lock files."""
-    return [it for it in live_files.matching(store.directory, "*/**/*") if it.is_file()]
 
 
 async def test_local_name_is_not_resolved_in_registry_until_it_is_pulled(

@@ -10,7 +10,7 @@ from cluster.api.backend.local_node import LocalTunnels
 from cluster.dispatch.client import ClientStats
 from cluster.model.assignment import NodeInfo
 from cluster.model.ids import NodeId
-from cluster.model.node import NodeState, Role, Severity
+from cluster.model.node import Severity
 from cluster.node.doctor.connectivity_checks import (
     diagnose_clock,
     diagnose_member,
@@ -22,10 +22,8 @@ from cluster.node.doctor.connectivity_checks import (
 from cluster.node.doctor.host_checks import diagnose_ports
 from dataplane.driver import PathMtus, Tunnel
 from gossip.peer import MemberState, MemberView
+from tests.unit.node.doctor.sample_node import NODE
 
-NODE = NodeInfo(
-    NodeId("b"), 2, "web2", Role.WORKER, NodeState.READY, "10.0.0.2", 7946, "10.0.0.2", ""
-)
 ALIVE = MemberView(
     "b", MemberState.ALIVE, "10.0.0.2", 7946, "10.0.0.2", 1, 5.0, round_trip_s=0.0004
 )

@@ -33,8 +33,7 @@ from tests.support.image_archives import text_layer
 from tests.support.prerequisites import IMAGES, requires
 from tests.unit.api.caller import serving
 from tests.unit.control.world import World
-from tests.unit.images.test_gc import now
-from tests.unit.images.transfer.test_importer import add
+from tests.unit.images.stored_images import add, now
 from tests.unit.polling import wait_until
 
 pytestmark = requires(IMAGES)

@@ -12,21 +12,19 @@ import pytest
 from cluster.api.backend.membership import InitRequest, JoinRequest
 from cluster.api.backend.node_context import LocalState
 from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError
-from cluster.model.ids import ClusterId, NodeId
 from cluster.node.linux_host import LinuxHost
 from cluster.node.member import addresses
 from cluster.node.node import Node
 from cluster.node.process.open_files import LIMIT_MIN
 from cluster.node.storage.config import NodeConfig
-from cluster.node.storage.state_file import MembershipRecord
 from tests.unit.free_port import free_port
+from tests.unit.node.member.sample_record import ANYWHERE, RECORD
 
 INTERFACES = {
     "lo": ("127.0.0.1",),
     "eth0": ("10.0.0.1", "10.0.0.2", "192.168.7.1"),
     "eth1": ("172.16.0.1",),
 }
-ANYWHERE = ("0.0.0.0", 2377)
 ELSEWHERE = "192.0.2.7"
 """An address in TEST-NET-1 (RFC 5737), which no host has."""
 
@@ -102,19 +100,6 @@ def test_requested_gateway_pool_is_rejected_when_it_overlaps() -> None:
         addresses.choose_gateway_pool("10.16.0.0/12", ("10.0.0.0/8",), networks)
     with pytest.raises(InvalidArgumentError, match=r"overlaps 10\.33\.0\.0/16"):
         addresses.choose_gateway_pool(requested, ("10.33.0.0/16",), networks)
-
-
-RECORD = MembershipRecord(
-    cluster=ClusterId("c"),
-    node=NodeId("n"),
-    listen="10.0.0.1:2377",
-    address="10.0.0.1",
-    control_port=2377,
-    data_address="172.16.0.1",
-    device="eth0",
-    data_device="eth1",
-    managers=(),
-)
 
 
 def test_addresses_are_kept_while_the_host_has_them() -> None:

@@ -10,7 +10,7 @@ from cluster.api.backend.membership import InitRequest
 from cluster.model.errors import InvalidArgumentError
 from cluster.node.member import addresses
 from dataplane.kernel.host.uplink import stable_ipv6_addresses
-from tests.unit.node.member.test_addresses import ANYWHERE, RECORD
+from tests.unit.node.member.sample_record import ANYWHERE, RECORD
 
 ONLY = {"lo": ("127.0.0.1", "::1"), "eth0": ("2001:db8::1", "2001:db8::2")}
 DUAL = {"lo": ("127.0.0.1", "::1"), "eth0": ("10.0.0.1", "2001:db8::1"), "eth1": ("fd00::1",)}

@@ -11,7 +11,7 @@ from cluster.ca.files import CertificateDirectory, Credentials
 from cluster.model.assignment import ClusterInfo
 from cluster.model.node import Role
 from cluster.node.member.trust import TrustManager
-from tests.unit.ca.test_renewal import CLUSTER, LIFETIME_S, NODE, NOW
+from tests.unit.ca.identities import CLUSTER, LIFETIME_S, NODE, NOW
 
 
 def test_lagging_manager_cannot_remove_the_root_of_the_own_certificate(tmp_path: Path) -> None:

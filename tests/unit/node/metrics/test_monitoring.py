@@ -11,8 +11,8 @@ from typing import Any
 from cluster.api.backend.exposition import MetricKind
 from cluster.compose.reader import read_yaml
 from tests.support.prerequisites import program, requires
-from tests.unit import test_advice
-from tests.unit.node.metrics.test_metrics import SUBJECTS, Filler, everything, values
+from tests.unit import advice
+from tests.unit.node.metrics.filled_metrics import SUBJECTS, Filler, everything, values
 
 ROOT = Path(__file__).parents[4]
 ALERTS = ROOT / "deploy/monitoring/alerts.yml"
@@ -70,7 +70,7 @@ def test_every_metric_and_label_exists() -> None:
 
 def test_every_alert_names_commands_that_exist() -> None:
     for rule in RULES:
-        commands = test_advice.QUOTED.findall(rule.at("annotations").at("description").text())
+        commands = advice.QUOTED.findall(rule.at("annotations").at("description").text())
         assert commands, rule.at("alert").text()
         for command in commands:
-            test_advice.assert_hivewire_command_exists(command)
+            advice.assert_hivewire_command_exists(command)

@@ -33,7 +33,6 @@ from cluster.node.storage.config import BackupPlan
 from cluster.node.storage.configured_paths import ConfiguredPaths
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.recovery import force_new_cluster, pause_if_volumes_are_missing, restore
-from cluster.node.storage.state_file import MembershipRecord
 from cluster.state.apply import apply
 from cluster.state.changes import PutCluster, PutNode, PutVolumeBinding
 from cluster.state.codec import encode_snapshot
@@ -41,19 +40,9 @@ from cluster.state.snapshot import Snapshot
 from cluster.store.replica import Replica
 from cluster.volumes.catalog import data_directory
 from tests.unit.node.founded import MADE
+from tests.unit.node.storage.sample_record import RECORD
 from tests.unit.virtual_time import virtual
 
-RECORD = MembershipRecord(
-    cluster=MADE.cluster.id,
-    node=MADE.node.id,
-    listen="0.0.0.0:2377",
-    address="192.0.2.1",
-    control_port=2377,
-    data_address="192.0.2.1",
-    device="eth0",
-    data_device="eth0",
-    managers=((MADE.node.id, "192.0.2.1:2377"),),
-)
 STATE = encode_snapshot(apply(Snapshot(), MADE.changes, 3))
 BACKUP = Backup(1.7e9, RECORD, MADE.credentials, b"s" * 32, RecoveredState(3, 1, ("disk",)), STATE)
 KEY = MADE.cluster.backup_key

@@ -41,7 +41,7 @@ from tests.support.state_files import (
     put_back,
 )
 from tests.unit.node.founded import MADE
-from tests.unit.node.storage.test_backup import RECORD
+from tests.unit.node.storage.sample_record import RECORD
 from tests.unit.polling import wait_until
 
 UNLOCK_KEY = b"u" * 32

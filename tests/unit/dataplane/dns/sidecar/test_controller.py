@@ -21,7 +21,7 @@ from dataplane.dns.sidecar.client import DnsClient
 from dataplane.dns.sidecar.controller import DnsController
 from dataplane.plan import NodePlan
 from dataplane.sidecar.spawn import start_sidecar
-from tests.unit.dataplane.dns.test_zone import PLAN
+from tests.unit.dataplane.dns.sample_plan import PLAN
 from tests.unit.free_port import free_port
 from tests.unit.polling import wait_until
 

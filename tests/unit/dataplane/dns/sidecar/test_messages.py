@@ -15,7 +15,7 @@ from dataplane.dns.sidecar.messages import (
     decode_status,
 )
 from tests.unit.dataplane.dns.names import names_of, received
-from tests.unit.dataplane.dns.test_zone import PLAN, address
+from tests.unit.dataplane.dns.sample_plan import PLAN, address
 
 
 def test_requests_and_status_round_trip() -> None:

@@ -27,10 +27,10 @@ from dataplane.proxy.routes import (
 from dataplane.sidecar.controller import CRASH_LOOP_EXITS
 from dataplane.sidecar.spawn import kill, process_id
 from tests.unit.dataplane.proxy.authority import authority
+from tests.unit.dataplane.proxy.echo_connections import FRIEND, FRIENDS, echo, is_open
 from tests.unit.dataplane.proxy.site import LOOPBACK, Site, Streams, client_context, replica
-from tests.unit.dataplane.proxy.test_access import FRIEND, FRIENDS, echo, is_open
 from tests.unit.free_port import free_port
-from tests.unit.polling import wait_until
+from tests.unit.polling import has_exited, wait_until
 
 APP = authority().issue("app.test")
 MUTUAL = replace(APP, client_ca=authority("clients").pem)
@@ -69,13 +69,6 @@ class Node:
 
 async def are_open(clients: list[Streams]) -> list[bool]:
     return sorted([await is_open(it) for it in clients])
-
-
-def has_exited(process: psutil.Process) -> bool:
-    try:
-        return process.status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
 
 
 @pytest.fixture

@@ -1,0 +1,11 @@
+"""The iptables rules that the Docker Engine installs on its host."""
+
+from __future__ import annotations
+
+DOCKER = """
+    -P FORWARD DROP
+    -N DOCKER
+    -N DOCKER-USER
+    -A FORWARD -j DOCKER-USER
+"""
+DOCKER_20 = f"{DOCKER} -N DOCKER-ISOLATION-STAGE-2"

@@ -1,0 +1,8 @@
+"""The identity and the encryption key of a test's Raft storage."""
+
+from __future__ import annotations
+
+from cluster.consensus.storage.wal import Identity
+
+KEY = bytes(32)
+IDENTITY = Identity("node", "cluster", "disk", 0, ())

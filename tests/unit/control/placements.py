@@ -1,0 +1,35 @@
+"""Sets up and reads the placement of tasks on the nodes of a test cluster."""
+
+from __future__ import annotations
+
+from cluster.model.task import TaskState, slot_name
+from tests.unit.control.world import World
+
+DB = "service db volumes=data"
+
+
+def on_node_a(*services: str) -> World:
+    """Return a cluster whose tasks all run on node a, and whose node b is empty."""
+    world = World()
+    world.handle("\n".join(["cluster\nnode a label.ok=1", *services, "run\nnode b label.ok=1"]))
+    return world
+
+
+def serving(world: World, service: str = "web") -> str:
+    """Return the nodes of the tasks that are running and are not being stopped."""
+    return "".join(
+        str(it.node)
+        for it in world.tasks()
+        if it.service == service and it.status.state is it.desired_state is TaskState.RUNNING
+    )
+
+
+def run(world: World, *commands: str) -> dict[str, str | None]:
+    """Converge after each command, and return each slot's node or its pending task's error."""
+    for command in commands:
+        assert world.handle(f"{command}\nrun") == ""
+    return {
+        slot_name(task): task.status.error or task.node
+        for task in world.tasks()
+        if task.desired_state is TaskState.RUNNING and task.service != "filler"
+    }
