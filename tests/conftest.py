@@ -20,6 +20,9 @@ from tests.support.prerequisites import MARKER, require
 NO_SKIPS = "HIVEWIRE_NO_SKIPS"
 """Environment variable, set by CI, that makes a skipped test fail the run."""
 
+# pytest only explains the failed assertions of test files, unless it is told about the helpers.
+pytest.register_assert_rewrite("tests")
+
 # A time limit would depend on the host's load. pytest's timeout detects hangs instead.
 settings.register_profile(
     "hivewire",

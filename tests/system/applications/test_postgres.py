@@ -199,7 +199,7 @@ def play(lab: Lab, round_: Round, rng: random.Random) -> None:
     except AssertionError as error:
         if round_.outage is no_outage:
             raise
-        logger.info("operation failed: %s", str(error).splitlines()[-1])
+        logger.info("operation failed: %s", error)
 
 
 def is_recovered(lab: Lab) -> bool:
