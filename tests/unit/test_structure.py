@@ -1,7 +1,8 @@
 """Pure modules import nothing that does I/O or reads a clock, and packages stay small.
 
 A module is pure if the first line of its docstring has the marker `(pure)` or `(pure, ...)`. In an
-`__init__.py`, the marker covers the whole package. The other import rules are in `pyproject.toml`.
+`__init__.py`, the marker covers the whole package. Test files are never imported.
+The other import rules are in `pyproject.toml`.
 """
 
 from __future__ import annotations
@@ -45,6 +46,8 @@ CONVERSIONS = {
     "dataplane.kernel.rules.vip_messages": "socket",
 }
 """Modules that use one of these libraries only to convert a given time or address."""
+SCENARIO_SELECTION = "tests.e2e.ci_scenarios"
+"""Imports simulated tests in order to run them on a real cluster, and not for their helpers."""
 
 
 @pytest.fixture(scope="module")
@@ -99,3 +102,17 @@ def test_no_package_has_too_many_modules() -> None:
     """If this fails, group related modules in a subpackage."""
     sizes = Counter(path.parent for path in SOURCES)
     assert not {package: size for package, size in sizes.items() if size > PACKAGE_MODULES_MAX}
+
+
+def test_no_test_file_is_imported() -> None:
+    """If this fails, move the shared code to a module without the prefix `test_`."""
+    graph = grimp.build_graph("tests", "bench", cache_dir=None)
+    test_files = {name for name in graph.modules if name.rpartition(".")[2].startswith("test_")}
+    assert __name__ in test_files
+    found = [
+        f"{importer} -> {test_file}"
+        for test_file in sorted(test_files)
+        for importer in graph.find_modules_that_directly_import(test_file)
+        if importer != SCENARIO_SELECTION
+    ]
+    assert not found, "\n".join(found)
