@@ -2,6 +2,7 @@
 
 One coroutine per task performs the steps, and a second one waits for the task's process. They share
 a `LocalTask`, which the task manager reads to plan the data plane and publish endpoints.
+The waits before a task serves and before it stops are in `opening` and `draining`.
 
 Invariants: the task manager is notified of a process exit before any further step. The changes of
 one step are published before the next one begins. A runtime failure in one task does not affect the
@@ -11,9 +12,7 @@ others.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from functools import partial
 from signal import SIGINT, SIGKILL, SIGQUIT, SIGTERM
@@ -21,15 +20,17 @@ from typing import assert_never
 
 from msgspec import structs
 
-from cluster.agent.endpoints.drain import ScopeMember
 from cluster.agent.state_file import WITHHELD_LOGIN
 from cluster.agent.tasks import state_machine as machine
+from cluster.agent.tasks.draining import TaskDrain
 from cluster.agent.tasks.files import has_contents, task_files
 from cluster.agent.tasks.health import Probe, failure_message, hosts_of, probe_of
 from cluster.agent.tasks.local_restart import ExitCause, restart_delay_s, restarted
-from cluster.agent.tasks.local_task import LocalTask, Port, TaskContext, closed_ports
+from cluster.agent.tasks.local_task import LocalTask, TaskContext
+from cluster.agent.tasks.opening import await_open_ports
 from cluster.agent.tasks.run_spec import build_run_spec
 from cluster.agent.tasks.state_machine import Failure
+from cluster.agent.tasks.status_reporter import StatusReporter
 from cluster.aio.waiting import wait_for_event
 from cluster.model.container import HealthCheck
 from cluster.model.errors import ClusterError, InvalidArgumentError
@@ -37,8 +38,6 @@ from cluster.model.service import RestartCondition
 from cluster.model.stack.compose_defaults import default_start_period_s, has_compose_defaults
 from cluster.model.task import (
     NODE_SHUT_DOWN,
-    NOT_LISTENING,
-    STOPPING,
     Health,
     HealthReport,
     Reason,
@@ -46,7 +45,6 @@ from cluster.model.task import (
     TaskState,
     TaskStatus,
     is_ended,
-    is_standalone,
     is_stopping,
 )
 from cluster.runtime.base import (
@@ -61,48 +59,15 @@ from cluster.runtime.start_errors import error_reason
 
 logger = logging.getLogger(__name__)
 
-DRAIN_TIMEOUT_S = 10.0
-"""Maximum wait for other nodes to confirm that they have stopped routing to a stopping task.
-
-A node usually confirms within milliseconds. If its daemon is overloaded or restarting, its kernel
-still forwards connections to the task. Docker Swarm has no such confirmation, and always waits 2 s.
-"""
-DRAIN_SHUTDOWN_S = 20.0
-"""Maximum wait for other nodes to stop routing to a task while this host is shutting down.
-
-This is longer than `DRAIN_TIMEOUT_S`, because those nodes are busy starting replacement tasks.
-"""
-DRAIN_GRACE_S = 0.1
-"""Delay after the last drain acknowledgment, so that connections in flight reach the process."""
-CLIENTS_POLL_S = 0.2
-"""Interval for checking whether a drained task still has clients."""
 ADOPT_PROBE_S = 0.05
 """How long a restarted daemon waits for the exit status of a task that it found on the host.
 
 If no exit status arrives in this time, the task is assumed to be still running.
 """
-OPENING_TIMEOUT_S = 30.0
-"""Maximum time that traffic is withheld from a running task that does not listen on any port yet.
-"""
-OTHER_PORTS_S = 1.0
-"""Maximum wait for a new task to open its remaining ports, once it listens on one.
-
-The task then receives traffic anyway, because it may never open the other ports.
-"""
-UNDECLARED_S = 1.0
-"""Maximum wait for a new task to listen on a port, if its service declares no ports.
-
-The task then receives traffic anyway. The wait is short, because it may never listen at all.
-"""
-OPENING_POLL_S = (0.02, 0.5)
-"""Initial and maximum interval for polling a task's listening ports."""
-PROGRESS_S = 2.0
-"""Minimum interval between status updates with image pull progress."""
 RETRY_AFTER_S = 1.0
 """Delay before retrying after an unexpected runtime error."""
 STORAGE_RETRY_S = 2.0
 """Interval between attempts to start a task whose disk is missing, replaced or hung."""
-AWAITS_FILES = "waiting for a manager to send secrets and configs"
 _LOST = 128 + SIGKILL
 
 
@@ -116,6 +81,7 @@ class TaskRunner:
         """Create the runner for a task. `local` is shared with the task manager."""
         self.local = local
         self._context = context
+        self._status = StatusReporter(context, local)
         self._wake = asyncio.Event()
         self._probed = asyncio.Event()
         self._checks: asyncio.Task[None] | None = None
@@ -152,7 +118,7 @@ class TaskRunner:
         self._context.spawn(self._resume())
         local.status = replace(local.status, pid=self._context.runtime.pid(local.task.id))
         if is_stopping(local.status):  # this daemon decides again whether to stop it
-            self._set_message("started")
+            self._status.set_message("started")
         if local.status.is_opening:
             self._context.spawn(self._await_open_ports())
 
@@ -183,19 +149,19 @@ class TaskRunner:
                 logger.exception(
                     "task step failed, retrying: task=%s step=%r", self.local.task.id, step
                 )
-                self._set_error(f"{type(error).__name__}: {error}")
+                self._status.set_error(f"{type(error).__name__}: {error}")
                 await asyncio.sleep(RETRY_AFTER_S)
                 continue
             if isinstance(step, machine.Remove):
                 return
             if storage_error and self.local.status.error == storage_error:
-                self._set_error("")
+                self._status.set_error("")
 
     async def _await_storage(self, error: str) -> None:
         """Keep the task in its state for a while, so that it uses up no restart attempts."""
         if self.local.status.error != error:
             logger.warning("task waits for its disk: task=%s error=%s", self.local.task.id, error)
-        self._set_error(error, Reason.STORAGE)
+        self._status.set_error(error, Reason.STORAGE)
         await wait_for_event(self._wake, STORAGE_RETRY_S)
 
     def _next_step(self) -> machine.Step:
@@ -289,7 +255,7 @@ class TaskRunner:
             case machine.AwaitSandbox():
                 await self._await_sandbox()
             case machine.AwaitRecord() | machine.AwaitFiles():
-                self._explain(step)
+                self._status.explain(step)
                 await self._wake.wait()
             case machine.Start():
                 await self._start()
@@ -304,7 +270,7 @@ class TaskRunner:
             case machine.BeginRun():
                 await self._begin_run()
             case machine.Drain():
-                await self._drain()
+                await TaskDrain(self._context, self.local, self._wake).run()
             case machine.Stop():
                 await self._stop()
             case machine.Remove():
@@ -323,22 +289,12 @@ class TaskRunner:
             self._context.emit(local.task, "destroy", {})  # while its image's labels are known
         await self._context.runtime.remove(local.task.id)
 
-    def _explain(self, step: machine.AwaitRecord | machine.AwaitFiles) -> None:
-        """Report why a task that is otherwise ready cannot start yet."""
-        if isinstance(step, machine.AwaitFiles):
-            self._set_message(AWAITS_FILES)
-            return
-        error = self._context.save_error
-        self._set_error(
-            f"failed to save the task to the node's state file: {error}" if error else ""
-        )
-
     async def _await_sandbox(self) -> None:
         local, network = self.local, self._context.network
         if error := network.fatal_error(local.task.id):
             local.failure = Failure(error)
         else:
-            self._set_error(network.last_error(local.task.id))
+            self._status.set_error(network.last_error(local.task.id))
             await self._wake.wait()
 
     async def _report(self, step: machine.Report) -> None:
@@ -380,22 +336,13 @@ class TaskRunner:
         task = self.local.task
         return bool(task.attachments or self._context.declared_ports(task.id))
 
-    def _set_error(self, error: str, reason: Reason = Reason.NONE) -> None:
-        """Report an error in the task's status, without changing its state."""
-        local = self.local
-        if local.status.error != error and not is_ended(local.status.state):
-            local.status = replace(
-                local.status, error=error, reason=reason, timestamp=self._context.now()
-            )
-            self._context.changed(local.task.id)
-
     async def _prepare(self) -> None:
         local = self.local
         local.failure = self._port_conflict()
         if local.failure:
             return
         try:
-            await self._context.runtime.prepare(self._run_spec(), self._report_progress)
+            await self._context.runtime.prepare(self._run_spec(), self._status.report_progress)
         except (TaskRuntimeError, ClusterError) as error:
             local.failure = Failure(str(error), error_reason(error))
         else:
@@ -405,21 +352,6 @@ class TaskRunner:
     def _port_conflict(self) -> Failure | None:
         error = self._context.network.port_conflict(self.local.task)
         return Failure(error, Reason.PORT) if error else None
-
-    def _report_progress(self, message: str) -> None:
-        """Report image pull progress. This is rate limited, because each report is a Raft write."""
-        status = self.local.status
-        if (
-            status.state is TaskState.PREPARING
-            and self._context.now() > status.timestamp + PROGRESS_S
-        ):
-            self._set_message(message)
-
-    def _set_message(self, message: str) -> None:
-        local = self.local
-        if local.status.message != message:
-            local.status = replace(local.status, message=message, timestamp=self._context.now())
-            self._context.changed(local.task.id)
 
     async def _start(self) -> None:
         local = self.local
@@ -590,107 +522,13 @@ class TaskRunner:
         error = failure_message(report)
         if report.health is Health.UNHEALTHY:
             local.failure = Failure(error, Reason.UNHEALTHY)
-        self._set_error(error, Reason.UNHEALTHY if error else Reason.NONE)
+        self._status.set_error(error, Reason.UNHEALTHY if error else Reason.NONE)
         self._wake.set()
 
     async def _await_open_ports(self) -> None:
-        """Withhold traffic until the task listens on its ports, or until a timeout."""
-        local, clock = self.local, asyncio.get_running_loop().time
-        missing = declared = self._context.declared_ports(local.task.id)
-        pause_s, pause_s_max = OPENING_POLL_S
-        # A task that restarted in place is RUNNING before its first health check.
-        passing = tuple(Health) if self._outlives_failed_checks else (Health.NONE, Health.HEALTHY)
-        while local.has_process and local.health.health not in passing:  # noqa: ASYNC110
-            await asyncio.sleep(pause_s_max)
-        deadline = clock() + (OPENING_TIMEOUT_S if declared else UNDECLARED_S)
-        listens = False
-        while local.has_process and clock() < deadline:
-            found = await self._context.network.open_ports(local.task.id)
-            if found is None:
-                missing = set[tuple[str, int]]()
-                break
-            missing = declared - found
-            listens = any(port in declared or port[0] == "tcp" for port in found)
-            if not missing and (declared or listens):
-                break
-            if listens:
-                deadline = min(deadline, clock() + OTHER_PORTS_S)
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, pause_s_max)
-        if local.has_process and not local.is_draining:
-            message = self._opened_message(missing, listens=listens)
-            local.status = replace(local.status, is_opening=False, message=message)
-            self._context.changed(local.task.id)
-
-    def _opened_message(self, missing: AbstractSet[Port], *, listens: bool) -> str:
-        """Return the status message of a task whose wait for its ports has ended.
-
-        Args:
-            missing: The declared ports that are not open.
-            listens: Whether it has opened another port.
-        """
-        if not missing:
-            return "started"
-        has_timed_out = not listens and not is_standalone(self.local.task)
-        if has_timed_out and (closed := closed_ports(self.local, missing, found=frozenset())):
-            return NOT_LISTENING + closed  # until `ListenerWatch` says so, it would seem to serve
-        closed = ", ".join(f"{number}/{protocol}" for protocol, number in sorted(missing))
-        return f"started, but nothing listens on {closed}"
-
-    async def _drain(self) -> None:
-        local = self.local
-        was_serving = local.phase is not None and local.phase.is_serving
-        local.is_draining = True  # also keeps a task that is not listening yet from serving
-        is_own_decision = not is_ended(local.task.desired_state) and not is_standalone(local.task)
-        if is_own_decision and local.status.state is TaskState.RUNNING:
-            self._set_message(STOPPING)  # otherwise, the managers would think that it serves
-        self._context.changed(local.task.id)
-        if was_serving:
-            await self._context.pacing.take_turn()
-            in_time = await self._wait_until_acknowledged()
-            if local.has_process:
-                self._context.network.drains.count(is_in_time=in_time)
-                await asyncio.sleep(DRAIN_GRACE_S)
-                await self._delay_stop()
-        local.is_drained = True
-
-    async def _delay_stop(self) -> None:
-        """Let the task finish its requests, and let proxies that poll the API notice its stop."""
-        local, context = self.local, self._context
-        clock = asyncio.get_running_loop().time
-        begun = clock()
-        while local.has_process:
-            delay = context.stop_delay(local)
-            deadline = begun + delay.idle_s
-            if clock() >= deadline:
-                deadline = min(begun + delay.busy_s, clock() + CLIENTS_POLL_S)
-                if clock() >= deadline or await context.network.is_idle(local.task.id):
-                    return
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(deadline):
-                    await self._wake.wait()
-            self._wake.clear()
-
-    async def _wait_until_acknowledged(self) -> bool:
-        local, drains = self.local, self._context.network.drains
-        clock = asyncio.get_running_loop().time
-        begun = clock()
-        pending: frozenset[ScopeMember] = frozenset()
-        while local.has_process and not drains.is_drained(local.task.id, pending):
-            pending |= drains.suspects(local.task.id)
-            limit_s = DRAIN_SHUTDOWN_S if self._context.is_shutdown_near() else DRAIN_TIMEOUT_S
-            if clock() >= begun + limit_s:
-                logger.warning(
-                    "drain timed out, stopping task that may still receive connections: task=%s",
-                    local.task.id,
-                )
-                return False
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(begun + limit_s):
-                    await self._wake.wait()
-            await self._context.pacing.take_turn()
-            self._wake.clear()
-        return True
+        await await_open_ports(
+            self._context, self.local, awaits_health=not self._outlives_failed_checks
+        )
 
     def _awaits_disks(self) -> bool:
         """Return whether a stop should wait for a hung disk, as the replica's next task would."""
