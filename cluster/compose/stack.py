@@ -108,8 +108,8 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
     """
     problems = Problems()
     project = with_jobs_as_services(project, problems)
-    stack = Stack(name)
     definitions: _Definitions = {"service": {}, "network": {}, "secret": {}, "config": {}}
+    stack = Stack(name, definitions=definitions)
     for key, node in _in_order(project.services, problems).items():
         environment: list[str] = []
         with problems.collect():
@@ -122,8 +122,8 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
                 _add_build(stack.builds, read_build(node, _image(spec), project))
     _add_networks(stack, project, problems, definitions["network"])
     pre_start = _pre_start_steps(project, name, read, problems, definitions["service"])
-    _add_secrets(stack, project, read, problems, definitions["secret"])
-    _add_configs(stack, project, read, problems, definitions["config"])
+    _add_secrets(stack, project, read, problems)
+    _add_configs(stack, project, read, problems)
     problems.check()
     stack.externals.extend(_external_volumes(project, stack.services))
     dependencies = read_dependencies(project.services, name)
@@ -134,20 +134,13 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
             for spec in stack.services
         ],
         notes=ignored_key_notes(project),
-        definitions=definitions,
         dependencies=dependencies,
         pre_start=pre_start,
         unset_variables=tuple(problems.warnings),
     )
 
 
-def _add_secrets(
-    stack: Stack,
-    project: Project,
-    read: ReadFile,
-    problems: Problems,
-    definitions: dict[str, YamlNode],
-) -> None:
+def _add_secrets(stack: Stack, project: Project, read: ReadFile, problems: Problems) -> None:
     """Add the project's secrets, except those that only builds use."""
     private = build_only_secrets(project)
     mounted = used_files(project.services.values(), "secrets")
@@ -164,18 +157,12 @@ def _add_secrets(
                 request = read_file_object(key, node, stack.name, variables, lambda _: b"")
                 stack.missing_secrets.append(MissingSecret(request, error.problems[0], is_used))
             name = str(request["Name"])
-            definitions[name] = node
+            stack.definitions["secret"][name] = node
             if node.has("file"):
                 stack.secret_paths[name] = _shared_path(node.at("file"), variables, project)
 
 
-def _add_configs(
-    stack: Stack,
-    project: Project,
-    read: ReadFile,
-    problems: Problems,
-    definitions: dict[str, YamlNode],
-) -> None:
+def _add_configs(stack: Stack, project: Project, read: ReadFile, problems: Problems) -> None:
     mounted = used_files(project.services.values(), "configs")
     for key, node in project.configs.items():
         if _add_if_external(stack, "config", key, node, is_used=key in mounted):
@@ -184,7 +171,7 @@ def _add_configs(
         with _collect_if(problems, is_used=key in mounted):
             request = read_file_object(key, node, stack.name, variables, read)
             stack.configs.append(request)
-            definitions[str(request["Name"])] = node
+            stack.definitions["config"][str(request["Name"])] = node
 
 
 def _add_if_external(stack: Stack, kind: str, key: str, node: YamlNode, *, is_used: bool) -> bool:
