@@ -15,6 +15,8 @@ from cluster.client.api import Client
 from cluster.model.node import Feature
 from cluster.model.problems import Problem
 from cluster.node.daemon import serve_node
+from cluster.node.manager.runner import Manager
+from cluster.node.member.agent import Agent
 from cluster.node.node import Node
 from cluster.node.storage import directories
 from cluster.node.storage.config import NodeConfig
@@ -111,6 +113,14 @@ class Machine:
     def node(self) -> Node | None:
         """The node, while its daemon is alive."""
         return self.daemon.node if self.daemon is not None and self.daemon.is_alive else None
+
+    @property
+    def agent(self) -> Agent | None:
+        return None if self.node is None else self.node.agent()
+
+    @property
+    def manager(self) -> Manager | None:
+        return None if self.node is None else self.node._manager  # pyright: ignore[reportPrivateUsage]
 
     @property
     def is_responsive(self) -> bool:

@@ -10,6 +10,7 @@ from cluster.model.node import Role
 from cluster.runtime.base import RunSpec
 from cluster.state.snapshot import Snapshot
 from tests.simulation.simulator.machine import Machine
+from tests.simulation.simulator.random_faults.need_to_know import excess_knowledge
 from tests.simulation.simulator.random_faults.outages import Outages, service_of
 from tests.simulation.simulator.random_faults.workloads import ROWS_FILE
 from tests.simulation.simulator.world import World
@@ -45,6 +46,8 @@ class Invariants:
             self._check_leader()
             for machine in self._machines:
                 self._check_state(machine)
+                for excess in excess_knowledge(machine):
+                    self._world.fail(f"{machine} has {excess}")
             for machine in self._running("db"):
                 self._insert_row(machine)
             await asyncio.sleep(CHECK_S)

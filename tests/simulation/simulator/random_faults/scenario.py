@@ -1,18 +1,30 @@
-"""Runs the workloads under faults, and then expects the cluster to recover without help."""
+"""The random scenario. The seed decides the kind of run, so it is all that a replay needs."""
 
 from __future__ import annotations
 
 from random import Random
 
 from tests.simulation.simulator.random_faults.faults import Faults
+from tests.simulation.simulator.random_faults.harmless.run import run_harmless
+from tests.simulation.simulator.random_faults.lasting_faults import run_with_lasting_fault
 from tests.simulation.simulator.random_faults.run import Run
 from tests.simulation.simulator.world import World
 
 DURATION_S = 300.0
+HARMLESS_DIGITS = (2, 5, 7)
+LASTING_FAULT_DIGITS = (4, 9)
+"""The last digits of the seeds of each kind. The other seeds have faults that end."""
 
 
 def run(world: World, duration_s: float = DURATION_S) -> None:
-    run_with_faults(world, duration_s)
+    """Run the seed's kind of run. No new operation or fault begins after `duration_s`."""
+    digit = world.seed % 10
+    if digit in HARMLESS_DIGITS:
+        run_harmless(world, duration_s)
+    elif digit in LASTING_FAULT_DIGITS:
+        run_with_lasting_fault(world, duration_s)
+    else:
+        run_with_faults(world, duration_s)
 
 
 def run_briefly(world: World) -> None:
