@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from cluster.node.process.memory_tuning import aiohttp_environment
+from tests.simulation.simulator import probes
 from tests.simulation.simulator.launcher import RANDOM_FAULTS, Request, Result
 
 with aiohttp_environment():
@@ -37,9 +38,10 @@ def run(request: Request, root: Path) -> Result:
     except BaseException as error:  # noqa: BLE001  (pytest's failures are no `Exception`)
         failure = variables_at(error) + traceback.format_exc().rstrip()
     digest = world.timeline.digest
+    reached = frozenset(probes.reached)
     timeline = format_timeline(world, has_failed=bool(failure), is_verbose=request.is_verbose)
     failure = world.timeline.names.substitute(failure)
-    return Result(failure, digest, timeline, world.loop.now, time.process_time())
+    return Result(failure, digest, timeline, world.loop.now, time.process_time(), reached)
 
 
 def variables_at(error: BaseException) -> str:

@@ -11,11 +11,13 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
+
+from tests.simulation.simulator.probes import Probe
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
@@ -45,24 +47,34 @@ class Result(msgspec.Struct):
     timeline: str = ""
     simulated_s: float = 0.0
     cpu_s: float = 0.0
+    reached: frozenset[str] = frozenset()
+    """The names of the launcher's probes that the run reached."""
+
+
+def seed_range(text: str) -> range:
+    """Parse `7` or `1-100`."""
+    first, _, last = text.partition("-")
+    if not (seeds := range(int(first), int(last or first) + 1)):
+        raise ValueError(text)
+    return seeds
 
 
 class Launcher:
-    """A client of one fork server."""
+    """A client of one fork server.
 
-    def __init__(self) -> None:
+    Args:
+        probes: Statements of the product to watch.
+        copy: A copy of the tree with its own `.venv`, to simulate instead of this checkout.
+    """
+
+    def __init__(self, probes: Sequence[Probe] = (), copy: Path | None = None) -> None:
+        self._probes = probes
+        self._copy = copy
         self._server: subprocess.Popen[bytes] | None = None
         atexit.register(self.close)
 
     def run(self, request: Request) -> Result:
-        server = self._server = self._server or subprocess.Popen(
-            [sys.executable, "-m", "tests.simulation.simulator.fork_server"],
-            cwd=CHECKOUT,
-            env={"PYTHONHASHSEED": "0", "PYTHONUTF8": "1", "TMPDIR": os.environ.get("TMPDIR", "")},
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            process_group=0,
-        )
+        server = self._server = self._server or self._start()
         assert server.stdin is not None
         assert server.stdout is not None
         try:
@@ -78,6 +90,22 @@ class Launcher:
             os.killpg(self._server.pid, signal.SIGTERM)
             self._server.communicate()
             self._server = None
+
+    def _start(self) -> subprocess.Popen[bytes]:
+        python = sys.executable if self._copy is None else self._copy / ".venv/bin/python"
+        module = "probed_server" if self._probes else "fork_server"
+        server = subprocess.Popen(
+            [python, "-m", f"tests.simulation.simulator.{module}"],
+            cwd=self._copy or CHECKOUT,
+            env={"PYTHONHASHSEED": "0", "PYTHONUTF8": "1", "TMPDIR": os.environ.get("TMPDIR", "")},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            process_group=0,
+        )
+        assert server.stdin is not None
+        if self._probes:
+            server.stdin.write(msgspec.json.encode(self._probes) + b"\n")
+        return server
 
 
 _shared = Launcher()
