@@ -48,6 +48,7 @@ from tests.netns.comparison.workloads import Call
 from tests.netns.forwarding_site import CLIENT_ADDRESS, REMOTE_WEB, WEB, proxy_connection, site
 from tests.netns.lab import Lab
 from tests.netns.world import VIP, Replica
+from tests.support.seeds import seeds
 
 __all__ = ["site"]
 RULE_NOTIFICATIONS = 1 << 7 | 1 << 18
@@ -62,7 +63,7 @@ SAMPLE = {
     "black-hole": Conditions("default", mtu=1380, is_black_hole=True),
 }
 GENERATED = {
-    f"seed{it}": generate(it) for it in range(int(os.environ.get("HIVEWIRE_CONDITIONS", "0")))
+    f"seed{it}": generate(it) for it in seeds(int(os.environ.get("HIVEWIRE_CONDITIONS", "0")))
 }
 CONDITIONS = SAMPLE | GENERATED
 

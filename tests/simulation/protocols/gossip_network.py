@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from random import Random
 
 from gossip.keys import PacketCipher, node_tag, parse_header_untrusted
@@ -10,10 +9,11 @@ from gossip.messages import Message
 from gossip.packets import unpack_untrusted
 from tests.simulation.protocols.gossip_simulator.hosts import MemoryKeys, Node
 from tests.simulation.protocols.gossip_simulator.network import SimNetwork
+from tests.support.seeds import simulation_seeds
 
 __all__ = ["SEEDS", "Node", "SimNetwork", "decrypt_packet", "size"]
 
-SEEDS = range(int(os.environ.get("HIVEWIRE_SEEDS") or "5"))
+SEEDS = simulation_seeds(5)
 """The seeds that each simulation runs with."""
 
 

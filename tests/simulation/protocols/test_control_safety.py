@@ -5,22 +5,21 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from cluster.model.labels import AT_MOST_ONE_LABEL, NODE_BOUND_LABEL
 from tests.simulation.protocols.control_events import Scenario
 from tests.simulation.protocols.control_volumes import MOVE_PHASES
 from tests.simulation.protocols.control_world import ViolationError
+from tests.support.seeds import simulation_seeds
 
-SEEDS = int(os.environ.get("HIVEWIRE_SEEDS") or "20")
+SEEDS = simulation_seeds(20)
 EVENTS = 50
 SEARCH_SEEDS_MAX = 200
 """Seed limit for the tests that search for a particular event."""
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_databases_lose_no_rows_and_never_overlap_under_random_faults(seed: int) -> None:
     scenario = Scenario(seed)
 

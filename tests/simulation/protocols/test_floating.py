@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import heapq
 import math
-import os
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 from random import Random
@@ -22,10 +21,11 @@ from dataplane.floating.election import (
     Fitness,
 )
 from dataplane.floating.packets import Beacon, Claim
+from tests.support.seeds import simulation_seeds
 
 ADDRESS = IPv4Address("192.0.2.50")
 FAILOVER_S = 1.5
-SEEDS = range(int(os.environ.get("HIVEWIRE_SEEDS") or "8"))
+SEEDS = simulation_seeds(8)
 
 
 @dataclass(eq=False)

@@ -11,9 +11,10 @@ from gossip.messages import Suspect
 from tests.simulation.protocols.gossip_attacker import NAME, World
 from tests.simulation.protocols.gossip_network import unresponsive
 from tests.simulation.protocols.gossip_simulator.scenarios import cluster
+from tests.support.seeds import seeds
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", seeds(30))
 def test_all_nodes_notice_a_power_cut_within_three_seconds(seed: int) -> None:
     net = cluster(5, seed=seed, config=GossipConfig.lan())
     net.run(Random(seed).uniform(3, 7))
@@ -41,7 +42,7 @@ def test_member_is_responsive_again_after_one_ack() -> None:
     assert not any(unresponsive(net, node.name) for node in net.up)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 @pytest.mark.parametrize("do_hosts_accept", [False, True])
 def test_false_suspect_messages_make_no_member_unresponsive(
     seed: int, do_hosts_accept: bool
@@ -57,7 +58,7 @@ def test_false_suspect_messages_make_no_member_unresponsive(
         assert all(unresponsive(world.net, node.name) <= {NAME} for node in world.honest)
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(5))
 def test_power_cut_is_noticed_when_clocks_disagree(seed: int) -> None:
     net, rng = cluster(5, seed=seed, config=GossipConfig.lan()), Random(seed)
     for name in net.nodes:

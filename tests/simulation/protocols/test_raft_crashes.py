@@ -6,6 +6,7 @@ import pysyncobj.syncobj
 import pytest
 
 from tests.simulation.protocols.raft_world import CONFIG, SimNode, World
+from tests.support.seeds import seeds
 
 FRAME_STEPS = 8
 """Number of disk operations to test, covering several frames of one append and one sync each."""
@@ -93,7 +94,7 @@ def test_leader_is_replaced_when_its_disk_is_full(
     world.settle()
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_writes_survive_power_loss_on_all_managers(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

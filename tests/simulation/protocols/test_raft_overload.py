@@ -5,23 +5,22 @@ The simulator checks the safety invariants throughout. `HIVEWIRE_SEEDS` sets the
 
 from __future__ import annotations
 
-import os
-
 import pysyncobj.syncobj
 import pytest
 
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.members import NO_OP
 from tests.simulation.protocols.raft_world import SimNode, World
+from tests.support.seeds import simulation_seeds
 
-SEEDS = int(os.environ.get("HIVEWIRE_SEEDS") or "2")
+SEEDS = simulation_seeds(2)
 CONFIG = RaftConfig()
 LAG_S = (1.0, 10.0)
 FAILOVER_S = 2 * CONFIG.election_timeout_s_max + 0.5
 """Time for an election that has to be repeated once after a split vote."""
 
 
-@pytest.fixture(params=range(SEEDS))
+@pytest.fixture(params=SEEDS)
 def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> World:
     world = World(request.param, size=3, config=CONFIG)
     monkeypatch.setattr(pysyncobj.syncobj, "monotonicTime", lambda: world.now)

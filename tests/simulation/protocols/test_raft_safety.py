@@ -5,14 +5,13 @@
 
 from __future__ import annotations
 
-import os
-
 import pysyncobj.syncobj
 import pytest
 
 from tests.simulation.protocols.raft_world import World
+from tests.support.seeds import simulation_seeds
 
-SEEDS = int(os.environ.get("HIVEWIRE_SEEDS") or "5")
+SEEDS = simulation_seeds(5)
 FAULTS_S = 6.0
 
 
@@ -22,7 +21,7 @@ def play(monkeypatch: pytest.MonkeyPatch, world: World, faults_s: float) -> Worl
     return world
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_acknowledged_writes_survive_random_faults(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

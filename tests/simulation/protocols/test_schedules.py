@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from random import Random
 
@@ -16,9 +15,10 @@ from cluster.control.incremental import IncrementalBatch
 from cluster.model.errors import ConflictError
 from cluster.model.task import TaskState, TaskStatus, is_ended
 from cluster.state.changes import Change, ReportStatus, SetJobRuns
+from tests.support.seeds import simulation_seeds
 from tests.unit.control.job_world import HOUR, JOB, JobWorld
 
-SEEDS = int(os.environ.get("HIVEWIRE_SEEDS") or "5")
+SEEDS = simulation_seeds(5)
 DUE_TIMES = 1000
 CLOCK_ERROR_S_MAX = 20 * HOUR
 
@@ -84,7 +84,7 @@ class Simulation:
             self.commit([it for it in self.delayed if isinstance(it, SetJobRuns)])
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_no_due_time_starts_two_runs_and_runs_never_overlap(seed: int) -> None:
     sim = Simulation(seed)
     end = sim.time + DUE_TIMES * HOUR

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from tests.netns.egress_site import site
 from tests.support.prerequisites import KERNEL_NETWORKING, requires
+from tests.support.seeds import simulation_seeds
 from tests.system.dns_comparison.cases import DEAD, SLOW, generate
 from tests.system.dns_comparison.host import Host, host
 
@@ -21,6 +20,6 @@ async def test_task_waits_as_long_as_its_host(host: Host, name: str) -> None:
     assert await host.compare(case) == len(case.names) - case.names.count(DEAD)
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("HIVEWIRE_SEEDS") or 60)))
+@pytest.mark.parametrize("seed", simulation_seeds(60))
 async def test_task_resolves_what_its_host_does(host: Host, seed: int) -> None:
     await host.compare(generate(seed))

@@ -22,6 +22,7 @@ from cluster.model.task import TaskState, is_ended
 from dataplane.plan import Protocol
 from dataplane.proxy.routes import ProtocolMode
 from gossip.messages import MemberState
+from tests.support.seeds import seeds
 from tests.unit.agent.bench import Bench
 from tests.unit.agent.objects import (
     A,
@@ -137,7 +138,7 @@ TASKS = 6
 ROUNDS = 25
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(12))
 @virtual
 async def test_node_converges_after_random_events(tmp_path: Path, seed: int) -> None:
     """Apply random assignments, exits, driver failures and restarts, then check the final state."""

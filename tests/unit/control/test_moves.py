@@ -11,6 +11,7 @@ from cluster.control.incremental import IncrementalBatch
 from cluster.model.task import TaskState, TaskStatus, is_ended
 from cluster.state.changes import ReportStatus
 from cluster.state.volumes import may_be_running
+from tests.support.seeds import seeds
 from tests.unit.control.placements import on_node_a, serving
 from tests.unit.control.world import World
 
@@ -130,7 +131,7 @@ def test_job_may_finish_until_the_deadline(mode: str) -> None:
     assert serving(world) == "b"
 
 
-@pytest.mark.parametrize("seed", [*range(5), 20, 45, 62, 247])
+@pytest.mark.parametrize("seed", [*seeds(5), 20, 45, 62, 247])
 def test_random_drains_and_updates_keep_replicas_serving(seed: int) -> None:
     rng = Random(seed)
     order, action = rng.choice(ORDERS), rng.choice(["pause", "rollback"])

@@ -26,6 +26,7 @@ from cluster.node.storage.recovery import pause_if_volumes_are_missing
 from cluster.state import changes as c
 from cluster.state.codec import decode_changes, decode_snapshot, encode_changes, encode_snapshot
 from cluster.state.volumes import may_be_running
+from tests.support.seeds import seeds
 from tests.unit.control.placements import DB, run
 from tests.unit.control.world import World
 
@@ -326,7 +327,7 @@ class Simulation:
                 self.processes.pop(task.id, None)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(12))
 def test_data_stays_and_tasks_never_overlap_under_random_operations(seed: int) -> None:
     simulation = Simulation(seed)
     for _ in range(100):

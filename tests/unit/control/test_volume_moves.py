@@ -17,6 +17,7 @@ from cluster.model.volume import VolumeMove
 from cluster.state.changes import AdvanceMove, BeginMove, DeleteNode, MoveStep, ReleaseVolume
 from cluster.state.codec import decode_snapshot, encode_snapshot
 from cluster.state.volumes import may_be_running
+from tests.support.seeds import seeds
 from tests.unit.control.placements import DB, run
 from tests.unit.control.world import World
 
@@ -197,7 +198,7 @@ def test_replicas_never_share_a_volume_with_the_label(world: World) -> None:
     assert "do not share a volume" in str(slots["db.3"])
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(8))
 def test_task_runs_only_with_current_data_under_random_steps(world: World, seed: int) -> None:
     rng, current, other = Random(seed), A, B
     run(world, DB)

@@ -36,6 +36,7 @@ from cluster.state.changes import (
 from cluster.state.codec import encode_changes
 from cluster.state.snapshot import Snapshot
 from cluster.store.replica import Replica, read_outcome
+from tests.support.seeds import seeds
 
 
 def random_change(rng: Random) -> Change:
@@ -75,7 +76,7 @@ def random_change(rng: Random) -> Change:
     )
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", seeds(40))
 def test_replica_matches_sequential_application(seed: int) -> None:
     rng = Random(seed)
     replica, expected = Replica(), Snapshot()

@@ -15,6 +15,7 @@ from cluster.consensus.storage.frames import encode_count
 from cluster.consensus.storage.headers import HEADER_BYTES
 from cluster.consensus.storage.wal import BOOTSTRAP_LOG, FILE_NAME, JOINER_LOG, Identity, Wal
 from tests.simulation.protocols.raft_disk import PowerCut, SimDirectory
+from tests.support.seeds import seeds
 
 KEY = bytes(range(32))
 
@@ -80,7 +81,7 @@ def test_log_is_unreadable_without_the_key(tmp_path: Path) -> None:
         Wal(directory, data_key=bytes(32))
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(20))
 def test_synced_entries_survive_power_loss(seed: int) -> None:
     rng = Random(seed)
     disk = SimDirectory(rng)
