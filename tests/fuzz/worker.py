@@ -10,6 +10,8 @@ from pathlib import Path
 
 import atheris
 
+from tests.fuzz.limits import with_cpu_limit
+
 with atheris.instrument_imports(include=["cluster", "gossip", "dataplane"]):
     from tests.fuzz.targets import TARGETS
 
@@ -20,7 +22,7 @@ def main(arguments: list[str]) -> None:
     target = TARGETS[name]
     for number, data in enumerate(target.inputs(name)):
         (Path(corpus) / f"seed{number}").write_bytes(data)
-    atheris.Setup([name, *options, corpus], target.run)
+    atheris.Setup([name, *options, corpus], with_cpu_limit(target.run))
     atheris.Fuzz()
 
 
