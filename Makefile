@@ -22,7 +22,7 @@ MARKERS ?= not slow
 OMIT :=
 
 .PHONY: help demo setup format check reference formats docs
-.PHONY: test simulate mutations fuzz suites bench package release-check release
+.PHONY: test simulate explore mutations fuzz suites bench package release-check release
 # CI and the manual use these too.
 .PHONY: test-host test-netns lint types ui audit lock clean
 
@@ -39,6 +39,7 @@ help:
 	@echo "  check          Run the linters (lint), type checkers (types), unit tests and simulations"
 	@echo "  test           Run the unit, simulation, network, end-to-end and chaos tests (all: MARKERS=)"
 	@echo "  simulate       Run a cluster in virtual time (SEED=7 or SEED=1-100; SCENARIO, VERBOSE)"
+	@echo "  explore        Run every search from new seeds for MINUTES (10) (some: NAME='clusters fuzz')"
 	@echo "  mutations      Check that the tests catch a list of small faults (root; some: NAME=raft/)"
 	@echo "  fuzz           Fuzz each decoder for SECONDS (600) (one of them: NAME=gossip_body)"
 	@echo "  suites         List the other suites, such as test-applications"
@@ -128,6 +129,12 @@ format: setup
 
 simulate: setup
 	@$(BIN)/python -m tests.simulation.simulator $(SEED) $(SCENARIO) $(if $(VERBOSE),--verbose)
+
+# Without atheris, the report says that the fuzzers have not run.
+explore: setup-test
+	@$(BIN)/python -c 'import atheris' 2>/dev/null || $(BIN)/pip install -q \
+		--disable-pip-version-check --require-hashes -r deploy/requirements-fuzz.txt || true
+	@exec $(BIN)/python -m tests.explore --minutes $(or $(MINUTES),10) $(NAME)
 
 # Warnings, such as broken links, fail the build.
 docs: setup-docs

@@ -12,6 +12,7 @@ from collections.abc import Generator
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from cluster.node.process.memory_tuning import aiohttp_environment
 from tests.support import daemon_logs
@@ -46,6 +47,21 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 gc.set_threshold(10_000)  # as in the daemon; the default of 700 slows down imports and simulations
+
+
+def _is_never(_path: str) -> bool:
+    return False
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Make `--hypothesis-seed` draw the same examples for a test, whichever others run with it.
+
+    Hypothesis otherwise also draws the constants of all modules that happen to be imported.
+    """
+    if config.getoption("--hypothesis-seed", None):
+        patch = pytest.MonkeyPatch()
+        patch.setattr(providers, "is_local_module_file", _is_never)
+        config.add_cleanup(patch.undo)
 
 
 @pytest.hookimpl(trylast=True)  # after the selection by marker
