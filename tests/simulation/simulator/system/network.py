@@ -43,6 +43,8 @@ class Packet(NamedTuple):
     sequence: int = 0
     """Counts segments, not bytes."""
     acknowledged: int = 0
+    readable_at: float = 0.0
+    """See `Link.held_until`."""
 
 
 Receiver = Callable[[Packet], None]
@@ -60,6 +62,8 @@ class Link:
     """Probability that a packet is dropped."""
     delay_s: float = 0.0
     """Mean extra delay. It varies, and so reorders datagrams."""
+    held_until: float = 0.0
+    """Until then, the receiving host acknowledges TCP segments, but no program can read them."""
     last_arrival_at: float = 0.0
 
     @property
@@ -128,6 +132,8 @@ class Network:
         at = self.loop.now + self._rng.uniform(LATENCY_S[0], LATENCY_S[1] + 2 * link.delay_s)
         if packet.kind is not Kind.DATAGRAM:
             at = link.last_arrival_at = max(at, link.last_arrival_at)
+        if link.held_until > at:
+            packet = packet._replace(readable_at=link.held_until)
         self.loop.schedule(at, partial(receiver.receive, packet))
 
 
@@ -147,6 +153,8 @@ class Interface:
         self.tcp_ports: dict[int, Receiver] = {}
         self.connections: dict[tuple[Address, Address], Receiver] = {}
         """By local and remote address."""
+        self.send_observers: list[Callable[[], None]] = []
+        """Called before each TCP segment with data is sent."""
         self._ports = itertools.cycle(_EPHEMERAL_PORTS)
 
     def power_on(self) -> None:
@@ -177,6 +185,9 @@ class Interface:
         return host, port or next(self._ports)
 
     def send(self, packet: Packet) -> None:
+        if packet.kind is Kind.DATA:
+            for observer in tuple(self.send_observers):
+                observer()
         self.network.send(self, packet)
 
     def receive(self, packet: Packet) -> None:

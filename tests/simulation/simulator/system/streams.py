@@ -104,6 +104,8 @@ class TcpStream(Stream):
         self._loop = host.network.loop
         self._unacknowledged = deque[tuple[int, Kind, bytes]]()
         self._early: dict[int, Packet] = {}
+        self._held = deque[Packet]()
+        """Segments that are acknowledged, but not yet readable."""
         self._has_fin = False
         self._sent = self._expected = 0
         self._retransmits = self._probes = 0
@@ -189,12 +191,20 @@ class TcpStream(Stream):
             self._early[packet.sequence] = packet
         while (following := self._early.pop(self._expected, None)) is not None:
             self._expected += 1
-            self.received += following.payload
-            if following.kind is Kind.FIN:
-                self.has_eof = self._has_fin = True
+            self._held.append(following)
+            if following.readable_at > self._loop.now:
+                self._loop.schedule(following.readable_at, self._deliver)
         if packet.kind is not Kind.ACK:
             self._transmit(Kind.ACK)
         self.is_connected |= bool(self._expected and packet.acknowledged)
+        self._deliver()
+
+    def _deliver(self) -> None:
+        while self._held and self._held[0].readable_at <= self._loop.now and not self.has_ended:
+            segment = self._held.popleft()
+            self.received += segment.payload
+            if segment.kind is Kind.FIN:
+                self.has_eof = self._has_fin = True
         if self._has_fin and self.has_sent_eof and not self._unacknowledged:
             self._end(0)  # without TIME-WAIT
         self.on_change()
