@@ -10,7 +10,7 @@ import pytest
 
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.random_faults.outages import NAMED_S
-from tests.simulation.simulator.random_faults.workloads import RequestError, Workloads
+from tests.simulation.simulator.random_faults.workloads.operator import Operator, RequestError
 from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster, SimulatedNode
 from tests.support.remedies import remedied
@@ -64,7 +64,7 @@ def watch_outage(
 def post_in_background(world: World, name: str, path: str) -> None:
     async def post() -> None:
         with suppress(RequestError):
-            await Workloads(world, [world.machines[name]]).call("POST", path)
+            await Operator(world, [world.machines[name]]).call("POST", path)
 
     world.start(post())
 

@@ -9,7 +9,7 @@ from cluster.client.errors import CliError, DaemonUnreachableError
 from tests.e2e.lab import wait_until
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.programs import RUN_S
-from tests.simulation.simulator.random_faults.workloads import VOLUME, db_spec
+from tests.simulation.simulator.random_faults.workloads.specs import VOLUME, db_spec
 from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster
 

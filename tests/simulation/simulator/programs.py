@@ -1,7 +1,8 @@
 """Stands in for the programs that a daemon starts.
 
 Only the helper that copies volumes exists (`cluster.volumes.archive`), and it copies only the
-regular files at the top of a volume. The real one needs namespaces.
+regular files at the top of a volume. An export is JSON instead of tar. The real helper needs
+namespaces.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from pathlib import Path
 from tests.simulation.simulator.system.disk import BLOCK_BYTES, DISK
 
 RUN_S = 0.2
-_VOLUME_VERBS = ("measure", "digest", "pack", "unpack")
+_VOLUME_VERBS = ("measure", "digest", "pack", "unpack", "export", "restore")
 
 
 async def start_program(*command: str, **_: object) -> _VolumeHelper:
@@ -67,7 +68,8 @@ class _VolumeHelper:
         if self.returncode is not None:
             return
         try:
-            self.stdout.feed_data(self._unpack() if self._verb == "unpack" else self._read())
+            is_writing = self._verb in ("unpack", "restore")
+            self.stdout.feed_data(self._unpack() if is_writing else self._read())
             self._exit(0)
         except (OSError, ValueError) as error:
             self.stderr.feed_data(str(error).encode())
@@ -83,6 +85,7 @@ class _VolumeHelper:
         files = {it.name: it.read_text() for it in self._directory.iterdir()}
         results = {
             "pack": files,
+            "export": files,
             "digest": hashlib.sha256(repr(files).encode()).hexdigest(),
             "measure": [sum(map(len, files.values())), BLOCK_BYTES * len(files), len(files)],
         }
@@ -95,4 +98,4 @@ class _VolumeHelper:
         for name, text in json.loads(self._input).items():
             (self._directory / name).write_text(text)
         disk.sync_all()
-        return b""
+        return b"{}" if self._verb == "restore" else b""  # the volume's labels

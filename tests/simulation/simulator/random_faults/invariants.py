@@ -11,8 +11,9 @@ from cluster.runtime.base import RunSpec
 from cluster.state.snapshot import Snapshot
 from tests.simulation.simulator.machine import Machine
 from tests.simulation.simulator.random_faults.need_to_know import excess_knowledge
+from tests.simulation.simulator.random_faults.observations import is_member
 from tests.simulation.simulator.random_faults.outages import Outages, service_of
-from tests.simulation.simulator.random_faults.workloads import ROWS_FILE
+from tests.simulation.simulator.random_faults.workloads.specs import ROWS_FILE
 from tests.simulation.simulator.world import World
 
 CHECK_S = 1.0
@@ -59,7 +60,10 @@ class Invariants:
         service = service_of(task.name)
         if machine not in self._machines:
             self._world.fail(f"the clone {machine} started {task.name}")
-        if service in ("db", "cron", "extra-job") and len(hosts := self._running(service)) > 1:
+        hosts = self._running(service)
+        if service != "db":  # the operator who removes a node vouches that its runs have ended
+            hosts = [it for it in hosts if is_member(it, self._latest())]
+        if service in ("db", "cron", "extra-job") and len(hosts) > 1:
             self._world.fail(f"{service} runs more than once: on {hosts}")
         if service == "db":
             self._insert_row(machine)

@@ -24,7 +24,7 @@ from tests.simulation.simulator.random_faults.observations import (
     version_of,
 )
 from tests.simulation.simulator.random_faults.run import Run
-from tests.simulation.simulator.random_faults.workloads import WEB_PORT, web_spec
+from tests.simulation.simulator.random_faults.workloads.specs import WEB_PORT, web_spec
 from tests.simulation.simulator.world import World
 
 DEAD_LEADER_S = 5.0

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from cluster.api.backend.node_context import LocalState
 from cluster.model.node import Node
 from cluster.runtime.base import RunSpec
 from cluster.state.snapshot import Snapshot
 from tests.simulation.simulator.machine import Machine
-from tests.simulation.simulator.random_faults.workloads import ROWS_FILE
+from tests.simulation.simulator.random_faults.workloads.specs import ROWS_FILE
 
 
 def latest_state(machines: Iterable[Machine]) -> Snapshot:
@@ -23,10 +24,17 @@ def node_of(machine: Machine, state: Snapshot) -> Node | None:
     )
 
 
+def is_member(machine: Machine, state: Snapshot) -> bool:
+    """Return whether a machine has not left the cluster, and has not been removed from it."""
+    node = machine.daemon.node if machine.daemon else None  # also that of a dead daemon
+    has_left = node is not None and node.membership().state is LocalState.INACTIVE
+    return not has_left and node_of(machine, state) is not None
+
+
 def processes(machines: Iterable[Machine], service: str) -> list[tuple[Machine, RunSpec]]:
-    """Return the running processes of a service, each with its machine."""
+    """Return the running processes of a service or container, each with its machine."""
     running = ((it, task) for it in machines if it.is_on for task in it.runtime.running())
-    return [(machine, task) for machine, task in running if task.name.startswith(f"{service}.")]
+    return [(machine, task) for machine, task in running if task.name.partition(".")[0] == service]
 
 
 def is_web(task: RunSpec) -> bool:

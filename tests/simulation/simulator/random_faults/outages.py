@@ -17,7 +17,8 @@ from cluster.model.task import is_ended
 from cluster.model.thresholds import CHANGE_TIMEOUT_S
 from cluster.state.snapshot import Snapshot
 from tests.simulation.simulator.machine import Machine
-from tests.simulation.simulator.random_faults.workloads import DB_PORT, WEB_PORT
+from tests.simulation.simulator.random_faults.observations import is_member
+from tests.simulation.simulator.random_faults.workloads.specs import DB_PORT, WEB_PORT
 from tests.simulation.simulator.world import World
 
 NAMED_S = 30.0
@@ -88,7 +89,7 @@ class Outages:
                 answers = (machine.request(port) for _ in range(REQUESTS))
                 # A removal ends the outage, even if a new service has taken the name since.
                 is_kept = service in services and services[service] == previous.get(service)
-                is_expected = machine.is_on and is_kept
+                is_expected = machine.is_on and is_kept and is_member(machine, latest)
                 if (any if has_loss else all)(answers) or not is_expected:
                     self._current.pop((service, machine), None)
                 elif (service, machine) not in self._current:

@@ -8,11 +8,10 @@ from collections.abc import Iterator, Sequence
 from cluster.client.api import Client
 from cluster.model.problems import Problem
 from tests.simulation.simulator.machine import Machine
-from tests.simulation.simulator.random_faults.workloads import (
+from tests.simulation.simulator.random_faults.workloads.specs import (
     DB_PORT,
     SECRET,
     WEB_PORT,
-    db_spec,
     job_spec,
 )
 from tests.simulation.simulator.world import World
@@ -27,8 +26,6 @@ def undo_operations(machines: Sequence[Machine]) -> bool:
     """Revert the settings that are problems by themselves."""
     client = client_of(machines)
     names = [it.text("Spec.Name") for it in client.get("/services").items()]
-    if "db" not in names:
-        client.post("/services/create", body=db_spec())
     if "extra-job" in names:  # a failed run is a problem until the next one
         client.delete("/services/extra-job")
     changes: dict[str, dict[str, object]] = {"/services/cron": job_spec()}

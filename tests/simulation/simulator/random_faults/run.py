@@ -17,7 +17,9 @@ from tests.simulation.simulator.random_faults.recovery import (
     unserved_ports,
 )
 from tests.simulation.simulator.random_faults.unlocking import Unlocker
-from tests.simulation.simulator.random_faults.workloads import DB_PORT, WEB_PORT, Workloads
+from tests.simulation.simulator.random_faults.workloads.backups import restore_backup
+from tests.simulation.simulator.random_faults.workloads.mix import Workloads
+from tests.simulation.simulator.random_faults.workloads.specs import DB_PORT, WEB_PORT
 from tests.simulation.simulator.specs import service_spec
 from tests.simulation.simulator.world import World
 
@@ -49,13 +51,17 @@ class Run:
         world.note(f"the cluster {'encrypts' if is_encrypted else 'does not encrypt'} all networks")
         machines = world.form_cluster(3, 2, Spec={"Raft": raft}, EncryptNetworks=is_encrypted)
         run = cls(world, machines)
-        unlocker = Unlocker(run.workloads)
+        unlocker = Unlocker(run.workloads.operator)
         for machine in machines:
             world.start(unlocker.run(machine))
         return run
 
-    def expect_recovery(self) -> None:
-        """Check that everything works again, and that removing the services leaves nothing."""
+    def expect_recovery(self, *, restores_backup: bool = False) -> None:
+        """Check that everything works again, and that removing the services leaves nothing.
+
+        Args:
+            restores_backup: Whether to lose all managers in between, and to restore a backup.
+        """
         world = self._world
         machines = self.machines
         world.note("all faults have ended")
@@ -64,8 +70,11 @@ class Run:
         )
         world.converge(lambda: deviations(machines), RECOVERY_S)
         world.wait_until("the job is on schedule", self._invariants.is_job_on_schedule, RECOVERY_S)
-        world.run(self.workloads.check_ledger(), self.workloads.check_keys())
+        world.run(self.workloads.check_writes())
         self._checks.cancel()
+        if restores_backup:
+            world.run(restore_backup(self.workloads.operator))
+            world.converge(lambda: deviations(machines), RECOVERY_S)
         assert not list(copies_of_secret(world))
 
         world.note("the cluster has recovered: start a new task on each node")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
+from tests.simulation.simulator.random_faults.delays import hold_proposals
 from tests.simulation.simulator.random_faults.faults import Faults
 from tests.simulation.simulator.random_faults.harmless.run import run_harmless
 from tests.simulation.simulator.random_faults.lasting_faults import run_with_lasting_fault
@@ -42,5 +43,7 @@ def run_with_faults(world: World, duration_s: float) -> None:
     until = world.loop.now + duration_s
     injectors = [faults.run(until, workloads.operation_began) for _ in range(rng.randint(1, 3))]
     operators = [workloads.operate(until) for _ in range(rng.randint(1, 2))]
-    world.run(workloads.keep_ledger(until), *injectors, *operators)
-    cluster.expect_recovery()
+    if rng.random() < 0.5:
+        injectors.append(hold_proposals(world, cluster.machines, until, workloads.operation_began))
+    world.run(workloads.ledger.keep(until), *injectors, *operators)
+    cluster.expect_recovery(restores_backup=rng.random() < 0.25)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from cluster.api.backend.node_context import LocalState
 from cluster.ca.unlock_keys import format_unlock_key
 from tests.simulation.simulator.machine import Machine
-from tests.simulation.simulator.random_faults.workloads import RequestError, Workloads
+from tests.simulation.simulator.random_faults.workloads.operator import Operator, RequestError
 
 COLLECT_S = 0.1
 """No daemon restarts faster."""
@@ -18,8 +18,8 @@ UNLOCK_S = 1.0
 class Unlocker:
     """Knows every unlock key, even if a fault has cut off the response that had it."""
 
-    def __init__(self, workloads: Workloads) -> None:
-        self._workloads = workloads
+    def __init__(self, operator: Operator) -> None:
+        self._operator = operator
         self._keys: list[bytes] = []
 
     async def run(self, machine: Machine) -> None:
@@ -41,4 +41,4 @@ class Unlocker:
                     break
                 body = {"UnlockKey": format_unlock_key(key)}
                 with suppress(RequestError):
-                    await self._workloads.call("POST", "/swarm/unlock", body, machine=machine)
+                    await self._operator.call("POST", "/swarm/unlock", body, machine=machine)

@@ -22,7 +22,7 @@ from tests.simulation.simulator.random_faults.harmless.effects import Effects
 from tests.simulation.simulator.random_faults.harmless.invariants import HarmlessInvariants
 from tests.simulation.simulator.random_faults.observations import latest_state, node_of, processes
 from tests.simulation.simulator.random_faults.run import Run
-from tests.simulation.simulator.random_faults.workloads import RequestError
+from tests.simulation.simulator.random_faults.workloads.operator import RequestError
 from tests.simulation.simulator.world import World
 
 POLL_S = 0.25
@@ -43,7 +43,7 @@ class HarmlessCluster:
         self.rng = Random(f"{world.seed} harmless")
         self.numbers = itertools.count(1)
         self.invariants = HarmlessInvariants(world, run.machines)
-        self._workloads = run.workloads
+        self._operator = run.workloads.operator
         self._open_requests = Counter[Machine]()
 
     @contextmanager
@@ -123,7 +123,7 @@ class HarmlessCluster:
         machine = self.rng.choice([it for it in self.managers if self.invariants.is_available(it)])
         self._open_requests[machine] += 1
         try:
-            return await self._workloads.call(method, path, body, machine=machine)
+            return await self._operator.call(method, path, body, machine=machine)
         finally:
             self._open_requests[machine] -= 1
 

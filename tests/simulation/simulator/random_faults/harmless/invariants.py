@@ -20,7 +20,7 @@ from tests.simulation.simulator.random_faults.observations import (
     latest_state,
     processes,
 )
-from tests.simulation.simulator.random_faults.workloads import DB_PORT, WEB_PORT
+from tests.simulation.simulator.random_faults.workloads.specs import DB_PORT, WEB_PORT
 from tests.simulation.simulator.world import World
 
 CHECK_S = 0.1

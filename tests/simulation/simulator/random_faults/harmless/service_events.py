@@ -10,7 +10,7 @@ from tests.simulation.simulator.machine import Machine
 from tests.simulation.simulator.random_faults.harmless.cluster import Event, HarmlessCluster
 from tests.simulation.simulator.random_faults.harmless.effects import Effects
 from tests.simulation.simulator.random_faults.observations import is_web, processes, version_of
-from tests.simulation.simulator.random_faults.workloads import (
+from tests.simulation.simulator.random_faults.workloads.specs import (
     SECRET,
     Pace,
     secret_reference,
