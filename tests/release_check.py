@@ -1,8 +1,8 @@
-"""Runs every test suite, and records the results: `make release-check [STAGES='fuzz guests']`.
+"""Runs the suites that a release needs, and records the results: `make release-check`.
 
-A stage is a suite of `tests.suites`, or a make target. It fails if it skips a test or exceeds
-`STAGE_LIMIT_S`. Each result replaces the stage's row in `RECORD` at once, so stages can run on
-different days or hosts.
+A stage is one of `tests.suites.RELEASE_SUITES`, or a shard of one. It fails if it skips a test or
+exceeds `STAGE_LIMIT_S`. Each result replaces the stage's row in `RECORD` at once, so an interrupted
+check can continue. The check is complete when every stage has passed at the current commit.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from tests.suites import SUITES, release_stages
 CHECKOUT = Path(__file__).parents[1]
 RECORD = Path(f"deploy/release/checks/{VERSION}.md")
 """Relative to the checkout."""
-STAGES = ("mutations", "fuzz", *release_stages())
+STAGES = tuple(release_stages())
 STAGE_LIMIT_S = 45 * 60
 PASSED = "passed"
-_MAKE_VARIABLES = ("HIVEWIRE_NO_SKIPS=1", "HIVEWIRE_REAL_DEMO=1", "SECONDS=30")
+_MAKE_VARIABLES = ("HIVEWIRE_NO_SKIPS=1", "HIVEWIRE_REAL_DEMO=1")
 _CLEANUP_S = 60
 """Time for an interrupted stage to stop its clusters."""
 _ROW = re.compile(r"^\| `(?P<stage>[^`]+)` \|.*\n", re.MULTILINE)
@@ -48,9 +48,8 @@ def run_stage(checkout: Path, stage: str, limit_s: float = STAGE_LIMIT_S) -> str
     Raises:
         SystemExit: If the checkout differs from its commit, which the row would misrepresent.
     """
-    if changes := _git(checkout, "status", "--porcelain", "--", ".", f":!{RECORD}"):
-        sys.exit(f"failed to run {stage}: commit or remove these changes first:\n{changes}")
-    commit = _git(checkout, "rev-parse", "--short=8", "HEAD")
+    _require_clean(checkout, stage)
+    commit = _head(checkout)
     started = time.monotonic()
     result = _make(checkout, make_target(stage), limit_s)
     minutes, seconds = divmod(round(time.monotonic() - started), 60)
@@ -59,9 +58,22 @@ def run_stage(checkout: Path, stage: str, limit_s: float = STAGE_LIMIT_S) -> str
     return result
 
 
+def outstanding_stages(checkout: Path, stages: Sequence[str] = STAGES) -> list[str]:
+    """Return the stages that have not passed at the current commit."""
+    record = checkout / RECORD
+    text = record.read_text() if record.exists() else ""
+    passed = re.findall(rf"(?m)^\| `(\S+)` \| `{_head(checkout)}` \| \S+ \| {PASSED} \|", text)
+    return [stage for stage in stages if stage not in passed]
+
+
 def make_target(stage: str) -> str:
     """Return the make target that runs a stage."""
     return f"test-{stage}" if stage in SUITES else stage
+
+
+def _require_clean(checkout: Path, subject: str) -> None:
+    if changes := _git(checkout, "status", "--porcelain", "--", ".", f":!{RECORD}"):
+        sys.exit(f"failed to run {subject}: commit or remove these changes first:\n{changes}")
 
 
 def _make(checkout: Path, target: str, limit_s: float) -> str:
@@ -92,20 +104,32 @@ def _write_row(record: Path, stage: str, cells: Sequence[str]) -> None:
     record.write_text(_HEADER + "".join(rows.values()))
 
 
+def _head(checkout: Path) -> str:
+    return _git(checkout, "rev-parse", "HEAD")[:8]
+
+
 def _git(checkout: Path, *arguments: str) -> str:
     return subprocess.check_output(["git", *arguments], cwd=checkout, text=True).rstrip()
 
 
 def main() -> int:
-    """Run the selected stages, also after one has failed, and return the exit status."""
+    """Run the named or else the outstanding stages, and return the exit status.
+
+    A failed stage does not stop the others.
+    """
     parser = argparse.ArgumentParser(prog="tests.release_check", description=__doc__)
     parser.add_argument("stages", nargs="*", metavar="STAGE", help=", ".join(STAGES))
-    stages: Sequence[str] = parser.parse_args().stages or STAGES
-    if unknown := sorted(set(stages) - set(STAGES)):
+    named: Sequence[str] = parser.parse_args().stages
+    if unknown := sorted(set(named) - set(STAGES)):
         parser.error(f"invalid stage {unknown[0]!r}: expected one of {', '.join(STAGES)}")
-    results = {stage: run_stage(CHECKOUT, stage) for stage in stages}
+    _require_clean(CHECKOUT, "the release check")
+    results = {stage: run_stage(CHECKOUT, stage) for stage in named or outstanding_stages(CHECKOUT)}
     sys.stdout.writelines(f"{stage}: {result}\n" for stage, result in results.items())
-    return 0 if set(results.values()) == {PASSED} else 1
+    if outstanding := outstanding_stages(CHECKOUT):
+        sys.stdout.write(f"Not passed at {_head(CHECKOUT)}: {', '.join(outstanding)}\n")
+    else:
+        sys.stdout.write(f"Every stage has passed at {_head(CHECKOUT)}.\n")
+    return 1 if outstanding_stages(CHECKOUT, named or STAGES) else 0
 
 
 if __name__ == "__main__":

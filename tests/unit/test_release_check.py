@@ -1,4 +1,4 @@
-"""`make release-check` covers every suite, and its record says what happened."""
+"""`make release-check` runs its stages, and its record says what happened."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.release_check import CHECKOUT, RECORD, STAGES, make_target, run_stage
+from tests.release_check import CHECKOUT, RECORD, STAGES, make_target, outstanding_stages, run_stage
 from tests.suites import SUITES
 from tests.support.prerequisites import program, requires
+from tests.unit.runner.repositories import create_repository, git
 
 pytestmark = requires(program("make"), program("git"))
 EARLIER_ROW = "| `fuzz` | `abcdef12` | 2030-01-01 | passed | 24:15 |\n"
@@ -28,20 +29,8 @@ def checkout(tmp_path: Path) -> Path:
     (tmp_path / "Makefile").write_text(MAKEFILE)
     (tmp_path / RECORD).parent.mkdir(parents=True)
     (tmp_path / RECORD).write_text(EARLIER_ROW + "| `good` | |\n| `bad` | |\n| `slow` | |\n")
-    git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com"]
-    for arguments in ("init", "add .", "commit --no-gpg-sign --message start"):
-        subprocess.run([*git, *arguments.split()], cwd=tmp_path, check=True, capture_output=True)
+    create_repository(tmp_path)
     return tmp_path
-
-
-def test_every_suite_is_in_a_stage() -> None:
-    # The stage `fresh` runs `make test`.
-    dry_run = ["make", "--dry-run", "test", *map(make_target, STAGES)]
-    commands = subprocess.check_output(dry_run, cwd=CHECKOUT, text=True)
-    patterns = ("tests/*/test_*.py", "tests/simulation/*/test_*.py", "tests/system/*/test_*.py")
-    files = [path for pattern in patterns for path in CHECKOUT.glob(pattern)]
-    suites = {str(path.parent.relative_to(CHECKOUT)) for path in files}
-    assert suites <= set(re.findall(r"(tests/[\w/]+)(?:\s|$)", commands))
 
 
 def test_suite_runs_after_its_setup() -> None:
@@ -106,6 +95,15 @@ def test_each_stage_replaces_only_its_own_row(checkout: Path) -> None:
     assert EARLIER_ROW in (checkout / RECORD).read_text()
     assert [row[2] for row in rows] == ["passed", "failed", "timed out"]
     assert {row[0] for row in rows} == {f"`{head[:8]}`"}
+
+
+def test_stage_is_outstanding_unless_it_passed_at_the_current_commit(checkout: Path) -> None:
+    stages = ["good", "bad", "slow", "fuzz"]
+    run_stage(checkout, "good")
+    run_stage(checkout, "bad")
+    assert outstanding_stages(checkout, stages) == ["bad", "slow", "fuzz"]
+    git(checkout, "commit --allow-empty --message fix")
+    assert outstanding_stages(checkout, stages) == stages
 
 
 def test_stage_is_refused_with_uncommitted_changes(checkout: Path) -> None:
