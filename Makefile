@@ -1,30 +1,44 @@
 # Every target installs its own prerequisites (see deploy/setup), so `make demo` and `make test`
 # work on a fresh machine.
 
-PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
+SUPPORTED_PYTHONS := 3.11 3.12 3.13 3.14
+# A new virtual environment prefers the distribution's Python. The packages use it, and it is faster
+# than a default build from source. deploy/setup gets its pip from ensurepip or with apt.
+PYTHON_PROBE := import ctypes, importlib.util, shutil, ssl, sys, venv; \
+	assert importlib.util.find_spec("ensurepip") or shutil.which("apt-get"); \
+	print("%d.%d" % sys.version_info[:2])
+SYSTEM_PYTHON := /usr/bin/python3
+ifeq ($(PYTHON)$(realpath $(BIN)/python3),)
+ifneq ($(filter $(SUPPORTED_PYTHONS),$(shell $(SYSTEM_PYTHON) -c '$(PYTHON_PROBE)' 2>/dev/null)),)
+PYTHON := $(SYSTEM_PYTHON)
+endif
+endif
+# An existing virtual environment is first on PATH, so it keeps its Python.
+PYTHON ?= python3
 export PATH := $(CURDIR)/$(BIN):$(PATH):/usr/sbin:/sbin
 # Without cached bytecode, every test process and daemon would compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 PAGE := cluster/api/dashboard/page
 AUDIT_VENV := $(VENV)/audit
 BENCH_VENV := $(VENV)/bench
-# The package uses the distribution's Python, which is faster than a default build from source.
+# The benchmarks use the distribution's Python, whichever one the virtual environment has.
 BENCH_PYTHON ?= /usr/bin/$(notdir $(PYTHON))
 NAME ?=
 SECONDS ?= 600
 SEED ?= 1
-PYTHONS ?= 3.11 3.12 3.13 3.14
+PYTHONS ?= $(SUPPORTED_PYTHONS)
 STAGES ?=
 MARKERS ?= not slow
-# Paths of unit tests and simulations that `test` and `test-host` leave out.
+BASE :=
+# Paths of tests that `test` leaves out.
 OMIT :=
 
 .PHONY: help demo setup format check reference formats docs
 .PHONY: test simulate explore mutations fuzz suites bench package release-check release
 # CI and the manual use these too.
-.PHONY: test-host test-netns lint types ui audit lock clean
+.PHONY: test-host test-user-dependent test-netns lint types ui audit lock clean
 
 help:
 	@echo "Develop"
@@ -36,7 +50,7 @@ help:
 	@echo "  docs           Build the manual in docs/_build/html"
 	@echo
 	@echo "Test"
-	@echo "  check          Run the linters (lint), type checkers (types), unit tests and simulations"
+	@echo "  check          Lint, check types, and test what differs from main (or from BASE=COMMIT)"
 	@echo "  test           Run the unit, simulation, network, end-to-end and chaos tests (all: MARKERS=)"
 	@echo "  simulate       Run a cluster in virtual time (SEED=7 or SEED=1-100; SCENARIO, VERBOSE)"
 	@echo "  explore        Run every search from new seeds for MINUTES (10) (some: NAME='clusters fuzz')"
@@ -47,7 +61,7 @@ help:
 	@echo "Release"
 	@echo "  bench          Run the benchmarks and save the results (some: NAME='idle cli')"
 	@echo "  package        Build a deb and an rpm for each of PYTHONS (3.11 to 3.14) in dist/"
-	@echo "  release-check  Run every suite and record the results (root; some: STAGES='fuzz guests')"
+	@echo "  release-check  Run the release's suites and record the results (root; some: STAGES=guests)"
 	@echo "  release        Build the wheel, packages, SBOM and checksums of a commit (SIGNING_KEY=FILE)"
 
 # setup-GROUP also installs the system packages of a group in deploy/setup.
@@ -61,44 +75,24 @@ setup $(SETUP_GROUPS):
 demo: setup-demo
 	@$(BIN)/python -m deploy.demo
 
-# These tests run in virtual time and depend on neither the user nor the host's load.
-PURE_TESTS := tests/simulation/scenarios tests/simulation/protocols $(addprefix tests/unit/,agent allocation ca control model state)
-HOST_UNIT_TESTS := tests/unit $(addprefix --ignore=,$(PURE_TESTS) $(OMIT))
-PARALLEL_PYTEST := $(BIN)/python -m pytest -m '$(MARKERS)' -n 4 --dist worksteal
-# Empty if user namespaces are denied. pytest names its temporary directory after LOGNAME, and
-# could not delete the files of other runs from inside the namespace.
-UNSHARE := $(shell unshare -Urnm true 2>/dev/null && echo env LOGNAME=userns$$(id -u) unshare -Urnm)
-# These cover rootless nodes, but need /dev/net/tun, which some hosts allow only to root.
-ROOTLESS_TUN_TESTS := $(addprefix tests/netns/,test_pasta.py \
-	test_encryption.py::test_vip_and_large_transfers_work_when_encrypted \
-	'test_net_admin.py::test_task_and_exec_administer_only_their_sandbox[container]')
-ifeq ($(shell id -u),0)
-RUN_NETNS_AND_UNIT_TESTS := $(PARALLEL_PYTEST) tests/netns $(HOST_UNIT_TESTS) \
-	$(if $(UNSHARE),&& $(UNSHARE) $(BIN)/python -m pytest $(ROOTLESS_TUN_TESTS))
-else
-NETNS_WRAPPER := $(UNSHARE)
-RUN_NETNS_AND_UNIT_TESTS := \
-	$(NETNS_WRAPPER) $(PARALLEL_PYTEST) tests/netns && $(PARALLEL_PYTEST) $(HOST_UNIT_TESTS)
-endif
-# End-to-end tests are often idle, so several files run in parallel, each with its own cluster.
-RUN_HOST_TESTS := $(RUN_NETNS_AND_UNIT_TESTS) && \
-	$(BIN)/python -m pytest tests/chaos tests/e2e -m '$(MARKERS)' -n 4 --dist loadfile --no-loadscope-reorder
+RUNNER := $(BIN)/python -m tests.runner
+test check: export HIVEWIRE_SEEDS ?= 2
+test check: export HIVEWIRE_EXAMPLES ?= 10
 
-# The pure tests run beside the others, and the pipe holds their report until the end. With a lower
-# priority, they would never finish on a busy host.
-test: private SHELL := bash
-test: export HIVEWIRE_SEEDS ?= 2
-test: export HIVEWIRE_EXAMPLES ?= 10
 test: setup-test
-	set -o pipefail; $(BIN)/python -m pytest $(filter-out $(OMIT),$(PURE_TESTS)) \
-		-m '$(MARKERS)' -q -n 2 --dist worksteal 2>&1 | \
-		{ ($(RUN_HOST_TESTS)) </dev/null; status=$$?; cat; exit $$status; }
+	@$(RUNNER) test --markers='$(MARKERS)' $(addprefix --omit=,$(OMIT))
+
+check: setup-test setup-nodejs
+	@$(RUNNER) check --markers='$(MARKERS)' --base='$(BASE)'
 
 test-host: setup-test
-	$(RUN_HOST_TESTS)
+	@$(RUNNER) test --markers='$(MARKERS)' --omit-pure
+
+test-user-dependent: setup-test
+	@$(RUNNER) test --markers='$(MARKERS)' --user-dependent
 
 test-netns: setup-test
-	$(NETNS_WRAPPER) $(BIN)/python -m pytest tests/netns
+	@$(RUNNER) test --markers= tests/netns
 
 # Every other test-NAME takes its prerequisites and its command from the table in tests/suites.py.
 SUITE_TABLE := $(PYTHON) -m tests.suites
@@ -108,9 +102,6 @@ test-%: $$(shell $(SUITE_TABLE) setup $$*)
 
 suites:
 	@$(SUITE_TABLE) list
-
-check: setup-test lint types
-	$(BIN)/python -m pytest tests/simulation/protocols tests/unit -n auto
 
 lint: setup
 	$(BIN)/ruff format --check .

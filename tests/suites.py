@@ -35,29 +35,10 @@ class Suite:
 
 
 RELEASE_SUITES = {
-    # The end-to-end tests are not measured: their daemons are killed, and their helpers confined.
-    "coverage": Suite(
-        "Coverage of the unit, simulation and network tests, in htmlcov/",
-        "setup-test",
-        f"{_COVERAGE} erase && "
-        f"{_COVERAGE} run -m pytest tests/netns tests/simulation/protocols tests/unit "
-        "-n 4 --dist worksteal --timeout 900 && "
-        f"{_COVERAGE} combine --quiet && {_COVERAGE} html --quiet && {_COVERAGE} report",
-    ),
-    "browser": Suite(
-        "The dashboard in Chromium",
-        f"setup-browser {_PAGE}/node_modules",
-        f"cd {_PAGE} && npm test --silent",
-    ),
     "release-files": Suite(
         "Two builds of the last commit, compared, verified and installed (root)",
         "setup-release-files .venv/audit/installed",
         f"{_PYTEST} tests/system/release_files --timeout 900",
-    ),
-    "tutorial": Suite(
-        "A deployment from source, with sshd, each builder and Chromium (root)",
-        "setup-tutorial",
-        f"{_PYTEST} tests/system/tutorial -n 3 --dist loadfile",
     ),
     # Debian has no Traefik package, so it comes from conda-forge.
     "examples": Suite(
@@ -65,41 +46,16 @@ RELEASE_SUITES = {
         "setup-examples",
         f"{_PYTEST} tests/system/examples -n 2 --dist loadfile --timeout 900",
     ),
-    "compose-comparison": Suite(
-        "The Compose parser against docker-compose, on random inputs (micromamba)",
-        "setup",
-        f"{_PYTEST} tests/system/compose_comparison -n 2 -rP --timeout 1800",
-    ),
-    "host-comparison": Suite(
-        "A task's network against its host's, under generated routes (root; CONDITIONS=24)",
-        "setup-test",
-        f"HIVEWIRE_CONDITIONS=${{CONDITIONS:-24}} {_PYTEST} tests/netns/test_host_comparison.py",
-    ),
-    "dns-comparison": Suite(
-        "A task's lookups against its host's, with faulty resolvers (root; SEEDS=60)",
-        "setup-test",
-        f"HIVEWIRE_SEEDS=${{SEEDS-60}} {_PYTEST} tests/system/dns_comparison -n 4 --dist worksteal",
-    ),
     # The netavark plugin needs a newer podman than Debian 12's.
     "guests": Suite(
         "podman, a VM and a WireGuard client on a network (root, micromamba)",
         "setup-guests",
         f"{_PYTEST} tests/system/guests",
     ),
-    "streams": Suite(
-        "100 MB through each command, with stalls and cut connections (root)",
-        "setup-test",
-        f"{_PYTEST} tests/system/streams {_SHOW_LOGS}",
-    ),
     "applications": Suite(
         "PostgreSQL, nginx and HAProxy under faults (root)",
         "setup-applications",
         f"{_PYTEST} tests/system/applications -n 3 --dist loadfile --timeout 900",
-    ),
-    "real-scenarios": Suite(
-        "The simulator's scenarios on real clusters (root)",
-        "setup-applications",
-        f"{_PYTEST} tests/system/real_scenarios -n 3 --dist worksteal",
     ),
     "machines-all": Suite(
         "Installation with SSH and Ansible, and an upgrade under load (root)",
@@ -144,6 +100,49 @@ RELEASE_SUITES = {
         "setup-test",
         f"{_PYTEST} tests/system/pythons --timeout 900",
     ),
+    "vm-reboot": Suite(
+        "Reboots of virtual machines (root)",
+        "setup-vm",
+        f"HIVEWIRE_KERNELS=all {_PYTEST} tests/system/vm/test_reboot.py {_SHOW_LOGS}",
+    ),
+    "vm-rules": Suite(
+        "The network tests on Debian's oldest kernel (root)",
+        "setup-vm",
+        f"{_PYTEST} tests/system/vm/test_kernel_rules.py -n 2 --dist worksteal --verbose",
+        shards=3,
+    ),
+}
+"""The suites of `make release-check`, in its order.
+
+Each has found faults that no other suite found, or is the only evidence for a claim in the README.
+"""
+
+SUBJECT_SUITES = {
+    "browser": Suite(
+        "The dashboard in Chromium",
+        f"setup-browser {_PAGE}/node_modules",
+        f"cd {_PAGE} && npm test --silent",
+    ),
+    "tutorial": Suite(
+        "A deployment from source, with sshd, each builder and Chromium (root)",
+        "setup-tutorial",
+        f"{_PYTEST} tests/system/tutorial -n 3 --dist loadfile",
+    ),
+    "streams": Suite(
+        "100 MB through each command, with stalls and cut connections (root)",
+        "setup-test",
+        f"{_PYTEST} tests/system/streams {_SHOW_LOGS}",
+    ),
+    "real-scenarios": Suite(
+        "The simulator's scenarios on real clusters (root)",
+        "setup-applications",
+        f"{_PYTEST} tests/system/real_scenarios -n 3 --dist worksteal",
+    ),
+    "injected-faults": Suite(
+        "The output of doctor for each of a list of faults (root)",
+        "setup-applications",
+        f"{_PYTEST} tests/system/status -k test_table {_SHOW_LOGS}",
+    ),
     "rootless": Suite(
         "The last commit as CI's unprivileged user, with the slow tests (root)",
         "setup-test",
@@ -162,35 +161,41 @@ RELEASE_SUITES = {
         "setup-vm",
         f"HIVEWIRE_KERNELS=all {_PYTEST} tests/system/vm/test_package.py {_SHOW_LOGS}",
     ),
-    "vm-reboot": Suite(
-        "Reboots of virtual machines (root)",
-        "setup-vm",
-        f"HIVEWIRE_KERNELS=all {_PYTEST} tests/system/vm/test_reboot.py {_SHOW_LOGS}",
-    ),
-    "vm-rules": Suite(
-        "The network tests on Debian's oldest kernel (root)",
-        "setup-vm",
-        f"{_PYTEST} tests/system/vm/test_kernel_rules.py -n 2 --dist worksteal --verbose",
-        shards=3,
-    ),
     "vm-sites": Suite(
         "The cluster of several sites, with the kernel's WireGuard (root)",
         "setup-vm",
         f"{_PYTEST} tests/system/vm/test_sites.py --capture no",
+    ),
+}
+"""Suites that run when their subject changes: see `tests.runner.required_suites`."""
+
+SEARCH_SUITES = {
+    "compose-comparison": Suite(
+        "The Compose parser against docker-compose, on random inputs (micromamba)",
+        "setup",
+        f"{_PYTEST} tests/system/compose_comparison -n 2 -rP --timeout 1800",
+    ),
+    "host-comparison": Suite(
+        "A task's network against its host's, under generated routes (root; CONDITIONS=24)",
+        "setup-test",
+        f"HIVEWIRE_CONDITIONS=${{CONDITIONS:-24}} {_PYTEST} tests/netns/test_host_comparison.py",
+    ),
+    "dns-comparison": Suite(
+        "A task's lookups against its host's, with faulty resolvers (root; SEEDS=60)",
+        "setup-test",
+        f"HIVEWIRE_SEEDS=${{SEEDS-60}} {_PYTEST} tests/system/dns_comparison -n 4 --dist worksteal",
     ),
     "chaos-seeds": Suite(
         "The simulations, with many seeds (SEEDS=300)",
         "setup-test",
         f"HIVEWIRE_SEEDS=${{SEEDS-300}} {_PYTEST} tests/simulation/protocols "
         "-n auto --timeout 3600",
-        shards=3,
     ),
     "chaos-examples": Suite(
         "The property tests, with new examples",
         "setup-test",
         "HIVEWIRE_EXPLORE=1 HIVEWIRE_EXAMPLES=2000 "
         f"{_PYTEST} tests/unit -m hypothesis -n auto --timeout 3600",
-        shards=3,
     ),
     "chaos-daemons": Suite(
         "Real daemons under random faults (MINUTES=30)",
@@ -202,15 +207,10 @@ RELEASE_SUITES = {
         "setup-applications",
         f"{_MINUTES} {_PYTEST} tests/system/status -k test_random_faults {_SHOW_LOGS}",
     ),
-    "injected-faults": Suite(
-        "The output of doctor for each of a list of faults (root)",
-        "setup-applications",
-        f"{_PYTEST} tests/system/status -k test_table {_SHOW_LOGS}",
-    ),
 }
-"""The suites of `make release-check`, in its order."""
+"""Suites that draw random inputs, and find more the longer they run."""
 
-SHORT_SUITES = {
+PARTIAL_SUITES = {
     "unit": Suite("Single modules, and property tests", "setup-test", f"{_PYTEST} tests/unit"),
     "sim": Suite(
         "Protocols and whole clusters in virtual time",
@@ -239,8 +239,17 @@ SHORT_SUITES = {
         "setup-vm",
         f"{_PYTEST} tests/system/vm/test_cluster.py",
     ),
+    # The end-to-end tests are not measured: their daemons are killed, and their helpers confined.
+    "coverage": Suite(
+        "Coverage of the unit, simulation and network tests, in htmlcov/",
+        "setup-test",
+        f"{_COVERAGE} erase && "
+        f"{_COVERAGE} run -m pytest tests/netns tests/simulation/protocols tests/unit "
+        "-n 4 --dist worksteal --timeout 900 && "
+        f"{_COVERAGE} combine --quiet && {_COVERAGE} html --quiet && {_COVERAGE} report",
+    ),
 }
-"""Subsets for CI and for daily work. The release check covers their tests in other suites."""
+"""Subsets of the other suites and of `make test`, for CI and for daily work."""
 
 
 def release_stages() -> dict[str, Suite]:
@@ -256,7 +265,7 @@ def release_stages() -> dict[str, Suite]:
     return stages
 
 
-SUITES = {**SHORT_SUITES, **RELEASE_SUITES, **release_stages()}
+SUITES = {**PARTIAL_SUITES, **SUBJECT_SUITES, **SEARCH_SUITES, **RELEASE_SUITES, **release_stages()}
 
 
 def _print_list(title: str, suites: dict[str, Suite]) -> None:
@@ -272,7 +281,9 @@ def main() -> None:
     parser.add_argument("name", nargs="?")
     arguments = parser.parse_args()
     if arguments.query == "list":
-        _print_list("Short suites", SHORT_SUITES)
+        _print_list("Parts of other suites", PARTIAL_SUITES)
+        _print_list("\nSuites that `make check` names when their subject changes", SUBJECT_SUITES)
+        _print_list("\nSearches", SEARCH_SUITES)
         _print_list("\nSuites of the release check", RELEASE_SUITES)
     elif suite := SUITES.get(arguments.name):
         sys.stdout.write(suite.setup if arguments.query == "setup" else suite.command)

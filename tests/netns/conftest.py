@@ -1,6 +1,6 @@
 """Prerequisites and fixtures for the network namespace tests.
 
-Root runs the tests directly. For other users, the Makefile runs them in a user namespace.
+Root runs the tests directly. For other users, `make test` runs them in a user namespace.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.support.prerequisites import KERNEL_NETWORKING, TUN, Prerequisite, re
 _ALL_USERS = ["0", "0", "4294967295"]
 _IS_ROOT = Path("/proc/self/uid_map").read_text().split() == _ALL_USERS
 collect_ignore = ["test_pasta.py"] if _IS_ROOT else []
-"""pasta drops root privileges, so the Makefile runs its test in a user namespace instead."""
+"""pasta drops root privileges, so `make test` runs its test in a user namespace instead."""
 ON_ANY_KERNEL = pytest.mark.parametrize(
     "three", [(), ("bare-kernel",)], indirect=True, ids=["full", "minimal"]
 )

@@ -1,0 +1,1 @@
+"""The commands behind `make test` and `make check`. See docs/development/testing.md."""

@@ -1,0 +1,49 @@
+"""A pytest plugin that reports progress to `tests.runner.jobs` through a file.
+
+Each line is `collected COUNT`, or an outcome and the ID of a test. A test that passes and then
+fails in its teardown has two lines, of which the later one counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+
+class _Recorder:
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def _write(self, kind: str, value: object) -> None:
+        with self._path.open("a", errors="backslashreplace") as file:
+            file.write(f"{kind} {value}\n")
+
+    def pytest_collection_finish(self, session: pytest.Session) -> None:
+        self._write("collected", len(session.items))
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_xdist_node_collection_finished(self, ids: Sequence[str]) -> None:
+        self._write("collected", len(ids))
+
+    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
+        if not report.passed:
+            self._write(report.outcome, report.nodeid)
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.skipped and hasattr(report, "wasxfail"):
+            self._write("xfailed", report.nodeid)
+        elif report.when == "call" or not report.passed:
+            self._write(report.outcome, report.nodeid)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--progress-file", type=Path, help="append each test's outcome to this file")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    path = config.getoption("progress_file")
+    is_xdist_worker = hasattr(config, "workerinput")  # its reports reach the controller too
+    if isinstance(path, Path) and not is_xdist_worker:
+        config.pluginmanager.register(_Recorder(path))

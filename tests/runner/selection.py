@@ -1,0 +1,118 @@
+"""Selects the tests of changed files, for `make check`.
+
+A changed file selects the tests of every rule that applies to it:
+
+1. `cluster/NAME/` and `dataplane/NAME/` select their directory in `tests/unit/`.
+2. Each row of `TABLE` adds its tests.
+3. A test file selects itself, and a helper selects its importers.
+
+If none applies, it selects the nearest directory above it that has tests. Outside `tests/`, that is
+all of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+
+from tests.runner.files import find_tests, matches, matching
+from tests.runner.importers import HELPER_DIRECTORIES, Importers
+
+_UNIT = "tests/unit"
+_PROTOCOLS = "tests/simulation/protocols"
+TABLE = {
+    "cluster/api": (f"{_UNIT}/cli",),
+    "cluster/client": (f"{_UNIT}/cli",),
+    "cluster/compose": (f"{_UNIT}/cli/stack",),
+    "cluster/ca": (f"{_UNIT}/dispatch",),
+    "cluster/consensus": (f"{_PROTOCOLS}/test_raft_*",),
+    "cluster/model": (f"{_UNIT}/control", f"{_UNIT}/formats", f"{_UNIT}/test_service_fields.py"),
+    "cluster/state": (f"{_UNIT}/control", f"{_UNIT}/store"),
+    "dataplane/floating": ("tests/netns/test_floating.py", f"{_PROTOCOLS}/test_floating.py"),
+    "dataplane/kernel": ("tests/netns",),
+    "dataplane/wireguard": ("tests/netns",),
+    "gossip": (f"{_UNIT}/gossip", f"{_PROTOCOLS}/test_gossip_*"),
+    "README.md": (f"{_UNIT}/test_docs.py", f"{_UNIT}/test_release_check.py"),
+    "CHANGELOG.md": (f"{_UNIT}/formats/test_schema.py",),
+    "docs": (
+        f"{_UNIT}/formats/test_schema.py",
+        f"{_UNIT}/runner/test_required_suites.py",
+        f"{_UNIT}/test_docs.py",
+        f"{_UNIT}/test_reference.py",
+        f"{_UNIT}/test_release_check.py",
+        f"{_UNIT}/test_troubleshooting.py",
+    ),
+    "docs/reference/guarantees.md": (f"{_UNIT}/test_mutations.py",),
+    "bench": (f"{_UNIT}/test_benchmark_results.py",),
+    "tests/mutations": (f"{_UNIT}/test_mutations.py",),
+}
+"""Further tests for a file or directory, as patterns of `tests.runner.files.matches`."""
+_SHARED_DATAPLANE_TESTS = (f"{_UNIT}/dataplane", "tests/netns")
+CONVENTION_TESTS = (
+    f"{_UNIT}/test_class_sizes.py",
+    f"{_UNIT}/test_message_matching.py",
+    f"{_UNIT}/test_structure.py",
+)
+"""These read the source code, like linters, so any changed Python file selects them."""
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The test files, of any suite, that one changed file selects, and the reason."""
+
+    path: str
+    reason: str
+    tests: frozenset[str]
+
+
+def select(checkout: Path, paths: Iterable[str]) -> list[Selection]:
+    """Return the selections of the changed paths, which need not exist."""
+    tests = find_tests(checkout)
+    importers = Importers(checkout)
+    selections: list[Selection] = []
+    for path in paths:
+        found = {
+            "same package": matching(tests, _package_tests(path)),
+            "table": matching(tests, _table_tests(path)),
+        }
+        if path in tests:
+            found["test file"] = {path}
+        if path.endswith(".py") and matches(path, HELPER_DIRECTORIES):
+            found["importers"] = _dependent_tests(importers.of(path), tests) - {path}
+        is_deleted_test = PurePosixPath(path).match("test_*.py") and path not in tests
+        if not any(found.values()) and not is_deleted_test:
+            found["no rule"] = _nearest_tests(path, tests)
+        for reason, files in found.items():
+            if files:
+                selections.append(Selection(path, reason, frozenset(files)))
+    return selections
+
+
+def _package_tests(path: str) -> tuple[str, ...]:
+    match path.split("/"):
+        case ["cluster", package, _, *_]:
+            return (f"{_UNIT}/{package}",)
+        case ["dataplane", "sidecar", *_] | ["dataplane", _]:  # every other part uses these
+            return _SHARED_DATAPLANE_TESTS
+        case ["dataplane", package, *_]:
+            return (f"{_UNIT}/dataplane/{package}",)
+        case _:
+            return ()
+
+
+def _table_tests(path: str) -> list[str]:
+    return [test for changed, tests in TABLE.items() if matches(path, [changed]) for test in tests]
+
+
+def _dependent_tests(files: set[str], tests: set[str]) -> set[str]:
+    """Return the tests that are among the files, or that use a `conftest.py` among them."""
+    conftests = [PurePosixPath(file) for file in files if file.endswith("/conftest.py")]
+    return matching(tests, [str(path.parent) for path in conftests]) | (files & tests)
+
+
+def _nearest_tests(path: str, tests: set[str]) -> set[str]:
+    for directory in PurePosixPath(path).parents:
+        if found := matching(tests, [str(directory)]):
+            return found
+    return tests

@@ -1,0 +1,40 @@
+"""Every suite has an occasion on which it runs, and the manual lists the same ones."""
+
+from __future__ import annotations
+
+from tests.runner.files import CHECKOUT, MAIN_SUITES, find_tests, matching
+from tests.runner.required_suites import REQUIRED_SUITES, required_suites, suites_of
+from tests.runner.selection import select
+from tests.suites import SUBJECT_SUITES
+
+
+def test_every_path_in_the_table_exists() -> None:
+    patterns = {pattern for row in REQUIRED_SUITES.values() for pattern in row}
+    assert [pattern for pattern in patterns if not any(CHECKOUT.glob(pattern))] == []
+
+
+def test_every_test_file_is_in_a_suite() -> None:
+    tests = find_tests(CHECKOUT)
+    assert [test for test in tests - matching(tests, MAIN_SUITES) if not suites_of(test)] == []
+
+
+def test_every_suite_outside_the_release_check_has_a_subject() -> None:
+    assert {f"test-{name}" for name in SUBJECT_SUITES} <= set(REQUIRED_SUITES)
+
+
+def test_manual_has_the_same_table() -> None:
+    """If this fails, copy the expected rows to the page."""
+    rows = "".join(
+        f"| `make {target}` | {', '.join(f'`{path}`' for path in paths)} |\n"
+        for target, paths in REQUIRED_SUITES.items()
+    )
+    page = (CHECKOUT / "docs/development/release-check.md").read_text()
+    assert f"|---|---|\n{rows}\n" in page, rows
+
+
+def test_change_requires_the_suites_of_its_rows_and_of_its_tests() -> None:
+    paths = ["deploy/setup", "cluster/store/committer.py", "tests/system/vm/test_reboot.py"]
+    assert required_suites(paths, select(CHECKOUT, paths)) == {
+        "test-fresh": {"deploy/setup"},
+        "test-vm-reboot": {"tests/system/vm/test_reboot.py"},
+    }
