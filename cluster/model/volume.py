@@ -12,11 +12,13 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Annotated
 
 from cluster.model.container import Mount, MountKind, is_engine_socket
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId
 from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL, ServiceSettings
+from cluster.model.protocol_level import Since
 from cluster.model.service import ServiceMode, TaskSpec
 from cluster.model.task import Task, is_standalone
 from cluster.model.templates import expand, is_template, values_of
@@ -26,6 +28,7 @@ RESTORED = "(restored)"
 
 No service can have this name, so it counts as a removed one, whose successors follow its volume.
 """
+CURRENT_COPIES = Since(3, "records of the current copies of volumes")
 _NODE_PLACEHOLDERS = {"Node.ID": "{{.Node.ID}}"}
 _NOT_DATA = re.compile(
     r"/(dev|proc|sys|run|var/run|lib/modules|tmp/\.X11-unix)(/.*)?"
@@ -52,6 +55,11 @@ class VolumeBinding:
 
     The scheduler ignores a released binding. It is not deleted, because the managers would then
     recreate it from the replica's earlier tasks.
+    """
+    restored_since: Annotated[tuple[str, ...], CURRENT_COPIES] = ()
+    """The volumes that were restored on this node since the replica could last write to its own.
+
+    Only these can be current copies of it. Each new task replaces the binding, and so clears this.
     """
 
     @property

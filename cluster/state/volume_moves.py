@@ -4,6 +4,7 @@ Invariants:
 - A volume on a node belongs to at most one move.
 - Replicas stay tied to the source node until the single transaction that completes the move. That
   transaction fails if the move was aborted, so aborting is safe at any time.
+- A binding lists a restored volume only if its replica has not written since that restore began.
 """
 
 from __future__ import annotations
@@ -14,11 +15,18 @@ from typing import assert_never
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
 from cluster.model.task import Task, TaskState, is_ended
-from cluster.model.volume import RESTORED, VolumeBinding, VolumeMove, mounted_volumes
+from cluster.model.volume import (
+    CURRENT_COPIES,
+    RESTORED,
+    VolumeBinding,
+    VolumeMove,
+    mounted_volumes,
+    written_volumes,
+)
 from cluster.state import changes as c
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
-from cluster.state.volumes import bindings_of
+from cluster.state.volumes import bindings_of, may_be_running, service_settings
 
 
 def locked_nodes(snapshot: Snapshot, volume: str) -> set[NodeId]:
@@ -62,6 +70,8 @@ def apply_move(snapshot: Snapshot, change: c.BeginMove | c.AdvanceMove) -> Snaps
             snapshot = _delete(_rebind(snapshot, move), move.id)
             return _claim_restored(snapshot, move) if move.is_restore else snapshot
         case c.MoveStep.ABORT:
+            if move is not None and move.is_restore:
+                snapshot = _record_restore(snapshot, move, is_aborted=True)
             return _delete(snapshot, change.id)
         case _:
             assert_never(change.step)
@@ -86,7 +96,44 @@ def _begin(snapshot: Snapshot, move: VolumeMove) -> Snapshot:
             or locked_nodes(snapshot, name)
         } | dict.fromkeys(move.volumes, snapshot.index)
         snapshot = replace(snapshot, volume_versions=versions)
+    if move.is_restore:
+        snapshot = _record_restore(snapshot, move)
     return _put(snapshot, move)
+
+
+def _record_restore(snapshot: Snapshot, move: VolumeMove, *, is_aborted: bool = False) -> Snapshot:
+    """Update `VolumeBinding.restored_since` on the target of a restore that begins or is aborted.
+
+    An aborted restore leaves the volume's earlier files, which may be outdated.
+    """
+    if snapshot.level < CURRENT_COPIES.level:
+        return snapshot
+    (restored,) = move.volumes
+    being_restored = {name for it in snapshot.moves.values() for name in it.volumes}
+    others = (snapshot.volumes.keys() | being_restored) - {restored}
+    in_use = {
+        (volume, task.service_settings.job_of or task.service_name)
+        for task in snapshot.tasks.by_node.get(move.target, NO_TASKS).values()
+        if may_be_running(task)
+        for volume in written_volumes(task, service_settings(snapshot, task))
+    }
+
+    def updated(binding: VolumeBinding) -> VolumeBinding:
+        if binding.node != move.target or binding.is_released:
+            return binding
+        if binding.volume == restored:  # the restore itself writes to it
+            return replace(binding, restored_since=())
+        # Forget the volumes that are gone, so that the list cannot grow without limit.
+        names = [it for it in binding.restored_since if it in others]
+        if not is_aborted and (binding.volume, binding.service) not in in_use:
+            names.append(restored)
+        return replace(binding, restored_since=tuple(names))
+
+    table = {
+        volume: {owner: updated(it) for owner, it in owners.items()}
+        for volume, owners in snapshot.volumes.items()
+    }
+    return replace(snapshot, volumes=table)
 
 
 def _require_exclusive(snapshot: Snapshot, move: VolumeMove | None) -> VolumeMove:

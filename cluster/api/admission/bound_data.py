@@ -112,7 +112,10 @@ def _keeping_remedies(
         case Cause.COVERED:
             yield "To keep the data, leave out the inner mount."
         case Cause.OUTDATED_COPY:
-            yield "To keep the data, mount a volume with an unused name, and copy the data again."
+            yield (
+                "To keep the data, mount a volume with an unused name instead, and copy the data "
+                "again with the commands that this prints."
+            )
         case _:
             assert_never(cause)
 
@@ -126,17 +129,13 @@ def _last_remedy(found: list[HiddenData], service: Service, snapshot: Snapshot) 
             "service again. They remain in the volume, which stays bound."
         )
         return
-    if found[0].cause is Cause.OUTDATED_COPY:
-        yield (
-            f"To give up whatever the copy lacks, run `hivewire service scale {name}=0`, and apply "
-            "the change again, with the replicas that you need."
-        )
-        return
+    is_copied = found[0].cause is Cause.OUTDATED_COPY
     for volume in sorted({it.successor for it in found}):
-        if bindings_of(snapshot, volume):
+        if bindings_of(snapshot, volume) and not is_copied:
             yield f"{volume} already has data of its own, which is not merged with this."
     commands = [*_stop_commands(found, service, snapshot), *(_release(it.binding) for it in found)]
-    yield f"To give up the data, run:\n{_script(commands)}"
+    loss = "whatever the copy lacks" if is_copied else "the data"
+    yield f"To give up {loss}, run:\n{_script(commands)}"
     if others := [it.name for it in _writers(found, snapshot) if it.name != name]:
         yield f"Keep {', '.join(others)} running meanwhile, or the volume is released there too."
     yield "After these commands, apply the change again, with the replicas that you need."

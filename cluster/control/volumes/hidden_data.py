@@ -5,7 +5,7 @@ spec itself changes, so every creation, update and rollback of a service is comp
 bindings of that service's name. These outlive a scale-down and a removal.
 
 Invariant: a replica keeps each bound volume at its path, until the operator has released the volume
-or has restored another one to take its place.
+or has restored another one to take its place, and nothing has written to the original since.
 
 Source: `docs/decisions/0100-managers-keep-bound-volumes-mounted.md`.
 """
@@ -24,6 +24,7 @@ from cluster.model.ids import TaskId
 from cluster.model.service import Service, ServiceMode
 from cluster.model.task import Task, TaskState, slot_name
 from cluster.model.volume import (
+    CURRENT_COPIES,
     RESTORED,
     VolumeBinding,
     expand_path,
@@ -34,6 +35,7 @@ from cluster.model.volume import (
 )
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
+from cluster.state.volume_moves import locked_nodes
 from cluster.state.volumes import all_bindings, bindings_of
 
 
@@ -51,7 +53,7 @@ class Cause(Enum):
     COVERED = auto()
     """A new writable mount is inside the volume."""
     OUTDATED_COPY = auto()
-    """A restored volume takes the place of one that the replica is still writing to."""
+    """A restored volume takes the place of one that may have been written to since."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +98,7 @@ def find_hidden_data(service: Service, snapshot: Snapshot) -> list[HiddenData]:
     for it in found:
         if not _is_succeeded(it, found, service, snapshot):
             remaining.append(it)
-        elif stored is not None and _is_still_written(it, stored):
+        elif _is_outdated(it.successor, it.binding, snapshot) or _is_still_written(it, stored):
             remaining.append(replace(it, cause=Cause.OUTDATED_COPY))
     return remaining
 
@@ -119,7 +121,12 @@ def find_other_views(job: Service, snapshot: Snapshot) -> list[HiddenData]:
         for hidden in _hidden_by_update(binding, parent, job, snapshot)
         if hidden.successor
     ]
-    return [it for it in found if not _is_succeeded(it, found, parent, snapshot)]
+    return [
+        it
+        for it in found
+        if not _is_succeeded(it, found, parent, snapshot)
+        or _is_outdated(it.successor, it.binding, snapshot)
+    ]
 
 
 def summary(hidden: HiddenData) -> str:
@@ -131,7 +138,7 @@ def summary(hidden: HiddenData) -> str:
         Cause.OTHER_MODE: "would not keep it on that node in the new mode",
         Cause.MOVED: f"would no longer be mounted at {hidden.path}",
         Cause.COVERED: f"would be covered by the new mount at {hidden.path}",
-        Cause.OUTDATED_COPY: f"is in use, and may be newer than its copy {hidden.successor}",
+        Cause.OUTDATED_COPY: f"may be newer than its copy {hidden.successor}",
     }
     return (
         f"{binding.owner} would start without its data: it is bound to {binding.volume} on node "
@@ -245,7 +252,7 @@ def _hidden_by_update(
                 HiddenData(binding, Cause.COVERED, old.mount, it.target)
                 for it in after.values()
                 if _innermost(before, it.target) is old and it is not new
-                if _takes_data(it.mount) and not _is_restored(it.volume, binding, snapshot)
+                if _takes_data(it.mount) and not _is_current_copy(it.volume, binding, snapshot)
             )
     return found
 
@@ -277,11 +284,32 @@ def _is_succeeded(
     )
 
 
-def _is_still_written(hidden: HiddenData, stored: Service) -> bool:
+def _is_still_written(hidden: HiddenData, stored: Service | None) -> bool:
     """Return whether a replica is meant to run with write access. Only replicas can be stopped."""
+    if stored is None:
+        return False
     spec = stored.spec
     should_be_running = spec.mode is ServiceMode.REPLICATED and hidden.binding.slot <= spec.replicas
     return should_be_running and hidden.mount is not None and not hidden.mount.is_read_only
+
+
+def _is_outdated(copy: str, original: VolumeBinding, snapshot: Snapshot) -> bool:
+    """Return whether a task may have written to a bound volume since `copy` was restored.
+
+    Other global services do not count. They cannot be stopped for a copy, and stay with the volume.
+    """
+    # COMPAT(0.5): its managers do not record restores, so only `_is_still_written` applies.
+    if snapshot.level < CURRENT_COPIES.level:
+        return False
+    if original.node in locked_nodes(snapshot, copy):
+        return True  # the restore may yet fail, and leave the files of an earlier one
+    others = (it for it in bindings_of(snapshot, original.volume) if it.node == original.node)
+    writers = (original, *(it for it in others if it.slot))
+    return any(copy not in it.restored_since for it in writers)
+
+
+def _is_current_copy(volume: str, original: VolumeBinding, snapshot: Snapshot) -> bool:
+    return _is_restored(volume, original, snapshot) and not _is_outdated(volume, original, snapshot)
 
 
 def _has_other_data(hidden: HiddenData, snapshot: Snapshot) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -78,6 +78,32 @@ def test_generated_volume_is_mounted_until_it_is_copied(project: Project) -> Non
     assert project.shell("echo newer >>/data/rows; cat /data/rows") == "precious\nnewer"
     rollback = project.manager.docker(f"service rollback --detach {project.service}", status=1)
     assert "would start without its data" in rollback
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("remedy", ["keep", "give up"])
+def test_outdated_copy_does_not_replace_its_original(project: Project, remedy: str) -> None:
+    manager = project.manager
+    project = replace(project, name=f"outdated{remedy[:4]}")
+    project.write(volumes=["data:/data"])
+    project.deploy()
+    project.shell("echo copied >/data/rows")
+    project.write({"name": f"{project.name}-copy"}, volumes=["data:/data"])
+    project.follow(project.deploy("docker", status=1), "To copy the data")
+    manager.hivewire(f"service scale {project.service}=1")
+    project.shell("echo newer >>/data/rows")
+    manager.hivewire(f"service scale {project.service}=0")
+
+    refusal = project.deploy("docker", status=1)
+    assert "may be newer than its copy" in refusal
+    if remedy == "keep":
+        assert "To keep the data, mount a volume with an unused name" in refusal
+        project.write({"name": f"{project.name}-unused"}, volumes=["data:/data"])
+        project.follow(project.deploy("docker", status=1), "To copy the data")
+    else:
+        project.follow(refusal, "To give up")
+    project.deploy("docker")
+    assert project.shell("cat /data/rows") == ("copied\nnewer" if remedy == "keep" else "copied")
 
 
 @pytest.mark.slow

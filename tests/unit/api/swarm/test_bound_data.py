@@ -14,14 +14,15 @@ from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.labels import JOB_OF_LABEL, NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL, read_settings
 from cluster.model.service import Placement, Service, ServiceMode, ServiceSpec, TaskSpec
-from cluster.model.volume import RESTORED, VolumeBinding
-from cluster.state.changes import PutService, PutVolumeBinding
+from cluster.model.volume import VolumeMove
+from cluster.state.changes import AdvanceMove, BeginMove, MoveStep, PutService
 from cluster.state.volumes import bindings_of
 from tests.support.remedies import printed_commands
 from tests.unit.control.world import World
 
 NODE = NodeId("a")
 NFS = (("type", "nfs"), ("device", ":/data"))
+OUTDATED = "may be newer than its copy new"
 BOUND = {NODE_BOUND_LABEL: "true"}
 
 
@@ -78,8 +79,18 @@ def refusal(world: World, changed: Service) -> str:
     return str(caught.value)
 
 
+def begin_restore(world: World, name: str, node: NodeId = NODE) -> None:
+    move = VolumeMove("restore", (name,), node, node, node, is_stopped=True, is_restore=True)
+    world.apply([BeginMove(move)])
+
+
+def end_restore(world: World, step: MoveStep = MoveStep.COMPLETE) -> None:
+    world.apply([AdvanceMove("restore", step)])
+
+
 def restore(world: World, name: str, node: NodeId = NODE) -> None:
-    world.apply([PutVolumeBinding(VolumeBinding(name, RESTORED, 1, node, node))])
+    begin_restore(world, name, node)
+    end_restore(world)
 
 
 LOST_VOLUMES = {
@@ -192,13 +203,56 @@ def test_copy_does_not_replace_a_volume_that_its_replica_still_writes_to() -> No
     message = refusal(world, service(volume("new")))
     assert message.index("To keep the data") < message.index("To give up")
     assert "volume restore" not in message
-    assert "`hivewire service scale db=0`" in message
-    deploy(world, service(DATA, replicas=0), service(volume("new")))
+    stop, release = printed_commands(message, "To give up")
+    assert stop == "service scale db=0"
+    assert release.startswith("volume release")
+    deploy(world, service(DATA, replicas=0))
+    assert OUTDATED in refusal(world, service(volume("new")))
+    world.apply(release_changes(world.snapshot, "data", NODE))
+    deploy(world, service(volume("new")))
+
+
+@pytest.mark.parametrize("writer", [service(DATA), service(DATA, name="worker"), job(DATA)])
+@pytest.mark.parametrize("is_during_the_copy", [False, True])
+def test_copy_is_outdated_once_its_original_was_used_again(
+    writer: Service, *, is_during_the_copy: bool
+) -> None:
+    world = running(service(DATA), service(DATA, replicas=0))
+    begin_restore(world, "new")
+    if not is_during_the_copy:
+        end_restore(world)
+    deploy(world, writer, replace(writer, spec=replace(writer.spec, replicas=0)))
+    if is_during_the_copy:
+        end_restore(world)
+    assert OUTDATED in refusal(world, service(volume("new")))
+    assert "inner mount" in refusal(world, service(DATA, volume("new", "/db/inner")))
+    assert "would not see the data" in refusal(world, job(volume("new")))
+
+    restore(world, "new")
+    deploy(world, service(volume("new")))
+
+
+def test_outdated_copy_stays_so_unless_its_next_restore_completes() -> None:
+    world = running(service(DATA))
+    restore(world, "new")
+    deploy(world, service(DATA, replicas=0))
+    begin_restore(world, "new")
+    assert OUTDATED in refusal(world, service(volume("new")))
+    end_restore(world, MoveStep.ABORT)
+    assert OUTDATED in refusal(world, service(volume("new")))
+
+
+def test_reader_of_the_original_does_not_outdate_its_copy() -> None:
+    world = running(service(DATA), service(DATA, replicas=0))
+    restore(world, "new")
+    deploy(world, service(structs.replace(DATA, is_read_only=True), name="backup"))
+    deploy(world, service(volume("new")))
 
 
 def test_successor_must_be_restored_for_this_replica() -> None:
     world = running(service(DATA), service(volume("uploads"), name="web"))
     assert "volume restore" not in refusal(world, service(volume("uploads")))
+    deploy(world, service(DATA, replicas=0), service(volume("uploads"), name="web", replicas=0))
     restore(world, "uploads")
     refusal(world, service(volume("uploads")))
     world.handle("node b")
@@ -262,9 +316,10 @@ def test_derived_job_switches_to_a_restored_volume_before_its_parent() -> None:
 
     world = running(service(DATA))
     refusal(world, job(volume("new")))
+    deploy(world, service(DATA, replicas=0))
     restore(world, "data")
     restore(world, "new")
-    deploy(world, service(DATA, replicas=0), job(volume("new")), service(volume("new")))
+    deploy(world, job(volume("new")), service(volume("new")))
     refusal(world, job(DATA))
 
 
