@@ -23,6 +23,7 @@ from cluster.control.volumes.hidden_data import (
     summary,
 )
 from cluster.model.errors import FailedPreconditionError
+from cluster.model.ids import NodeId
 from cluster.model.labels import NODE_BOUND_LABEL
 from cluster.model.service import Service, ServiceMode, ServiceSpec
 from cluster.model.templates import is_template
@@ -86,6 +87,19 @@ def unmounted_volume_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str
     ]
 
 
+def copy_command(node: NodeId, volume: str, successor: str) -> str:
+    """Return the pipeline that copies a volume on its node, without the first `hivewire`."""
+    return (
+        f"volume export --from {node} {shlex.quote(volume)} | "
+        f"hivewire volume restore --force --node {node} {shlex.quote(successor)}"
+    )
+
+
+def script(commands: Iterable[str]) -> str:
+    """Return indented shell lines that run each distinct command, and stop at the first failure."""
+    return " &&\n".join(f"    hivewire {it}" for it in dict.fromkeys(commands))
+
+
 def _keeping_remedies(
     found: list[HiddenData], service: Service, snapshot: Snapshot
 ) -> Iterator[str]:
@@ -97,7 +111,7 @@ def _keeping_remedies(
             hint = " In a Compose file, that is the `name` of a volume." if is_volume else ""
             yield f"To keep the data, mount {mounts}.{hint}"
             if copy := _copy_commands(found, service, snapshot):
-                yield f"To copy the data to the new volume instead, run:\n{_script(copy)}"
+                yield f"To copy the data to the new volume instead, run:\n{script(copy)}"
             elif _can_be_moved_by_hand(found, service, snapshot):
                 yield _manual_move(found[0], service)
         case Cause.UNBOUND:
@@ -135,7 +149,7 @@ def _last_remedy(found: list[HiddenData], service: Service, snapshot: Snapshot) 
             yield f"{volume} already has data of its own, which is not merged with this."
     commands = [*_stop_commands(found, service, snapshot), *(_release(it.binding) for it in found)]
     loss = "whatever the copy lacks" if is_copied else "the data"
-    yield f"To give up {loss}, run:\n{_script(commands)}"
+    yield f"To give up {loss}, run:\n{script(commands)}"
     if others := [it.name for it in _writers(found, snapshot) if it.name != name]:
         yield f"Keep {', '.join(others)} running meanwhile, or the volume is released there too."
     yield "After these commands, apply the change again, with the replicas that you need."
@@ -237,15 +251,8 @@ def _mount_text(hidden: HiddenData) -> str:
 
 
 def _copy(binding: VolumeBinding, successor: str) -> str:
-    return (
-        f"volume export --from {binding.node} {shlex.quote(binding.volume)} | "
-        f"hivewire volume restore --force --node {binding.node} {shlex.quote(successor)}"
-    )
+    return copy_command(binding.node, binding.volume, successor)
 
 
 def _release(binding: VolumeBinding) -> str:
     return f"volume release --force --node {binding.node} {shlex.quote(binding.volume)}"
-
-
-def _script(commands: Iterable[str]) -> str:
-    return " &&\n".join(f"    hivewire {it}" for it in dict.fromkeys(commands))

@@ -55,6 +55,7 @@ from cluster.api.http.request import (
 )
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.local_images.grants import verify_login, with_grants
+from cluster.api.swarm.anonymous_volumes import check_anonymous_volumes
 from cluster.api.swarm.existing_volumes import find_existing_volumes, unclaimed_volumes
 from cluster.api.swarm.registries import registry_auth
 from cluster.control.problems import find_problems
@@ -138,6 +139,7 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
         warnings += rollback_warnings(service.spec, spec)
         warnings += running_task_warnings(service.spec, spec, tasks)
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
+    warnings += await check_anonymous_volumes(backend, service, spec, snapshot)
     if query_flag(request, DRY_RUN):
         has_spare = await _has_spare(backend, change.service)
         return _dry_run_response(spec, snapshot, warnings, has_spare=has_spare)

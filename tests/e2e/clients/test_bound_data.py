@@ -147,6 +147,32 @@ def test_anonymous_volume_is_copied_when_the_file_names_one(project: Project) ->
     assert project.shell("cat /data/rows") == "precious"
 
 
+def test_docker_does_not_replace_an_anonymous_volume_that_is_in_use(project: Project) -> None:
+    project.write()
+    project.deploy("docker")
+    project.shell("echo precious >/data/rows")
+
+    project.write(volumes=["data:/data"])
+    refusal = project.deploy("docker", status=1)
+    assert refusal.index("To keep the data") < refusal.index("To give up the data")
+    assert project.shell("cat /data/rows") == "precious"
+    project.follow(refusal.replace("NEW_VOLUME", f"{project.name}_data"), "To keep the data")
+    project.deploy("docker")
+    assert project.shell("cat /data/rows") == "precious"
+
+
+@pytest.mark.slow
+def test_anonymous_volume_below_a_new_one_is_given_up(project: Project) -> None:
+    project.write(image="test/nested-volume")
+    project.deploy("docker")
+    project.shell("echo cached >/db/data/rows")
+
+    project.write(image="test/nested-volume", volumes=["data:/db"])
+    project.follow(project.deploy("docker", status=1), "To give up the data")
+    project.deploy("docker")
+    assert project.shell("ls /db/data/rows 2>/dev/null || echo gone") == "gone"
+
+
 @pytest.mark.slow
 def test_archive_of_an_anonymous_volume_fills_a_new_host_path(project: Project) -> None:
     project.write(deploy={"replicas": 1})
