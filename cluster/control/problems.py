@@ -17,6 +17,7 @@ Source: `docs/decisions/0058-one-account-of-health.md`.
 from __future__ import annotations
 
 import math
+import shlex
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Network
@@ -38,7 +39,9 @@ from cluster.control.slots import (
     should_run,
     slot_key,
 )
+from cluster.control.volumes.hidden_data import is_unmounted
 from cluster.model.assignment import ClusterInfo
+from cluster.model.container import MountKind
 from cluster.model.faults import (
     STORAGE_FAULTS,
     Fault,
@@ -88,6 +91,7 @@ from cluster.state.https import acme_certificates
 from cluster.state.sites import sites
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
+from cluster.state.volumes import all_bindings
 from dataplane.addressing import gateway_subnet
 
 RECONNECT_S = 10.0
@@ -164,6 +168,7 @@ def find_problems(
             found += _service_problems(service, snapshot, seen, lost)
         if not seen.is_partial:
             found += _hostname_problems(snapshot)
+            found += _unmounted_volume_problems(snapshot)
     for key in snapshot.tasks.by_service.keys() - snapshot.services.keys():
         task = snapshot.tasks.get(TaskId(key))
         if task and task.guest and should_run(task):
@@ -510,6 +515,25 @@ def _hostname_problems(snapshot: Snapshot) -> Iterator[Problem]:
         for member in site.members:
             if member.problem:
                 yield _of_service("hostname-not-served", member.service, error=member.problem)
+
+
+def _unmounted_volume_problems(snapshot: Snapshot) -> Iterator[Problem]:
+    """Yield one problem for each copy of a volume that its service no longer mounts."""
+    services = {it.spec.name: it for it in snapshot.services.values()}
+    copies = {(it.volume, it.node, it.service): it for it in all_bindings(snapshot)}
+    for binding in copies.values():
+        service = services.get(binding.service)
+        node = snapshot.nodes.get(binding.node)
+        if service and node and is_unmounted(binding, service, snapshot):
+            yield _of_service(
+                "volume-not-mounted",
+                service,
+                replica=binding.owner,
+                volume=shlex.quote(binding.volume),
+                type=MountKind.BIND if "/" in binding.volume else MountKind.VOLUME,
+                node=safe_identifier(node_name(node)),
+                node_id=node.id,
+            )
 
 
 def _run_problems(

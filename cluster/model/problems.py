@@ -533,6 +533,15 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "cannot schedule {replica} with its volume: {error}",
         REMEDIES[Reason.VOLUME],
     ),
+    "volume-not-mounted": (
+        WARNING,
+        "does not mount its earlier data: that of {replica} in {volume} on {node}",
+        (
+            "To keep it, mount it at another path, in the stack's file or with `hivewire service "
+            "update --mount-add type={type},src={volume},dst=PATH {service}`. If you have a copy, "
+            "or to give up that data, run `hivewire volume release --node {node_id} {volume}`"
+        ),
+    ),
     "replicas-missing": (
         WARNING,
         "has no task for {count} of its replicas",

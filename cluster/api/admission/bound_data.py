@@ -18,6 +18,7 @@ from cluster.control.volumes.hidden_data import (
     find_other_views,
     has_only_one_heir,
     is_not_used_yet,
+    is_unmounted,
     own_bindings,
     replica_mounts,
     summary,
@@ -66,19 +67,13 @@ def check_bound_data(service: Service, snapshot: Snapshot, *, is_rollback: bool 
 
 
 def unmounted_volume_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
-    """Return a warning for each volume that stays bound to a service which no longer mounts it.
-
-    It is the original of a copy, or was left by an update that an earlier release accepted.
-    """
+    """Return a warning for each volume that stays bound to a service which no longer mounts it."""
     stored = next((it for it in snapshot.services.values() if it.spec.name == spec.name), None)
     if stored is None:
         return []
     service = Service(stored.id, spec)
-    unmounted = (
-        binding
-        for binding in own_bindings(service, snapshot)
-        if all(it.volume != binding.volume for it in replica_mounts(service, binding))
-    )
+    bindings = own_bindings(service, snapshot)
+    unmounted = (it for it in bindings if is_unmounted(it, service, snapshot))
     by_copy = {(it.volume, it.node): it for it in unmounted}
     return [
         f"{it.owner} does not mount its earlier data in {it.volume} on node {it.node_name}. To "

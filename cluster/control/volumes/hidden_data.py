@@ -129,6 +129,25 @@ def find_other_views(job: Service, snapshot: Snapshot) -> list[HiddenData]:
     ]
 
 
+def is_unmounted(binding: VolumeBinding, service: Service, snapshot: Snapshot) -> bool:
+    """Return whether no service mounts the volume of one of `service`'s bindings.
+
+    It is the original of a copy, or was left by an update that an earlier release accepted.
+    """
+
+    def mounts(user: Service) -> bool:
+        return any(it.volume == binding.volume for it in replica_mounts(user, binding))
+
+    if mounts(service):
+        return False
+    names = {it.service for it in bindings_of(snapshot, binding.volume) if it.node == binding.node}
+    return not any(
+        mounts(it)
+        for it in snapshot.services.values()
+        if it.id != service.id and (it.spec.settings.job_of or it.spec.name) in names
+    )
+
+
 def summary(hidden: HiddenData) -> str:
     """Say which replica would lose which data, and how."""
     binding = hidden.binding

@@ -5,23 +5,26 @@ from __future__ import annotations
 import re
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
 
 from cluster.volumes.catalog import data_directory
 from tests.e2e.lab import wait_until
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster, SimulatedNode
-from tests.support.remedies import Remedy, printed_commands
+from tests.support.remedies import Remedy, printed_commands, remedied
 
 MOUNT = "src=data,dst=/data"
 
 
-def rows_file(cluster: SimulatedCluster, world: World) -> Path:
-    """Return the file of the rows in the volume that the running task of `db` has at /data."""
+def rows_file(cluster: SimulatedCluster, world: World, target: str = "/data") -> Path:
+    """Return the file of the rows in the volume that the running task of `db` has at `target`."""
     (task,) = cluster["m1"].wait_running("db", 1)
     running = world.machines[task.node].runtime.running()
     (spec,) = (it for it in running if it.name.startswith("db."))
-    (mount,) = (it for it in spec.mounts if it.target == "/data")
+    (mount,) = (it for it in spec.mounts if it.target == target)
     return data_directory(cluster[task.node].data_root, mount.source) / "rows"
 
 
@@ -93,6 +96,33 @@ def test_printed_copy_begins_after_a_slow_database_has_stopped(world: World) -> 
     stop, _ = printed_commands(refusal, "To copy the data")
     m1.hivewire(stop)
     assert not runtime.running()
+
+
+@pytest.mark.remedy("volume-not-mounted")
+@simulated
+def test_volume_that_an_earlier_release_has_hidden_is_a_problem(world: World) -> None:
+    cluster = SimulatedCluster.form(world, managers=1, workers=0)
+    m1 = cluster["m1"]
+    m1.hivewire(f"service create --name db --mount {MOUNT} nginx")
+    earlier = rows_file(cluster, world)
+    earlier.write_text("earlier")
+
+    def update_unchecked(change: str) -> None:
+        with pytest.MonkeyPatch.context() as patch:  # the managers of 0.5.0 had no such check
+            patch.setattr("cluster.api.admission.service_changes.check_bound_data", Mock())
+            m1.hivewire(f"service update {change} db")
+
+    update_unchecked("--mount-add src=new,dst=/data")
+    rows_file(cluster, world).write_text("later")
+    with remedied(m1, "volume-not-mounted", "db.1 in data") as remedy:
+        remedy.run(m1, "service update", PATH="/earlier")
+    assert rows_file(cluster, world, "/earlier").read_text() == "earlier"
+
+    update_unchecked("--mount-rm /earlier")
+    with remedied(m1, "volume-not-mounted") as remedy:
+        remedy.run(m1, "volume release", stdin="y\n")
+    assert rows_file(cluster, world).read_text() == "later"
+    assert earlier.read_text() == "earlier"
 
 
 def fill(node: SimulatedNode, rows: str) -> None:

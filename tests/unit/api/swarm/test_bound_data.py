@@ -304,6 +304,13 @@ def test_volume_that_an_earlier_release_unmounted_blocks_no_update() -> None:
     assert not unmounted_volume_warnings(both.spec, deploy(world, both).snapshot)
 
 
+def test_no_warning_offers_to_release_a_volume_that_another_service_mounts() -> None:
+    world = running(service(DATA), service(DATA, name="worker"))
+    world.apply([PutService(service(name="worker"))])
+    world.run()
+    assert not unmounted_volume_warnings(service(name="worker").spec, world.snapshot)
+
+
 @pytest.mark.parametrize("source", ["{{.Service.ID}}", "v{{.Service.Labels.v}}"])
 def test_derived_job_sees_the_volume_of_its_parent_or_is_rejected(source: str) -> None:
     world = running(service(volume(source), labels={"v": "1"}))
