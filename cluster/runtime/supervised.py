@@ -88,6 +88,7 @@ from cluster.runtime.stats import UsageReader, command_pid, processes_of, repair
 from cluster.volumes.disk_records import DiskUnavailableError
 from cluster.volumes.mounts import ImageFiles, MountRequest, TaskMounts
 from cluster.volumes.plan import MountPoint
+from cluster.volumes.store import ServerDownError
 
 logger = logging.getLogger(__name__)
 
@@ -719,7 +720,7 @@ def _mount_request(run_spec: RunSpec) -> MountRequest:
 
 
 def _raise_if_storage_may_return(error: Exception) -> None:
-    if isinstance(error, DiskUnavailableError | StorageTimeoutError):
+    if isinstance(error, DiskUnavailableError | ServerDownError | StorageTimeoutError):
         raise AwaitsStorageError(str(error)) from error
 
 

@@ -41,8 +41,11 @@ from cluster.volumes.task_disks import Records, TaskDisks
 
 MOUNT_TIMEOUT_S = 60.0
 """Timeout for mounting a volume whose server does not respond. Docker has no such timeout."""
-_SERVER_IS_DOWN = ("timed out", "connection refused", "no route to host", "unreachable", "is down")
-"""Parts of the errors of mount(8) that a server, rather than the volume's options, has caused."""
+_SERVER_IS_DOWN = (
+    "timed out", "connection refused", "no route to host", "unreachable", "is down",
+    "failed to resolve",
+)  # fmt: skip
+"""Parts of the errors of `_mount` that a server, rather than the volume's options, may cause."""
 COPY_TIMEOUT_S = 3600.0
 RECHECK_S = 2.0
 """Interval between checks for unusable volumes, while there are any."""
@@ -397,7 +400,7 @@ class VolumeStore:
             failure = await _mount(source, data)
             message = f"failed to mount local volume {volume.name}: {failure}"
             if any(it in failure.lower() for it in _SERVER_IS_DOWN):
-                raise ServerDownError(message, str(data))
+                raise ServerDownError(f"{message} (mount point {data})", str(data))
             self.disks.clear_server_down(str(data))
             if failure:
                 raise FailedPreconditionError(message)
@@ -448,7 +451,10 @@ async def _mount(system: FileSystem, where: Path) -> str:
         name, _, host = word.partition("=")
         # The kernel needs an IP address. Resolving it here avoids the need for a mount helper, as
         # in Docker.
-        options.append(f"addr={await _address(host)}" if name == "addr" else word)
+        try:
+            options.append(f"addr={await _address(host)}" if name == "addr" else word)
+        except OSError as error:
+            return f"failed to resolve volume server {host!r}: {error}"
     return await run(
         "mount", "--internal-only", "--types", system.kind, "--options", ",".join(options),
         system.device, str(where), timeout_s=MOUNT_TIMEOUT_S,
@@ -456,12 +462,7 @@ async def _mount(system: FileSystem, where: Path) -> str:
 
 
 async def _address(host: str) -> str:
-    try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, None)
-    except OSError as error:
-        raise FailedPreconditionError(
-            f"failed to resolve volume server {host!r}: {error}"
-        ) from error
+    found = await asyncio.get_running_loop().getaddrinfo(host, None)
     return str(found[0][4][0])
 
 
