@@ -16,6 +16,7 @@ import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from pathlib import PurePosixPath
 
 from cluster.aio.storage import Location, StorageGuard, StorageTimeoutError, write_fault
 from cluster.aio.task_group import TaskGroup
@@ -53,6 +54,8 @@ _BOARD_SOURCE = "disks of tasks"
 _KERNEL_INTERFACES = frozenset({"proc", "sysfs", "devtmpfs", "cgroup", "cgroup2"})
 _VOLATILE = _KERNEL_INTERFACES | {"tmpfs", "ramfs"}
 """File system types that are empty after each reboot."""
+_WITHOUT_DATA = _VOLATILE | {"autofs", "devpts", "hugetlbfs", "mqueue", "nsfs", "overlay"}
+"""File system types that store no files of their own. Their mounts come and go."""
 
 Records = Mapping[str, DiskRecord]
 """The records of a node, by `Source.path`."""
@@ -162,16 +165,14 @@ class TaskDisks:
     async def disks_below(self, source: Source) -> list[Source]:
         """Return the disks inside a directory with bound data, which hold a part of that data.
 
-        Only a disk that is in /etc/fstab and has been mounted counts. Others come and go.
+        A disk counts if it is mounted now, or was when a bound replica last started.
         """
         if not (source.is_bound and source.is_written) or source.path == "/":
             return []
-        below = {it for it in declared_mount_points() if is_in(it, source.path)} - {source.path}
-        if not below:
-            return []
-        known = {it.point for it in read_mounts()}
-        known |= {it.mount_point for it in (await self._load()).values()}
-        return [Source(it, is_bound=True) for it in sorted(below & known)]
+        disks = {it.point for it in read_mounts() if _may_hold_data(it)}
+        disks |= {it.mount_point for it in (await self._load()).values()}
+        below = (it for it in disks if it != source.path and is_in(it, source.path))
+        return [Source(it, is_bound=True) for it in sorted(below)]
 
     async def check_path(self, path: str) -> None:
         """Like `check`, for a directory that the daemon itself is about to read."""
@@ -390,6 +391,15 @@ class TaskDisks:
         self._down_until = {it: at for it, at in self._down_until.items() if at > _now()}
         paths = {source.path for user in self._users.values() for source in user.sources}
         self._refusals = {path: it for path, it in self._refusals.items() if path in paths}
+
+
+def _may_hold_data(mount: MountEntry) -> bool:
+    """Return whether a mount is a permanent place for a replica's files.
+
+    A snapshot is not, nor is a volume's file system, which is unmounted with its last task.
+    """
+    is_of_volume = PurePosixPath(mount.point).match("volumes/*/_data")
+    return not (mount.kind in _WITHOUT_DATA or mount.is_read_only or is_of_volume)
 
 
 def _is_name_of(name: str, disk: str) -> bool:

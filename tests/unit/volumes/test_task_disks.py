@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import subprocess
 from collections.abc import Generator
 from contextlib import suppress
 from pathlib import Path
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster.aio.storage import StorageGuard, StorageTimeoutError
 from cluster.aio.task_group import TaskGroup
-from cluster.linux import mount_table
+from cluster.linux import mount_table, syscalls
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.faults import Fault, FaultBoard, FaultKind, storage_fault
@@ -273,11 +274,13 @@ def test_fstab_protects_a_slot_without_a_record(daemon: Daemon) -> None:
     assert daemon.start(mount) == mount_point / "pg"
 
 
-def test_declared_disk_below_a_bound_directory_is_needed_too(daemon: Daemon) -> None:
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_disk_below_a_bound_directory_is_needed_too(daemon: Daemon, is_declared: bool) -> None:
+    """A ZFS dataset or a systemd mount unit is not in /etc/fstab."""
     directory, mount = daemon.lay_out("bind")
     inner = directory / "db"
     lines = (f"LABEL=x {it} ext4 nofail 0 2\n" for it in (inner, directory / "never-mounted"))
-    mount_table.FSTAB.write_text("".join(lines))
+    mount_table.FSTAB.write_text("".join(lines) if is_declared else "")
     with second_disk(inner) as disk:
         (daemon.start(mount) / "db/rows").write_text("rows")
         with disk.missing():
@@ -291,6 +294,15 @@ def test_declared_disk_below_a_bound_directory_is_needed_too(daemon: Daemon) -> 
         assert daemon.refusal(mount)[0] is FaultKind.STORAGE_MISSING
         assert daemon.run(daemon.store.accept_disk(str(inner)))
         daemon.start(mount)
+
+
+def test_temporary_mount_below_a_bound_directory_may_disappear(daemon: Daemon) -> None:
+    directory, mount = daemon.lay_out("bind")
+    (scratch := directory / "scratch").mkdir(parents=True)
+    syscalls.mount("tmpfs", str(scratch), "tmpfs", 0)
+    (daemon.start(mount) / "rows").write_text("rows")
+    subprocess.run(["umount", scratch], check=True)
+    assert (daemon.start(mount) / "rows").read_text() == "rows"
 
 
 def test_late_disk_of_all_volumes_keeps_their_options(daemon: Daemon) -> None:
