@@ -48,7 +48,7 @@ from cluster.model.faults import Fault, FaultKind, safe_identifier
 from cluster.model.stack.image_volumes import SERVICE_LABEL, is_random_name
 from cluster.model.task import Task
 from cluster.volumes.disk_records import DiskRecord, DiskUnavailableError, missing_mount_point
-from cluster.volumes.driver import BoundDirectory, backing, check_name
+from cluster.volumes.driver import BoundDirectory, FileSystem, backing, check_name
 from cluster.volumes.plan import MountPoint
 from cluster.volumes.retention import volumes_to_retain
 from cluster.volumes.volume_directories import VolumeDirectories
@@ -171,9 +171,15 @@ class Catalog:
 
     def source_path(self, name: str, options: Mapping[str, str]) -> str:
         """Return the host path that tasks mount for a volume, which gets `options` if it is new."""
-        self._load()
-        source = backing(self._volumes[name].options if name in self._volumes else options)
+        source = self.backing_of(name, options)
         return normpath(source.path) if isinstance(source, BoundDirectory) else str(self.data(name))
+
+    def backing_of(
+        self, name: str, options: Mapping[str, str]
+    ) -> BoundDirectory | FileSystem | None:
+        """Return the storage behind a volume, which gets `options` if it is new."""
+        self._load()
+        return backing(self._volumes[name].options if name in self._volumes else options)
 
     def volumes(self) -> Sequence[Volume]:
         """Return all volumes, sorted by name."""

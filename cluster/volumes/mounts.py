@@ -162,8 +162,11 @@ class TaskMounts:
         """Return the host paths of a task's bind mounts and named volumes."""
         sources: list[Source] = []
         for mount in request.mounts:
+            has_file_system = False
             if mount.kind is MountKind.VOLUME and mount.source:
-                path = await self._store.source_path(mount.source, dict(mount.driver_options))
+                options = dict(mount.driver_options)
+                path = await self._store.source_path(mount.source, options)
+                has_file_system = await self._store.has_file_system(mount.source, options)
             elif mount.kind is MountKind.BIND and not is_engine_socket(mount):
                 path = str(self._redirected(mount))
             else:
@@ -173,6 +176,7 @@ class TaskMounts:
                 is_written=not mount.is_read_only,
                 is_bound=mount.target in request.bound_targets,
                 is_volume_directory=is_in(path, str(self._store.docker_root)),
+                is_mounted_on_demand=has_file_system,
             )
             sources.append(source)
             if mount.is_recursive:

@@ -156,6 +156,11 @@ class VolumeStore:
         """Return the host path that tasks mount for a volume, which gets `options` if it is new."""
         return await self._in_thread(partial(self._catalog.source_path, name, options))
 
+    async def has_file_system(self, name: str, options: Mapping[str, str]) -> bool:
+        """Return whether this store mounts a file system for a volume. See `source_path`."""
+        source = await self._in_thread(partial(self._catalog.backing_of, name, options))
+        return isinstance(source, FileSystem)
+
     async def accept_disk(self, disk: str) -> bool:
         """Give up the data of a missing or replaced disk. Return whether anything waited for it."""
         has_volumes = await self._in_thread(partial(self._catalog.accept_disk, disk))

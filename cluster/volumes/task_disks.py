@@ -72,6 +72,8 @@ class Source:
     """Whether the task is a replica that is bound to the data in this path."""
     is_volume_directory: bool = False
     """Whether the path is a volume's own directory. The catalog protects it in the data root."""
+    is_mounted_on_demand: bool = False
+    """Whether the node mounts a file system at the path, such as NFS, only while tasks use it."""
 
 
 @dataclass(slots=True)
@@ -172,7 +174,9 @@ class TaskDisks:
         disks = {it.point for it in read_mounts() if _may_hold_data(it)}
         disks |= {it.mount_point for it in (await self._load()).values()}
         below = (it for it in disks if it != source.path and is_in(it, source.path))
-        return [Source(it, is_bound=True) for it in sorted(below)]
+        # The file system of another volume is unmounted with its last task.
+        lasting = (it for it in below if not PurePosixPath(it).match("volumes/*/_data"))
+        return [Source(it, is_bound=True) for it in sorted(lasting)]
 
     async def check_path(self, path: str) -> None:
         """Like `check`, for a directory that the daemon itself is about to read."""
@@ -296,6 +300,8 @@ class TaskDisks:
     ) -> DiskRecord | None:
         """Raise an error unless a source has its data. Return its new record, if it needs one."""
         path, mount = location
+        if source.is_mounted_on_demand and mount.point != path:
+            return None  # `begin` checks it again, once the node has mounted it
         record = records.get(source.path)
         expected = [it.mount_point for it in records.values()]
         if source.is_bound and record is None:  # its first start, or the first since 0.5.0
@@ -394,12 +400,8 @@ class TaskDisks:
 
 
 def _may_hold_data(mount: MountEntry) -> bool:
-    """Return whether a mount is a permanent place for a replica's files.
-
-    A snapshot is not, nor is a volume's file system, which is unmounted with its last task.
-    """
-    is_of_volume = PurePosixPath(mount.point).match("volumes/*/_data")
-    return not (mount.kind in _WITHOUT_DATA or mount.is_read_only or is_of_volume)
+    """Return whether a replica could write files to a mount, unlike to a snapshot."""
+    return mount.kind not in _WITHOUT_DATA and not mount.is_read_only
 
 
 def _is_name_of(name: str, disk: str) -> bool:

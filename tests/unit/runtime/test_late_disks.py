@@ -62,10 +62,8 @@ async def start_in_every_way(harness: Harness, disk: SecondDisk) -> None:
 def test_bound_task_waits_for_the_server_of_its_volume(
     tmp_path: Path, tools: Path, monkeypatch: pytest.MonkeyPatch, failure: str
 ) -> None:
-    """A test host has no NFS server, so a bind mount takes the place of the export."""
+    """A test host has no NFS server, so a second disk takes the place of the export."""
     export = tmp_path / "export"
-    export.mkdir()
-    (export / "rows").write_text("row\n")
     options = (("type", "nfs"), ("o", "addr=127.0.0.1"), ("device", ":/srv"))
     mount = Mount(MountKind.VOLUME, "/data", "files", driver_options=options)
     command = ("sh", "-c", "echo row >>/data/rows")
@@ -103,6 +101,7 @@ def test_bound_task_waits_for_the_server_of_its_volume(
         finally:
             await harness.close()
 
-    with private_mounts():
+    with private_mounts(), second_disk(export):
+        (export / "rows").write_text("row\n")
         asyncio.run(start(Harness(tmp_path, tools)))
-    assert (export / "rows").read_text() == "row\n" * 3
+        assert (export / "rows").read_text() == "row\n" * 3
