@@ -315,5 +315,6 @@ def _check_no_data_is_hidden(use: _Use, stack: Stack, deployed: Deployed) -> Non
         if use.mount["Type"] == "volume" and mount.text("Source") and is_below(use.target, outer):
             raise use.error(
                 f"an empty volume would hide the files of {mount.text('Source')} at {use.target}. "
-                "If there are none, or to give them up, use a named volume"
+                "To keep them, leave out this mount. If there are none, or to give them up, run "
+                f"`hivewire service rm {service}`, and deploy again"
             )

@@ -6,6 +6,7 @@ import pytest
 
 from cluster.cli.main import main
 from cluster.client.errors import CliError, DaemonUnreachableError
+from cluster.volumes.catalog import data_directory
 from tests.e2e.lab import wait_until
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.programs import RUN_S
@@ -60,6 +61,9 @@ def test_printed_commands_work_when_nodes_share_a_name(world: World) -> None:
     w1.start_daemon()
     wait_until("w1 is renamed", lambda: "w1" not in m1.hivewire("node ls").split())
     m1.hivewire("service create --name db --mount source=data,target=/data host sleep infinity")
+    source = data_directory(m1.data_root, "data") / "rows"
+    target = data_directory(w1.data_root, "data") / "rows"
+    source.write_text("precious")
 
     m1.hivewire(command_in(m1.hivewire(f"volume move data {second}", status=1)))
     removal = command_in(m1.hivewire(f"volume move data {second}"))
@@ -69,6 +73,8 @@ def test_printed_commands_work_when_nodes_share_a_name(world: World) -> None:
     release = command_in(m1.hivewire(f"volume rm --node {second} data", status=1))
     m1.hivewire(f"{release} --force")
     m1.hivewire(removal)
+    assert not source.exists()
+    assert target.read_text() == "precious", "only the stale copy is deleted"
 
     m1.hivewire("volume create data")
     assert second in m1.hivewire(f"volume move data {first}", status=1)

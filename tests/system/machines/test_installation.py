@@ -217,6 +217,8 @@ def test_machine_add_reports_each_problem_with_working_remedy(site: Site, manage
 def check_removal_protects_data(manager: Host, host: Host) -> None:
     pinned = f"--constraint node.hostname=={host.name} --mount source=rows,target=/srv"
     manager.run(f"hivewire service create --name db {pinned} host sleep 600")
+    rows = "/var/lib/hivewire/docker/volumes/rows/_data/rows"
+    host.run(f"echo precious >{rows}")
     assert "use another" in manager.run(f"hivewire machine rm {manager.address}", status=1)
     remove = f"hivewire machine rm {host.address}"
     assert "holds the volumes rows (db.1)" in manager.run(remove, status=1)
@@ -227,7 +229,7 @@ def check_removal_protects_data(manager: Host, host: Host) -> None:
     assert "--availability active" in manager.run(f"hivewire machine add {host.address}")
     assert nodes(manager)[host.name] == "Ready Drain"
     assert "kept the volumes rows" in manager.run(f"{remove} --force")
-    assert host.run("find /var/lib/hivewire -name rows")
+    assert "precious" in host.run(f"cat {rows}")
     host.run("apt-get purge -y hivewire; test ! -e /var/lib/hivewire")
     manager.run("hivewire service rm db")
 

@@ -131,3 +131,13 @@ def test_copy_step_is_skipped_when_node_lacks_volume() -> None:
         stubs = f"docker() {{ return {status}; }}; hivewire() {{ :; }}; cp() {{ echo cp; }}\n"
         done = subprocess.run(["sh", "-c", stubs + step], capture_output=True, check=False)
         assert done.stdout.count(b"cp") == copies
+
+
+def test_copy_step_keeps_the_files_of_a_volume(tmp_path: Path) -> None:
+    step = bundle_untrusted({}).files[GUIDE].decode().partition("## 3.")[2].split("\n\n")[1]
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "old/.rows").write_text("precious")
+    clients = "docker() { echo old; }; hivewire() { echo new; }\n"
+    subprocess.run(["sh", "-c", clients + step], cwd=tmp_path, capture_output=True, check=True)
+    assert (tmp_path / "new/.rows").read_text() == "precious"

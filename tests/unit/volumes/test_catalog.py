@@ -265,6 +265,8 @@ def test_used_volume_is_not_replaced_by_an_empty_one(
     catalog, wanted = open_catalog(tmp_path), [VolumeRequest("/data", "db")]
     catalog.attach("first", wanted)
     data = catalog.data("db")
+    (data / "rows").write_text("precious")
+    saved = Path(shutil.copytree(data, tmp_path / "saved"))
     shutil.rmtree(data.parent if is_whole else data)
     catalog.release("first")
     if is_restarted:
@@ -272,15 +274,29 @@ def test_used_volume_is_not_replaced_by_an_empty_one(
     with pytest.raises(ConflictError, match="volume db is missing"):
         catalog.attach("second", wanted)
     if remedy == "put back":
-        data.mkdir(parents=True)
+        shutil.copytree(saved, data)
     elif remedy == "create":
         catalog.create("db", {}, {})
     elif remedy == "remove":
         catalog.remove("db")
     else:
         catalog.open_staging("move", 0)
-        catalog.staged("move", "db").mkdir(parents=True)
+        shutil.copytree(saved, catalog.staged("move", "db"))
         catalog.set_aside("db", "db-before", ())
         catalog.install("move", Volume("db", 1.0))
     catalog.attach("second", wanted)
-    assert data.is_dir()
+    is_kept = remedy in ("put back", "restore")
+    assert [it.read_text() for it in data.iterdir()] == (["precious"] if is_kept else [])
+
+
+def test_slot_gets_its_outdated_copy_only_after_the_printed_command(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    wanted = [VolumeRequest("/data", "db", slot="db.1")]
+    catalog.create("db", {}, {})
+    (catalog.data("db") / "rows").write_text("outdated")
+    catalog.set_departed("db", ["db.1"])
+    with pytest.raises(ConflictError, match="without that data, run `hivewire volume create db`"):
+        catalog.attach("task", wanted)
+    catalog.create("db", {}, {})
+    catalog.attach("task", wanted)
+    assert (catalog.data("db") / "rows").read_text() == "outdated"
