@@ -65,7 +65,10 @@ class Forecast:
         """Run the loops and the nodes once for `services`, and return whether anything changed."""
         decided = decide_all(self.snapshot, self._now, self._rng, services, self._addresses)
         self.commit(decided)
-        reports = [report for service in services for report in self._reports(service)]
+        # A replica waits for the task of a service that was just removed, if that has its volume.
+        removed = sorted(self.snapshot.tasks.by_service.keys() - self.snapshot.services.keys())
+        reporting = dict.fromkeys((*services, *removed))
+        reports = [report for service in reporting for report in self._reports(service)]
         self.commit(reports)
         self._is_settled = not decided and not reports
         return not self._is_settled
@@ -96,7 +99,9 @@ class Forecast:
         for task in filter(may_be_running, self._tasks(service_id)):
             node = self.snapshot.nodes.get(task.node) if task.node else None
             state = min(task.desired_state, TaskState.SHUTDOWN)
-            if state is TaskState.RUNNING and service is not None and service.spec.mode.is_job:
+            if service is None:
+                state = TaskState.SHUTDOWN
+            elif state is TaskState.RUNNING and service.spec.mode.is_job:
                 state = TaskState.COMPLETE
             if node is not None and node.state is NodeState.READY and task.status.state < state:
                 yield ReportStatus(task.id, node.id, TaskStatus(state, self._now))
