@@ -26,7 +26,7 @@ EXCEPTIONS = {
     # Status messages that are codes in the format (see `formats/test_frozen_texts.py`).
     "cluster.agent.tasks.local_task": "has_completed",
     "cluster.control.liveness": "_is_cut_off _message _should_delete decide",
-    "cluster.control.problems": "_liveness_problems",
+    "cluster.control.problem_rules.nodes": "_liveness_problems",
     "cluster.model.task": (
         "is_failed_start is_interruption is_not_listening is_restarting is_stopping"
     ),

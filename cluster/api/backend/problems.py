@@ -5,7 +5,7 @@ from __future__ import annotations
 from cluster.api.backend.cluster_store import Reachability
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.node_context import LocalState
-from cluster.control.problems import Observations
+from cluster.control.problem_rules.observations import Observations
 from cluster.model.thresholds import CHANGE_TIMEOUT_S
 from cluster.state.snapshot import Snapshot
 

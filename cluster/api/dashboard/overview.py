@@ -26,7 +26,8 @@ from cluster.api.dashboard.sampling import PERIOD_S, report_node
 from cluster.api.dashboard.state import ServiceRows, network_row, node_row, volume_rows
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
 from cluster.api.engine.events import EventHistory
-from cluster.control.problems import Observations, find_problems, lost_nodes
+from cluster.control.problem_rules.observations import Observations, lost_nodes
+from cluster.control.problems import find_problems
 from cluster.model.problems import Problem, by_object
 from cluster.state.snapshot import Snapshot
 

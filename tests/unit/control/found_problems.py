@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster.control.problems import Observations, find_problems
+from cluster.control.problem_rules.observations import Observations
+from cluster.control.problems import find_problems
 from cluster.model.problems import Problem
 from cluster.model.thresholds import CHANGE_TIMEOUT_S
 from tests.unit.control.world import World

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from cluster.control import jobs
-from cluster.control.problems import Observations, find_problems
+from cluster.control.problem_rules.observations import Observations
+from cluster.control.problems import find_problems
 from cluster.model.ids import ServiceId
 from cluster.model.service import Service
 from tests.unit.control.world import World

@@ -9,7 +9,8 @@ import pytest
 from cluster.api.engine.event_diff import events_between
 from cluster.control import outages
 from cluster.control.incremental import changed_services
-from cluster.control.problems import Observations, find_problems
+from cluster.control.problem_rules.observations import Observations
+from cluster.control.problems import find_problems
 from cluster.model.ids import ServiceId
 from cluster.model.service import OUTAGES, Outage
 from cluster.model.task import NOT_LISTENING

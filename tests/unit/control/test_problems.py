@@ -10,7 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.control.liveness import NO_SESSION
-from cluster.control.problems import RECONNECT_S, Observations, find_problems
+from cluster.control.problem_rules.nodes import RECONNECT_S
+from cluster.control.problem_rules.observations import Observations
+from cluster.control.problems import find_problems
 from cluster.model.assignment import ClusterInfo
 from cluster.model.faults import (
     FAULTS_PER_KIND_MAX,

@@ -37,7 +37,8 @@ from cluster.ca.authority import authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import new_request
 from cluster.cli.commands.monitoring import stats, top
 from cluster.client.json_object import JsonObject
-from cluster.control.problems import Observations, find_problems
+from cluster.control.problem_rules.observations import Observations
+from cluster.control.problems import find_problems
 from cluster.control.standalone import guests
 from cluster.control.standalone.containers import (
     ConnectContainer,

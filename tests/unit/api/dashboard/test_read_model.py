@@ -23,7 +23,8 @@ from cluster.api.dashboard.sampling import (
 )
 from cluster.api.dashboard.state import ServiceRows, node_row, task_rows
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
-from cluster.control.problems import Observations, find_problems
+from cluster.control.problem_rules.observations import Observations
+from cluster.control.problems import find_problems
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import FloatingAddress, FloatingInfo
 from cluster.model.faults import Fault, FaultKind

@@ -9,7 +9,8 @@ import pytest
 
 from cluster.agent.plan.https_routes import Replicas, plan_sites
 from cluster.control.certificates.acme_certificates import due
-from cluster.control.problems import Observations, find_problems
+from cluster.control.problem_rules.observations import Observations
+from cluster.control.problems import find_problems
 from cluster.dispatch.snapshot_view import cluster_info
 from cluster.model.assignment import HttpsInfo
 from cluster.model.errors import FailedPreconditionError

@@ -19,7 +19,8 @@ from cluster.consensus.recovery import RecoveredState, replay_log
 from cluster.consensus.storage.files import DiskDirectory
 from cluster.control.certificates import ca_rotation
 from cluster.control.liveness import LivenessInputs, LivenessMonitor, LivenessSample
-from cluster.control.problems import Observations, find_problems
+from cluster.control.problem_rules.observations import Observations
+from cluster.control.problems import find_problems
 from cluster.model.cluster import Cluster, NextCa, RootCa
 from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.faults import FaultBoard

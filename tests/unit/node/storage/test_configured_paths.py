@@ -14,7 +14,8 @@ import pytest
 from cluster.aio.hook import run_hook
 from cluster.aio.storage import StorageGuard
 from cluster.aio.task_group import TaskGroup
-from cluster.control.problems import Observations, find_problems
+from cluster.control.problem_rules.observations import Observations
+from cluster.control.problems import find_problems
 from cluster.linux import mount_table
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.faults import FaultBoard

@@ -1,0 +1,161 @@
+"""Diagnoses each replica of a service from its task, and from the previous task of its slot."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+from cluster.control.problem_rules.observations import Observations, elapsed_s
+from cluster.control.slot_updates import EligibleNodes
+from cluster.control.slots import SlotKey, creation_time, is_live, is_serving, should_run, slot_key
+from cluster.model.service import RestartCondition, Service, ServiceSpec
+from cluster.model.stack.compose_defaults import default_start_period_s
+from cluster.model.stack.purpose import Purpose
+from cluster.model.task import Reason, Task, TaskState, TaskStatus, has_failed, is_ended
+from cluster.model.thresholds import CHANGE_TIMEOUT_S, RECENT_S
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import Group
+
+SLOW_START_S = 300.0
+"""`CHANGE_TIMEOUT_S` for a task that starts without an error, while other replicas serve."""
+Slots = list[tuple[Task, Task | None]]
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnosis:
+    """The kind of a replica's problem, the task that shows it, and the error with its code."""
+
+    kind: str
+    task: Task
+    error: str
+    reason: Reason = Reason.NONE
+
+
+def slots_of(tasks: Group) -> Slots:
+    """Return each live task, or else its slot's last task, with the task that preceded it."""
+    slots: dict[SlotKey, Slots] = {}
+    for task in sorted(tasks.values(), key=lambda it: it.meta.created_at):
+        earlier = slots.setdefault(slot_key(task), [])
+        earlier.append((task, earlier[-1][0] if earlier else None))
+    found: Slots = []
+    for pairs in slots.values():
+        pairs.sort(key=lambda pair: should_run(pair[0]))  # a canceled successor does not count
+        found += [(task, previous) for task, previous in pairs if is_live(task)] or pairs[-1:]
+    return found
+
+
+def replica_problems(
+    service: Service,
+    slots: Slots,
+    snapshot: Snapshot,
+    seen: Observations,
+    lost: frozenset[str],
+    *,
+    is_down: bool,
+) -> Iterator[Diagnosis]:
+    """Diagnose a service's replicas. `is_down` tells whether it has an overdue outage."""
+    spec = service.spec
+    filled = filled_count(spec, slots)
+    for task, previous in slots:
+        if is_live(task) and task.node in lost:
+            yield Diagnosis("replica-lost", task, "its node is not responding")
+        elif seen.is_partial and (task.node != seen.node or not is_live(task)):
+            continue  # a worker knows neither its status nor whether it was replaced elsewhere
+        elif is_live(task):
+            age_s = elapsed_s(_waiting_since(task, snapshot), seen.now)
+            if found := _diagnose(spec, task, previous, age_s, is_down=is_down):
+                yield found
+        elif _has_crashed(spec, task) and (
+            task.node in EligibleNodes(snapshot).usable(spec.task.placement)
+            if spec.mode.is_global
+            else filled < spec.replicas
+        ):
+            yield _failure(task)
+
+
+def _waiting_since(task: Task, snapshot: Snapshot) -> float:
+    """Return when a task's wait began. An update does not restart the wait for a node."""
+    if task.node is not None or not task.status.error:
+        return creation_time(task)
+    unassigned = snapshot.tasks.by_service[task.service].derive(_first_unassigned)
+    return creation_time(unassigned.get(slot_key(task), task))
+
+
+def _first_unassigned(tasks: Group) -> dict[SlotKey, Task]:
+    """Return, for each slot, the task since which none has had a node."""
+    first: dict[SlotKey, Task] = {}
+    for task in sorted(tasks.values(), key=lambda it: it.meta.created_at):
+        if task.node is None:
+            first.setdefault(slot_key(task), task)
+        else:
+            first.pop(slot_key(task), None)
+    return first
+
+
+def _has_crashed(spec: ServiceSpec, task: Task) -> bool:
+    """Return whether a task has failed, or has exited although it should keep running."""
+    policy = spec.task.restart
+    state = task.status.state
+    if spec.mode.is_job and policy.condition is RestartCondition.NONE and is_ended(state):
+        return state is not TaskState.COMPLETE  # a stopped or lost task is not replaced either
+    return has_failed(task) or (state is TaskState.COMPLETE and spec.purpose is Purpose.SERVER)
+
+
+def filled_count(spec: ServiceSpec, slots: Slots) -> int:
+    """Return the number of tasks that are live, or have completed as they should."""
+    return sum(
+        is_live(it) or (it.status.state is TaskState.COMPLETE and not _has_crashed(spec, it))
+        for it, _ in slots
+    )
+
+
+def _failure(task: Task) -> Diagnosis:
+    status = task.status
+    lacks_image = status.reason in (Reason.IMAGE, Reason.DISK_FULL)
+    kind = "image-unavailable" if lacks_image else "replica-failed"
+    if status.state is TaskState.COMPLETE:
+        is_restarted = task.spec.restart.condition is RestartCondition.ANY
+        kind = "server-exits" if is_restarted else "server-completed"
+    return Diagnosis(kind, task, status.error or "it has exited", status.reason)
+
+
+def _waiting_kind(status: TaskStatus) -> str:
+    if status.state is not TaskState.PENDING:
+        return "replica-stuck"
+    return "volume-unavailable" if status.reason is Reason.VOLUME else "unschedulable"
+
+
+def _crash(spec: ServiceSpec, task: Task, previous: Task | None) -> Diagnosis | None:
+    """Return the failure or unexpected exit because of which a task was created, if any."""
+    if previous is None:  # the task history may be turned off
+        return _failure(task) if task.history and task.history.is_restart else None
+    is_restart = task.history.is_restart if task.history else previous.spec == task.spec
+    return _failure(previous) if is_restart and _has_crashed(spec, previous) else None
+
+
+def _diagnose(
+    spec: ServiceSpec, task: Task, previous: Task | None, age_s: float, *, is_down: bool
+) -> Diagnosis | None:
+    """Return the problem of a live task, given the previous one in its slot.
+
+    `is_down` tells whether its service has an overdue outage.
+    """
+    status = task.status
+    crash = _crash(spec, task, previous)
+    if status.state is TaskState.RUNNING and status.error:
+        return Diagnosis("replica-unhealthy", task, status.error, status.reason)
+    if is_serving(task):
+        if crash and age_s < RECENT_S:
+            return replace(crash, kind="replica-restarted", task=task)
+        return None
+    if previous is not None and not is_ended(previous.status.state) and not should_run(previous):
+        age_s -= previous.spec.stop_grace_s  # it may hold a volume or a port until it stops
+    period_s = task.spec.health.start_period_s or default_start_period_s(task.service_labels)
+    is_in_start_period = status.pid > 0 and age_s < period_s
+    if status.error and (crash or (age_s > CHANGE_TIMEOUT_S and not is_in_start_period)):
+        return Diagnosis(_waiting_kind(status), task, status.error, status.reason)
+    is_waiting = task.desired_state is TaskState.READY and status.state is TaskState.READY
+    is_slow = is_down or (not is_waiting and age_s > SLOW_START_S)
+    if is_slow and not crash:
+        return Diagnosis("replica-slow", task, status.error, status.reason)
+    return crash

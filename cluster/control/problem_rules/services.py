@@ -1,0 +1,197 @@
+"""The problems of services: outages, failed replicas and jobs, updates and certificates."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from cluster.control.certificates.acme_certificates import managers_without_dns_hook
+from cluster.control.outages import estimated_outage
+from cluster.control.problem_rules.observations import Observations, elapsed_s
+from cluster.control.problem_rules.replicas import (
+    SLOW_START_S,
+    Diagnosis,
+    Slots,
+    filled_count,
+    replica_problems,
+    slots_of,
+)
+from cluster.control.slot_updates import EligibleNodes
+from cluster.control.slots import accepts_traffic, creation_time, exited_replicas, should_run
+from cluster.control.volumes.hidden_data import is_unmounted
+from cluster.model.container import MountKind
+from cluster.model.faults import Fault, FaultKind, safe_identifier
+from cluster.model.node import Severity, node_name
+from cluster.model.problems import KINDS, REMEDIES, Problem, problem, task_remedy
+from cluster.model.service import Outage, Service, ServiceMode, UpdateState
+from cluster.model.stack.purpose import Purpose
+from cluster.model.task import Reason, Task, TaskState, is_ended, is_stopping, replica_name
+from cluster.model.thresholds import CHANGE_TIMEOUT_S, RECENT_S
+from cluster.state.https import acme_certificates
+from cluster.state.sites import sites
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
+from cluster.state.volumes import all_bindings
+
+_UPDATES = {
+    UpdateState.PAUSED: "update-paused",
+    UpdateState.ROLLBACK_PAUSED: "update-paused",
+    UpdateState.ROLLBACK_STARTED: "rolled-back",
+    UpdateState.ROLLBACK_COMPLETED: "rolled-back",
+}
+
+
+def _of_service(
+    kind: str, service: Service, reason: Reason = Reason.NONE, /, **values: object
+) -> Problem:
+    name = service.spec.name
+    found = problem(kind, f"service {name}", "", (service.id,), service=name, **values)
+    remedy = task_remedy(reason, name) if reason in REMEDIES else found.remedy
+    return replace(found, cause=found.cause.removesuffix(": "), remedy=remedy, reason=reason)
+
+
+def service_problems(
+    service: Service, snapshot: Snapshot, seen: Observations, lost: frozenset[str]
+) -> Iterator[Problem]:
+    """Yield a service's problems. Replicas that have the same kind of problem share one."""
+    spec = service.spec
+    if spec.is_scheduled:
+        yield from _run_problems(service, snapshot, seen.now, lost)
+        return
+    slots = snapshot.tasks.by_service.get(service.id, NO_TASKS).derive(slots_of)
+    by_kind: dict[str, list[Diagnosis]] = {}
+    outage = _overdue_outage(service, snapshot, seen.now, lost)
+    for found in replica_problems(service, slots, snapshot, seen, lost, is_down=bool(outage)):
+        by_kind.setdefault(found.kind, []).append(found)
+    if outage and outage.has_served:
+        by_kind.pop("replica-slow", None)  # only a first start may be merely slow
+        if not _is_outage_explained(by_kind, slots, snapshot):
+            yield _outage_problem(service, snapshot)
+    for first, *others in by_kind.values():
+        replica = _located(first.task, snapshot)
+        more = f" and {len(others)} more" if others else ""
+        yield _of_service(
+            first.kind, service, first.reason, replica=replica + more, error=first.error
+        )
+    if seen.is_partial:
+        return
+    yield from _setting_problems(service, snapshot, seen.now)
+    if spec.purpose is Purpose.UNKNOWN and (exited := exited_replicas(snapshot, service)):
+        yield _of_service("purpose-unknown", service, replica=replica_name(exited[0]))
+    is_settled = elapsed_s(service.meta.updated_at, seen.now) > CHANGE_TIMEOUT_S and not by_kind
+    missing = spec.replicas - filled_count(spec, slots)
+    if spec.mode is ServiceMode.REPLICATED and missing > 0 and is_settled:
+        yield _of_service("replicas-missing", service, count=missing)
+
+
+def _located(task: Task, snapshot: Snapshot) -> str:
+    """Return a replica's name with that of its node, such as `web.1 on w1`."""
+    node = snapshot.nodes.get(task.node) if task.node else None
+    return replica_name(task) + (f" on {safe_identifier(node_name(node))}" if node else "")
+
+
+def _overdue_outage(
+    service: Service, snapshot: Snapshot, now: float, lost: frozenset[str]
+) -> Outage | None:
+    """Return a service's outage, if that has lasted longer than is normal during a change."""
+    tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS)
+    if any(accepts_traffic(task) and task.node not in lost for task in tasks.values()):
+        return None
+    outage = service.outage or tasks.derive(estimated_outage)
+    return outage if outage and elapsed_s(outage.since, now) > CHANGE_TIMEOUT_S else None
+
+
+def _is_outage_explained(kinds: Iterable[str], slots: Slots, snapshot: Snapshot) -> bool:
+    """Return whether a replica has an error, given the kinds of the replicas' diagnoses."""
+    for task, _ in slots:
+        node = snapshot.nodes.get(task.node) if task.node else None
+        if node and Fault(FaultKind.NOT_LISTENING, task.id) in node.description.faults:
+            return True
+    return any(KINDS[kind][0] is Severity.ERROR for kind in kinds)
+
+
+def _outage_problem(service: Service, snapshot: Snapshot) -> Problem:
+    """Return the problem of a service whose replicas neither serve nor have an error."""
+    spec = service.spec
+    tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
+    unfinished = [task for task in tasks if not is_ended(task.status.state)]
+    stopping = [task for task in unfinished if not should_run(task) or is_stopping(task.status)]
+    reason = Reason.NONE
+    if spec.mode.is_global and not EligibleNodes(snapshot).usable(spec.task.placement):
+        cause = "all nodes are drained, down or excluded by its constraints"
+        reason = Reason.NO_NODE
+    elif stopping:
+        task = stopping[0]
+        grace = f"its grace period is {task.spec.stop_grace_s:g}s"
+        cause = f"{_located(task, snapshot)} is still stopping, and {grace}"
+    elif unfinished:
+        task = unfinished[0]
+        cause = f"{_located(task, snapshot)} has yet to start, listen or become healthy"
+        cause += f": {task.status.error}" if task.status.error else ""
+        reason = task.status.reason
+    else:
+        cause = "it has no task"
+    return _of_service("service-down", service, reason, error=cause)
+
+
+def hostname_problems(snapshot: Snapshot) -> Iterator[Problem]:
+    """Yield a problem for each service that an HTTPS hostname does not route to."""
+    for site in sites(snapshot):
+        for member in site.members:
+            if member.problem:
+                yield _of_service("hostname-not-served", member.service, error=member.problem)
+
+
+def unmounted_volume_problems(snapshot: Snapshot) -> Iterator[Problem]:
+    """Yield one problem for each copy of a volume that its service no longer mounts."""
+    services = {it.spec.name: it for it in snapshot.services.values()}
+    copies = {(it.volume, it.node, it.service): it for it in all_bindings(snapshot)}
+    for binding in copies.values():
+        service = services.get(binding.service)
+        node = snapshot.nodes.get(binding.node)
+        if service and node and is_unmounted(binding, service, snapshot):
+            yield _of_service(
+                "volume-not-mounted",
+                service,
+                replica=binding.owner,
+                volume=shlex.quote(binding.volume),
+                type=MountKind.BIND if "/" in binding.volume else MountKind.VOLUME,
+                node=safe_identifier(node_name(node)),
+                node_id=node.id,
+            )
+
+
+def _run_problems(
+    job: Service, snapshot: Snapshot, now: float, lost: frozenset[str]
+) -> Iterator[Problem]:
+    """Yield the problems of a scheduled job's last run and of its current one."""
+    runs = job.runs
+    if runs.result is not None and runs.result.error:
+        yield _of_service("job-failed", job, error=runs.result.error)
+    if runs.task is None or (task := snapshot.tasks.get(runs.task)) is None:
+        return
+    is_waiting = task.status.state < TaskState.RUNNING
+    timeout_s = CHANGE_TIMEOUT_S if task.status.error else SLOW_START_S
+    if task.node in lost:
+        yield _of_service("job-stuck", job, error="its node is not responding")
+    elif is_waiting and elapsed_s(creation_time(task), now) > timeout_s:
+        yield _of_service("job-stuck", job, task.status.reason, error=task.status.error)
+    elif runs.has_overrun:
+        yield _of_service("job-overdue", job)
+
+
+def _setting_problems(service: Service, snapshot: Snapshot, now: float) -> Iterator[Problem]:
+    """Yield the problems of a service's update and certificates."""
+    status = service.update_status
+    if status is not None and status.state in _UPDATES:
+        is_over = status.state is UpdateState.ROLLBACK_COMPLETED
+        if not is_over or elapsed_s(status.completed_at, now) < RECENT_S:
+            yield _of_service(_UPDATES[status.state], service)
+    for it in acme_certificates(service.spec.https, snapshot, now):
+        if (kind := f"certificate-{it.state(now)}") in KINDS:
+            yield _of_service(kind, service, hostname=it.name, error=it.error)
+    https = service.spec.https
+    if https and https.dns_validated_names and (lacking := managers_without_dns_hook(snapshot)):
+        managers = ", ".join(map(safe_identifier, lacking))
+        yield _of_service("acme-dns-hook-missing", service, managers=managers)
