@@ -186,8 +186,13 @@ def _bound(module: ModuleType, backend: Backend) -> list[Route]:
     """Return a module's routes. Those of the image store fail while its file system hangs."""
 
     async def checked(handler: Handler, request: web.Request) -> web.StreamResponse:
-        await backend.images.disk.check()
-        return await handler(request)
+        async def handle() -> web.StreamResponse:
+            return await handler(request)
+
+        if image_transfers.UPLOADS in request.path:
+            return await backend.images.disk.perform(handle)
+        await backend.images.disk.check()  # the others may stream, so they handle a later hang
+        return await handle()
 
     routes: list[Route] = list(module.routes.bind(backend))
     if module not in _IMAGE_MODULES:

@@ -1,8 +1,8 @@
-"""Tells whether the image store's file system responds, before an operation accesses it.
+"""Keeps the callers of the image store from waiting for a file system that hangs.
 
-The store reads small files on the event loop, and does the rest in the shared thread pool. On a
-disk of its own, each operation therefore begins with a probe from a helper process. An operation
-that is already in progress when the disk hangs is not protected.
+On a disk of its own, each operation begins with a probe from a helper process, and the probes
+continue while it runs. If one fails, the caller gets an error, and the operation is canceled. It
+keeps its locks until its call returns (`threads`), and then cleans up.
 
 Source: `docs/decisions/0102-paths-and-image-eviction.md`.
 """
@@ -10,48 +10,87 @@ Source: `docs/decisions/0102-paths-and-image-eviction.md`.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from pathlib import Path
+from typing import TypeVar, TypeVarTuple
 
 from cluster.aio.storage import StorageGuard, StorageTimeoutError
+from cluster.images.threads import in_thread
 from cluster.model.faults import Fault, FaultBoard, FaultKind
 
 CHECK_INTERVAL_S = 10.0
 
+T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
+
 
 class StoreDisk:
-    """The file system of an image store.
-
-    Attributes:
-        is_hung: Whether the latest probe has failed. For code that cannot await another one.
-    """
+    """The file system of an image store."""
 
     def __init__(self, directory: Path, storage: StorageGuard | None) -> None:
         """Probe `directory` with `storage`. Without one, the file system is trusted."""
-        self.is_hung = False
         self._directory = directory
         self._storage = storage
         self._is_separate = asyncio.Event()
+        self._operations: set[asyncio.Task[object]] = set()
+        """They belong to no task group, because a group would wait for them."""
 
-    async def check(self) -> None:
-        """Probe the file system, unless the daemon depends on it anyway.
+    async def perform(
+        self, operation: Callable[[*Arguments], Coroutine[None, None, T]], *arguments: *Arguments
+    ) -> T:
+        """Return the result of an operation on the store.
+
+        Raises:
+            StorageTimeoutError: If the file system hangs, before or during the operation. A call
+                that has begun may still take effect later.
+        """
+        if self._storage is None or not await self.check():
+            return await operation(*arguments)
+        running = asyncio.get_running_loop().create_task(operation(*arguments))
+        self._operations.add(running)
+        running.add_done_callback(self._forget)
+        try:
+            await self._join(self._storage, running)
+        except BaseException:
+            running.cancel()
+            with suppress(StorageTimeoutError):
+                await self._join(self._storage, running)
+            raise
+        return running.result()
+
+    async def call(self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+        """Like `perform`, for an operation that is one blocking call."""
+        return await self.perform(lambda: in_thread(function, *arguments))
+
+    async def _join(self, storage: StorageGuard, running: asyncio.Task[T]) -> None:
+        async with storage.watching(self._directory):
+            await asyncio.wait((running,))
+
+    def _forget(self, operation: asyncio.Task[object]) -> None:
+        self._operations.discard(operation)
+        if not operation.cancelled():
+            operation.exception()  # its caller may have left, with the hang as its error
+
+    async def check(self) -> bool:
+        """Probe the file system unless the daemon depends on it anyway, and return whether it did.
 
         Raises:
             StorageTimeoutError: If it hangs. This is raised at once if that is already known.
         """
         if self._storage is None:
-            return
+            return False
         try:
             is_separate = await self._storage.check(self._directory)
         except StorageTimeoutError:
-            self.is_hung = True
             self._is_separate.set()
             raise
-        self.is_hung = False
         if is_separate:
             self._is_separate.set()
+        return is_separate
 
     async def responds(self) -> bool:
-        """Like `check`, but return the result."""
+        """Like `check`, but return whether the file system responds."""
         try:
             await self.check()
         except StorageTimeoutError:

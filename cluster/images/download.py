@@ -24,7 +24,8 @@ from cluster.images.manifest import (
 )
 from cluster.images.reference import Reference
 from cluster.images.registry import Registry
-from cluster.images.staging import Staging, open_output
+from cluster.images.staging import Staging, open_output, read_output_file
+from cluster.images.threads import in_thread, read_start
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
 
@@ -77,19 +78,19 @@ class Download:
             OSError: If the disk is nearly full, or a blob is missing.
         """
         await self._copy(registry, pinned, auth, on_progress)
-        with open_output(self._out, "index.json") as file:
-            digest, *_ = *read_listed_untrusted(file.read(MANIFEST_BYTES_MAX + 1)), ""
+        listing = await in_thread(read_output_file, self._out, "index.json", MANIFEST_BYTES_MAX + 1)
+        digest, *_ = *read_listed_untrusted(listing), ""
         if digest != pinned.digest:
             index = await registry.inspect(pinned, auth)  # other nodes need it too
             if digest not in read_listed_untrusted(index):
                 raise ImageError(f"failed to pull {pinned.familiar()}: received another image")
-            await asyncio.to_thread(self._publish, self._staging.put(index))
-        with (await self._keep(digest)).open("rb") as file:  # skopeo may have called it a layer
-            manifest = read_manifest_untrusted(file.read(MANIFEST_BYTES_MAX + 1))
+            await in_thread(self._publish, await in_thread(self._staging.put, index))
+        kept = await self._keep(digest)  # skopeo may have called it a layer
+        manifest = read_manifest_untrusted(await read_start(kept, MANIFEST_BYTES_MAX + 1))
         await self._keep(manifest.config)
         for layer in set(manifest.layers).difference(self._stored):
             await self._keep(layer, LAYER_BYTES_MAX)
-        await asyncio.to_thread(remove_tree, self._out)
+        await in_thread(remove_tree, self._out)
         return digest
 
     async def _copy(
@@ -123,16 +124,16 @@ class Download:
         """Verify and report a layer, once skopeo has given its file the final name."""
         path = self._staging.path(layer)
         name = f"{_BLOBS}/{path.name}"
-        if layer in self._stored or path.exists():
+        if layer in self._stored or await in_thread(path.exists):
             return
         try:
             await self._staging.adopt(layer, self._out, name, LAYER_BYTES_MAX)
         except FileNotFoundError:
             return
-        await asyncio.to_thread(self._discard, name, path.stat().st_size)
-        with path.open("rb") as file:
-            if file.read(len(GZIP_MAGIC)) == GZIP_MAGIC:
-                self._on_layer(layer, path)
+        size_bytes = (await in_thread(path.stat)).st_size
+        await in_thread(self._discard, name, size_bytes)
+        if await read_start(path, len(GZIP_MAGIC)) == GZIP_MAGIC:
+            self._on_layer(layer, path)
 
     def _discard(self, name: str, size_bytes: int) -> None:
         """Free the disk space of skopeo's copy. Its size still counts as progress."""
@@ -144,7 +145,7 @@ class Download:
         """Verify a blob of skopeo's output, store it, and return its path."""
         name = f"{_BLOBS}/{self._staging.path(digest).name}"
         await self._staging.adopt(digest, self._out, name, size_bytes_max)
-        return await asyncio.to_thread(self._publish, digest)
+        return await in_thread(self._publish, digest)
 
     def _publish(self, digest: str) -> Path:
         path = self._staging.path(digest)
@@ -190,7 +191,7 @@ async def _watch(
     last, last_at = 0, clock()
     while not copying.done():
         await asyncio.wait((copying,), timeout=WATCH_S)
-        now = await asyncio.to_thread(received)
+        now = await in_thread(received)
         if now != last and (copying.done() or clock() >= last_at + PROGRESS_S):
             last, last_at = now, clock()
             on_progress(Progress("Downloading", received_bytes=now))

@@ -19,6 +19,7 @@ from cluster.images.image import ImageError, OnProgress, Progress
 from cluster.images.layer_archive import DRAFTS_MAX
 from cluster.images.layers import Draft, Layers, unpack_draft
 from cluster.images.staging import StagingArea
+from cluster.images.threads import in_thread
 from cluster.linux import syscalls
 from cluster.linux.file_tree import remove_tree
 
@@ -62,7 +63,7 @@ class Drafts:
             task.cancel()
         for blob, task in unneeded.items():
             await asyncio.wait((task,))
-            await asyncio.to_thread(remove_tree, self._path(blob), ignore_errors=True)
+            await in_thread(remove_tree, self._path(blob), ignore_errors=True)
         for blob, archive in archives.items():
             self.start(blob, archive)
         return {blob: await self._tasks[blob] for blob in archives}
@@ -75,11 +76,11 @@ class Drafts:
             draft = await self._unpack(blob, archive, directory)
         if draft:
             async with self._syncing:  # the disk works while other layers are unpacked
-                await asyncio.to_thread(syscalls.sync_file_system, str(directory))
+                await in_thread(syscalls.sync_file_system, str(directory))
         return draft
 
     async def _unpack(self, blob: str, archive: Path, directory: Path) -> Draft | None:
-        if self._has_failed or await asyncio.to_thread(self._layers.has_blob, blob):
+        if self._has_failed or await in_thread(self._layers.has_blob, blob):
             return None
         self.announce(blob)
         try:
@@ -87,7 +88,7 @@ class Drafts:
                 return draft
         except (ImageError, OSError):
             self._has_failed = True
-        await asyncio.to_thread(remove_tree, directory, ignore_errors=True)
+        await in_thread(remove_tree, directory, ignore_errors=True)
         return None
 
 

@@ -15,6 +15,7 @@ from cluster.images.inventory import StoredImage
 from cluster.images.locks import locked
 from cluster.images.spares import SpareStore
 from cluster.images.store import LOCK, ImageStore
+from cluster.images.threads import in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -28,20 +29,15 @@ async def evict_unused(clock: Callable[[], float], store: ImageStore) -> bool:
     The most recently used images go last, because a rollback needs them. `clock` returns the Unix
     time in seconds.
     """
-    store.create_directories()
+    await in_thread(store.create_directories)
     collector = GarbageCollector(store)
-    evictable = await asyncio.to_thread(collector.evictable)
+    evictable = await in_thread(collector.evictable)
     chosen = evictable[: (len(evictable) + 1) // 2]
     if chosen:
         age_s = max(0.0, clock() - chosen[-1].used_at)
         await asyncio.sleep(LEASE_DELAY_S - age_s)
     async with locked(store.directory / LOCK):
-        # The lock must outlast the thread, or a task could lease a layer that is being deleted.
-        deletion = asyncio.get_running_loop().run_in_executor(None, _delete, store, chosen, clock())
-        try:
-            await asyncio.shield(deletion)
-        finally:
-            await asyncio.wait((deletion,))
+        await in_thread(_delete, store, chosen, clock())
     return bool(chosen)
 
 

@@ -60,12 +60,12 @@ class GarbageCollector:
         """Collect garbage periodically until canceled. `clock` returns the Unix time in seconds."""
         await self._store.disk.wait()
         with contextlib.suppress(Exception):  # the first collection repeats it, and logs errors
-            await asyncio.to_thread(self._remove_abandoned, clock())
+            await self._store.disk.call(self._remove_abandoned, clock())
         while True:
             await asyncio.sleep(PERIOD_S)
             await self._store.disk.wait()
             try:
-                removed = await asyncio.to_thread(self.collect, clock())
+                removed = await self._store.disk.call(self.collect, clock())
             except OSError as error:
                 logger.warning("image cleanup failed, will retry: error=%s", error)
                 continue

@@ -23,6 +23,7 @@ from pathlib import Path
 from cluster.aio.process_output import read_output
 from cluster.images.image import ImageError
 from cluster.images.locks import locked
+from cluster.images.threads import entered, in_thread
 from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
 from cluster.linux.damage import read_derived
@@ -129,23 +130,27 @@ class Layers:
             OSError: If it does not fit on the disk.
         """
         async with locked(self._directory / f"{chain}.lock") as lock:
-            if self.is_verified(chain, source.blob):
+            if await in_thread(self.is_verified, chain, source.blob):
                 return
             fresh = self._directory / f"{chain}.new"
-            await asyncio.to_thread(_recreate, fresh)
+            await in_thread(_recreate, fresh)
             try:
-                if self.has(chain):
+                if await in_thread(self.has, chain):
                     await _run_unpacker("verify", source, fresh, (), lock)
                 else:
                     size = await _unpack(source, fresh, below, lock)
-                    (self._directory / f"{chain}.size").write_text(str(size))
-                    # Sync first, or a power loss could leave an incomplete layer.
-                    await asyncio.to_thread(syscalls.sync_file_system, str(fresh))
-                    remove_tree(self._directory / chain)  # a file may be in its place
-                    (fresh / "diff").rename(self._directory / chain)
-                (self._directory / f"{chain}.blob").write_text(source.blob)
+                    await in_thread(self._commit, chain, fresh, size)
+                await in_thread((self._directory / f"{chain}.blob").write_text, source.blob)
             finally:
-                await asyncio.to_thread(remove_tree, fresh, ignore_errors=True)
+                await in_thread(remove_tree, fresh, ignore_errors=True)
+
+    def _commit(self, chain: str, fresh: Path, size_bytes: int) -> None:
+        """Give an unpacked layer its final name."""
+        (self._directory / f"{chain}.size").write_text(str(size_bytes))
+        # Sync first, or a power loss could leave an incomplete layer.
+        syscalls.sync_file_system(str(fresh))
+        remove_tree(self._directory / chain)  # a file may be in its place
+        (fresh / "diff").rename(self._directory / chain)
 
 
 async def unpack_draft(archive: Path, directory: Path) -> Draft | None:
@@ -155,7 +160,7 @@ async def unpack_draft(archive: Path, directory: Path) -> Draft | None:
         ImageError: If the archive is invalid or exceeds a limit.
         OSError: If it does not fit on the disk.
     """
-    await asyncio.to_thread(_recreate, directory)
+    await in_thread(_recreate, directory)
     output = await _run_helper(archive, ("draft", str(directory)))
     if not output:
         return None
@@ -170,7 +175,7 @@ async def _unpack(source: LayerSource, fresh: Path, below: Sequence[str], lock: 
         output = await _run_unpacker("unpack", source, fresh, below, lock)
         return int(_parse_output(_SIZE, output)[0])
     whiteouts = fresh / "whiteouts"
-    if whiteouts.stat().st_size:
+    if (await in_thread(whiteouts.stat)).st_size:
         await _run_unpacker("finish", replace(source, archive=whiteouts), fresh, below, lock)
     return draft.size_bytes
 
@@ -178,9 +183,9 @@ async def _unpack(source: LayerSource, fresh: Path, below: Sequence[str], lock: 
 async def _try_move(draft: Draft, fresh: Path) -> bool:
     """Rename a draft. If that fails, as between file systems, delete it and return False."""
     try:
-        draft.directory.replace(fresh)
+        await in_thread(draft.directory.replace, fresh)
     except OSError:
-        await asyncio.to_thread(remove_tree, draft.directory, ignore_errors=True)
+        await in_thread(remove_tree, draft.directory, ignore_errors=True)
         return False
     return True
 
@@ -195,22 +200,22 @@ async def _run_unpacker(
 async def _run_helper(source: Path, arguments: Sequence[str], locks: Sequence[int] = ()) -> str:
     """Run `unpack.main` with the file `source` as its input, and return its output."""
     command = helper_command("cluster.images.unpack", *arguments)
-    with source.open("rb") as blob:
+    async with entered(source.open, "rb") as blob:
         process = await asyncio.create_subprocess_exec(
             *command, stdin=blob, pass_fds=locks, env={},
             stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
-    try:
-        async with asyncio.timeout(UNPACK_TIMEOUT_S):
-            output, error = await read_output(process)
-    except TimeoutError:
-        raise ImageError(
-            f"failed to unpack layer: timed out after {UNPACK_TIMEOUT_S:g} s"
-        ) from None
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.communicate()  # `wait` would hang on a full pipe
+        try:
+            async with asyncio.timeout(UNPACK_TIMEOUT_S):
+                output, error = await read_output(process)
+        except TimeoutError:
+            raise ImageError(
+                f"failed to unpack layer: timed out after {UNPACK_TIMEOUT_S:g} s"
+            ) from None
+        finally:
+            if process.returncode is None:
+                process.kill()
+                await process.communicate()  # `wait` would hang on a full pipe
     if process.returncode != 0:
         stderr = (error.decode(errors="replace").strip().splitlines() or ["killed"])[-1]
         check_helper_status(process.returncode, stderr)

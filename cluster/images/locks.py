@@ -15,6 +15,8 @@ from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
+from cluster.images.threads import entered, in_thread
+
 _POLL_S = 0.05
 
 
@@ -23,15 +25,12 @@ async def locked(path: Path, *, is_shared: bool = False) -> AsyncGenerator[int]:
     """Acquire the lock file at `path`, waiting indefinitely, and yield its descriptor."""
     kind = fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX
     while True:
-        file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            while not _try(file, kind):  # noqa: ASYNC110 - flock cannot be awaited
+        async with entered(_opened, path) as file:
+            while not await in_thread(_try, file, kind):  # noqa: ASYNC110 - flock cannot be awaited
                 await asyncio.sleep(_POLL_S)
-            if _is_at(file, path):  # otherwise the previous holder deleted the file
+            if await in_thread(_is_at, file, path):  # otherwise the previous holder deleted it
                 yield file
                 return
-        finally:
-            os.close(file)
 
 
 @contextmanager
@@ -41,11 +40,17 @@ def try_locked(path: Path, timeout_s: float = 0.0) -> Generator[bool]:
     Blocks for up to `timeout_s`. The caller may delete the file while it holds the lock.
     """
     deadline = time.monotonic() + timeout_s
-    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
+    with _opened(path) as file:
         while not (is_held := _try(file, fcntl.LOCK_EX)) and time.monotonic() < deadline:
             time.sleep(_POLL_S)
         yield is_held and _is_at(file, path)
+
+
+@contextmanager
+def _opened(path: Path) -> Generator[int]:
+    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        yield file
     finally:
         os.close(file)
 

@@ -32,6 +32,7 @@ from cluster.images.manifest import (
 from cluster.images.reference import Reference, registry_domain
 from cluster.images.sandbox import Access
 from cluster.images.skopeo import OnLine, Runner, SkopeoCall
+from cluster.images.threads import in_thread
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import Platform
 
@@ -189,7 +190,7 @@ class Registry:
         options = ["--preserve-digests", f"--retry-times={RETRIES}"]
         options += ["--dest-tls-verify=false"] if reference.is_local else []
         arguments = [*options, "dir:/in", f"docker://{reference}"]
-        names = await asyncio.to_thread(os.listdir, directory)
+        names = await in_thread(os.listdir, directory)
         access = Access({it: str(directory / it) for it in names}, has_network=True)
         call = SkopeoCall("copy", arguments, _authfile(reference.domain, auth), access=access)
         try:

@@ -6,12 +6,12 @@ unpacked, so each failure evicts more (`cluster.images.eviction`).
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TypeVar, TypeVarTuple
 
 from cluster.images.image import DiskFullError
+from cluster.images.threads import in_thread
 from cluster.linux.free_space import is_disk_full
 
 ATTEMPTS_MAX = 16
@@ -40,7 +40,7 @@ class DiskSpace:
         except OSError as error:
             if not is_disk_full(error):
                 raise
-            mount_point = await asyncio.to_thread(_mount_point, self._directory)
+            mount_point = await in_thread(_mount_point, self._directory)
             raise DiskFullError(
                 f"failed to store image on the file system at {mount_point}: {error.strerror}"
             ) from error
@@ -49,7 +49,7 @@ class DiskSpace:
         self, step: Callable[[*Arguments], T], *arguments: *Arguments
     ) -> T:
         """Like `retrying`, for a step that blocks."""
-        return await self.retrying(lambda: asyncio.to_thread(step, *arguments))
+        return await self.retrying(lambda: in_thread(step, *arguments))
 
     async def _repeat(self, step: Callable[[], Awaitable[T]]) -> T:
         was_exhausted = False

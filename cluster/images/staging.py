@@ -11,13 +11,13 @@ part of the store until `transfer.importer.add_images` has verified the whole im
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import hashlib
 import os
 import re
 import secrets
 import stat
+import threading
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Generator
 from pathlib import Path
 from typing import IO
@@ -27,6 +27,7 @@ from cluster.images.layer_archive import LAYER_BYTES_MAX
 from cluster.images.locks import locked, try_locked
 from cluster.images.manifest import is_digest
 from cluster.images.space import DiskSpace
+from cluster.images.threads import entered, in_thread
 from cluster.linux import syscalls
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
@@ -151,15 +152,15 @@ class Staging:
             ImageError: If the blob is too large or does not match `digest`.
         """
         self.path(digest)
-        in_thread = asyncio.to_thread if space is None else space.retrying_in_thread
-        with self.writer(digest, size_bytes_max) as writer:
+        call = in_thread if space is None else space.retrying_in_thread
+        async with entered(self.writer, digest, size_bytes_max) as writer:
             pending = bytearray()
             async for chunk in chunks:
                 pending += chunk
                 if len(pending) >= min(_WRITE_BYTES, size_bytes_max + 1):
-                    await in_thread(writer.write, pending)
+                    await call(writer.write, pending)
                     pending = bytearray()
-            await in_thread(writer.write, pending)
+            await call(writer.write, pending)
 
     async def adopt(self, digest: str, directory: Path, name: str, size_bytes_max: int) -> None:
         """Stage a copy of the blob `name` from a sandbox's output, unless it is staged already.
@@ -168,8 +169,8 @@ class Staging:
             ImageError: If it is not a regular file, is too large or does not match `digest`.
             OSError: If it is missing or a symbolic link.
         """
-        if not self.path(digest).exists():
-            with open_output(directory, name) as file:
+        if not await in_thread(self.path(digest).exists):
+            async with entered(open_output, directory, name) as file:
                 await self.receive(digest, _chunks(file), size_bytes_max)
 
     def publish(self, digest: str) -> None:
@@ -188,11 +189,11 @@ class Staging:
     async def in_use(self) -> AsyncGenerator[None]:
         """Keep the directory from counting as abandoned during the block."""
         async with locked(self.directory / _LOCK, is_shared=True):
-            (self.directory / _BUSY).touch()
             try:
+                await in_thread((self.directory / _BUSY).touch)
                 yield
             finally:
-                (self.directory / _BUSY).unlink(missing_ok=True)
+                await in_thread((self.directory / _BUSY).unlink, missing_ok=True)
 
     def remove(self) -> None:
         """Delete the directory, blocking."""
@@ -206,6 +207,8 @@ class StagingArea:
         """Keep them in `directory`. `blobs` is the store's directory of SHA-256 blobs."""
         self._directory = directory
         self._blobs = blobs
+        self.admission = threading.Lock()
+        """Held between `count` and `create`, so that concurrent requests cannot exceed a limit."""
 
     def create(self) -> Staging:
         """Create an empty staging directory, which lasts until it is removed or abandoned."""
@@ -218,12 +221,16 @@ class StagingArea:
     @contextlib.asynccontextmanager
     async def temporary(self) -> AsyncGenerator[Staging]:
         """Yield an empty staging directory, and delete it afterward."""
+        async with entered(self._created) as staging, staging.in_use():
+            yield staging
+
+    @contextlib.contextmanager
+    def _created(self) -> Generator[Staging]:
         staging = self.create()
         try:
-            async with staging.in_use():
-                yield staging
+            yield staging
         finally:
-            await asyncio.shield(asyncio.to_thread(staging.remove))
+            staging.remove()
 
     def find(self, identifier: str) -> Staging | None:
         """Return the staging directory with an untrusted ID, or None if there is none."""
@@ -266,6 +273,12 @@ def open_output(directory: Path, name: str, access: int = os.O_RDONLY) -> IO[byt
     return os.fdopen(descriptor, "rb")
 
 
+def read_output_file(directory: Path, name: str, size_bytes_max: int) -> bytes:
+    """Return the first bytes of a file in the output directory of a sandbox. See `open_output`."""
+    with open_output(directory, name) as file:
+        return file.read(size_bytes_max)
+
+
 async def _chunks(file: IO[bytes]) -> AsyncIterator[bytes]:
-    while chunk := await asyncio.to_thread(file.read, _WRITE_BYTES):
+    while chunk := await in_thread(file.read, _WRITE_BYTES):
         yield chunk

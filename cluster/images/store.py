@@ -65,7 +65,8 @@ from cluster.images.manifest import (
 from cluster.images.reference import UNNAMED, Reference, parse_reference
 from cluster.images.registry import Registry
 from cluster.images.space import DiskSpace
-from cluster.images.staging import StagingArea, open_output
+from cluster.images.staging import StagingArea, read_output_file
+from cluster.images.threads import in_thread
 from cluster.linux import syscalls
 from cluster.linux.file_tree import measure_tree, remove_tree
 from cluster.model.errors import InvalidArgumentError, NotFoundError
@@ -90,7 +91,10 @@ def _ignore(_progress: Progress) -> None:
 
 
 class ImageStore:
-    """Pulls, unpacks and looks up the container images in one directory."""
+    """Pulls, unpacks and looks up the container images in one directory.
+
+    Methods that are not coroutines block, so call them with `disk.call` or `threads.in_thread`.
+    """
 
     def __init__(
         self,
@@ -103,7 +107,7 @@ class ImageStore:
 
         Args:
             evict: Frees space for an image that does not fit (`eviction.evict_unused`).
-            storage: Probes the file system. Callers begin each operation with `disk.check`.
+            storage: Probes the file system. Callers run each operation with `disk.perform`.
         """
         self.directory = directory
         self.disk = StoreDisk(directory, storage)
@@ -185,13 +189,13 @@ class ImageStore:
         entry = await self._entry(reference)
         if entry is None:
             return None
-        if found := self.image(entry):
+        if found := await in_thread(self.image, entry):
             return found
         try:
             await self.space.retrying(partial(self._unpack_again, entry, on_progress))
         except (ImageError, OSError) as error:
             logger.warning("failed to unpack a stored image: image=%s error=%s", reference, error)
-        return self.image(entry)
+        return await in_thread(self.image, entry)
 
     async def _unpack_again(self, entry: Entry, on_progress: OnProgress) -> None:
         layout = self.directory / "pulls" / _key(entry.reference)
@@ -203,29 +207,29 @@ class ImageStore:
             try:
                 await self.unpack(entry.manifest, layout, on_progress)
             finally:
-                await asyncio.to_thread(remove_tree, layout, ignore_errors=True)
+                await in_thread(remove_tree, layout, ignore_errors=True)
 
     async def _entry(self, name: str) -> Entry | None:
         """Return the catalog entry for a reference, an image ID or a unique prefix of an ID."""
         with contextlib.suppress(InvalidArgumentError):
-            if entry := self.catalog.find(parse_reference(name)):
+            if entry := await in_thread(self.catalog.find, parse_reference(name)):
                 return entry
         if is_id_prefix(name):
             with contextlib.suppress(InvalidArgumentError, NotFoundError):
-                return find(await asyncio.to_thread(self.stored), name).names[0]
+                return find(await in_thread(self.stored), name).names[0]
         return None
 
     async def tag(self, image: StoredImage, name: Reference) -> None:
         """Add the tag `name` to a stored image. It is local if the image is, or if it was local."""
         source = max(image.names, key=lambda entry: entry.is_local)
         source = msgspec.structs.replace(source, is_unconfirmed=False)
-        if self.local(name):
+        if await in_thread(self.local, name):
             source = msgspec.structs.replace(source, digest=source.manifest, is_local=True)
         if source.is_local:  # services refer to it by digest, and cannot pull that reference
             pinned = replace(name, tag="", digest=source.digest)
             await self.save_name(msgspec.structs.replace(source, name=str(pinned)))
         await self.save_name(msgspec.structs.replace(source, name=str(name)))
-        await asyncio.to_thread(self.remove_placeholders)
+        await in_thread(self.remove_placeholders)
 
     def remove_placeholders(self, kept: Collection[Reference] = ()) -> None:
         """Remove the name `UNNAMED` from images that have a real name, except `kept` and copies.
@@ -240,9 +244,13 @@ class ImageStore:
                 self.catalog.remove(entry.reference)
 
     async def save_name(self, entry: Entry) -> None:
-        """Add a catalog entry, under a lock because other daemons may write the same one."""
+        """Add a catalog entry."""
+        await self.change_names(partial(self.catalog.add, entry))
+
+    async def change_names(self, change: Callable[[], None]) -> None:
+        """Make a blocking call that adds catalog entries, while no daemon adds any other."""
         async with locked(self.directory / _NAMES_LOCK):
-            self.catalog.add(entry)
+            await in_thread(change)
 
     def describe(self, entry: Entry) -> ImageDescription:
         """Read and parse the stored configuration of an image.
@@ -259,12 +267,14 @@ class ImageStore:
         Raises:
             ImageError: If the image is not found, access is denied or the registry is unreachable.
         """
-        entry = self.local(reference)
+        entry = await in_thread(self.local, reference)
         if entry is None:
             return await self.registry.describe(reference, auth)
         try:
-            found = read_manifest_or_index_untrusted(self.read_blob(entry.manifest))
-            image = self.describe(entry)
+            found = read_manifest_or_index_untrusted(
+                await in_thread(self.read_blob, entry.manifest)
+            )
+            image = await in_thread(self.describe, entry)
         except FileNotFoundError:
             raise _damaged(reference) from None
         return replace(found, platforms=(Platform(image.os, image.architecture),))
@@ -297,14 +307,14 @@ class ImageStore:
         if is_image_id(reference):
             if (found := await self.restore(reference, on_progress)) is None:
                 raise ImageError(f"No such image: {reference}")
-            self.catalog.touch(parse_reference(found.references[0]))
+            await in_thread(self.catalog.touch, parse_reference(found.references[0]))
             return found
         try:
             requested = parse_reference(reference)
         except InvalidArgumentError as error:
             raise ImageError(f"{reference!r}: {error}") from None
         found = await self.restore(str(requested), on_progress)  # `db` is a name, not an ID prefix
-        if self.local(requested):
+        if await in_thread(self.local, requested):
             if found is None:
                 raise _damaged(requested)
         elif found is None or not (requested.digest or is_restart):
@@ -313,13 +323,13 @@ class ImageStore:
                     requested, auth, on_progress, is_stored=found is not None
                 )
             except ImageError as error:
-                found = self.find(str(requested))  # the pull may have evicted it
+                found = await in_thread(self.find, str(requested))  # the pull may have evicted it
                 if found is None:
                     raise
                 logger.warning(
                     "pull failed, using the stored image: image=%s error=%s", reference, error
                 )
-        self.catalog.touch(requested)
+        await in_thread(self.catalog.touch, requested)
         return found
 
     async def _pull_for_task(
@@ -350,8 +360,8 @@ class ImageStore:
             ImageError: If the image was removed after `ensure` returned it.
         """
         async with locked(self.directory / LOCK, is_shared=True):
-            self.leases.add(task, record)
-            if not all(map(os.path.isdir, image.layers)):
+            await in_thread(self.leases.add, task, record)
+            if not await in_thread(all, map(os.path.isdir, image.layers)):
                 raise ImageError(f"image {image.id} was removed while the task was prepared")
 
     async def pull(
@@ -383,29 +393,45 @@ class ImageStore:
     async def _pull(
         self, requested: Reference, auth: str, on_progress: OnProgress, *, is_stored: bool
     ) -> Image:
-        loaded = self.local(requested)
+        loaded = await in_thread(self.local, requested)
         limit = self.registry.unless_silent if is_stored else contextlib.nullcontext
         async with limit(requested.domain):
             digest = requested.digest or await self.registry.digest(requested, auth)
         pinned = replace(requested, tag="", digest=digest)
         async with self._queues.setdefault(_key(pinned), asyncio.Lock()):
             entry = await self.space.retrying(partial(self._obtain, pinned, auth, on_progress))
-        if requested.tag and (not requested.digest or self.catalog.find(requested.tagged) is None):
-            entry = msgspec.structs.replace(entry, name=str(requested.tagged), is_local=False)
-            is_superseded = self.local(requested) not in (None, loaded)  # loaded during the pull
-            if not is_superseded and self.catalog.find(requested.tagged) != entry:
-                await self.save_name(entry)
-        found = self.image(entry)
+        if requested.tag:
+            entry = await self._tag_pulled(requested, entry, loaded)
+        found = await in_thread(self.image, entry)
         if found is None:
             raise ImageError(f"image {requested.familiar()} was removed during the pull")
         return found
 
+    async def _tag_pulled(self, requested: Reference, pulled: Entry, loaded: Entry | None) -> Entry:
+        """Record the tag of a pull, and return the entry that describes the result.
+
+        `loaded` is the local image that had the name when the pull began.
+        """
+        current = await in_thread(self.catalog.find, requested.tagged)
+        if requested.digest and current is not None:
+            return pulled
+        entry = msgspec.structs.replace(pulled, name=str(requested.tagged), is_local=False)
+
+        def add() -> None:
+            is_superseded = self.local(requested) not in (None, loaded)  # loaded during the pull
+            if not is_superseded:
+                self.catalog.add(entry)
+
+        if current != entry:
+            await self.change_names(add)
+        return entry
+
     async def _obtain(self, pinned: Reference, auth: str, on_progress: OnProgress) -> Entry:
         """Return the entry of a reference by digest, and pull its image unless it is stored."""
-        self.create_directories()
+        await in_thread(self.create_directories)
         async with locked(self.directory / "pulls" / f"{_key(pinned)}.lock"):
-            entry = self.catalog.find(pinned)
-            if entry is not None and self.image(entry) is not None:
+            entry = await in_thread(self.catalog.find, pinned)
+            if entry is not None and await in_thread(self.image, entry) is not None:
                 return entry
             async with self._pulls:
                 return await self._pull_pinned(pinned, auth, on_progress)
@@ -413,17 +439,15 @@ class ImageStore:
     async def _pull_pinned(self, pinned: Reference, auth: str, on_progress: OnProgress) -> Entry:
         layout = self.directory / "pulls" / _key(pinned)
         for attempt in range(1, ATTEMPTS + 1):
-            remove_tree(layout, ignore_errors=True)
+            await in_thread(remove_tree, layout, ignore_errors=True)
             try:
                 async with drafting(self.layers, self.drafts, on_progress) as drafts:
-                    download = await asyncio.to_thread(
-                        self._download, layout, pinned.domain, drafts
-                    )
+                    download = await in_thread(self._download, layout, pinned.domain, drafts)
                     manifest = await download.run(self.registry, pinned, auth, on_progress)
                     async with locked(self.directory / LOCK, is_shared=True):
                         config = await self._unpack(manifest, layout, drafts, on_progress)
                         # The blobs must be on disk before the reference.
-                        await asyncio.to_thread(syscalls.sync_file_system, str(self.directory))
+                        await in_thread(syscalls.sync_file_system, str(self.directory))
                         entry = Entry(str(pinned), pinned.digest, manifest, config)
                         await self.save_name(entry)
                         return entry
@@ -431,7 +455,7 @@ class ImageStore:
                 if attempt == ATTEMPTS:
                     raise
             finally:
-                await asyncio.to_thread(remove_tree, layout, ignore_errors=True)
+                await in_thread(remove_tree, layout, ignore_errors=True)
         raise AssertionError("unreachable: the last attempt returns or raises")
 
     def _download(self, layout: Path, domain: str, drafts: Drafts) -> Download:
@@ -465,30 +489,35 @@ class ImageStore:
     async def _unpack(
         self, digest: str, layout: Path, drafts: Drafts, on_progress: OnProgress
     ) -> str:
-        manifest = self.manifest(digest)
+        manifest = await in_thread(self.manifest, digest)
         try:
             return await self._add_layers(digest, manifest, layout, drafts, on_progress)
         except ImageError as error:
             # A stored blob is never downloaded again, so a corrupt one would fail every pull.
-            if await asyncio.to_thread(sum, map(self.remove_if_corrupt, manifest.layers)):
+            if await in_thread(sum, map(self.remove_if_corrupt, manifest.layers)):
                 raise FileNotFoundError("a stored blob was corrupt") from error
             raise
 
     async def _add_layers(
         self, digest: str, manifest: Manifest, layout: Path, drafts: Drafts, on_progress: OnProgress
     ) -> str:
-        diff_ids = read_description_untrusted(self.read_blob(manifest.config)).diff_ids
+        diff_ids = read_description_untrusted(
+            await in_thread(self.read_blob, manifest.config)
+        ).diff_ids
         names = chains(diff_ids)
         if len(names) != len(manifest.layers):
             raise ImageError(
                 "invalid image: its manifest and configuration list different numbers of layers"
             )
-        is_verified = list(map(self.layers.is_verified, names, manifest.layers))
+        is_verified = await in_thread(
+            lambda: list(map(self.layers.is_verified, names, manifest.layers))
+        )
         archives = list(map(self.blob, manifest.layers))
         if manifest.has_zstd and not all(is_verified):
             archives = await self._decompress(digest, diff_ids, layout)
         listed = zip(names, manifest.layers, archives, strict=True)
-        missing = {blob: archive for name, blob, archive in listed if not self.layers.has(name)}
+        unpacked = await in_thread(lambda: set(filter(self.layers.has, names)))
+        missing = {blob: archive for name, blob, archive in listed if name not in unpacked}
         # The helpers of `add` may use all memory and disk space, so none runs beside a draft's.
         unused = await drafts.finish(missing)
         for number, blob in enumerate(manifest.layers):
@@ -501,10 +530,13 @@ class ImageStore:
 
     async def _decompress(self, digest: str, diff_ids: Sequence[str], layout: Path) -> list[Path]:
         """Decompress the layers of a manifest below `layout`, and return them, lowest first."""
-        plain, index, manifest = layout / "plain", layout / "index.json", self.manifest(digest)
-        await asyncio.to_thread(remove_tree, plain)
-        plain.mkdir(parents=True)
-        index.write_bytes(layout_index(digest, self.blob(digest).stat().st_size))
+        plain = layout / "plain"
+        index = layout / "index.json"
+        manifest = await in_thread(self.manifest, digest)
+        await in_thread(remove_tree, plain)
+        await in_thread(plain.mkdir, parents=True)
+        size_bytes = (await in_thread(self.blob(digest).stat)).st_size
+        await in_thread(index.write_bytes, layout_index(digest, size_bytes))
         blobs = map(self.blob, (digest, manifest.config, *manifest.layers))
         inputs = {str(it.relative_to(self.directory)): str(it) for it in blobs}
         copy = self.registry.decompress({index.name: str(index), **inputs}, plain)
@@ -512,7 +544,7 @@ class ImageStore:
         layers = [plain / it.removeprefix("sha256:") for it in diff_ids]
         for layer in layers:  # the sandbox has ended, and the unpacker verifies their content
             try:
-                open_output(plain, layer.name).close()
+                await in_thread(read_output_file, plain, layer.name, 0)
             except FileNotFoundError:
                 raise ImageError(f"invalid diff ID sha256:{layer.name}: no layer has it") from None
         return layers

@@ -21,6 +21,7 @@ from typing import Protocol
 
 import msgspec
 
+from cluster.aio.storage import StorageGuard
 from cluster.images.image import DiskFullError, Image, ImageError, OnProgress
 from cluster.images.inventory import is_image_id
 from cluster.linux.atomic_file import write_private
@@ -97,8 +98,10 @@ class ImageProvider(Protocol):
 class ContainerDriver:
     """The `TaskDriver` that runs registry images as containers."""
 
-    def __init__(self, images: ImageProvider | None) -> None:
+    def __init__(self, images: ImageProvider | None, storage: StorageGuard) -> None:
+        """Create a driver that reads the layers of images through `storage`."""
         self._images = images
+        self._storage = storage
 
     async def prepare(
         self, run_spec: RunSpec, directory: Path, on_progress: Callable[[str], None]
@@ -130,7 +133,10 @@ class ContainerDriver:
                 raise TaskRuntimeError(message, Reason.IMAGE)
             if not oci.arguments(run_spec, image.config):
                 raise TaskRuntimeError("No command specified", Reason.NO_COMMAND)
-            prepare.check_groups(image.layers, run_spec.options.groups)
+            if groups := run_spec.options.groups:
+                await self._storage.call_for(
+                    image.layers[:1], prepare.check_groups, image.layers, groups
+                )
             await asyncio.to_thread(write_private, directory / IMAGE, encode_json(image))
             await self._images.hold(run_spec.task_id, image, directory / IMAGE)
         except DiskFullError as error:
@@ -157,6 +163,18 @@ class ContainerDriver:
             await self._images.hold(run_spec.task_id, image, directory / IMAGE)
         except ImageError as error:
             raise TaskRuntimeError(str(error), Reason.IMAGE) from error
+
+    async def pin_user(self, run_spec: RunSpec, directory: Path) -> None:
+        """Look up a task's user in its image, so that `shim_config` need not access the store.
+
+        Raises:
+            TaskRuntimeError: If the user or a group cannot be resolved.
+            StorageTimeoutError: If the store's file system hangs.
+        """
+        if image := image_of(directory):
+            name = run_spec.user or image.config.user
+            arguments = (directory, image.layers, name, run_spec.options.groups)
+            await self._storage.call_for(image.layers[:1], prepare.pinned_user, *arguments)
 
     def files(self, run_spec: RunSpec, directory: Path) -> ImageFiles:  # noqa: ARG002
         """Return the layers and the declared volumes of the task's image."""

@@ -202,7 +202,7 @@ class SupervisedRuntime:
             shared=[str(path) for path in shared],
             is_host_writable=is_host_writable,
         )
-        self._containers = ContainerDriver(images)
+        self._containers = ContainerDriver(images, self._storage)
         self._mounts = mounts
         self._cgroups = Cgroups.detect() if cgroups is None else cgroups
         self._launcher = Launcher() if launcher is None else launcher
@@ -622,10 +622,18 @@ class SupervisedRuntime:
             )
             self._standbys.add(task_id)
             return
-        mounts = await self._mounts.prepare(task_id, _with_tun(run_spec), files, run_spec.slot)
+        async with self._watching_image(directory):  # its files are copied into empty volumes
+            mounts = await self._mounts.prepare(task_id, _with_tun(run_spec), files, run_spec.slot)
         # They are saved even if there are none, so that a missing file is a loss.
         prepare.save_mounts(directory, await self._with_devices(run_spec, mounts))
         self._standbys.discard(task_id)
+
+    def _watching_image(self, directory: Path) -> contextlib.AbstractAsyncContextManager[None]:
+        """Return a context that raises `StorageTimeoutError` if a container's layers hang."""
+        image = image_of(directory)
+        if image is None or not image.layers:
+            return contextlib.nullcontext()
+        return self._storage.watching(image.layers[0])
 
     async def _with_devices(
         self, run_spec: RunSpec, mounts: Sequence[MountPoint]
@@ -652,6 +660,7 @@ class SupervisedRuntime:
         try:
             granted = [it.device for it in prepare.load_mounts(directory) if it.device]
             await self._in_thread(partial(make, granted=granted))
+            await self._containers.pin_user(run_spec, directory)
             describe = partial(self._driver_for(run_spec).shim_config, run_spec, directory, sandbox)
             launch = await self._in_thread(describe)
             launch.cgroups = self._cgroups.members_files(run_spec.task_id)
@@ -662,7 +671,8 @@ class SupervisedRuntime:
                 launch.unresponsive = await self._processes.unresponsive_mounts()
             if run_spec.awaits_client:
                 self.announce_client(run_spec.task_id)
-            await self._launcher.launch(launch)
+            async with self._watching_image(directory):
+                await self._launcher.launch(launch)
             (directory / console.AWAITED).unlink(missing_ok=True)  # not for the next start
         except OSError as error:
             raise TaskRuntimeError(f"failed to start the task: {error}") from error

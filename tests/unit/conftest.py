@@ -16,6 +16,7 @@ from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
 from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
 from tests.support.prerequisites import NAMESPACES, require
+from tests.support.store_audit import audited
 from tests.support.throwaway_root import throwaway_root
 from tests.unit.free_port import release_ports
 
@@ -34,12 +35,15 @@ def registry() -> Generator[Registry]:
 
 
 @pytest.fixture
-def image_store(tmp_path: Path, registry: Registry, monkeypatch: pytest.MonkeyPatch) -> ImageStore:
+def image_store(
+    tmp_path: Path, registry: Registry, monkeypatch: pytest.MonkeyPatch
+) -> Generator[ImageStore]:
     """Return an empty image store that resolves every registry to `registry`."""
     conf = tmp_path / "registries.conf"
     write_registries_conf(conf, registry.address)
     monkeypatch.setenv(REGISTRIES_CONF, str(conf))
-    return ImageStore(tmp_path / "images", evict=partial(evict_unused, time.time))  # noqa: TID251
+    with audited(tmp_path / "images"):
+        yield ImageStore(tmp_path / "images", evict=partial(evict_unused, time.time))  # noqa: TID251
 
 
 @pytest.fixture

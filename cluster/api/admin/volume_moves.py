@@ -24,6 +24,7 @@ from urllib.parse import urlencode
 import msgspec
 from aiohttp import web
 
+from cluster.aio.storage import StorageTimeoutError
 from cluster.aio.task_group import TaskGroup, causes
 from cluster.aio.waiting import wait_until
 from cluster.api.admin.volume_transfers import EXPORT_PATH, IMAGE_PATH, STAGING_PATH, ImageRequest
@@ -329,8 +330,8 @@ class _Mover:
         granted = {digest_of(key) for key, it in services.items() if has_grant(it, digest_of(key))}
         spares = SpareStore(self._backend.images)
         kept = set[str]()
-        if await spares.disk.responds():
-            kept = await asyncio.to_thread(complete_images, spares, granted)
+        with suppress(StorageTimeoutError):
+            kept = await spares.disk.call(complete_images, spares, granted)
         for image in filter(is_container_image, sorted(services)):
             await self._report(MoveProgress(f"Pulling {image.partition('@')[0]}"))
             spec, digest = services[image].spec.task, digest_of(image)

@@ -12,7 +12,7 @@ import asyncio
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import cast
 
@@ -181,9 +181,9 @@ async def ensure_image(backend: LocalNode, request: web.Request) -> web.Response
 
 async def _obtain(backend: LocalNode, wanted: ImageRequest) -> None:
     if not wanted.is_local:
-        await backend.images.disk.check()
+        ensure = partial(backend.images.ensure, wanted.image, wanted.auth, is_restart=True)
         try:
-            await backend.images.ensure(wanted.image, wanted.auth, is_restart=True)
+            await backend.images.disk.perform(ensure)
         except (LoginRequiredError, AccessDeniedError):
             if not wanted.is_granted:
                 raise

@@ -39,10 +39,10 @@ from cluster.api.docker_json.service_spec import (
 from cluster.api.http.lookup import find_network
 from cluster.api.local_images.grants import unpinned_warnings
 from cluster.api.local_images.pinning import local_image_warnings, with_local_image
+from cluster.api.local_images.tags import LocalNames
 from cluster.control.admission import check_ports
 from cluster.control.constraints import parse_constraints
 from cluster.images.reference import is_same_registry
-from cluster.images.store import ImageStore
 from cluster.model.access import loosened
 from cluster.model.errors import (
     ConflictError,
@@ -72,7 +72,9 @@ def create_change(
     backend: StoreAndLocal,
     body: Json,
     snapshot: Snapshot,
+    images: LocalNames,
     auth: str = "",
+    *,
     service_id: ServiceId | None = None,
 ) -> PutService:
     """Validate a new service, and return the change that creates it. See `update_change`.
@@ -84,7 +86,7 @@ def create_change(
     if not body.get(name):
         body[name] = f"service-{service_id[:8]}"
     spec = _resolve(read_service_spec(body), snapshot)
-    spec = with_local_image(spec, snapshot, backend.images)
+    spec = with_local_image(spec, snapshot, images)
     spec = _with_auth(spec, auth or _parent_auth(spec, snapshot))
     now = backend.now()
     check_spec(spec, service_id, snapshot, now)
@@ -101,7 +103,7 @@ def update_change(
     *,
     auth: str = "",
     auth_from: str = "",
-    images: ImageStore | None = None,
+    images: LocalNames | None = None,
 ) -> PutService:
     """Validate a service update or rollback, and return the change that applies it.
 
@@ -112,7 +114,7 @@ def update_change(
         now: Current Unix time in seconds.
         auth: New `X-Registry-Auth` credentials. If empty, existing credentials are kept.
         auth_from: Source of the kept credentials: `spec` (the default) or `previous-spec`.
-        images: This manager's image store, in which names of local images are also looked up.
+        images: The local images in this manager's store, where names are also looked up.
 
     Raises:
         ClusterError: If the spec is invalid or conflicts with the cluster state.
@@ -120,7 +122,7 @@ def update_change(
     if body is None:
         spec = _previous(service)
     else:
-        spec = with_local_image(_resolve(read_service_spec(body), snapshot), snapshot, images)
+        spec = with_local_image(_resolve(read_service_spec(body), snapshot), snapshot, images or {})
         spec = replace(spec, task=with_order_of(service.spec.task, spec.task))
         spec = _with_auth(spec, auth or _kept_auth(service, auth_from, spec.task.image))
     _check_unchangeable(service.spec, spec)

@@ -16,8 +16,8 @@ import asyncio
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
-    Awaitable,
     Callable,
+    Coroutine,
     Generator,
     Mapping,
     Sequence,
@@ -29,6 +29,7 @@ from typing import Annotated, TypeVar
 import msgspec
 from aiohttp import http_exceptions, web
 
+from cluster.aio.storage import StorageTimeoutError
 from cluster.aio.task_group import TaskGroup, ungrouped
 from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
 from cluster.api.docker_json.fields import Fields, Json, decode_object_untrusted
@@ -42,6 +43,7 @@ from cluster.api.swarm.registries import api_error_for, registry_auth
 from cluster.images.image import DiskFullError, ImageError, ImageNotFoundError, OnProgress, Progress
 from cluster.images.reference import Reference
 from cluster.images.staging import Staging
+from cluster.images.threads import in_thread
 from cluster.images.transfer import export
 from cluster.images.transfer.archive import stage_archive
 from cluster.images.transfer.layout import IMAGES_MAX, read_names_untrusted
@@ -120,7 +122,7 @@ async def load_images(backend: StoreLocalAndRemote, request: web.Request) -> web
             for line in [f": {it.familiar()}" for it in image.names] or [f" ID: {image.id}"]:
                 report({"stream": f"Loaded image{line}\n"})
 
-    return await stream_progress(request, work)
+    return await stream_progress(backend, request, work)
 
 
 @routes.get("/images/get")
@@ -137,7 +139,7 @@ async def save_images(backend: StoreLocalAndRemote, request: web.Request) -> web
     names = [name] if name else request.query.getall("names", [])
     if not names:
         raise InvalidArgumentError("invalid request: expected the names of the images to save")
-    images = export.select(await asyncio.to_thread(store.stored), names)
+    images = export.select(await store.disk.call(store.stored), names)
     with _api_errors():
         async with store.staging.temporary() as staging:
             files = await export.archive_files(store, staging, images)
@@ -163,7 +165,7 @@ async def push_image(backend: StoreLocalAndRemote, request: web.Request) -> web.
     if name.digest:
         raise InvalidArgumentError("cannot push a digest reference")
     wanted = name.familiar() if tag else given
-    images = await asyncio.to_thread(store.stored)
+    images = await store.disk.call(store.stored)
     entries = [it for image in images for it in image.names if export.selects(wanted, it.reference)]
     if not entries:
         raise NotFoundError(f"An image does not exist locally with the tag: {wanted}")
@@ -181,7 +183,7 @@ async def push_image(backend: StoreLocalAndRemote, request: web.Request) -> web.
             result = {"Tag": pushed.tag, "Digest": digest, "Size": size_bytes}
             report({"progressDetail": {}, "aux": result})
 
-    return await stream_progress(request, work)
+    return await stream_progress(backend, request, work)
 
 
 @routes.post(UPLOADS)
@@ -201,7 +203,7 @@ async def start_upload(backend: StoreLocalAndRemote, request: web.Request) -> we
     space = backend.images.space
     async with _using(await _create_staging(backend), is_last=False) as staging:
         ids = [await space.retrying_in_thread(staging.put, config) for config in configs]
-        layers = await asyncio.to_thread(stage_stored_layers, backend.images, staging, ids)
+        layers = await in_thread(stage_stored_layers, backend.images, staging, ids)
     return json_response({"ID": staging.id, "Layers": layers}, 201)
 
 
@@ -217,7 +219,7 @@ async def put_blob(backend: StoreLocalAndRemote, request: web.Request) -> web.Re
         UnavailableError: If the disk is nearly full.
     """
     space = backend.images.space
-    async with _using(_find_upload(backend, request), is_last=False) as staging:
+    async with _using(await _find_upload(backend, request), is_last=False) as staging:
         await space.retrying_in_thread(check_space, staging.directory, request.content_length or 0)
         await staging.receive(request.match_info["digest"], _body(request), space=space)
     return web.Response(status=201)
@@ -234,7 +236,7 @@ async def commit_upload(backend: StoreLocalAndRemote, request: web.Request) -> w
         InvalidArgumentError: If a name is invalid, or an image is incomplete or invalid.
         ConflictError: If a name that is not `Confirmed` belongs to another image of the cluster.
     """
-    async with _using(_find_upload(backend, request)) as staging:
+    async with _using(await _find_upload(backend, request)) as staging:
         commit = await _read(request, _Commit)
         images = [
             StagedImage(it.id, read_names_untrusted(it.names), it.confirmed) for it in commit.images
@@ -251,7 +253,8 @@ async def cancel_upload(backend: StoreLocalAndRemote, request: web.Request) -> w
     Raises:
         NotFoundError: If there is no such upload.
     """
-    await asyncio.to_thread(_find_upload(backend, request).remove)
+    staging = await _find_upload(backend, request)
+    await in_thread(staging.remove)
     return web.Response(status=204)
 
 
@@ -273,7 +276,8 @@ async def _load(
     entries = await load(backend.images, staging, images, layers, on_progress)
     for image in images:
         emit_image_event(backend, "load", image.id)
-    local = [name for it in images for name in it.names if backend.images.local(name)]
+    names = [name for it in images for name in it.names]
+    local = await in_thread(lambda: list(filter(backend.images.local, names)))
     recorded = await publish_tags(backend, local, check_tags)
     return [
         recorded.get(str(image.names[0]), entry.digest) if image.names else entry.digest
@@ -284,21 +288,23 @@ async def _load(
 async def _create_staging(backend: StoreLocalAndRemote) -> Staging:
     store = backend.images
 
-    async def create() -> Staging:
-        if store.staging.count() >= TRANSFERS_MAX:
-            raise UnavailableError(
-                f"too many image transfers: the limit is {TRANSFERS_MAX} per node; try again later"
-            )
-        store.create_directories()
-        check_space(store.directory)
-        return store.staging.create()
+    def create() -> Staging:
+        with store.staging.admission:
+            if store.staging.count() >= TRANSFERS_MAX:
+                raise UnavailableError(
+                    f"too many image transfers: the limit is {TRANSFERS_MAX} per node; "
+                    "try again later"
+                )
+            store.create_directories()
+            check_space(store.directory)
+            return store.staging.create()
 
     with _api_errors():
-        return await store.space.retrying(create)
+        return await store.space.retrying_in_thread(create)
 
 
-def _find_upload(backend: StoreLocalAndRemote, request: web.Request) -> Staging:
-    staging = backend.images.staging.find(request.match_info["id"])
+async def _find_upload(backend: StoreLocalAndRemote, request: web.Request) -> Staging:
+    staging = await in_thread(backend.images.staging.find, request.match_info["id"])
     if staging is None:
         raise NotFoundError("no such image upload: it has failed or expired; start it again")
     return staging
@@ -315,7 +321,7 @@ async def _using(staging: Staging, *, is_last: bool = True) -> AsyncGenerator[St
         is_kept = not is_last
     finally:
         if not is_kept:  # a disconnect first fails the request, and then cancels it
-            await asyncio.shield(asyncio.to_thread(staging.remove))
+            await in_thread(staging.remove)
 
 
 @contextmanager
@@ -371,7 +377,9 @@ def _check_platform(request: web.Request) -> None:
 
 
 async def stream_progress(
-    request: web.Request, work: Callable[[Report], Awaitable[None]]
+    backend: StoreAndLocal,
+    request: web.Request,
+    work: Callable[[Report], Coroutine[None, None, None]],
 ) -> web.StreamResponse:
     """Run `work` and stream the messages that it reports. It is canceled if the client disconnects.
 
@@ -383,7 +391,9 @@ async def stream_progress(
 
     async def run() -> None:
         try:
-            await work(lines.put_nowait)
+            await backend.images.disk.perform(work, lines.put_nowait)
+        except StorageTimeoutError as error:
+            lines.put_nowait(UnavailableError(str(error)))
         except ClusterError as error:
             lines.put_nowait(error)
         else:
@@ -439,8 +449,10 @@ async def pull_image(backend: StoreAndLocal, request: web.Request) -> web.Stream
     if not query.get("tag") and ":" not in source.rpartition("/")[2]:
         raise UnimplementedError("`docker pull --all-tags` is not supported: specify a tag")
     _check_pull_platform(backend, query.get("platform", ""))
-    check_pullable(backend, name)
-    return await stream_progress(request, partial(_pull, backend, name, registry_auth(request)))
+    await check_pullable(backend, name)
+    return await stream_progress(
+        backend, request, partial(_pull, backend, name, registry_auth(request))
+    )
 
 
 def _check_pull_platform(backend: StoreAndLocal, platform: str) -> None:
@@ -453,7 +465,7 @@ def _check_pull_platform(backend: StoreAndLocal, platform: str) -> None:
 
 async def _pull(backend: StoreAndLocal, name: Reference, auth: str, report: Report) -> None:
     images = backend.images
-    before = images.find(str(name))
+    before = await in_thread(images.find, str(name))
 
     def on_progress(progress: Progress) -> None:
         report(_progress_line(progress, name))

@@ -7,10 +7,10 @@ long time (see `cluster.images.gc`).
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
+from functools import partial
 
 from aiohttp import web
 
@@ -83,7 +83,7 @@ async def add_tag(backend: StoreAndLocal, request: web.Request) -> web.Response:
     if name.digest:
         raise InvalidArgumentError("refusing to create a tag with a digest reference")
     check_new_tag(name)
-    await backend.images.tag(image, name)
+    await backend.images.disk.perform(backend.images.tag, image, name)
     emit_image_event(backend, "tag", image.id, name.familiar())
     await publish_tags(backend, [name])
     return web.Response(status=201)
@@ -94,7 +94,7 @@ async def delete(backend: StoreAndLocal, request: web.Request) -> web.Response:
     """Remove a tag, and delete the image if that was its last one."""
     collector, name = GarbageCollector(backend.images), request.match_info["name"]
     is_forced = query_flag(request, "force")
-    removed = await asyncio.to_thread(collector.remove, name, is_forced=is_forced)
+    removed = await backend.images.disk.call(partial(collector.remove, name, is_forced=is_forced))
     _emit_removed(backend, removed)
     await sync_tags(backend)
     return json_response(_removed_view(removed))
@@ -112,8 +112,8 @@ async def prune(backend: StoreAndLocal, request: web.Request) -> web.Response:
         is_selected = (is_all or not image.tags) and filters.prunes(labels)
         return is_selected and _matches(image, filters, now)
 
-    removed = await asyncio.to_thread(GarbageCollector(backend.images).prune, is_prunable)
-    spares = await asyncio.to_thread(
+    removed = await backend.images.disk.call(GarbageCollector(backend.images).prune, is_prunable)
+    spares = await backend.images.disk.call(
         GarbageCollector(SpareStore(backend.images)).prune, is_prunable
     )
     freed_bytes = removed.freed_bytes + spares.freed_bytes
@@ -140,7 +140,7 @@ async def _find(backend: StoreAndLocal, request: web.Request) -> StoredImage:
 
 
 async def _stored(backend: StoreAndLocal) -> Sequence[StoredImage]:
-    return await asyncio.to_thread(backend.images.stored)
+    return await backend.images.disk.call(backend.images.stored)
 
 
 def emit_image_event(backend: LocalNode, action: str, actor: str, name: str = "") -> None:
@@ -150,7 +150,7 @@ def emit_image_event(backend: LocalNode, action: str, actor: str, name: str = ""
 
 async def summarize(store: ImageStore, images: Sequence[StoredImage]) -> Sequence[Json]:
     """Return the `GET /images/json` entries for the images, with their container counts."""
-    uses = await asyncio.to_thread(store.leases.current) if images else []
+    uses = await store.disk.call(store.leases.current) if images else []
     return list(image_summaries(images, Counter(use.image.id for use in uses)).values())
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import platform
 from collections import Counter
 
 from aiohttp import web
 
+from cluster.aio.storage import StorageTimeoutError
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.local_node import LocalNode, assigned_tasks
 from cluster.api.backend.node_context import LocalState
@@ -125,8 +125,10 @@ async def get_info(backend: StoreAndLocal, _request: web.Request) -> web.Respons
     has_limits = Feature.LIMITS in facts.features
     has_root = Feature.CLEAR_NETWORKS in facts.features
     runtime = "crun" if Feature.IMAGES in facts.features else "process"
-    has_store = await backend.images.disk.responds()
-    images = await asyncio.to_thread(backend.images.stored) if has_store else []
+    try:
+        images = await backend.images.disk.call(backend.images.stored)
+    except StorageTimeoutError:
+        images = []
     return json_response(
         {
             **_constant_info(),
@@ -223,11 +225,9 @@ async def disk_usage(backend: LocalNode, request: web.Request) -> web.Response:
     """Respond with the disk usage of images and volumes, or of the types given by `type`."""
     types = request.query.getall("type", ["image", "volume"])
     with SCANS.of(request).held(request):
-        if "image" in types:
-            await backend.images.disk.check()
-        images = await asyncio.to_thread(backend.images.stored) if "image" in types else []
+        images = await backend.images.disk.call(backend.images.stored) if "image" in types else []
         spares = SpareStore(backend.images)
-        spare_bytes = await asyncio.to_thread(spares.size_bytes) if "image" in types else 0
+        spare_bytes = await spares.disk.call(spares.size_bytes) if "image" in types else 0
         volumes = await _volumes(backend) if "volume" in types else []
     return json_response(
         {

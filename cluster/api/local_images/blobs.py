@@ -18,6 +18,7 @@ from typing import BinaryIO
 import msgspec
 from aiohttp import web
 
+from cluster.aio.storage import StorageTimeoutError
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import json_response, read_body_untrusted
@@ -27,6 +28,7 @@ from cluster.control.image_copies import is_granted
 from cluster.dispatch.connections import IMAGE_CONNECTIONS_MAX, NODE_DIAL_BACKS_MAX
 from cluster.images.peers.holdings import complete_images, open_blob
 from cluster.images.spares import SpareStore
+from cluster.images.threads import start_in_thread
 from cluster.model.errors import (
     ClusterError,
     FailedPreconditionError,
@@ -81,8 +83,7 @@ async def check(backend: StoreLocalAndRemote, request: web.Request) -> web.Respo
         asked = msgspec.convert(await read_body_untrusted(request), CopyCheck)
     except msgspec.ValidationError as error:
         raise InvalidArgumentError(f"invalid image check: {error}") from error
-    await backend.images.disk.check()
-    found = await asyncio.to_thread(complete_images, backend.images, asked.images)
+    found = await backend.images.disk.call(complete_images, backend.images, asked.images)
     return json_response({"images": sorted(found)})
 
 
@@ -169,14 +170,18 @@ async def _read_stored(
                 return open_blob(SpareStore(backend.images), image, blob)
         return open_blob(backend.images, image, blob)
 
-    if not await backend.images.disk.responds():
-        raise NotFoundError("the image store does not respond there")
-    with await asyncio.to_thread(open_file) as file:
+    try:
+        file = await backend.images.disk.call(open_file)
+    except StorageTimeoutError:
+        raise NotFoundError("the image store does not respond there") from None
+    try:
         yield _chunks(file)
+    finally:
+        start_in_thread(file.close)  # it waits for a read that hangs
 
 
 async def _chunks(file: BinaryIO) -> AsyncIterator[bytes]:
-    while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+    while chunk := await start_in_thread(file.read, CHUNK_BYTES):
         yield chunk
 
 

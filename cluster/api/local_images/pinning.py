@@ -16,14 +16,12 @@ import msgspec
 
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.docker_json.fields import as_object
-from cluster.api.local_images.tags import stored_tag
+from cluster.api.local_images.tags import LocalNames, read_local_names
 from cluster.images.inventory import is_image_id
 from cluster.images.reference import Reference, parse_reference
-from cluster.images.store import ImageStore
 from cluster.model.container import is_container_image
 from cluster.model.errors import ConflictError
-from cluster.model.ids import NodeId
-from cluster.model.local_image import ImageTag, taken_message, unconfirmed_message
+from cluster.model.local_image import taken_message, unconfirmed_message
 from cluster.model.node import node_name
 from cluster.model.service import Platform, ServiceSpec, TaskSpec
 from cluster.state.snapshot import Snapshot
@@ -45,11 +43,11 @@ async def find_local(backend: StoreAndLocal, name: Reference) -> LocalImage | No
     Raises:
         UnavailableError: If this manager has no leader. Its own state may lack the latest upload.
     """
-    await backend.images.disk.responds()  # for `resolve_local`
-    return resolve_local(name, await backend.fresh_snapshot(), backend.images)
+    stored = await read_local_names(backend.images)
+    return resolve_local(name, await backend.fresh_snapshot(), stored)
 
 
-def check_pullable(backend: StoreAndLocal, name: Reference) -> None:
+async def check_pullable(backend: StoreAndLocal, name: Reference) -> None:
     """Check that a pull does not request another manager's local image from a registry.
 
     `docker run` pulls every image that its node lacks, and anyone might own the name there.
@@ -61,7 +59,8 @@ def check_pullable(backend: StoreAndLocal, name: Reference) -> None:
     tag = snapshot.image_tags.get(str(name.tagged))
     if tag is None or not tag.digest or name.digest not in ("", tag.digest):
         return
-    if tag.node != backend.membership().node and not backend.images.local(name.tagged):
+    is_foreign = tag.node != backend.membership().node
+    if is_foreign and not await backend.images.disk.call(backend.images.local, name.tagged):
         owner = snapshot.nodes.get(tag.node)
         raise ConflictError(
             f"image {name.familiar()} is in no registry: it was loaded on node "
@@ -81,7 +80,7 @@ def check_archive_tag(snapshot: Snapshot, name: Reference, image_id: str) -> Non
         return
     for service in snapshot.services.values():
         for spec in filter(None, (service.spec, service.previous_spec)):
-            if (used := _named(spec.task.image, None)) and used.tagged == name:
+            if (used := _named(spec.task.image, {})) and used.tagged == name:
                 reason = f"service {service.spec.name} uses it"
                 raise ConflictError(taken_message(name.familiar(), reason))
     if recorded is not None:
@@ -100,23 +99,20 @@ def local_image_warnings(spec: ServiceSpec, current: ServiceSpec | None) -> Iter
         )
 
 
-def resolve_local(
-    name: Reference, snapshot: Snapshot, store: ImageStore | None
-) -> LocalImage | None:
+def resolve_local(name: Reference, snapshot: Snapshot, stored: LocalNames) -> LocalImage | None:
     """Return the local image that `name` refers to, or None if it refers to a registry.
 
     Args:
         name: A reference with a tag, a digest or both.
         snapshot: The cluster state.
-        store: This manager's store, whose tags may not be recorded yet. If its latest probe has
-            failed, only the recorded tags count, as on the other managers.
+        stored: The local images in this manager's store.
 
     Raises:
         ConflictError: If `name` has no digest, and only an archive has chosen its tag.
     """
     if name.digest:
-        return _resolve_digest(name, snapshot, store)
-    tag = snapshot.image_tags.get(str(name)) or _stored(store, name)
+        return _resolve_digest(name, snapshot, stored)
+    tag = snapshot.image_tags.get(str(name)) or stored.get(name)
     if tag is not None and tag.is_unconfirmed:
         owner = snapshot.nodes.get(tag.node)
         node = f"node {node_name(owner)}" if owner else "this node"
@@ -130,10 +126,8 @@ def resolve_local(
     return None
 
 
-def _resolve_digest(
-    name: Reference, snapshot: Snapshot, store: ImageStore | None
-) -> LocalImage | None:
-    for tag in (*snapshot.image_tags.values(), _stored(store, name.pinned)):
+def _resolve_digest(name: Reference, snapshot: Snapshot, stored: LocalNames) -> LocalImage | None:
+    for tag in (*snapshot.image_tags.values(), stored.get(name.pinned)):
         if tag is not None and tag.digest == name.digest:
             return LocalImage(name, (tag.platform,))
     for used, spec in _pinned_specs(snapshot):
@@ -143,28 +137,23 @@ def _resolve_digest(
         return LocalImage(name, ())
     # An earlier version of a local tag, which some manager may still have.
     with suppress(ConflictError):  # an archive's tag says nothing about another digest
-        if name.tag and resolve_local(name.tagged, snapshot, store):
+        if name.tag and resolve_local(name.tagged, snapshot, stored):
             return LocalImage(name, ())
     return None
 
 
-def _stored(store: ImageStore | None, name: Reference) -> ImageTag | None:
-    if store is None or store.disk.is_hung:
-        return None
-    return stored_tag(store, NodeId(""), name)
-
-
-def _named(image: str, store: ImageStore | None) -> Reference | None:
+def _named(image: str, stored: LocalNames) -> Reference | None:
     """Parse a service's image. An image ID yields the name of that local image, if it is stored."""
     if not is_container_image(image):
         return None
     if not is_image_id(image):
         return parse_reference(image)
     prefix = f"sha256:{image.removeprefix('sha256:')}"
-    entries = () if store is None or store.disk.is_hung else store.catalog.entries()
-    found = [it for it, _ in entries if it.is_local and it.config.startswith(prefix)]
-    is_unique = len({it.config for it in found}) == 1
-    return replace(found[0].reference, tag="", digest=found[0].digest) if is_unique else None
+    found = {name: tag for name, tag in stored.items() if tag.image_id.startswith(prefix)}
+    if len({it.image_id for it in found.values()}) != 1:
+        return None
+    name, tag = next(iter(found.items()))
+    return replace(name, tag="", digest=tag.digest)
 
 
 def _pinned_specs(snapshot: Snapshot) -> Iterator[tuple[Reference, TaskSpec]]:
@@ -175,12 +164,10 @@ def _pinned_specs(snapshot: Snapshot) -> Iterator[tuple[Reference, TaskSpec]]:
             yield parse_reference(spec.task.image), spec.task
 
 
-def with_local_image(
-    spec: ServiceSpec, snapshot: Snapshot, store: ImageStore | None
-) -> ServiceSpec:
+def with_local_image(spec: ServiceSpec, snapshot: Snapshot, stored: LocalNames) -> ServiceSpec:
     """Return the spec pinned to the digest and platform of its image, if that image is local."""
-    name = _named(spec.task.image, store)
-    found = None if name is None else resolve_local(name, snapshot, store)
+    name = _named(spec.task.image, stored)
+    found = None if name is None else resolve_local(name, snapshot, stored)
     if found is None:
         return spec
     image, platforms = found.reference.familiar(), found.platforms or spec.task.placement.platforms

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 
+from cluster.aio.storage import StorageTimeoutError
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.images.catalog import Entry
 from cluster.images.image import ImageError
@@ -30,6 +31,9 @@ logger = logging.getLogger(__name__)
 
 SYNC_S = 15.0
 """Interval between comparisons of the store with the recorded tags."""
+
+LocalNames = Mapping[Reference, ImageTag]
+"""The local images in a manager's store, by tag and by digest. Some may not be recorded yet."""
 
 
 async def publish_tags(
@@ -55,9 +59,11 @@ async def publish_tags(
     node = _manager_id(backend)
     if node is None:
         return {}
-    tags = {str(it.tagged): stored_tag(backend.images, node, it.tagged) for it in names if it.tag}
-    if not tags:
+    tagged = [it.tagged for it in names if it.tag]
+    if not tagged:
         return {}
+    store = backend.images
+    tags = await store.disk.call(lambda: {str(it): _stored_tag(store, node, it) for it in tagged})
 
     def decide(snapshot: Snapshot) -> Decision[dict[str, str]]:
         if check is not None:
@@ -107,8 +113,7 @@ async def sync_tags(backend: StoreAndLocal) -> None:
         return
     snapshot = backend.snapshot()  # first, so that it is not newer than the store
     try:
-        await backend.images.disk.check()
-        stored = await asyncio.to_thread(_stored_tags, backend.images, node)
+        stored = await backend.images.disk.call(_stored_tags, backend.images, node)
         if changes := list(tag_changes(snapshot, node, stored)):
             # Each change names the digest that it replaces, because a tag that is newer than
             # `snapshot` may be missing from `stored`.
@@ -147,7 +152,25 @@ def tag_changes(
             yield SetImageTag(name, current, replaces=recorded.digest)
 
 
-def stored_tag(store: ImageStore, node: NodeId, name: Reference) -> ImageTag | None:
+async def read_local_names(store: ImageStore) -> LocalNames:
+    """Return the local images of a store, or none while its disk hangs.
+
+    Only the recorded tags count then, as on the other managers.
+    """
+
+    def read() -> LocalNames:
+        entries = (entry for entry, _ in store.catalog.entries() if entry.is_local)
+        return {
+            it.reference.pinned: tag for it in entries if (tag := _tag_of(store, NodeId(""), it))
+        }
+
+    try:
+        return await store.disk.call(read)
+    except StorageTimeoutError:
+        return {}
+
+
+def _stored_tag(store: ImageStore, node: NodeId, name: Reference) -> ImageTag | None:
     """Return the local image that `name` refers to in the store of `node`, or None."""
     entry = store.local(name)
     return None if entry is None else _tag_of(store, node, entry)

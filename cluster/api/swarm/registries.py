@@ -18,6 +18,7 @@ from cluster.api.http.errors import UnauthorizedError
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.api.local_images.pinning import find_local
+from cluster.api.local_images.tags import read_local_names
 from cluster.images.image import (
     AccessDeniedError,
     DiskFullError,
@@ -58,7 +59,7 @@ async def distribution(backend: StoreAndLocal, request: web.Request) -> web.Resp
         raise NotFoundError(f"{name} is not a registry image: its tasks run programs from the host")
     reference = parse_reference(name)
     store, local = backend.images, await find_local(backend, reference)
-    is_stored = local is not None and not store.disk.is_hung and store.local(local.reference)
+    is_stored = local is not None and local.reference.pinned in await read_local_names(store)
     if local is not None and not is_stored:  # only other nodes can provide it
         return _distribution_response({"digest": local.reference.digest}, local.platforms)
     try:
@@ -66,7 +67,7 @@ async def distribution(backend: StoreAndLocal, request: web.Request) -> web.Resp
             async with store.registry.unless_silent(reference.domain):  # clients then send the tag
                 offer = await store.registry.describe(reference, registry_auth(request))
         else:
-            offer = await store.resolve(local.reference)
+            offer = await store.disk.perform(store.resolve, local.reference)
     except ImageError as failure:
         raise api_error_for(failure) from failure
     descriptor: Json = {

@@ -15,13 +15,13 @@ The response does not wait for tasks. The leader creates them later (`cluster.co
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
+from cluster.aio.storage import StorageTimeoutError
 from cluster.api.admission import retired_secrets
 from cluster.api.admission.egress_checks import running_task_warnings
 from cluster.api.admission.service_changes import (
@@ -55,6 +55,7 @@ from cluster.api.http.request import (
 )
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.local_images.grants import verify_login, with_grants
+from cluster.api.local_images.tags import read_local_names
 from cluster.api.swarm.anonymous_volumes import check_anonymous_volumes
 from cluster.api.swarm.existing_volumes import find_existing_volumes, unclaimed_volumes
 from cluster.api.swarm.registries import registry_auth
@@ -82,10 +83,10 @@ routes = RouteTable()
 async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
     """Handle `POST /services/create`: create a service, or only validate it in a dry run."""
     body = await read_body_untrusted(request)
-    await backend.images.disk.responds()  # for `with_local_image`
+    images = await read_local_names(backend.images)
     snapshot = await fresh_snapshot(backend)
     auth = registry_auth(request)
-    change = create_change(backend, body, snapshot, auth)
+    change = create_change(backend, body, snapshot, images, auth)
     spec = change.service.spec
     warnings = spec_warnings(spec, snapshot, backend.engine_info(), _deployed_with(request))
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
@@ -93,7 +94,7 @@ async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
         return _dry_run_response(spec, snapshot, warnings)
 
     def validate(latest: Snapshot) -> PutService:
-        return create_change(backend, body, latest, auth, change.service.id)
+        return create_change(backend, body, latest, images, auth, service_id=change.service.id)
 
     warnings += await _commit(backend, request, snapshot, change.service, validate)
     return json_response({"ID": change.service.id, "Warnings": warnings or None}, 201)
@@ -113,7 +114,7 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     auth = registry_auth(request)
     auth_from = request.query.get("registryAuthFrom", "")
     body = await read_body_untrusted(request)
-    await backend.images.disk.responds()  # for `with_local_image`
+    images = await read_local_names(backend.images)
     snapshot = await fresh_snapshot(backend)
     now = backend.now()
 
@@ -127,7 +128,7 @@ async def update(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
             now,
             auth=auth,
             auth_from=auth_from,
-            images=backend.images,
+            images=images,
         )
 
     change = validate(snapshot)
@@ -231,9 +232,13 @@ def _secret_changes(
 async def _has_spare(backend: StoreAndLocal, service: Service) -> bool:
     """Return whether this manager can give a service its private image without the registry."""
     digest = digest_of(service.spec.task.image)
-    if not has_grant(service, digest) or not await backend.images.disk.responds():
+    if not has_grant(service, digest):
         return False
-    return bool(await asyncio.to_thread(complete_images, SpareStore(backend.images), [digest]))
+    spares = SpareStore(backend.images)
+    try:
+        return bool(await spares.disk.call(complete_images, spares, [digest]))
+    except StorageTimeoutError:
+        return False
 
 
 def _dry_run_response(

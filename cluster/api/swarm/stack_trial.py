@@ -40,6 +40,7 @@ from cluster.api.http.request import (
     read_body_untrusted,
 )
 from cluster.api.http.routes import RouteTable
+from cluster.api.local_images.tags import LocalNames, read_local_names
 from cluster.api.swarm.existing_volumes import find_existing_volumes
 from cluster.api.swarm.networks import new_network
 from cluster.api.swarm.secrets_configs import new_file
@@ -80,7 +81,7 @@ async def run_trial(backend: StoreLocalAndRemote, request: web.Request) -> web.R
     `HasOtherLogin` if its stored credentials are not those of the step.
     """
     body = Fields(await read_body_untrusted(request.clone(client_max_size=TRIAL_BYTES_MAX)))
-    await backend.images.disk.responds()  # for `with_local_image`
+    images = await read_local_names(backend.images)
     before = await fresh_snapshot(backend)
     forecast = Forecast(before, backend.now(), backend.rng)
     results: list[Json] = []
@@ -90,7 +91,9 @@ async def run_trial(backend: StoreLocalAndRemote, request: web.Request) -> web.R
         result: Json = {}
         try:
             if step.text("Kind") == "service":
-                service_id, result = await _try_service(backend, forecast, step, before, peers)
+                service_id, result = await _try_service(
+                    backend, forecast, step, before, peers, images=images
+                )
                 services[service_id] = result
             else:
                 _try_object(backend, forecast, step, body.text("Stack"))
@@ -162,6 +165,8 @@ async def _try_service(
     step: Fields,
     before: Snapshot,
     peers: list[str],
+    *,
+    images: LocalNames,
 ) -> tuple[ServiceId, Json]:
     """Create, update or remove a service, and return its ID and its result."""
     snapshot = forecast.snapshot
@@ -174,9 +179,9 @@ async def _try_service(
             reference.raw()[f"{kind.title()}ID"] = find_file(snapshot, kind, name).id
     service = None if action == "create" else find_service(snapshot, step.text("Name"))
     if service is None:
-        change = create_change(backend, body.raw(), snapshot)
+        change = create_change(backend, body.raw(), snapshot, images)
     elif action == "update":
-        change = update_change(service, body.raw(), snapshot, backend.now(), images=backend.images)
+        change = update_change(service, body.raw(), snapshot, backend.now(), images=images)
         retired_secrets.check_switch(service.spec, change.service.spec, snapshot, before)
     else:
         forecast.commit([DeleteService(service.id)] if action == "remove" else [])

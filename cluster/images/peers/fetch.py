@@ -29,6 +29,7 @@ from cluster.images.peers.pace import Download, Pace, paced
 from cluster.images.reference import Reference
 from cluster.images.staging import Staging
 from cluster.images.store import LOCK, PULLS_MAX, ImageStore
+from cluster.images.threads import in_thread, read_start
 from cluster.images.transfer.importer import NewImage, add_images
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
@@ -107,14 +108,15 @@ class PeerFetcher:
         self, name: Reference, on_progress: OnProgress, *, is_local: bool, is_repair: bool
     ) -> Image:
         store = self._store
-        store.create_directories()
+        await in_thread(store.create_directories)
         async with locked(store.directory / "pulls" / f"{name.digest}.lock"):
-            if not is_repair and (found := store.find(str(name))):
+            if not is_repair and (found := await in_thread(store.find, str(name))):
                 return found  # another task has fetched it
             async with self._fetches, store.staging.temporary() as staging:
                 blobs = _ImageDownload(store, staging, self._peers, name.digest, on_progress)
                 manifest = await blobs.stage_image(self._architecture, is_repair=is_repair)
-                if blobs.has_received or not (store.local(name) and store.find(str(name))):
+                is_stored = await in_thread(lambda: store.local(name) and store.find(str(name)))
+                if blobs.has_received or not is_stored:
                     image = NewImage(manifest, (name,), is_local)
                     await add_images(store, staging, [image], on_progress)
         if blobs.has_received:
@@ -122,7 +124,7 @@ class PeerFetcher:
                 "image fetched from other nodes: image=%s received_bytes=%d",
                 *(name.familiar(), blobs.received_bytes),
             )
-        found = store.find(str(name))
+        found = await in_thread(store.find, str(name))
         if found is None:
             raise ImageError(f"image {name.familiar()} was removed while it was fetched")
         return found
@@ -152,7 +154,7 @@ class _ImageDownload:
             manifest = await self._first_available(listed)
         await self._stage_blobs(await self._document(manifest), is_repair=is_repair)
         if listed is not None:  # so that this node can pass the image on
-            self._staging.publish(self._image)
+            await in_thread(self._staging.publish, self._image)
         return manifest
 
     async def _stage_blobs(self, document: bytes, *, is_repair: bool) -> None:
@@ -161,7 +163,8 @@ class _ImageDownload:
         diff_ids = read_description_untrusted(await self._document(manifest.config)).diff_ids
         # A task does not read the archives of unpacked layers, so it need not wait for their check.
         pairs = () if is_repair else zip(chains(diff_ids), manifest.layers, strict=False)
-        unpacked = {blob for name, blob in pairs if self._store.layers.is_verified(name, blob)}
+        is_verified = self._store.layers.is_verified
+        unpacked = await in_thread(lambda: {it for name, it in pairs if is_verified(name, it)})
         staged = asyncio.Semaphore(0)
         with ungrouped():
             async with TaskGroup() as group:
@@ -170,7 +173,7 @@ class _ImageDownload:
                     layers = list(map(LayerSource, manifest.layers, paths, diff_ids))
                     group.create_task(_unpack_early(self._store, layers, staged))
                 for blob in manifest.layers:
-                    if not (blob in unpacked and self._staging.reuse(blob)):
+                    if not (blob in unpacked and await in_thread(self._staging.reuse, blob)):
                         await self._stage(blob, sizes[blob])
                     staged.release()
 
@@ -188,14 +191,13 @@ class _ImageDownload:
 
     async def _document(self, digest: str) -> bytes:
         await self._stage(digest, MANIFEST_BYTES_MAX)
-        with self._staging.path(digest).open("rb") as file:
-            return file.read(MANIFEST_BYTES_MAX + 1)
+        return await read_start(self._staging.path(digest), MANIFEST_BYTES_MAX + 1)
 
     async def _stage(self, blob: str, size_bytes_max: int) -> None:
-        if self._staging.reuse(blob):
-            if not await asyncio.to_thread(self._store.remove_if_corrupt, blob):
+        if await in_thread(self._staging.reuse, blob):
+            if not await in_thread(self._store.remove_if_corrupt, blob):
                 return
-            self._staging.path(blob).unlink()
+            await in_thread(self._staging.path(blob).unlink)
         attempts = await self._load_attempts()
         failed: set[NodeId] = set()
         reason = "no other node that may have it is ready"

@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection
+from functools import partial
 from pathlib import Path
 
 from cluster.aio.fault_barrier import FaultBarrier
+from cluster.aio.storage import StorageTimeoutError
 from cluster.aio.task_group import TaskGroup
 from cluster.aio.waiting import wait_for_event
 from cluster.images.image import ImageError
@@ -70,9 +72,11 @@ class CopyKeeper:
                     if task.done() or image not in assigned:
                         fetching.pop(image).cancel()
                 with self._barrier("protection"):
-                    await asyncio.to_thread(self._protect, assigned)
+                    await self._store.disk.call(self._protect, assigned)
                 with self._barrier("check"):
-                    for image in await asyncio.to_thread(self._missing, assigned - fetching.keys()):
+                    for image in await self._store.disk.call(
+                        self._missing, assigned - fetching.keys()
+                    ):
                         fetching[image] = group.create_task(self._fetch(image))
 
     def _protect(self, images: frozenset[str]) -> None:
@@ -99,8 +103,9 @@ class CopyKeeper:
                     async with self._slots:
                         await self._store.disk.wait()
                         name = parse_reference(image)
-                        await self._fetcher.fetch(name, is_local=True, is_repair=True)
-                except ImageError as error:
+                        fetch = partial(self._fetcher.fetch, name, is_local=True, is_repair=True)
+                        await self._store.disk.perform(fetch)
+                except (ImageError, StorageTimeoutError) as error:
                     logger.warning(
                         "failed to copy image, will retry: image=%s error=%s", image, error
                     )
@@ -116,8 +121,8 @@ class CopyKeeper:
             await self._store.disk.wait()
             with self._barrier("verification"):
                 images = set(map(digest_of, self._assigned or ()))
-                for blob in await asyncio.to_thread(blobs_of_images, self._store, images):
+                for blob in await self._store.disk.call(blobs_of_images, self._store, images):
                     await self._store.disk.wait()
                     with self._barrier(blob):
-                        await asyncio.to_thread(self._store.remove_if_corrupt, blob)
+                        await self._store.disk.call(self._store.remove_if_corrupt, blob)
             await asyncio.sleep(VERIFY_S)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from functools import partial
 from pathlib import Path
 
 from cluster.aio.task_group import TaskGroup
@@ -27,6 +28,7 @@ from cluster.images.peers.fetch import PeerFetcher
 from cluster.images.reference import Reference, parse_reference
 from cluster.images.registry import SILENT_S
 from cluster.images.store import ImageStore
+from cluster.images.threads import in_thread
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.local_image import digest_of
 
@@ -62,14 +64,25 @@ class ClusterImages:
             ImageError: If the image is not stored and cannot be obtained.
             StorageTimeoutError: If the store's file system hangs.
         """
-        await self._store.disk.check()
+        ensure = partial(self._ensure, is_restart=is_restart, is_local=is_local)
+        return await self._store.disk.perform(ensure, reference, auth, on_progress)
+
+    async def _ensure(
+        self,
+        reference: str,
+        auth: str,
+        on_progress: OnProgress,
+        *,
+        is_restart: bool,
+        is_local: bool,
+    ) -> Image:
         if not digest_of(reference):
             return await self._store.ensure(reference, auth, on_progress, is_restart=is_restart)
         try:
             name = parse_reference(reference)
         except InvalidArgumentError as error:
             raise ImageError(f"{reference!r}: {error}") from None
-        if is_local or self._store.local(name):
+        if is_local or await in_thread(self._store.local, name) is not None:
             return await self._ensure_local(name, on_progress)
         outcome = await self._pull_or_fetch(name, auth, on_progress)
         if isinstance(outcome, ImageError):
@@ -78,13 +91,12 @@ class ClusterImages:
 
     async def hold(self, task: str, image: Image, record: Path) -> None:
         """Protect an image from removal while a task needs it. See `ImageStore.hold`."""
-        await self._store.disk.check()
-        await self._store.hold(task, image, record)
+        await self._store.disk.perform(self._store.hold, task, image, record)
 
     async def _ensure_local(self, name: Reference, on_progress: OnProgress) -> Image:
-        self._store.catalog.touch(name)
+        await in_thread(self._store.catalog.touch, name)
         try:
-            found = self._store.find(str(name))
+            found = await in_thread(self._store.find, str(name))
             return found or await self._fetcher.fetch(name, on_progress, is_local=True)
         except DiskFullError:
             raise

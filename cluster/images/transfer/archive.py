@@ -32,7 +32,8 @@ from cluster.images.manifest import (
 )
 from cluster.images.reference import Reference
 from cluster.images.space import DiskSpace
-from cluster.images.staging import Staging, open_output
+from cluster.images.staging import Staging, read_output_file
+from cluster.images.threads import entered, in_thread, read_start
 from cluster.images.transfer import extractor, tar_file
 from cluster.images.transfer.layout import (
     IMAGES_MAX,
@@ -83,7 +84,7 @@ async def stage_archive(
         DiskFullError: If it does not fit on the disk.
     """
     program = skopeo.find_program()
-    with staging.writer() as writer:
+    async with entered(staging.writer) as writer:
         async for chunk in chunks:
             await space.retrying_in_thread(writer.write, chunk)
     reader = _Reader(staging, space, program, tar_file.expanded_bytes_max(writer.size_bytes))
@@ -119,23 +120,23 @@ class _Reader:
     async def read(self, received: str) -> None:
         """Stage all images of the staged archive with the digest `received`, and delete it."""
         await self._space.retrying_in_thread(self._in.mkdir)
-        archive = self._staging.path(received).rename(self._in / extractor.ARCHIVE)
-        archive.chmod(0o644)
-        with archive.open("rb") as file:
-            is_zstd = file.read(len(ZSTD_MAGIC)) == ZSTD_MAGIC  # which Python cannot decompress
+        archive = await in_thread(self._staging.path(received).rename, self._in / extractor.ARCHIVE)
+        await in_thread(archive.chmod, 0o644)
+        # Python cannot decompress zstd.
+        is_zstd = await read_start(archive, len(ZSTD_MAGIC)) == ZSTD_MAGIC
         if is_zstd or await self._space.retrying(self._extract) == extractor.DOCKER.encode():
             await self._read_docker_archive()
         else:
-            await asyncio.to_thread(archive.unlink)
+            await in_thread(archive.unlink)
             await self._read_layout()
         for directory in (self._in, self._out):
-            await asyncio.to_thread(remove_tree, directory)
+            await in_thread(remove_tree, directory)
 
     async def _extract(self) -> bytes:
         """Run the extractor, and return the archive's format."""
-        for path in tuple(self._in.iterdir()):
+        for path in await in_thread(lambda: tuple(self._in.iterdir())):
             if path.name != extractor.ARCHIVE:  # left by an attempt that ran out of space
-                await asyncio.to_thread(remove_tree, path)
+                await in_thread(remove_tree, path)
         command = helper_command(extractor.__name__, str(self._in), str(self._size_bytes_max))
         return (await self._run(command)).strip()
 
@@ -157,25 +158,27 @@ class _Reader:
 
     async def _read_layout(self) -> None:
         index = self._in / OCI_INDEX
-        with index.open("rb") as file:
-            content = file.read(MANIFEST_BYTES_MAX + 1)
+        content = await read_start(index, MANIFEST_BYTES_MAX + 1)
         images: dict[str, str] = {}
         for listed in read_index_untrusted(content, own_architecture()):
             if listed.digest not in images:
                 # skopeo selects an image without a name only if the index lists no other.
-                index.write_bytes(msgspec.json.encode({"schemaVersion": 2, "manifests": [listed]}))
+                single = msgspec.json.encode({"schemaVersion": 2, "manifests": [listed]})
+                await in_thread(index.write_bytes, single)
                 images[listed.digest] = await self._copy("oci:/in")
             self.names.setdefault(images[listed.digest], []).extend(listed.names)
 
     async def _copy(self, *source: str) -> str:
         """Stage the blobs of one image, and return its ID."""
         await self._skopeo("copy", "--quiet", *source, "dir:/out/image")
-        with open_output(self._out, "image/manifest.json") as file:
-            manifest = read_manifest_untrusted(file.read(MANIFEST_BYTES_MAX + 1))
+        manifest = read_manifest_untrusted(
+            await in_thread(
+                read_output_file, self._out, "image/manifest.json", MANIFEST_BYTES_MAX + 1
+            )
+        )
         await self._stage(manifest.config, MANIFEST_BYTES_MAX)
-        config = self._staging.path(manifest.config)
-        with config.open("rb") as file:
-            diff_ids = read_description_untrusted(file.read(MANIFEST_BYTES_MAX + 1)).diff_ids
+        config = await read_start(self._staging.path(manifest.config), MANIFEST_BYTES_MAX + 1)
+        diff_ids = read_description_untrusted(config).diff_ids
         if len(diff_ids) != len(manifest.layers):
             raise ImageError(
                 "invalid image archive: a manifest and its configuration list different numbers "
@@ -196,8 +199,8 @@ class _Reader:
         return await self._space.retrying(partial(self._run_skopeo, arguments))
 
     async def _run_skopeo(self, arguments: Sequence[str]) -> bytes:
-        await asyncio.to_thread(remove_tree, self._out)
-        self._out.mkdir()
+        await in_thread(remove_tree, self._out)
+        await in_thread(self._out.mkdir)
         access = sandbox.Access({".": str(self._in)}, str(self._out), False, self._size_bytes_max)
         command = (self._program, "--insecure-policy", "--tmpdir=/out", *arguments)
         return await self._run(await asyncio.to_thread(sandbox.command, access, command))
@@ -210,7 +213,7 @@ class _Reader:
         ended = asyncio.gather(read_output(process, MANIFEST_BYTES_MAX + 1), process.wait())
         try:
             while not ended.done():
-                check_space(self._staging.directory)
+                await in_thread(check_space, self._staging.directory)
                 await asyncio.wait([ended], timeout=WATCH_S)
         finally:
             if process.returncode is None:

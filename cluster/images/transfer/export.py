@@ -5,7 +5,6 @@ The blobs are staged first, so that removing an image does not disturb a transfe
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import hashlib
 import tarfile
@@ -22,6 +21,7 @@ from cluster.images.manifest import IMAGE_TYPE
 from cluster.images.reference import Reference, parse_reference
 from cluster.images.staging import Staging
 from cluster.images.store import ImageStore
+from cluster.images.threads import entered, in_thread
 from cluster.images.transfer.layout import (
     CHUNK_BYTES,
     DOCKER_INDEX,
@@ -84,7 +84,7 @@ async def archive_files(
     docker_index: list[object] = []
     oci_index: list[object] = []
     for selected in images:
-        layers, manifest = await asyncio.to_thread(_prepare, store, staging, selected.image)
+        layers, manifest = await in_thread(_prepare, store, staging, selected.image)
         digest = f"sha256:{hashlib.sha256(manifest).hexdigest()}"
         files |= {blob_name(it): staging.path(it) for it in (selected.image.id, *layers)}
         files[blob_name(digest)] = manifest
@@ -117,13 +117,15 @@ async def tar_stream(files: Mapping[str, bytes | Path]) -> AsyncIterator[bytes]:
     """Yield a tar archive of files, each of which is given by its content or its path."""
     for name, source in files.items():
         header = tarfile.TarInfo(name)
-        header.size = len(source) if isinstance(source, bytes) else source.stat().st_size
+        header.size = (
+            len(source) if isinstance(source, bytes) else (await in_thread(source.stat)).st_size
+        )
         yield header.tobuf()
         if isinstance(source, bytes):
             yield source
         else:
-            with source.open("rb") as file:
-                while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+            async with entered(source.open, "rb") as file:
+                while chunk := await in_thread(file.read, CHUNK_BYTES):
                     yield chunk
         yield bytes(-header.size % tarfile.BLOCKSIZE)
     yield bytes(2 * tarfile.BLOCKSIZE)
@@ -148,9 +150,11 @@ async def push(
     """
     name = entry.reference
     async with store.staging.temporary() as staging:
-        await asyncio.to_thread(_stage, store, staging, [entry])
-        manifest, layers = store.read_blob(entry.manifest), store.manifest(entry.manifest).layers
-        (staging.directory / "manifest.json").write_bytes(manifest)  # completes skopeo's `dir:`
+        await in_thread(_stage, store, staging, [entry])
+        manifest = await in_thread(store.read_blob, entry.manifest)
+        layers = (await in_thread(store.manifest, entry.manifest)).layers
+        # This completes skopeo's `dir:` format.
+        await in_thread((staging.directory / "manifest.json").write_bytes, manifest)
         for layer in layers:
             on_progress(Progress("Preparing", layer))
         await store.registry.push(
@@ -159,10 +163,14 @@ async def push(
     for layer in layers:
         on_progress(Progress("Pushed", layer))
     pinned = replace(name, tag="", digest=entry.manifest)
-    if store.catalog.find(name) == entry and store.catalog.find(pinned) is None:
-        await store.save_name(
-            msgspec.structs.replace(entry, name=str(pinned), digest=pinned.digest)
-        )
+
+    def add_digest() -> None:
+        if store.catalog.find(name) == entry and store.catalog.find(pinned) is None:
+            store.catalog.add(
+                msgspec.structs.replace(entry, name=str(pinned), digest=pinned.digest)
+            )
+
+    await store.change_names(add_digest)
     return entry.manifest, len(manifest)
 
 

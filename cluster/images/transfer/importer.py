@@ -6,10 +6,10 @@ the blobs and layers that were added are deleted again.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import msgspec
 
@@ -20,6 +20,7 @@ from cluster.images.locks import locked
 from cluster.images.reference import UNNAMED, Reference
 from cluster.images.staging import Staging
 from cluster.images.store import LOCK, ImageStore
+from cluster.images.threads import in_thread
 from cluster.linux import syscalls
 from cluster.linux.free_space import is_disk_full
 from cluster.model.local_image import taken_message
@@ -64,26 +65,33 @@ async def add_images(
         OSError: If an image does not fit on the disk. The call can be repeated.
     """
     try:
-        store.create_directories()
+        await in_thread(store.create_directories)
         async with locked(store.directory / LOCK, is_shared=True):
             entries = [await _unpack(store, staging, image, on_progress) for image in images]
-            await asyncio.to_thread(syscalls.sync_file_system, str(store.directory))
-            checked = [
-                _unconfirmed(store, entry) if image.is_unconfirmed else entry
-                for image, names in zip(images, entries, strict=True)
-                for entry in names
-            ]
-            for entry in checked:
-                await store.save_name(entry)
+            await in_thread(syscalls.sync_file_system, str(store.directory))
+            await store.change_names(partial(_add_names, store, images, entries))
             requested = [name for image in images for name in image.names]
-            await asyncio.to_thread(store.remove_placeholders, requested)
+            await in_thread(store.remove_placeholders, requested)
     except BaseException as error:
         with contextlib.suppress(OSError):  # the next collection tries again
-            await asyncio.to_thread(GarbageCollector(store).sweep)
+            await in_thread(GarbageCollector(store).sweep)
         if isinstance(error, OSError) and not is_disk_full(error):
             raise ImageError(f"failed to store image: {error.strerror or error}") from error
         raise
     return [names[0] for names in entries]
+
+
+def _add_names(
+    store: ImageStore, images: Sequence[NewImage], entries: Sequence[Sequence[Entry]]
+) -> None:
+    """Add the catalog entries of each image, once all of them have been checked."""
+    checked = [
+        _unconfirmed(store, entry) if image.is_unconfirmed else entry
+        for image, names in zip(images, entries, strict=True)
+        for entry in names
+    ]
+    for entry in checked:
+        store.catalog.add(entry)
 
 
 def _unconfirmed(store: ImageStore, entry: Entry) -> Entry:
@@ -102,10 +110,10 @@ async def _unpack(
     store: ImageStore, staging: Staging, image: NewImage, on_progress: OnProgress
 ) -> list[Entry]:
     """Unpack an image, and return the catalog entries to add, those by digest first."""
-    staging.publish(image.manifest)
-    manifest = store.manifest(image.manifest)
+    await in_thread(staging.publish, image.manifest)
+    manifest = await in_thread(store.manifest, image.manifest)
     for digest in (manifest.config, *manifest.layers):
-        staging.publish(digest)
+        await in_thread(staging.publish, digest)
     await store.unpack(image.manifest, staging.directory, on_progress)
     names = [replace(it, digest=it.digest or image.manifest) for it in image.names or (UNNAMED,)]
     references = [(it.pinned, it.digest) for it in names]

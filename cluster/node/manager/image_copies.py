@@ -189,8 +189,8 @@ class ImageCopyMonitor:
         try:
             async with asyncio.timeout(CHECK_S):
                 if node.id == self._backend.membership().node:
-                    await self._backend.images.disk.check()
-                    claimed = await asyncio.to_thread(complete_images, self._backend.images, images)
+                    store = self._backend.images
+                    claimed = await store.disk.call(complete_images, store, images)
                 else:
                     api = NodeApi(self._backend, node, CLAIM_BYTES_MAX * len(images))
                     claimed = set((await api.call(CHECK_PATH, CopyCheck(images), CopyCheck)).images)

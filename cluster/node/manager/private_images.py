@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from cluster.aio.fault_barrier import FaultBarrier
+from cluster.aio.storage import StorageTimeoutError
 from cluster.aio.task_group import TaskGroup, ungrouped
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.local_images.blobs import BlobRelay
@@ -26,6 +27,7 @@ from cluster.images.peers.fetch import PeerFetcher
 from cluster.images.peers.provider import ClusterImages
 from cluster.images.reference import is_same_registry
 from cluster.images.spares import SpareStore
+from cluster.images.threads import in_thread
 from cluster.model.ids import NodeId
 from cluster.model.node import Condition, Feature, go_architecture
 from cluster.runtime.eviction import sample_disk
@@ -79,7 +81,7 @@ async def keep_private_images(
                     wanted = wanted_images(snapshot(), manager)
                     if sorted(wanted) != protected:
                         await spares.disk.wait()
-                        protect(sorted(wanted))
+                        await spares.disk.call(protect, sorted(wanted))
                         protected = sorted(wanted)
                     for key in pulls.keys() - wanted.items():
                         pulls.pop(key).cancel()
@@ -103,10 +105,10 @@ async def _obtain(
             try:
                 async with slot:
                     await spares.disk.wait()
-                    if spares.find(image) is None:
-                        await _copy_if_it_fits(spares, copy)
+                    if await spares.disk.call(spares.find, image) is None:
+                        await spares.disk.perform(_copy_if_it_fits, spares, copy)
                     return
-            except ImageError as error:
+            except (ImageError, StorageTimeoutError) as error:
                 logger.warning("failed to copy image, will retry: image=%s error=%s", image, error)
         await asyncio.sleep(retry_s)
         retry_s = min(2 * retry_s, RETRY_S_MAX)
@@ -114,16 +116,16 @@ async def _obtain(
 
 async def _copy_if_it_fits(spares: SpareStore, copy: _Copy) -> None:
     """Run a copy, but raise ImageError before it causes `DiskPressure`, which keeps tasks away."""
-    spares.create_directories()
+    await in_thread(spares.create_directories)
     with ungrouped():
         async with TaskGroup() as group:
             copying = group.create_task(copy())
-            while all(it.has_recovered for it in sample_disk(spares.directory)):
+            while all(it.has_recovered for it in await in_thread(sample_disk, spares.directory)):
                 if copying.done():
                     return
                 await asyncio.wait((copying,), timeout=WATCH_S)
             copying.cancel()
-    await asyncio.to_thread(GarbageCollector(spares).sweep)
+    await in_thread(GarbageCollector(spares).sweep)
     raise ImageError("this manager is short of disk space")
 
 

@@ -14,6 +14,7 @@ from typing import cast
 
 import pytest
 
+from cluster.aio.storage import StorageGuard
 from cluster.api.local_images.tags import sync_tags
 from cluster.images.peers.fetch import PeerFetcher
 from cluster.images.peers.provider import ClusterImages
@@ -182,7 +183,9 @@ async def test_archive_on_a_worker_reaches_no_service_and_moves_no_tag(
 
     await worker.load(([NAME], [FORGED]))
     await worker.load(([NAME], [APP]), code=1)
-    driver = ContainerDriver(ClusterImages(image_store, cast("PeerFetcher", None)))
+    driver = ContainerDriver(
+        ClusterImages(image_store, cast("PeerFetcher", None)), StorageGuard(image_store.directory)
+    )
     task = RunSpec("t1", "db.1", NAME, ("true",))
     with pytest.raises(TaskRuntimeError, match=CONFIRM):
         await driver.prepare(task, tmp_path, print)

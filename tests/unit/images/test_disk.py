@@ -1,21 +1,27 @@
-"""Neither the start of a daemon nor a new operation waits for an image store that hangs."""
+"""Neither a daemon's start nor an operation's caller waits for an image store that hangs."""
 
 from __future__ import annotations
 
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from typing import cast
 
 import pytest
 
 from cluster.aio.storage import StorageGuard, StorageTimeoutError
-from cluster.api.local_images.pinning import resolve_local
-from cluster.images.reference import parse_reference
+from cluster.api.local_images.tags import read_local_names
+from cluster.images.image import Image, Progress
+from cluster.images.peers.fetch import PeerFetcher
+from cluster.images.peers.provider import ClusterImages
 from cluster.images.store import ImageStore
 from cluster.node.storage import configured_paths, directories
 from cluster.node.storage.config import NodeConfig
-from cluster.state.snapshot import Snapshot
+from tests.support.deadlines import DEADLINE_S
 from tests.support.disks import SECOND_DISK, private_event_loop, second_disk
-from tests.support.prerequisites import requires
+from tests.support.prerequisites import IMAGES, requires
 
 pytestmark = requires(SECOND_DISK)
 quick_guard = partial(StorageGuard, probe_timeout_s=0.5)
@@ -50,4 +56,38 @@ def test_hung_store_fails_its_check_and_is_left_out_of_lookups(tmp_path: Path) -
         with disk.hung(limit_s=60):
             with pytest.raises(StorageTimeoutError, match=f"at {disk.path} does not respond"):
                 runner.run(store.disk.check())
-            assert resolve_local(parse_reference("web"), Snapshot(), store) is None
+            assert runner.run(read_local_names(store)) == {}
+
+
+@requires(IMAGES)
+@pytest.mark.usefixtures("image_store")  # for its registry
+@pytest.mark.parametrize("status", ["Pulling", "Extracting", "Pull complete"])
+def test_pull_fails_alone_and_can_be_repeated_if_the_disk_hangs_during_it(
+    tmp_path: Path, status: str
+) -> None:
+    hangs = ExitStack()
+    pending = {status}
+
+    def on_progress(progress: Progress) -> None:
+        if progress.status in pending:
+            pending.clear()
+            hangs.enter_context(disk.hung(limit_s=DEADLINE_S))
+
+    async def pull() -> Image:
+        return await images.ensure("nginx:1.27", "", on_progress)
+
+    async def scenario() -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        with hangs:
+            with pytest.raises(StorageTimeoutError, match=f"at {disk.path} does not respond"):
+                await pull()
+            await asyncio.to_thread(int)  # the shared pool is still free
+        while not await store.disk.responds():
+            await asyncio.sleep(0.05)
+        image = await pull()
+        assert [it.id for it in await store.disk.call(store.stored)] == [image.id]
+
+    with private_event_loop() as runner, second_disk(tmp_path / "srv", size_bytes=1 << 30) as disk:
+        store = ImageStore(disk.path / "images", storage=quick_guard(tmp_path))
+        images = ClusterImages(store, cast("PeerFetcher", None))
+        runner.run(scenario())

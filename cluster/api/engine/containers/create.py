@@ -62,13 +62,12 @@ async def create(backend: LocalNode, request: web.Request) -> web.Response:
     body = await read_body_untrusted(request)
     spec = read_run(body)
     is_stored = is_container_image(spec.image)
-    if is_stored:
-        await backend.images.disk.check()
-    image = await backend.images.restore(spec.image) if is_stored else None
+    store = backend.images
+    image = await store.disk.perform(store.restore, spec.image) if is_stored else None
     if is_stored and image is None:
         raise NotFoundError(f"No such image: {spec.image}")
     is_short_id = is_id_prefix(spec.image) and not is_image_id(spec.image)
-    if image and is_short_id and backend.images.find(spec.image) is None:
+    if image and is_short_id and await store.disk.call(store.find, spec.image) is None:
         spec = replace(spec, image=image.id)  # the node would pull a short prefix as a name
     task_id = TaskId(new_id(backend.rng))
     name = request.query.get("name", "").removeprefix("/") or f"run-{task_id[:12]}"
