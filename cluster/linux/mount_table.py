@@ -5,16 +5,17 @@ Source: proc_pid_mountinfo(5), fstab(5).
 
 from __future__ import annotations
 
-import re
+import os
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
 from posixpath import normpath
 from typing import NamedTuple
 
+from cluster.linux.mount_paths import mount_lines, unescape
+
 FSTAB = Path("/etc/fstab")
 _MOUNTINFO = Path("/proc/thread-self/mountinfo")
-_ESCAPE = re.compile(r"\\([0-7]{3})")
 _READ_ONLY_OPTIONS = frozenset({"ro", "emergency_ro"})
 """Since Linux 6.15, ext4 shows the second option instead of the first after a disk error."""
 
@@ -39,7 +40,7 @@ _UNLISTED_ROOT = MountEntry("", "", "", "/", "/")
 
 def read_mountinfo() -> str:
     """Return the kernel's list of the mounts that the calling thread sees."""
-    return _MOUNTINFO.read_text(errors="surrogateescape")
+    return os.fsdecode(_MOUNTINFO.read_bytes())  # text mode would change a carriage return
 
 
 def read_mounts() -> Sequence[MountEntry]:
@@ -50,8 +51,7 @@ def read_mounts() -> Sequence[MountEntry]:
 @lru_cache(maxsize=1)
 def parse_mounts(mountinfo: str) -> Sequence[MountEntry]:
     """Return the entries of /proc/self/mountinfo, in order."""
-    # Not `splitlines`: the kernel escapes no other line separator in a path.
-    return tuple(_parse_mount(line) for line in mountinfo.split("\n") if line)
+    return tuple(map(_parse_mount, mount_lines(mountinfo)))
 
 
 def mount_of(path: str, mounts: Sequence[MountEntry]) -> MountEntry:
@@ -80,7 +80,7 @@ def declared_mount_points() -> list[str]:
     for line in lines:
         match line.split():
             case [source, point, *_] if not source.startswith("#") and point.startswith("/"):
-                points.append(normpath(_unescape(point)))
+                points.append(normpath(unescape(point)))
             case _:
                 pass
     return points
@@ -97,10 +97,4 @@ def _parse_mount(line: str) -> MountEntry:
     kind, *source_and_options = of_file_system.split(" ")
     options = ",".join([*mount_options[:1], *source_and_options[1:]]).split(",")
     is_read_only = not _READ_ONLY_OPTIONS.isdisjoint(options)
-    return MountEntry(
-        mount_id, parent, device, _unescape(root), _unescape(point), kind, is_read_only
-    )
-
-
-def _unescape(text: str) -> str:
-    return _ESCAPE.sub(lambda match: chr(int(match[1], 8)), text)
+    return MountEntry(mount_id, parent, device, unescape(root), unescape(point), kind, is_read_only)

@@ -20,6 +20,7 @@ import contextlib
 import os
 
 from cluster.linux import syscalls
+from cluster.linux.mount_paths import mount_points
 from cluster.linux.syscalls import MS_BIND, MS_NODEV, MS_NOSUID, MS_REC
 from cluster.runtime.shim import layers
 from cluster.runtime.shim.config import ShimConfig
@@ -109,7 +110,7 @@ def _share(config: ShimConfig, root: str, path: str) -> None:
 
 
 def _mount_disks(config: ShimConfig, root: str) -> None:
-    with open(_MOUNTS, encoding="utf-8", errors="surrogateescape") as file:
+    with open(_MOUNTS, encoding="utf-8", errors="surrogateescape", newline="") as file:
         with_programs, others = other_disks(file.read(), config.hidden)
     if not layers.mount_layered("/", root, config.layer, is_volatile=config.is_volatile):
         layers.mount_read_only("/", root)
@@ -148,12 +149,9 @@ def other_disks(mountinfo: str, hidden: tuple[str, ...]) -> tuple[list[str], lis
     unseen = (*_REPLACED, *(f"{path}/" for path in hidden))
     with_programs: dict[str, None] = {}
     others: dict[str, None] = {}
-    for line in mountinfo.splitlines():
-        path = line.split(" ", 5)[4]
+    for path in mount_points(mountinfo):
         if path == "/" or f"{path}/".startswith(unseen):
             continue
-        for code, character in (("\\040", " "), ("\\011", "\t"), ("\\134", "\\")):
-            path = path.replace(code, character)
         found = with_programs if f"{path}/".startswith(_PROGRAMS) else others
         found[path] = None
     return list(with_programs), list(others)

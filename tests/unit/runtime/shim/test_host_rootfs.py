@@ -59,3 +59,9 @@ def test_rootless_task_starts_when_shared_directory_is_on_own_mount(tmp_path: Pa
     python = [sys.executable, "-c", READ_SHARED_FILE, str(tmp_path)]
     command = ["unshare", "-Urnm", "sh", "-ec", script, "sh", *python]
     subprocess.run(command, cwd=Path(__file__).parents[4], check=True)
+
+
+def test_mount_points_with_line_separators_or_spaces_are_read_whole() -> None:
+    points = ("/data/a\fb", "/data/c\\012d", "/data/my\\040keys/disk")
+    mountinfo = "".join(f"30 21 0:9 / {it} rw - fuse x rw\n" for it in points)
+    assert other_disks(mountinfo, ("/data/my keys",)) == ([], ["/data/a\fb", "/data/c\nd"])
