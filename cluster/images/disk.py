@@ -17,7 +17,7 @@ from typing import TypeVar, TypeVarTuple
 
 from cluster.aio.storage import StorageGuard, StorageTimeoutError
 from cluster.images.threads import in_thread
-from cluster.model.faults import Fault, FaultBoard, FaultKind
+from cluster.model.faults import IMAGE_STORE, FaultBoard, FaultKind, storage_fault
 
 CHECK_INTERVAL_S = 10.0
 
@@ -108,7 +108,8 @@ class StoreDisk:
             try:
                 await self.check()
             except StorageTimeoutError as error:
-                board.set("image store", [Fault(FaultKind.STORAGE_HUNG, error.mount_point)])
+                fault = storage_fault(FaultKind.STORAGE_HUNG, error.mount_point, IMAGE_STORE)
+                board.set("image store", [fault])
             else:
                 board.set("image store", [])
             await self._is_separate.wait()

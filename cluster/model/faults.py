@@ -127,6 +127,16 @@ def storage_fault(kind: FaultKind, mount_point: str, service_id: str = "") -> Fa
     return Fault(kind, f"{service_id}:{mount_point}" if service_id else mount_point)
 
 
+IMAGE_STORE = "images"
+"""Stands in for the service ID in a `storage_fault` of the node's image store."""
+
+
+def is_image_store_hung(faults: Iterable[Fault]) -> bool:
+    """Return whether a node with these faults can start no container."""
+    hung = (it.subject for it in faults if it.kind is FaultKind.STORAGE_HUNG)
+    return any(split_storage_subject(it)[0] == IMAGE_STORE for it in hung)
+
+
 def split_storage_subject(subject: str) -> tuple[str, str]:
     """Return the service ID, or "", and the mount point in the subject of a `storage_fault`."""
     if subject.startswith("/"):

@@ -14,6 +14,8 @@ from cluster.control.reboots import RebootShares
 from cluster.control.scheduler.candidates import Candidate
 from cluster.control.slot_history import slot_nodes
 from cluster.control.stateful import is_bound_to, takes_bound_tasks, volume_nodes
+from cluster.model.container import is_container_image
+from cluster.model.faults import is_image_store_hung
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Condition, Feature, can_start_tasks, go_architecture
 from cluster.model.service import PortSpec, publishes_sctp
@@ -89,6 +91,11 @@ class Filters:
             for node in snapshot.nodes.values()
             if Condition.DISK_PRESSURE in node.description.conditions
         )
+        self._hung = frozenset(
+            node.id
+            for node in snapshot.nodes.values()
+            if is_image_store_hung(node.description.faults)
+        )
         self._all: tuple[tuple[Callable[[Task, Candidate], bool], str], ...] = (
             (partial(_is_available, snapshot), "{nodes} not available for new tasks"),
             (_has_resources, "insufficient resources on {nodes}"),
@@ -106,6 +113,8 @@ class Filters:
         )
         if self._full:
             self._all += ((self._has_disk_space, "disk pressure on {nodes}"),)
+        if self._hung:
+            self._all += ((self._has_image_store, "image store does not respond on {nodes}"),)
 
     def rejection(self, task: Task, candidate: Candidate) -> str | None:
         """Return the message of the first filter that the node fails, or None if the task fits.
@@ -126,14 +135,21 @@ class Filters:
         return Reason.NO_NODE if has_room else Reason.RESOURCES
 
     def exemptions(self, task: Task) -> frozenset[NodeId]:
-        """Return the nodes that are low on disk space but may still receive this task.
+        """Return the nodes that may receive this task despite the state of their disks.
 
-        A node qualifies if it has run the same replica before, or if it stores the task's volumes.
+        A node qualifies if it stores the task's volumes. If it is only low on disk space, it also
+        does if it has run the same replica before.
         """
-        if not self._full:
-            return self._full
-        own = slot_nodes(self._snapshot, task) | volume_nodes(self._snapshot, task)
-        return self._full.intersection(own)
+        if not (self._full or self._hung):
+            return frozenset()
+        with_data = volume_nodes(self._snapshot, task)
+        own = slot_nodes(self._snapshot, task) | with_data
+        return self._full.intersection(own) | self._hung.intersection(with_data)
+
+    def _has_image_store(self, task: Task, candidate: Candidate) -> bool:
+        if candidate.node.id not in self._hung or not is_container_image(task.spec.image):
+            return True
+        return candidate.node.id in self.exemptions(task)
 
     def _has_disk_space(self, task: Task, candidate: Candidate) -> bool:
         return candidate.node.id not in self._full or candidate.node.id in self.exemptions(task)

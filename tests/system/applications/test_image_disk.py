@@ -7,6 +7,7 @@ from tests.support.remedies import wait_for_remedy, wait_until_ended
 from tests.system.applications.lab import require_lab, running_lab
 
 HUNG = "the file system at /run/srv does not respond"
+PENDING = "image store does not respond on 1 node"
 
 
 def test_hung_image_store_affects_only_what_needs_an_image() -> None:
@@ -36,7 +37,7 @@ def test_hung_image_store_affects_only_what_needs_an_image() -> None:
             with disk.hung(limit_s=300):
                 check_node("before")
                 m1.hivewire("service create --detach --name new alpine sleep 9999")
-                wait_until("it fails", lambda: HUNG in m1.hivewire("service ps --no-trunc new"))
+                wait_until("it waits", lambda: PENDING in m1.hivewire("service ps --no-trunc new"))
                 m1.restart_daemon()
                 check_node("after")
             wait_until("it starts", lambda: running("new"))

@@ -10,6 +10,7 @@ from cluster.model.task import TaskState
 from tests.unit.control.world import World
 
 FULL = "node a conditions=DiskPressure"
+HUNG = "node a hung=images:/srv"
 
 
 def world_after(*commands: str) -> World:
@@ -84,3 +85,30 @@ def test_volume_users_start_under_disk_pressure() -> None:
     assert nodes(world) == "a"
     world.handle("service backup mode=replicated-job volumes=data:ro\nrun")
     assert nodes(world, "backup") == "a"
+
+
+def test_only_containers_avoid_a_node_whose_image_store_hangs() -> None:
+    services = ("service web image=nginx replicas=2", "run", "service tool image=host")
+    world = world_after(HUNG, "node b", *services)
+    assert (nodes(world), nodes(world, "tool")) == ("bb", "a")
+
+
+def test_containers_use_a_node_on_which_another_disk_hangs() -> None:
+    assert nodes(world_after("node a hung=/srv", "service web image=nginx")) == "a"
+
+
+def test_failed_container_leaves_a_node_whose_image_store_hangs() -> None:
+    crash = ("node b", HUNG, "report web.1#1 failed")
+    assert nodes(world_after("service web image=nginx delay=0", "run", *crash)) == "b"
+
+
+def test_container_waits_for_the_only_image_store() -> None:
+    world = world_after(HUNG, "service web image=nginx")
+    assert "no suitable node (image store does not respond on 1 node)" in world.handle("tasks")
+    world.handle("node a\nrun")
+    assert nodes(world) == "a"
+
+
+def test_container_stays_with_its_volume_while_the_image_store_hangs() -> None:
+    crash = ("node b", HUNG, "report web.1#1 failed")
+    assert nodes(world_after("service web image=nginx delay=0 volumes=data", "run", *crash)) == "a"

@@ -5,6 +5,7 @@ Each line is one command, with options written as `key=value`. Times are seconds
     cluster [pool=CIDR,...] [size=24] [history=5]
     node NAME [role=worker] [state=ready] [availability=active] [cpus=4] [memory=8] [label.K=V]
         [lacks=users,...] [conditions=DiskPressure,...] [offers=gpu:a,seat:2,...]
+        [hung=SUBJECT]
     network NAME [subnet=CIDR] [gateway=IP] [range=CIDR] [ingress=yes]
     service NAME [replicas=1] [mode=replicated] [networks=A,B] [ports=8080:80/tcp/ingress,...]
         [endpoint=vip] [image=X] [constraints=node.role==manager,...] [spread=node.labels.K,...]
@@ -38,6 +39,7 @@ from cluster.control.scheduler import assign
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ClusterError, NotFoundError
+from cluster.model.faults import Fault, FaultKind
 from cluster.model.generic_resources import parse_offers
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import read_settings
@@ -240,6 +242,9 @@ class World:
                 ),
                 lacks_ipv6=options.get("lacks") == "ipv6",
                 conditions=frozenset(it for it in Condition if it in options.get("conditions", "")),
+                faults=(Fault(FaultKind.STORAGE_HUNG, options["hung"]),)
+                if "hung" in options
+                else (),
             ),
             index=index,
             address=f"192.168.0.{index}",
