@@ -42,20 +42,24 @@ _TRANSIENT = frozenset({"serverInternal", "badNonce"})
 class AcmeClient:
     """An HTTP client for one account on one ACME server. Implements `steps.AcmeAccount`."""
 
-    def __init__(self, http: aiohttp.ClientSession, settings: Acme, key: bytes) -> None:
+    def __init__(
+        self, http: aiohttp.ClientSession, settings: Acme, key: bytes, trusted: str = ""
+    ) -> None:
         """Initialize the client. The account is registered on the first request.
 
         Args:
             http: The HTTP session to use.
             settings: Directory URL, contact address and optional CA certificate of the server.
             key: The account's private key, in PEM format.
+            trusted: CA certificates in PEM format, which replace the host's unless `settings` has
+                one.
 
         Raises:
             OSError: If the CA certificate in `settings` is invalid.
         """
         self.settings, self.account_key = settings, key
         self._http = http
-        self._tls = ssl.create_default_context(cadata=settings.ca_certificate or None)
+        self._tls = ssl.create_default_context(cadata=settings.ca_certificate or trusted or None)
         self._proxy, self._proxy_headers = _proxy_for(settings.directory)
         self._directory = Directory("", "", "")
         self._account = self._nonce = ""

@@ -108,11 +108,13 @@ async def run(
             left out, so that other registries remain usable.
 
     Raises:
-        ImageError: If skopeo is not installed, or its output is too long.
+        ImageError: If skopeo is not installed, its output is too long, or the file system of its
+            other configuration hangs.
     """
     environment, copies = _host_settings() if call.access.has_network else ({}, [])
     omissions: list[StorageTimeoutError] = []
     if storage is not None:
+        await _check_configuration(storage, copies)
         copies, omissions = await _without_hung_certificates(storage, copies)
     environment["REGISTRY_AUTH_FILE"] = sandbox.AUTH_FILE
     # skopeo before 1.10 ignores this variable.
@@ -136,6 +138,15 @@ async def run(
             await process.communicate()  # the pipes close with the sandbox's last process
     result.omitted_certificates = str(omissions[0]) if omissions else ""
     return result
+
+
+async def _check_configuration(storage: StorageGuard, paths: Sequence[str]) -> None:
+    """Raise ImageError if a file for all registries hangs. Without it, a blocked one is usable."""
+    for path in (it for it in paths if Path(it).name != "certs.d"):
+        try:
+            await storage.check(path)
+        except StorageTimeoutError as error:
+            raise ImageError(f"failed to read {path}: {error}") from error
 
 
 async def _without_hung_certificates(

@@ -37,6 +37,7 @@ from cluster.aio.reconcile import reconcile
 from cluster.aio.storage import StorageGuard
 from cluster.aio.task_group import TaskGroup
 from cluster.control.certificates import acme_certificates as control
+from cluster.linux.trusted_certificates import read_trusted
 from cluster.model.cluster import Cluster
 from cluster.model.errors import UnavailableError
 from cluster.model.https.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
@@ -200,13 +201,20 @@ class AcmeCertificates:
             await self._proposer.propose([PutCluster(cluster, expect=cluster.meta.version)])
         return cluster
 
-    async def _check_ca_paths(self) -> None:
-        """Raise StorageTimeoutError before OpenSSL would wait for a disk on the event loop."""
+    async def _read_foreign_cas(self) -> str:
+        """Return the host's CA certificates if OpenSSL would read them from a disk that may hang.
+
+        Raises:
+            StorageTimeoutError: If that disk hangs.
+        """
         if self._storage is None:
-            return
-        paths = [os.environ.get("SSL_CERT_FILE"), *os.environ.get("SSL_CERT_DIR", "").split(":")]
-        for path in filter(None, paths):
-            await self._storage.check(path)
+            return ""
+        file = os.environ.get("SSL_CERT_FILE")
+        directories = os.environ.get("SSL_CERT_DIR")
+        paths = list(filter(None, [file, *(directories or "").split(":")]))
+        if not any([await self._storage.check(it) for it in paths]):
+            return ""
+        return await self._storage.call_for(paths, read_trusted, file, directories)
 
     async def _step(
         self, http: aiohttp.ClientSession, cluster: Cluster, certificate: AcmeCertificate
@@ -215,10 +223,9 @@ class AcmeCertificates:
         now = self._clock()
         client, self._client = self._client, None  # after an error, look up the account again
         try:
-            if not cluster.spec.acme.ca_certificate:
-                await self._check_ca_paths()
             if client is None or client.settings != cluster.spec.acme:
-                client = AcmeClient(http, cluster.spec.acme, cluster.acme_key)
+                trusted = "" if cluster.spec.acme.ca_certificate else await self._read_foreign_cas()
+                client = AcmeClient(http, cluster.spec.acme, cluster.acme_key, trusted)
             changed = await self.advance(client, certificate, now)
         except AcmeError as error:
             return control.failed(

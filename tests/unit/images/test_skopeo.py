@@ -237,3 +237,19 @@ def test_hung_certificates_of_one_registry_do_not_block_another(
         assert runner.run(client.digest(parse_reference("nginx")))
         with pytest.raises(ImageError, match=f"at {disk.path} does not respond"):
             runner.run(client.digest(parse_reference("missing/image")))
+
+
+@requires(SECOND_DISK)
+@pytest.mark.parametrize("variable", ["SSL_CERT_FILE", skopeo.REGISTRIES_CONF])
+def test_hung_configuration_fails_a_request_with_its_mount_point(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    monkeypatch.setenv(variable, str(tmp_path / "nas/file"))
+    client = Registry(partial(skopeo.run, storage=StorageGuard(tmp_path, probe_timeout_s=0.5)))
+    with (
+        private_event_loop() as runner,
+        second_disk(tmp_path / "nas", is_remote=True) as disk,
+        disk.hung(limit_s=20),
+        pytest.raises(ImageError, match=f"at {disk.path} does not respond"),
+    ):
+        runner.run(client.digest(parse_reference("127.0.0.1:1/web")))

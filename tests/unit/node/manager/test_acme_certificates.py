@@ -127,12 +127,18 @@ async def test_failed_order_waits_for_the_dns_record_without_raft_writes(
 
 @requires(SECOND_DISK)
 @pytest.mark.parametrize("variable", ["SSL_CERT_FILE", "SSL_CERT_DIR"])
+@pytest.mark.parametrize("since", ["before the probe", "after the probe"])
 def test_hung_ca_bundle_fails_only_the_order(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str, since: str
 ) -> None:
+    async def passing_probe(_path: str) -> bool:
+        return True
+
     async def order() -> str:
         replica, proposer = await unreachable_acme_server()
         storage = StorageGuard(tmp_path, probe_timeout_s=0.5)
+        if since == "after the probe":
+            monkeypatch.setattr(storage, "check", passing_probe)
         loop = AcmeCertificates(replica, proposer, float, has_record=resolves, storage=storage)
         async with asyncio.TaskGroup() as group:
             running = group.create_task(loop.run())
