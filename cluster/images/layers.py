@@ -29,8 +29,11 @@ from cluster.linux.confinement import helper_command
 from cluster.linux.damage import read_derived
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_helper_status
+from cluster.linux.mount_table import mount_of, read_mounts
 
 UNPACK_TIMEOUT_S = 3600.0
+_NO_OVERLAY = ("fuse", "nfs", "cifs", "smb", "9p", "virtiofs")
+"""Prefixes of the file system types that usually cannot hold an overlayfs upper directory."""
 _SIZE = r"([0-9]{1,15})"
 
 
@@ -141,6 +144,14 @@ class Layers:
                     size = await _unpack(source, fresh, below, lock)
                     await in_thread(self._commit, chain, fresh, size)
                 await in_thread((self._directory / f"{chain}.blob").write_text, source.blob)
+            except ImageError as error:
+                mount = await in_thread(lambda: mount_of(str(fresh.resolve()), read_mounts()))
+                if below and mount.kind.startswith(_NO_OVERLAY):
+                    raise ImageError(
+                        f"{error}. overlayfs may not support the {mount.kind} file system at "
+                        f"{mount.point}: put `image-root` on a local one, such as ext4 or XFS"
+                    ) from error
+                raise
             finally:
                 await in_thread(remove_tree, fresh, ignore_errors=True)
 

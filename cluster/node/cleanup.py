@@ -10,10 +10,11 @@ import asyncio
 import sys
 from pathlib import Path
 
+from cluster.aio.storage import StorageGuard, StorageTimeoutError
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.state_version import StateVersionError
 from cluster.node.daemon import hold_data_root
-from cluster.node.linux_host import tear_down
+from cluster.node.linux_host import TASKS_DIRECTORY, tear_down
 from cluster.node.storage import config_file, directories
 from cluster.node.storage.config import NodeConfig
 from cluster.runtime.cgroups import Cgroups
@@ -56,8 +57,10 @@ def main() -> None:
     """Clean up after the daemon that uses the default configuration file."""
     config = configured_directories()
     try:
-        directories.check(config.data_root, config.run_root, config.image_root)
-    except StateVersionError as error:  # failing would make the package impossible to remove
+        asyncio.run(StorageGuard(config.data_root).check(config.data_root / TASKS_DIRECTORY))
+        directories.check(config.data_root, config.run_root, None)  # the images are not touched
+    except (StateVersionError, StorageTimeoutError) as error:
+        # Failing or waiting would make the package impossible to remove.
         sys.stderr.write(f"hivewire: tasks and networks were left as they are: {error}\n")
         return
     if config.run_root.exists():

@@ -13,14 +13,17 @@ import pytest
 
 from cluster.aio.storage import StorageGuard, StorageTimeoutError
 from cluster.api.local_images.tags import read_local_names
-from cluster.images.image import Image, Progress
+from cluster.images.image import Image, ImageError, Progress
 from cluster.images.peers.fetch import PeerFetcher
 from cluster.images.peers.provider import ClusterImages
 from cluster.images.store import ImageStore
+from cluster.node import cleanup
 from cluster.node.storage import configured_paths, directories
 from cluster.node.storage.config import NodeConfig
+from deploy.demo.registry.packing import Entry, layer, pack
+from deploy.demo.registry.server import Registry
 from tests.support.deadlines import DEADLINE_S
-from tests.support.disks import SECOND_DISK, private_event_loop, second_disk
+from tests.support.disks import SECOND_DISK, private_event_loop, private_mounts, second_disk
 from tests.support.prerequisites import IMAGES, requires
 
 pytestmark = requires(SECOND_DISK)
@@ -91,3 +94,46 @@ def test_pull_fails_alone_and_can_be_repeated_if_the_disk_hangs_during_it(
         store = ImageStore(disk.path / "images", storage=quick_guard(tmp_path))
         images = ClusterImages(store, cast("PeerFetcher", None))
         runner.run(scenario())
+
+
+@requires(IMAGES)
+@pytest.mark.usefixtures("image_store")  # for its registry
+def test_failure_to_unpack_onto_fuse_names_the_file_system(
+    tmp_path: Path, registry: Registry
+) -> None:
+    layers = [layer([Entry("etc/a"), Entry("etc/b")]), layer([Entry("etc/.wh.a")])]
+    registry.images["library/layered:latest"] = pack(layers, {}, is_docker=False)
+    with (
+        private_event_loop() as runner,
+        second_disk(tmp_path / "srv", is_remote=True, size_bytes=1 << 30) as disk,
+        pytest.raises(ImageError, match=f"at {disk.path}: put `image-root` on a local one"),
+    ):
+        runner.run(ImageStore(disk.path / "images").ensure("layered"))
+
+
+@pytest.mark.parametrize("name", ["images", "tasks"])
+def test_package_removal_does_not_wait_for_a_linked_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], name: str
+) -> None:
+    config = NodeConfig(data_root=tmp_path / "data", run_root=tmp_path)
+    config.data_root.mkdir()
+    (config.data_root / name).symlink_to(tmp_path / "srv")
+    cleaned: list[NodeConfig] = []
+
+    async def clean(config: NodeConfig) -> None:  # the real one would change this host's network
+        cleaned.append(config)
+
+    monkeypatch.setattr(cleanup, "configured_directories", lambda: config)
+    monkeypatch.setattr(cleanup, "clean", clean)
+    monkeypatch.setattr(cleanup, "StorageGuard", quick_guard)
+    with (
+        private_mounts(),
+        second_disk(tmp_path / "srv", is_remote=True) as disk,
+        disk.hung(limit_s=20),
+    ):
+        cleanup.main()
+    if name == "images":
+        assert cleaned == [config]
+    else:
+        assert not cleaned
+        assert f"at {disk.path} does not respond" in capsys.readouterr().err
