@@ -1,7 +1,7 @@
 """Deletes unused images when another image does not fit on the disk.
 
-Invariant: only images that a registry has provided are evicted, and none that a task, a standalone
-container or the cluster has a lease on.
+Invariant: an image is evicted only if a registry has provided it, or if it has expired. None is
+that a task, a standalone container or the cluster has a lease on.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ async def evict_unused(clock: Callable[[], float], store: ImageStore) -> bool:
     """
     await in_thread(store.create_directories)
     collector = GarbageCollector(store)
-    evictable = await in_thread(collector.evictable)
+    evictable = await in_thread(collector.evictable, clock())
     chosen = evictable[: (len(evictable) + 1) // 2]
     if chosen:
         age_s = max(0.0, clock() - chosen[-1].used_at)

@@ -87,17 +87,21 @@ class GarbageCollector:
             return RemovalResult()
         self._remove_abandoned(now)
         images = self._store.stored()
-        used = self._used()
+        used = self._store.used_ids()
         for image in images:
             if image.id in used:  # the retention period starts when its last task exits
                 self._store.catalog.touch(image.names[0].reference)
         disk_used = 1.0 if is_disk_full else self._disk_used()
         return self._remove_all(expired(images, used, now, disk_used))
 
-    def evictable(self) -> list[StoredImage]:
-        """Return the unused images that can be pulled again, least recently used first."""
-        used = self._used()
-        images = (it for it in self._store.stored() if it.is_pullable and it.id not in used)
+    def evictable(self, now: float) -> list[StoredImage]:
+        """Return the unused images that can be pulled again, least recently used first.
+
+        If there are none, return those that the next collection on a full disk would delete anyway.
+        `now` is the Unix time in seconds.
+        """
+        unused = self._store.unused()
+        images = [it for it in unused if it.is_pullable] or expired(unused, (), now, 1.0)
         return sorted(images, key=lambda image: image.used_at)
 
     def evict(self, chosen: Collection[StoredImage], now: float) -> RemovalResult:
@@ -107,7 +111,7 @@ class GarbageCollector:
         """
         store = self._store
         self._remove_abandoned(now)
-        images = [it for it in self.evictable() if it in chosen]
+        images = [it for it in self.evictable(now) if it in chosen]
         entries = [entry for image in images for entry in image.names]
         blobs = set[str]()
         for entry in entries:
@@ -133,20 +137,13 @@ class GarbageCollector:
 
     def prune(self, predicate: Callable[[StoredImage], bool]) -> RemovalResult:
         """Remove all images that no task uses and for which `predicate` returns True."""
-        used = self._used()
+        used = self._store.used_ids()
         images = self._store.stored()
         return self._remove_all([it for it in images if it.id not in used and predicate(it)])
 
     def _remove_abandoned(self, now: float) -> None:
         self._store.staging.remove_abandoned(now)
         self._store.drafts.remove_abandoned(now)
-
-    def _used(self) -> set[str]:
-        """Return the IDs of the images that tasks use, or that this node keeps for the cluster."""
-        store = self._store
-        copies = {name.digest for name in store.copies.current()}
-        kept = (entry for entry, _ in store.catalog.entries() if entry.digest in copies)
-        return {lease.image.id for lease in store.leases.current()} | {it.config for it in kept}
 
     def _remove_all(self, images: Sequence[StoredImage]) -> RemovalResult:
         return self._remove(
@@ -158,7 +155,7 @@ class GarbageCollector:
         for name in names:
             self._store.catalog.remove(name)
         freed = self.sweep() if self._store.directory.is_dir() else 0
-        used = self._used()
+        used = self._store.used_ids()
         gone = [it.id for it in images if {*it.tags, *it.digests} <= {*names} and it.id not in used]
         owners = {name: it.id for it in images for name in (*it.tags, *it.repo_digests)}
         shown = [name for name in names if name in owners]

@@ -13,9 +13,12 @@ from collections.abc import Collection, Sequence
 from cluster.images.inventory import StoredImage
 from cluster.images.reference import Reference, parse_reference
 from cluster.model.errors import ConflictError, InvalidArgumentError
+from cluster.model.syntax.units import human_size
 
 _ID_CHARS = 12
 """Length of the short IDs in error messages."""
+ADVISED_MAX = 3
+"""Number of images that `removal_advice` names."""
 
 
 def names_to_remove(
@@ -74,6 +77,23 @@ def without_copies(
             "keeps a copy for a service or its rollback: remove the service, or drain the node"
         )
     return others
+
+
+def removal_advice(kept: Sequence[StoredImage]) -> str:
+    """Return a sentence that names the largest of some unused images, or "" if there are none."""
+    largest = sorted(kept, key=lambda image: -image.size_bytes)[:ADVISED_MAX]
+    if not largest:
+        return ""
+    ids = [it.id.partition(":")[2][:_ID_CHARS] for it in largest]
+    shown = [
+        f"{image.tags[0].familiar() if image.tags else short} ({human_size(image.size_bytes)})"
+        for image, short in zip(largest, ids, strict=True)
+    ]
+    others = f" and {len(kept) - len(largest)} more" if len(kept) > len(largest) else ""
+    return (
+        f"Unused images that no pull restores were kept: {', '.join(shown)}{others}. To delete "
+        f"the named ones for good, run `hivewire image rm --force {' '.join(ids)}` on that node"
+    )
 
 
 def _named(image: StoredImage, requested: str) -> Reference | None:

@@ -24,10 +24,21 @@ Arguments = TypeVarTuple("Arguments")
 class DiskSpace:
     """Runs the repeatable steps that write to an image store."""
 
-    def __init__(self, directory: Path, evict: Callable[[], Awaitable[bool]] | None) -> None:
-        """Serve the store in `directory`. `evict` returns whether it has found an unused image."""
+    def __init__(
+        self,
+        directory: Path,
+        evict: Callable[[], Awaitable[bool]] | None,
+        advise: Callable[[], str],
+    ) -> None:
+        """Serve the store in `directory`.
+
+        Args:
+            evict: Returns whether it has found an unused image.
+            advise: Blocks, and returns what the operator could delete, or "".
+        """
         self._directory = directory
         self._evict = evict
+        self._advise = advise
 
     async def retrying(self, step: Callable[[], Awaitable[T]]) -> T:
         """Return the result of a step. The caller must not hold the store's lock.
@@ -41,9 +52,9 @@ class DiskSpace:
             if not is_disk_full(error):
                 raise
             mount_point = await in_thread(_mount_point, self._directory)
-            raise DiskFullError(
-                f"failed to store image on the file system at {mount_point}: {error.strerror}"
-            ) from error
+            failure = f"failed to store image on the file system at {mount_point}: {error.strerror}"
+            advice = await in_thread(self._advise)
+            raise DiskFullError(f"{failure}. {advice}" if advice else failure) from error
 
     async def retrying_in_thread(
         self, step: Callable[[*Arguments], T], *arguments: *Arguments

@@ -64,6 +64,7 @@ from cluster.images.manifest import (
 )
 from cluster.images.reference import UNNAMED, Reference, parse_reference
 from cluster.images.registry import Registry
+from cluster.images.removal import removal_advice
 from cluster.images.space import DiskSpace
 from cluster.images.staging import StagingArea, read_output_file
 from cluster.images.threads import in_thread
@@ -111,7 +112,7 @@ class ImageStore:
         """
         self.directory = directory
         self.disk = StoreDisk(directory, storage)
-        self.space = DiskSpace(directory, evict and partial(evict, self))
+        self.space = DiskSpace(directory, evict and partial(evict, self), self._removal_advice)
         self.registry = registry or Registry()
         self.catalog = Catalog(directory / "names")
         self.layers = Layers(directory / "layers")
@@ -179,6 +180,21 @@ class ImageStore:
                 sizes = tuple(Layer(name, self.layers.size_bytes(name)) for name in layers)
                 found.append(StoredImage(image, tuple(names), description, sizes, used_at[image]))
         return sorted(found, key=lambda image: image.description.created, reverse=True)
+
+    def used_ids(self) -> set[str]:
+        """Return the IDs of the images that tasks use, or that this node keeps for the cluster."""
+        copies = {name.digest for name in self.copies.current()}
+        kept = (entry for entry, _ in self.catalog.entries() if entry.digest in copies)
+        return {lease.image.id for lease in self.leases.current()} | {it.config for it in kept}
+
+    def unused(self) -> list[StoredImage]:
+        """Return the complete images that nothing has a lease on."""
+        images = self.stored()
+        used = self.used_ids()
+        return [it for it in images if it.id not in used]
+
+    def _removal_advice(self) -> str:
+        return removal_advice([it for it in self.unused() if not it.is_pullable])
 
     async def restore(self, reference: str, on_progress: OnProgress = _ignore) -> Image | None:
         """Return a locally stored image, or None if it is unavailable. No registry is contacted.

@@ -7,7 +7,9 @@ import errno
 import gzip
 import os
 import platform
+import re
 import shutil
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from io import BytesIO
@@ -18,7 +20,7 @@ import pytest
 from cluster.api.engine.image_transfers import UPLOADS
 from cluster.images import eviction
 from cluster.images.image import DiskFullError
-from cluster.images.inventory import find
+from cluster.images.inventory import KEEP_WHEN_FULL_S, find
 from cluster.images.locks import locked
 from cluster.images.peers.fetch import PeerFetcher
 from cluster.images.peers.holdings import open_blob
@@ -247,3 +249,37 @@ async def test_image_that_a_task_leases_during_an_eviction_is_kept(
     with pytest.raises(DiskFullError):
         await pull("new", NEW)
     assert tags(store) == {"old"}
+
+
+async def test_error_names_the_loaded_image_whose_removal_makes_room(
+    store: ImageStore, pull: Pull, outside: Caller
+) -> None:
+    await load(
+        outside, docker_entries((["big:1", "big:2"], [layer([Entry("a", bytes(12 * MIB))])]))
+    )
+    leave_free(store, MIB)
+    with pytest.raises(DiskFullError, match=r"were kept: big:\d \(12") as failure:
+        await pull("new", NEW)
+    (image,) = re.findall(r"`hivewire image rm --force (\w+)`", str(failure.value))
+    async with outside.client.delete(f"/images/{image}?force=true") as response:
+        assert response.status == 200
+    await pull("new", NEW)
+    assert tags(store) == {"new"}
+
+
+async def test_expired_build_makes_room_unless_the_cluster_keeps_it(
+    store: ImageStore, pull: Pull, outside: Caller, tmp_path: Path
+) -> None:
+    builds = [layer([Entry(name, bytes(12 * MIB))]) for name in ("release", "superseded", "tagged")]
+    await load(
+        outside, docker_entries(([], builds[:1]), ([], builds[1:2]), (["web:1"], builds[2:]))
+    )
+    release, _, tagged = (config_of([it]).digest for it in builds)
+    copy = find(store.stored(), release).names[0].name
+    store.copies.set("node", tmp_path / "copies.json", [copy])
+    used_at = time.time() - 2 * KEEP_WHEN_FULL_S  # noqa: TID251
+    for path in (store.directory / "names").iterdir():
+        os.utime(path, (used_at, used_at))
+    leave_free(store, MIB)
+    await pull("new", NEW)
+    assert {it.id for it in store.stored() if not it.is_pullable} == {release, tagged}
