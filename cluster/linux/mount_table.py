@@ -5,7 +5,6 @@ Source: proc_pid_mountinfo(5), fstab(5).
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
@@ -40,7 +39,8 @@ _UNLISTED_ROOT = MountEntry("", "", "", "/", "/")
 
 def read_mountinfo() -> str:
     """Return the kernel's list of the mounts that the calling thread sees."""
-    return os.fsdecode(_MOUNTINFO.read_bytes())  # text mode would change a carriage return
+    # Text mode would turn a carriage return in a path into a newline.
+    return _MOUNTINFO.read_bytes().decode(errors="surrogateescape")
 
 
 def read_mounts() -> Sequence[MountEntry]:
