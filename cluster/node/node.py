@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -133,7 +133,8 @@ class Node:
         """
         if (manager := self._manager) is None:
             return Snapshot()
-        await manager.raft.read_barrier()
+        with self._open_request():
+            await manager.raft.read_barrier()
         return manager.replica.snapshot()  # not `self.snapshot()`: the member may have restarted
 
     @contextmanager
@@ -159,7 +160,8 @@ class Node:
             UnavailableError: If this node is not a manager or there is no quorum.
             ClusterError: If the request is refused. See `Committer.transact`.
         """
-        return await self._require_manager().committer.transact(decide)
+        with self._open_request():
+            return await self._require_manager().committer.transact(decide)
 
     @contextlib.asynccontextmanager
     async def ask_managers(self, path: str) -> AsyncGenerator[StreamedResponse]:
@@ -333,7 +335,8 @@ class Node:
         member = self._member
         if member is None:
             raise UnavailableError("this node is not part of a swarm")
-        return await member.backup()
+        with member.requests.counted():
+            return await member.backup()
 
     async def restore(self, request: RestoreRequest) -> NodeId:
         """Restore a manager from a backup, and return its node ID."""
@@ -367,6 +370,9 @@ class Node:
     @property
     def _manager(self) -> Manager | None:
         return None if self._member is None else self._member.manager
+
+    def _open_request(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._member is None else self._member.requests.counted()
 
     def _require_manager(self) -> Manager:
         if self._manager is None:

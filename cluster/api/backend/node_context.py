@@ -87,9 +87,9 @@ class Membership:
     """Why a started member has no current assignment or, as a manager, no Raft leader, or ""."""
     is_manager_stopped: bool = False
     is_starting: bool = False
-    """Whether the node's cluster components have just been started, and are still loading.
+    """Whether the node's cluster components are about to restart, or are still loading.
 
-    Meanwhile, the node seems to have no role, no containers and no cluster state.
+    Meanwhile, the node may seem to have no role, no containers and no cluster state.
     """
 
     @property

@@ -31,6 +31,7 @@ from cluster.node.manager.supervisor import ManagerSupervisor
 from cluster.node.member.agent import Agent
 from cluster.node.member.clones import CloneGuard, host_id
 from cluster.node.member.host_system import HostSystem
+from cluster.node.member.open_requests import OpenRequests
 from cluster.node.member.shutdown import ShutdownCoordinator, ShutdownState
 from cluster.node.member.trust import TrustManager
 from cluster.node.process.boot import boot_id
@@ -108,6 +109,7 @@ class ClusterMember:
         self.record = record
         self.agent: Agent | None = None
         self.shutdown: ShutdownCoordinator | None = None
+        self.requests = OpenRequests()
         self._supervisor: ManagerSupervisor | None = None
         self._supervisor_task: asyncio.Task[None] | None = None
         self._config = config
@@ -164,7 +166,7 @@ class ClusterMember:
                 contexts=contexts,
                 renew=partial(self._renew, peers, identity),
                 announce=self._announce,
-                restart_member=self._restart_member,
+                restart_member=partial(self._restart_after_requests, group),
                 clock=self._system.now,
                 rng=self._system.rng,
             )
@@ -251,7 +253,9 @@ class ClusterMember:
 
     @property
     def is_starting(self) -> bool:
-        """Whether the components are still loading their state, and are likely to finish soon."""
+        """Whether the components are about to restart, or are likely to finish loading soon."""
+        if self.requests.is_finishing:
+            return True
         began_at = self._created_at
         if self._supervisor is not None:
             began_at = max(began_at, self._supervisor.reset_at)
@@ -401,6 +405,13 @@ class ClusterMember:
 
     def _describe_host(self, host: bytes) -> NodeDescription:
         return replace(self._system.describe(is_behind_nat=self.record.is_behind_nat), host_id=host)
+
+    def _restart_after_requests(self, group: TaskGroup) -> None:
+        async def restart() -> None:
+            await self.requests.finish()
+            self._restart_member()
+
+        group.create_task(restart())
 
     async def _restart_when_refused(self, agent: Agent) -> None:
         await self._guard.watch(self.record, agent.client)

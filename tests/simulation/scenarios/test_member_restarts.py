@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -15,7 +16,7 @@ from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.machine import Machine
 from tests.simulation.simulator.specs import CONTAINER
 from tests.simulation.simulator.world import World
-from tests.support.clusters.simulated import SimulatedCluster
+from tests.support.clusters.simulated import SimulatedCluster, SimulatedNode
 
 
 def connect(machine: Machine) -> aiohttp.ClientSession:
@@ -207,3 +208,28 @@ def test_shutdown_ends_with_the_membership(world: World) -> None:
     m1.docker("swarm init")
     m1.docker("service create -d --name web nginx")
     m1.wait_running("web", 1)
+
+
+@simulated
+def test_ca_rotation_fails_no_open_request(world: World) -> None:
+    """The links are slow, so each manager has an open request when it drops the old root."""
+    machines = world.form_cluster(3, 0)
+
+    async def keep_writing(manager: Machine) -> None:
+        async with connect(manager) as client:
+            for number in itertools.count():
+                config = {"Name": f"{manager}-{number}", "Data": "eA=="}
+                await client.post("/configs/create", json=config)
+
+    def has_dropped_root(machine: Machine) -> bool:
+        return "previous root CA is no longer trusted" in SimulatedNode(machine).read_log()
+
+    with (
+        world.impairment(machines[0], loss=0, delay_s=0.1),
+        world.impairment(machines[1], loss=0, delay_s=0.1),
+    ):
+        for machine in machines:
+            world.start(keep_writing(machine))
+        SimulatedNode(machines[0]).hivewire("swarm ca --rotate --detach")
+        world.wait_until("the old root is dropped", lambda: all(map(has_dropped_root, machines)))
+        time.sleep(8)
