@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from random import Random
 
 from tests.simulation.simulator.random_faults.harmless.cluster import Event, HarmlessCluster
 from tests.simulation.simulator.random_faults.harmless.node_events import NODE_EVENTS
@@ -24,16 +25,28 @@ def run_harmless(world: World, duration_s: float) -> None:
     world.note("this run is harmless")
     run = Run.form(world)
     cluster = HarmlessCluster(world, run)
+    node_events = _draw_events(world, "node", NODE_EVENTS)
+    service_events = _draw_events(world, "service", SERVICE_EVENTS)
     until = world.loop.now + duration_s
 
-    async def cause_events(kinds: Sequence[Event]) -> None:
-        drawn = cluster.rng.sample(kinds, cluster.rng.randint(KINDS_MIN, len(kinds)))
-        world.timeline.note_drawn("harmless events", drawn)
-        while world.loop.now < until:
+    async def cause_events(events: Iterator[Event]) -> None:
+        for event in events:
+            if world.loop.now >= until:
+                return
             await asyncio.sleep(cluster.rng.expovariate(1 / INTERVAL_S))
-            await cluster.rng.choice(drawn)(cluster)
+            await event(cluster)
 
     with cluster.watched():
-        world.run(cause_events(NODE_EVENTS), cause_events(SERVICE_EVENTS))
+        world.run(cause_events(node_events), cause_events(service_events))
         time.sleep(QUIET_S)
     run.expect_recovery()
+
+
+def _draw_events(world: World, subject: str, kinds: Sequence[Event]) -> Iterator[Event]:
+    """Yield a random subset of `kinds` again and again, each time in another order."""
+    rng = Random(f"{world.seed} {subject} events")
+    drawn = rng.sample(kinds, rng.randint(KINDS_MIN, len(kinds)))
+    world.timeline.note_drawn(f"{subject} events", drawn)
+    while True:
+        yield from drawn
+        rng.shuffle(drawn)
