@@ -15,7 +15,7 @@ import ssl
 import time
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 from gossip.core import GossipConfig
@@ -227,7 +227,10 @@ class Peer:
 
     def members(self) -> Sequence[MemberView]:
         """Return the local view of this node and of each member that completed a handshake."""
-        return self._protocol.members()
+        members = self._protocol.members()
+        if not self._protocol.is_started:  # it must not seem to have waited long for the others
+            return [replace(it, since=self._clock()) for it in members]
+        return members
 
     def records(self, scope: str) -> Sequence[RecordView]:
         """Return the current records of a scope that this node has joined, sorted by node and key.

@@ -120,6 +120,11 @@ class GossipProtocol:
         return self._core.counters
 
     @property
+    def is_started(self) -> bool:
+        """Whether `start` has been called."""
+        return self._since is not None
+
+    @property
     def is_idle(self) -> bool:
         """Whether the broadcast queues are empty."""
         return self._queues.is_empty

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 import aiohttp
 
 from cluster.client.json_object import decode
+from cluster.model.thresholds import CHANGE_TIMEOUT_S
 from tests.e2e.lab import managers
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.machine import Machine
@@ -233,3 +234,17 @@ def test_ca_rotation_fails_no_open_request(world: World) -> None:
         SimulatedNode(machines[0]).hivewire("swarm ca --rotate --detach")
         world.wait_until("the old root is dropped", lambda: all(map(has_dropped_root, machines)))
         time.sleep(8)
+
+
+@simulated
+def test_manager_blames_no_node_before_its_gossip_has_started(world: World) -> None:
+    """`/metrics` and an open dashboard do not wait for a starting node."""
+    _, m2, _ = SimulatedCluster.form(world, 3, 0).nodes
+    m2.hivewire("service create --name web --mode global nginx")
+    time.sleep(CHANGE_TIMEOUT_S)
+    manager = world.machines["m2"]
+    m2.kill_daemon()
+    manager.start_daemon()
+    for _ in range(300):
+        time.sleep(0.005)
+        assert [it.text for it in manager.problems() if it.subject != "node m2"] == []
