@@ -47,6 +47,7 @@ class Invariants:
             self._check_leader()
             for machine in self._machines:
                 self._check_state(machine)
+                self._check_outdated_view(machine)
                 for excess in excess_knowledge(machine):
                     self._world.fail(f"{machine} has {excess}")
             for machine in self._running("db"):
@@ -121,6 +122,15 @@ class Invariants:
                 due_at = runs.due_times[-1]
                 assert due_at not in self._due_times.values(), f"two runs were due at {due_at}"
                 self._due_times[runs.task] = due_at
+
+    def _check_outdated_view(self, machine: Machine) -> None:
+        """Check that a manager without a leader shows no service as healthy."""
+        manager = machine.manager
+        if manager is None or manager.raft.leader_id or not machine.is_manager:
+            return
+        affected = {service for it in machine.problems() for service in it.services}
+        healthy = manager.replica.snapshot().services.keys() - affected
+        assert not healthy, f"{machine} has no leader, but shows {sorted(healthy)} as healthy"
 
     def _latest(self) -> Snapshot:
         return self._states.get(max(self._states, default=0), Snapshot())

@@ -11,7 +11,7 @@ import itertools
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 
@@ -31,11 +31,16 @@ DEAD_LEADER_S = 5.0
 HUNG_LEADER_S = 15.0
 UNRELIABLE_LEADER_S = 60.0
 """The times within which writes succeed again. See `docs/reference/timeouts.md`."""
+REPORT_S = 40.0
+"""Time within which each healthy manager shows a problem of the faulty node."""
 UPDATE_S = 240.0
 """An update may wait two minutes for a daemon that has announced a restart."""
 SHARE_OF_DURATION = 0.3
 """The part of a run's duration for which further updates begin. A settled fault changes little."""
 LEADER_SHARE = 0.6
+STALL_SHARE = 0.4
+"""The share of runs in which a stall has extended the timeouts shortly before the fault."""
+STALL_S_MAX = 8.0
 REPLICAS = 5
 """One for each node, so that the faulty one has a replica."""
 CHECK_S = 0.5
@@ -149,8 +154,25 @@ def run_with_lasting_fault(world: World, duration_s: float) -> None:
     run = Run.form(world)
     leaders = [it for it in run.machines if it.is_leader]
     faulty = rng.choice(leaders if rng.random() < LEADER_SHARE else run.machines)
+    if rng.random() < STALL_SHARE:
+        fault = stall_before(fault, run.machines, rng.uniform(1, STALL_S_MAX))
     Survivors(world, run.machines, faulty).work_around(fault, SHARE_OF_DURATION * duration_s)
     run.expect_recovery()
+
+
+def stall_before(fault: LastingFault, machines: Sequence[Machine], stall_s: float) -> LastingFault:
+    """Stall all daemons, and return the fault with the time that it may then take.
+
+    Only a leader whose host still responds may be replaced later than usual.
+    """
+    for machine in machines:
+        machine.pause_daemon()
+    time.sleep(stall_s)
+    for machine in machines:
+        machine.resume_daemon()
+    if fault.write_within_s == DEAD_LEADER_S:
+        return fault
+    return replace(fault, write_within_s=UNRELIABLE_LEADER_S)
 
 
 class Survivors:
@@ -178,6 +200,8 @@ class Survivors:
         checks = world.start(self._keep_checking())
         with fault.inject(self._faulty):
             began_at = world.loop.now
+            reporters = self._managers if fault.is_reported else []
+            reports = [world.start(self._expect_report(it)) for it in reporters]
             for manager in self._managers:
                 world.wait_until(f"{manager} accepts a write", partial(self._write, manager))
             waited_s = world.loop.now - began_at
@@ -189,8 +213,7 @@ class Survivors:
                 if world.loop.now >= began_at + duration_s:
                     break
                 time.sleep(self._rng.uniform(0, 30))
-            if fault.is_reported:
-                world.converge(self._unaware_managers)
+            world.wait_until("the fault is reported", lambda: all(it.done() for it in reports))
             world.note(f"the others have worked around {self._faulty}")
         checks.cancel()
 
@@ -220,10 +243,11 @@ class Survivors:
                 if answer not in updated:
                     yield f"{machine} is answered by {answer.name if answer else 'nobody'}"
 
-    def _unaware_managers(self) -> Iterator[str]:
-        for manager in self._managers:
-            if all(it.subject != f"node {self._faulty}" for it in manager.problems()):
-                yield f"{manager} shows no problem of {self._faulty}"
+    async def _expect_report(self, manager: Machine) -> None:
+        deadline = self._world.loop.now + REPORT_S
+        while all(it.subject != f"node {self._faulty}" for it in manager.problems()):
+            assert self._world.loop.now < deadline, f"{manager} shows no problem of {self._faulty}"
+            await asyncio.sleep(CHECK_S)
 
     async def _keep_checking(self) -> None:
         while True:

@@ -5,7 +5,10 @@ from __future__ import annotations
 import base64
 from collections.abc import Iterator, Sequence
 
+from cryptography import x509
+
 from cluster.client.api import Client
+from cluster.client.json_object import JsonObject
 from cluster.model.problems import Problem
 from tests.simulation.simulator.machine import Machine
 from tests.simulation.simulator.random_faults.workloads.specs import (
@@ -48,7 +51,8 @@ def deviations(machines: Sequence[Machine]) -> Iterator[str]:
         problems = (it for it in machine.problems() if not is_final(it))
         yield from (f"{machine} shows {it.kind}: {it.text}" for it in problems)
     client = client_of(machines)
-    if client.get("/swarm").flag("RootRotationInProgress"):
+    swarm = client.get("/swarm")
+    if swarm.flag("RootRotationInProgress"):
         yield "the CA rotation has not finished"
     for machine in machines:
         node = client.get(f"/nodes/{machine}")
@@ -57,6 +61,7 @@ def deviations(machines: Sequence[Machine]) -> Iterator[str]:
         is_voter = node.text("ManagerStatus.Reachability") == "reachable"
         if {is_voter, machine.is_manager} != {node.text("Spec.Role") == "manager"}:
             yield f"{machine} has not become a {node.text('Spec.Role')}"
+        yield from unsafe_credentials(machine, swarm)
     running = [task for machine in machines for task in machine.runtime.running()]
     for name, port in (("web", WEB_PORT), ("db", DB_PORT)):
         spec = client.get(f"/services/{name}").at("Spec")
@@ -66,6 +71,17 @@ def deviations(machines: Sequence[Machine]) -> Iterator[str]:
         if found != (desired := replicas * spec.texts("TaskTemplate.ContainerSpec.Env")):
             yield f"{name} runs {found} instead of {desired}"
         yield from unserved_ports(machines, {port: replicas})
+
+
+def unsafe_credentials(machine: Machine, swarm: JsonObject) -> Iterator[str]:
+    """Yield the ways in which a machine's certificate or key would give a thief too much."""
+    directory = machine.config.data_root / "certificates"
+    certificate = x509.load_pem_x509_certificate((directory / "node.crt").read_bytes())
+    if certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca:
+        yield f"the certificate of {machine} can sign others"
+    must_be_locked = machine.is_manager and swarm.flag("Spec.EncryptionConfig.AutoLockManagers")
+    if must_be_locked and b"BEGIN ENCRYPTED" not in (directory / "node.key").read_bytes():
+        yield f"{machine} has its key in cleartext, although autolock is on"
 
 
 def unserved_ports(machines: Sequence[Machine], replicas: dict[int, int]) -> Iterator[str]:

@@ -85,7 +85,6 @@ class Workloads:
         actions = [*ACTIONS, self.keys.rotate_key]
         rng = self.operator.rng
         self.actions = rng.sample(actions, rng.randint(ACTIONS_MIN, len(actions)))
-        world.timeline.note_drawn("operations", self.actions)
 
     async def deploy(self) -> None:
         post = partial(self.operator.call, "POST")
@@ -97,6 +96,7 @@ class Workloads:
     async def operate(self, until: float) -> None:
         """Begin actions until the given time, and wait for all of them to end."""
         operator = self.operator
+        operator.world.timeline.note_drawn("operations", self.actions)
         begun: list[asyncio.Task[None]] = []
         while operator.now < until:
             self.operation_began.set()
