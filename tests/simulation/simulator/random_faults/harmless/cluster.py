@@ -14,8 +14,9 @@ from cluster.client.json_object import JsonObject
 from cluster.control.rollout import is_updating
 from cluster.control.slots import is_live, is_serving
 from cluster.model.node import NodeState, Role
-from cluster.model.task import is_ended
+from cluster.model.task import Task, is_ended
 from cluster.runtime.base import RunSpec
+from cluster.state.snapshot import Snapshot
 from tests.simulation.simulator.api_requests import ApiRequest, connect, send
 from tests.simulation.simulator.machine import Machine
 from tests.simulation.simulator.random_faults.harmless.effects import Effects
@@ -87,20 +88,25 @@ class HarmlessCluster:
         await self.wait_until("the replicas of web are replaced", is_done)
 
     def is_web_settled(self) -> bool:
-        """Return whether all replicas of `web` serve, and no other task of it is left."""
+        """Return whether all replicas of `web` serve, and none is about to be replaced."""
         state = latest_state(self.machines)
         web = next((it for it in state.services.values() if it.spec.name == "web"), None)
-        if web is None or is_updating(web) or web.rebalance:
+        if web is None or is_updating(web):
             return False
-        tasks = [
-            it for it in state.tasks.by_service[web.id].values() if not is_ended(it.status.state)
-        ]
+        tasks = _unfinished_web_tasks(state)
         running = {task.task_id for _, task in processes(self.machines, "web")}
         return (
             len(tasks) == web.spec.replicas
             and all(is_live(it) and is_serving(it) for it in tasks)
             and running == {it.id for it in tasks}
+            and (web.rebalance is None or running.isdisjoint(web.rebalance.targets))
         )
+
+    def has_no_replica(self, machine: Machine) -> bool:
+        """Return whether no task of `web` runs on a machine, or is about to."""
+        state = latest_state(self.machines)
+        node = node_of(machine, state)
+        return node is not None and all(it.node != node.id for it in _unfinished_web_tasks(state))
 
     def are_nodes_settled(self) -> bool:
         """Return whether each node is ready in its role, and all managers know one leader."""
@@ -158,6 +164,11 @@ class HarmlessCluster:
             ):
                 await self.call(method, path, body)
                 await asyncio.sleep(self.rng.expovariate(1 / WRITE_INTERVAL_S))
+
+
+def _unfinished_web_tasks(state: Snapshot) -> list[Task]:
+    tasks = (it for it in state.tasks.values() if it.service_name == "web")
+    return [it for it in tasks if not is_ended(it.status.state)]
 
 
 Event = Callable[[HarmlessCluster], Awaitable[None]]

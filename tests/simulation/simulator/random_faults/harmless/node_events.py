@@ -104,7 +104,7 @@ async def drain(cluster: HarmlessCluster) -> None:
 
     async with cluster.event(f"drain {drained}", Effects(may_stop=must_move)):
         await cluster.update(f"/nodes/{drained}", {"Availability": "drain"})
-        await cluster.wait_until_replaced(must_move)
+        await cluster.wait_until(f"web has left {drained}", lambda: cluster.has_no_replica(drained))
         await asyncio.sleep(cluster.rng.uniform(0, 5))
         await cluster.update(f"/nodes/{drained}", {"Availability": "active"})
 
