@@ -32,11 +32,14 @@ PYTHONS ?= $(SUPPORTED_PYTHONS)
 STAGES ?=
 MARKERS ?= not slow
 BASE :=
+TESTS :=
+SAMPLE :=
+BUDGET :=
 # Paths of tests that `test` leaves out.
 OMIT :=
 
 .PHONY: help demo setup format check reference formats docs
-.PHONY: test simulate explore mutations fuzz suites bench package release-check release
+.PHONY: test simulate explore mutants listed-mutations fuzz suites bench package release-check release
 # CI and the manual use these too.
 .PHONY: test-host test-user-dependent test-netns lint types ui audit lock clean
 
@@ -54,7 +57,9 @@ help:
 	@echo "  test           Run the unit, simulation, network, end-to-end and chaos tests (all: MARKERS=)"
 	@echo "  simulate       Run a cluster in virtual time (SEED=7 or SEED=1-100; SCENARIO, VERBOSE)"
 	@echo "  explore        Run every search from new seeds for MINUTES (10) (some: NAME='clusters fuzz')"
-	@echo "  mutations      Check that the tests catch a list of small faults (root; some: NAME=raft/)"
+	@echo "  mutants        Mutate what differs from main, and check that tests fail (root; NAME=cluster/store)"
+	@echo "  listed-mutations"
+	@echo "                 Check that the tests catch hand-written faults (root; some: NAME=raft/)"
 	@echo "  fuzz           Fuzz each decoder for SECONDS (600) (one of them: NAME=gossip_body)"
 	@echo "  suites         List the other suites, such as test-applications"
 	@echo
@@ -149,7 +154,11 @@ fuzz: setup
 release-check: setup
 	@$(BIN)/python -m tests.release_check $(STAGES)
 
-mutations: setup-test
+mutants: setup-test
+	@nice -n 19 $(BIN)/python -m tests.mutations.generated $(NAME) --base='$(BASE)' --seed=$(SEED) \
+		$(addprefix --sample=,$(SAMPLE)) $(addprefix --budget=,$(BUDGET)) --tests $(TESTS)
+
+listed-mutations: setup-test
 	@$(BIN)/python -m tests.mutations $(NAME)
 
 bench: setup-bench

@@ -12,7 +12,7 @@ from hypothesis import Phase, settings
 from tests.mutations.workspace import OUTCOMES_FILE, Outcome
 
 _BROKEN_CODE = (ImportError, NameError, SyntaxError)
-_outcomes: dict[str, Outcome] = {}
+outcomes: dict[str, Outcome] = {}
 
 
 def pytest_configure() -> None:
@@ -28,18 +28,18 @@ def pytest_runtest_makereport(
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     if report.skipped:
-        _outcomes[report.nodeid] = Outcome.SKIPPED
+        outcomes[report.nodeid] = Outcome.SKIPPED
     elif report.failed:
         is_failure = call.when == "call" and not _is_broken(call.excinfo and call.excinfo.value)
-        if _outcomes.get(report.nodeid) is not Outcome.FAILED:
-            _outcomes[report.nodeid] = Outcome.FAILED if is_failure else Outcome.ERROR
+        if outcomes.get(report.nodeid) is not Outcome.FAILED:
+            outcomes[report.nodeid] = Outcome.FAILED if is_failure else Outcome.ERROR
     elif call.when == "call":
-        _outcomes[report.nodeid] = Outcome.PASSED
+        outcomes[report.nodeid] = Outcome.PASSED
     return report
 
 
 def pytest_sessionfinish() -> None:
-    Path(OUTCOMES_FILE).write_text(json.dumps(_outcomes))
+    Path(OUTCOMES_FILE).write_text(json.dumps(outcomes))
 
 
 def _is_broken(error: BaseException | None) -> bool:

@@ -24,6 +24,7 @@ from tests.mutations.catalog import Mutation
 OUTCOMES_FILE = "outcomes.json"
 MARKERS = "not slow"
 """The selection of `make test`, which must catch every mutation."""
+PYTEST_OPTIONS = ("-q", "-m", MARKERS, "-p", "tests.mutations.plugin")
 _NOT_COPIED = shutil.ignore_patterns(".*", "node_modules", "_build", "dist", "htmlcov")
 _IGNORED_VARIABLES = ("PYTHON", "PYTEST_", "HIVEWIRE_")
 
@@ -62,27 +63,23 @@ class Workspace:
         packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(environment)}))
         # Python does not read the .pth files of a directory that a .pth file adds.
         (packages / "copy.pth").write_text(f"{root}\n{sysconfig.get_path('purelib')}\n")
-        self._python = environment / "bin" / "python"
+        self.python = environment / "bin" / "python"
+        self.environment = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith(_IGNORED_VARIABLES)
+        }
+        self.environment["PATH"] += f":{sys.prefix}/bin"
 
     def run(self, arguments: Sequence[str]) -> Run:
         """Run pytest in the copy."""
         outcomes = self._root / OUTCOMES_FILE
         outcomes.write_text("{}")
-        variables = {k: v for k, v in os.environ.items() if not k.startswith(_IGNORED_VARIABLES)}
-        variables["PATH"] += f":{sys.prefix}/bin"
-        options = (
-            "-q",
-            "--tb=line",
-            "-m",
-            MARKERS,
-            f"--basetemp={self._root}.tmp",
-            "-p",
-            "tests.mutations.plugin",
-        )
+        options = (*PYTEST_OPTIONS, "--tb=line", f"--basetemp={self._root}.tmp")
         process = subprocess.run(
-            [self._python, "-m", "pytest", *options, *arguments],
+            [self.python, "-m", "pytest", *options, *arguments],
             cwd=self._root,
-            env=variables,
+            env=self.environment,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

@@ -19,10 +19,12 @@ class Changes:
 
     Attributes:
         base: Description of the commit, for the user.
+        commit: Its hash.
         paths: Changed, deleted and untracked files. A renamed file has both of its paths.
     """
 
     base: str
+    commit: str
     paths: list[str]
 
 
@@ -55,7 +57,7 @@ def _since(checkout: Path, candidates: list[str]) -> Changes:
         if tracked is None or untracked is None:
             raise NoBaseError(f"failed to compare with {name}: run `git status` for the cause")
         paths = set((tracked + untracked).split("\0")) - {""}
-        return Changes(f"{name} ({commit[:8]})", sorted(paths))
+        return Changes(f"{name} ({commit[:8]})", commit, sorted(paths))
     raise NoBaseError(f"invalid base {candidates[0]!r}: expected a commit that is related to HEAD")
 
 

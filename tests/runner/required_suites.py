@@ -36,7 +36,7 @@ REQUIRED_SUITES = {
     "test-vm-reboot": ("cluster/agent/state_*", "cluster/node/storage"),
     "test-vm-rules": ("dataplane/kernel/netlink", "dataplane/kernel/rules"),
     "test-vm-sites": ("dataplane/wireguard",),
-    "mutations": ("tests/mutations",),
+    "listed-mutations": ("tests/mutations",),
     "docs": ("docs",),
 }
 """For each make target, the paths that require it. The manual has the same table."""

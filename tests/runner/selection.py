@@ -45,7 +45,7 @@ TABLE = {
     ),
     "docs/reference/guarantees.md": (f"{_UNIT}/test_mutations.py",),
     "bench": (f"{_UNIT}/test_benchmark_results.py",),
-    "tests/mutations": (f"{_UNIT}/test_mutations.py",),
+    "tests/mutations": (f"{_UNIT}/test_mutants.py", f"{_UNIT}/test_mutations.py"),
 }
 """Further tests for a file or directory, as patterns of `tests.runner.files.matches`."""
 _SHARED_DATAPLANE_TESTS = (f"{_UNIT}/dataplane", "tests/netns")

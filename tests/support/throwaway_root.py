@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -22,31 +22,37 @@ def throwaway_root(directory: Path) -> Generator[None]:
     exists inside too.
     """
     cwd = Path.cwd()
-    checkout = str(Path(__file__).parents[2])
-    interpreter = Path(sys.executable)
-    shown = {*_SYSTEM, checkout, sys.prefix, sys.base_prefix}
-    while interpreter.is_symlink():
-        interpreter = interpreter.parent / interpreter.readlink()
-        shown.add(str(interpreter.parent))
     original = os.open("/proc/thread-self/ns/mnt", os.O_RDONLY)
     try:
-        syscalls.unshare(syscalls.CLONE_NEWNS)
-        syscalls.mount("none", "/", "", syscalls.MS_REC | syscalls.MS_PRIVATE)
-        syscalls.mount("tmpfs", str(directory), "tmpfs", 0, "size=512m")
-        for path in filter(Path.exists, map(Path, sorted(shown))):
-            _show(path, directory / path.relative_to("/"))
-        os.chdir(directory)
-        syscalls.pivot_root(".", ".")
-        syscalls.unmount(".", syscalls.MNT_DETACH)
-        for path in (directory, Path("/tmp"), Path("/var/tmp")):  # noqa: S108
-            path.mkdir(parents=True, exist_ok=True)
-        os.chdir(directory)
+        enter_throwaway_root(directory)
         yield
     finally:
         syscalls.unshare(_CLONE_FS)  # setns(2) refuses a root that is shared with other threads
         syscalls.setns(original, syscalls.CLONE_NEWNS)
         os.close(original)
         os.chdir(cwd)
+
+
+def enter_throwaway_root(directory: Path, also_shown: Iterable[str] = ()) -> None:
+    """Like `throwaway_root`, but for good, and with further read-only paths."""
+    checkout = str(Path(__file__).parents[2])
+    interpreter = Path(sys.executable)
+    shown = {*_SYSTEM, *also_shown, checkout, sys.prefix, sys.base_prefix}
+    shown.update(it for it in sys.path if it.endswith("site-packages"))
+    while interpreter.is_symlink():
+        interpreter = interpreter.parent / interpreter.readlink()
+        shown.add(str(interpreter.parent))
+    syscalls.unshare(syscalls.CLONE_NEWNS)
+    syscalls.mount("none", "/", "", syscalls.MS_REC | syscalls.MS_PRIVATE)
+    syscalls.mount("tmpfs", str(directory), "tmpfs", 0, "size=512m")
+    for path in filter(Path.exists, map(Path, sorted(shown))):
+        _show(path, directory / path.relative_to("/"))
+    os.chdir(directory)
+    syscalls.pivot_root(".", ".")
+    syscalls.unmount(".", syscalls.MNT_DETACH)
+    for path in (directory, Path("/tmp"), Path("/var/tmp")):  # noqa: S108
+        path.mkdir(parents=True, exist_ok=True)
+    os.chdir(directory)
 
 
 def _show(path: Path, target: Path) -> None:

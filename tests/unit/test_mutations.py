@@ -1,4 +1,4 @@
-"""The list of mutations matches the code, and `make mutations` counts only real catches."""
+"""The list of mutations matches the code, and only real catches count."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SUITES_OF_MAKE_TEST = ("unit", "simulation", "netns", "e2e", "chaos")
 
 
 def test_every_mutation_still_applies() -> None:
-    """If this fails, adapt the entry in tests/mutations, and run `make mutations NAME=...`."""
+    """If this fails, adapt the entry in tests/mutations, and run `make listed-mutations`."""
     problems: list[str] = []
     for mutation in MUTATIONS:
         try:
