@@ -59,6 +59,8 @@ def _move(source: Path, path: Path) -> None:
             open(path, "wb", opener=open_regular) as file,
         ):
             shutil.copyfileobj(content, file)
+            file.flush()
+            os.fsync(file.fileno())  # the caller can sync only the temporary file
 
 
 def open_regular(path: str, flags: int) -> int:

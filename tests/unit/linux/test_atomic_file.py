@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
+import psutil
 import pytest
 
-from cluster.linux.atomic_file import next_of, write_next, write_private
+from cluster.linux.atomic_file import next_of, open_regular, replacing, write_next, write_private
 from tests.unit.power_loss import SyncedFiles
 
 
@@ -59,3 +61,39 @@ def test_written_file_survives_power_loss(tmp_path: Path, monkeypatch: pytest.Mo
     for content in (b"old", b"new"):
         write_private(path, content)
         assert synced.content(path) == content
+
+
+def test_error_names_the_file_that_failed(tmp_path: Path) -> None:
+    path = tmp_path / "absent/file"
+    with pytest.raises(FileNotFoundError) as error, replacing(path):
+        pass
+    assert error.value.filename == str(path)
+
+    with pytest.raises(FileNotFoundError) as error, replacing(tmp_path / "file"):
+        (tmp_path / "source").read_bytes()
+    assert error.value.filename == str(tmp_path / "source")
+
+
+def test_file_is_not_overwritten_in_place_when_its_rename_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A sticky directory refuses it if another user owns the file, who could then read ours."""
+
+    def refuse(_source: Path, _target: Path) -> None:
+        raise PermissionError
+
+    path = tmp_path / "file"
+    path.write_bytes(b"old")
+    monkeypatch.setattr(Path, "replace", refuse)
+    with pytest.raises(PermissionError), replacing(path) as file:
+        file.write(b"secret")
+    assert path.read_bytes() == b"old"
+
+
+def test_fifo_is_refused_and_no_descriptor_stays_open(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "fifo")
+    before = psutil.Process().num_fds()
+    write_private(tmp_path / "key", b"new")
+    with pytest.raises(OSError, match="not a regular file"):
+        open_regular(str(tmp_path / "fifo"), os.O_RDONLY)
+    assert psutil.Process().num_fds() <= before
