@@ -587,6 +587,19 @@ def test_finished_snapshot_does_not_replace_a_newer_one(monkeypatch: pytest.Monk
     assert lone.core.applied_index == 50
 
 
+def test_large_uncommitted_tail_does_not_repeat_the_snapshot(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lone = LoneCore(monkeypatch, config=RaftConfig(snapshot_log_bytes=1000))
+    large = NO_OP + bytes(999)
+    lone.append(5, (2, 0), (large, 3, 5), (large, 4, 5), commit=3)
+    lone.jobs.pop()()
+
+    lone.tick()
+
+    assert not lone.jobs
+
+
 def test_trailing_entries_are_limited_by_size(monkeypatch: pytest.MonkeyPatch) -> None:
     config = RaftConfig(snapshot_log_bytes=1000, trailing_bytes=300)
     lone = LoneCore(monkeypatch, config=config)

@@ -6,13 +6,14 @@ import pytest
 
 from cluster.api.docker_json.service_spec import JOB_RESTARTS_MAX, read_service_spec
 from cluster.control import batch, jobs
+from cluster.control.incremental import IncrementalBatch
 from cluster.control.orchestrator import failed_job_task
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId, ServiceId
-from cluster.model.service import Service
+from cluster.model.service import RunResult, Service
 from cluster.model.task import TaskState, is_ended
 from cluster.model.volume import VolumeMove
-from cluster.state.changes import BeginMove, PutService, SetDesiredState
+from cluster.state.changes import BeginMove, DeleteTask, PutService, SetDesiredState
 from tests.unit.control.job_world import HOUR, JOB, JobWorld
 from tests.unit.control.world import START
 
@@ -183,3 +184,53 @@ def test_job_without_restarts_fails_with_its_node(event: str) -> None:
     (task,) = world.tasks()
     assert failed_job_task(world.snapshot, world.job, world.now) == task.id
     assert world.problems() in ("replica-failed", "replica-lost")
+
+
+def test_tasks_from_before_the_schedule_are_stopped() -> None:
+    world = JobWorld("service j mode=replicated-job restart=none")
+    assert world.states() == "RUNNING"
+    world.play(JOB)
+    assert world.states() == "SHUTDOWN"
+
+
+def test_manual_job_needs_no_wakeup() -> None:
+    assert JobWorld(JOB.replace("@hourly", "manual")).handle("wakeup") == "None"
+
+
+def test_result_of_a_failed_run_has_the_error_of_its_task() -> None:
+    world = JobWorld()
+    world.play(due(0), "report j.1#1 FAILED error=disk-full")
+    assert world.job.runs.result == RunResult(world.now, "disk-full")
+
+
+def test_run_whose_task_was_deleted_fails_and_does_not_block_the_next() -> None:
+    world = JobWorld()
+    world.play(due(0))
+    world.apply([DeleteTask(world.tasks()[0].id)])
+    world.run()
+    assert world.job.runs.result == RunResult(world.now, "it was stopped")
+    world.play(due(1))
+    assert world.states() == "RUNNING"
+
+
+def test_backup_that_reads_an_empty_volume_is_stopped_and_fails() -> None:
+    world = JobWorld(f"{JOB} volumes=data:ro")
+    world.play(due(0), "node b")
+    loops = IncrementalBatch(world.rng)
+    assert loops.decide(world.snapshot, world.now) == []
+
+    world.handle("service db volumes=data constraints=node.id==b")
+    while changes := loops.decide(world.snapshot, world.now):
+        world.apply(changes)
+
+    assert world.tasks()[-1].desired_state is TaskState.SHUTDOWN
+    world.run()
+    assert (world.states(), world.problems()) == ("RUNNING SHUTDOWN", "job-failed")
+
+
+def test_run_is_the_newest_task_even_if_the_clock_was_set_back() -> None:
+    world = JobWorld()
+    world.play(due(2), "report j.1#1 COMPLETE", due(0, 60))
+    world.start_now()
+    first, second = world.tasks()
+    assert second.meta.created_at >= first.meta.created_at

@@ -9,7 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.consensus.errors import StorageError
-from cluster.consensus.storage.frames import HEADER_BYTES, encode_frame, read_frames
+from cluster.consensus.storage.frames import (
+    HEADER_BYTES,
+    check_count,
+    encode_count,
+    encode_frame,
+    read_frames,
+)
 
 PAYLOADS = st.lists(st.binary(min_size=20, max_size=1500), min_size=1, max_size=6)
 
@@ -91,3 +97,19 @@ def test_missing_frame_raises() -> None:
 def test_garbage_never_yields_a_frame(data: bytes) -> None:
     with contextlib.suppress(StorageError):
         assert read(data) == []
+
+
+def test_last_frame_is_torn_if_the_file_ends_in_its_padding() -> None:
+    """Otherwise, the next frame would be expected beyond the end of the file."""
+    assert read(encode([b"first", b"second"])[:-1]) == [b"first"]
+
+
+def test_torn_frame_is_discarded_even_if_it_contains_the_next_frame_number() -> None:
+    payload = b"x" * 20 + (2).to_bytes(4, "little") + b"x" * 100
+    assert read(encode([b"first", payload])[:-50]) == [b"first"]
+
+
+def test_corrupt_count_raises_even_if_it_is_lower() -> None:
+    lowered = b"\x01" + encode_count(3)[1:]
+    with pytest.raises(StorageError, match="corrupt"):
+        check_count(lowered, found=3)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import subprocess
 import tempfile
@@ -12,11 +13,13 @@ from pathlib import Path
 import pytest
 
 from cluster.consensus.errors import StorageError
+from cluster.consensus.storage import reserve
 from cluster.consensus.storage.encrypted_files import decrypt_padded_file, encrypt_file
 from cluster.consensus.storage.headers import FileKind
 from cluster.consensus.storage.reserve import ReservedDirectory
 from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
 from cluster.consensus.storage.wal import BOOTSTRAP_LOG, Wal, create_log
+from cluster.linux import syscalls
 from tests.e2e import lab
 from tests.support.prerequisites import LOOP_DEVICES, NAMESPACES, require
 from tests.unit.consensus.storage.identities import IDENTITY, KEY
@@ -88,3 +91,68 @@ def test_padded_snapshot_opens_when_its_tag_ends_in_zero() -> None:
         )
     with pytest.raises(StorageError):
         decrypt_padded_file(FileKind.SNAPSHOT, KEY, "file", ciphertext + b"\1\0")
+
+
+def write(directory: ReservedDirectory, name: str, content: bytes) -> None:
+    file = directory.create(f"{name}.new")
+    file.append(content)
+    file.close()
+    directory.replace(f"{name}.new", name)
+
+
+def allocated_bytes(directory: Path) -> dict[str, int]:
+    return {it.name: it.stat().st_blocks * 512 for it in directory.iterdir()}
+
+
+def test_start_reserves_space_for_the_log_and_the_snapshot_only(disk: Path) -> None:
+    """The files may come from a backup, or from a start on a disk that was full."""
+    (disk / "raft").mkdir()
+    (disk / "raft/log").touch()
+    (disk / "raft/snapshot-1").write_bytes(b"x" * 1_500_000)
+    (disk / "raft/other").touch()
+
+    ReservedDirectory(disk / "raft")
+
+    allocated = allocated_bytes(disk / "raft")
+    assert allocated["other"] == 0
+    assert min(allocated["log"], allocated["spare-log"]) >= 1_000_000
+    assert allocated["spare-snapshot"] >= 3_000_000  # the state may double
+
+
+def test_replaced_log_is_erased_and_stays_reserved_when_space_is_ample(
+    disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reserve, "AMPLE_FREE_BYTES", 0)
+    directory = ReservedDirectory(disk / "raft")
+    for content in (b"old", b"new"):
+        write(directory, "log", content)
+    assert directory.names() == ["log", "spare-log"]
+    assert not any(directory.read("spare-log"))
+
+    directory.remove("log")
+    assert directory.names() == ["spare-log"]
+
+
+def test_larger_file_is_kept_as_the_spare(disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reserve, "AMPLE_FREE_BYTES", 0)
+    directory = ReservedDirectory(disk / "raft")
+    for name, size_bytes in (("spare-snapshot", 10), ("snapshot-1", 2_000_000), ("snapshot-2", 10)):
+        (disk / "raft" / name).write_bytes(b"x" * size_bytes)
+
+    directory.remove("snapshot-1")
+    directory.remove("snapshot-2")
+
+    assert directory.names() == ["spare-snapshot"]
+    assert allocated_bytes(disk / "raft")["spare-snapshot"] >= 2_000_000
+
+
+def test_failed_exchange_keeps_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_first: str, _second: str) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    directory = ReservedDirectory(tmp_path)
+    write(directory, "log", b"old")
+    monkeypatch.setattr(syscalls, "exchange_paths", fail)
+    with pytest.raises(StorageError, match="Input/output error"):
+        write(directory, "log", b"new")
+    assert directory.read("log").startswith(b"old")

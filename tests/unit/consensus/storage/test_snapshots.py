@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import hashlib
+from pathlib import Path
 from random import Random
 
+import msgspec
+import psutil
 import pytest
 
 from cluster.consensus.errors import StorageError
 from cluster.consensus.members import NO_OP, Member
 from cluster.consensus.messages import SnapshotChunk
+from cluster.consensus.storage import snapshots
 from cluster.consensus.storage.encrypted_files import encrypt_file
+from cluster.consensus.storage.files import DiskDirectory
 from cluster.consensus.storage.headers import HEADER_BYTES, FileKind
 from cluster.consensus.storage.snapshots import (
     Snapshot,
     SnapshotStore,
     decode_image_untrusted,
     encode_image,
+    remove_all,
 )
 from tests.simulation.protocols.raft_disk import PowerCut, SimDirectory
 
@@ -178,3 +185,128 @@ def test_truncated_image_decodes_to_none() -> None:
 def test_files_with_the_same_content_and_key_have_different_ciphertext() -> None:
     first, second = (encrypt_file(FileKind.SNAPSHOT, bytes(32), b"state") for _ in range(2))
     assert first[HEADER_BYTES:] != second[HEADER_BYTES:]
+
+
+def chunks_of(index: int) -> list[SnapshotChunk]:
+    source = store(SimDirectory(Random(1)))
+    publish(source, index)
+    return send(source)
+
+
+def is_installed(target: SnapshotStore, chunks: list[SnapshotChunk]) -> bool:
+    received = [target.receive_untrusted(chunk) for chunk in chunks]
+    assert any(received) == (target.current is not None)
+    return any(received)
+
+
+def test_image_with_a_wrong_digest_decodes_to_none() -> None:
+    image = encode_image(snapshot(5))
+    assert decode_image_untrusted(bytes([image[0] ^ 1]) + image[1:]) is None
+
+
+def test_incomplete_stream_with_a_matching_digest_decodes_to_none() -> None:
+    content = encode_image(snapshot(5))[32:-1]
+    assert decode_image_untrusted(hashlib.sha256(content).digest() + content) is None
+
+
+def test_complete_transfer_above_the_limit_is_not_installed(
+    disk: SimDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshots, "IMAGE_BYTES_MAX", 100)
+    assert not is_installed(store(disk), chunks_of(5))
+
+
+@pytest.mark.parametrize("field", ["index", "last_term"])
+def test_snapshot_is_not_installed_under_another_position(disk: SimDirectory, field: str) -> None:
+    chunks = [msgspec.structs.replace(it, **{field: 9}) for it in chunks_of(5)]
+    assert not is_installed(store(disk), chunks)
+
+
+def test_transfer_ends_with_a_chunk_of_another_snapshot(disk: SimDirectory) -> None:
+    first, second, *others = chunks_of(5)
+    target = store(disk)
+    assert not is_installed(target, [first, msgspec.structs.replace(second, index=9), *others])
+    assert is_installed(target, chunks_of(5))
+
+
+def test_corrupt_transfer_is_not_installed(disk: SimDirectory) -> None:
+    *others, last = chunks_of(5)
+    corrupt = msgspec.structs.replace(last, data=bytes(len(last.data)))
+    assert not is_installed(store(disk), [*others, corrupt])
+
+
+def test_chunks_are_ignored_without_the_first(disk: SimDirectory) -> None:
+    assert not is_installed(store(disk), chunks_of(5)[1:])
+
+
+@pytest.mark.parametrize("image", [encode_image(snapshot(4)), b"garbage"], ids=["older", "garbage"])
+def test_file_without_the_snapshot_of_its_name_raises(disk: SimDirectory, image: bytes) -> None:
+    publish(store(disk), 5)
+    (name,) = disk.names()
+    disk.create(name).append(encrypt_file(FileKind.SNAPSHOT, KEY, image))
+    with pytest.raises(StorageError, match="is corrupt"):
+        store(disk)
+
+
+def test_start_deletes_only_unpublished_and_older_snapshots(disk: SimDirectory) -> None:
+    first = store(disk)
+    publish(first, 3)
+    (older,) = disk.names()
+    publish(first, 5)
+    disk.create("log.new")
+    kept = disk.names()
+    disk.create(older)
+    first.write(snapshot(9))
+    assert snapshots.newest_index(disk) == 5
+
+    assert store(disk).opened == snapshot(5)
+    assert disk.names() == kept
+    remove_all(disk)
+    assert disk.names() == ["log.new"]
+
+
+def test_snapshot_that_is_being_written_outlasts_the_publication_of_an_older_one(
+    disk: SimDirectory,
+) -> None:
+    target = store(disk)
+    newer = target.write(snapshot(9))
+    publish(target, 5)
+    assert target.publish(newer)
+    assert store(disk).opened == snapshot(9)
+
+
+def test_file_that_ends_in_its_header_raises(disk: SimDirectory) -> None:
+    publish(store(disk), 5)
+    (name,) = disk.names()
+    data = disk.read(name)
+    disk.create(name).append(data[:10])
+    with pytest.raises(StorageError, match="valid snapshot header"):
+        store(disk)
+
+
+def test_short_key_encrypts_nothing() -> None:
+    with pytest.raises(ValueError, match="invalid data key length 0"):
+        encrypt_file(FileKind.SNAPSHOT, b"", b"state")
+
+
+def test_restarted_transfer_reaches_a_follower_that_lost_its_chunks(disk: SimDirectory) -> None:
+    source = store(disk)
+    publish(source, 5)
+    source.next_chunk("n1", term=4)
+    source.restart_sending("n1")
+    assert is_installed(store(SimDirectory(Random(1))), send(source))
+
+
+def test_newest_name_is_that_of_the_file(tmp_path: Path) -> None:
+    directory = DiskDirectory(tmp_path)
+    (tmp_path / "7").touch()
+    assert snapshots.newest_name(directory) == "snapshot"
+    target = SnapshotStore(directory, data_key=KEY, chunk_bytes=50)
+    publish(target, 5)
+    assert (tmp_path / snapshots.newest_name(directory)).exists()
+
+
+def test_writing_leaves_no_descriptor_open(tmp_path: Path) -> None:
+    before = psutil.Process().num_fds()
+    publish(SnapshotStore(DiskDirectory(tmp_path), data_key=KEY, chunk_bytes=50), 5)
+    assert psutil.Process().num_fds() <= before

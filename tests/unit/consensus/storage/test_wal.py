@@ -1,20 +1,23 @@
 """The write-ahead log keeps all synced records and loses only an unsynced tail."""
 
+# pyright: reportPrivateUsage=false
 from __future__ import annotations
 
 from pathlib import Path
 from random import Random
+from typing import Any
 
+import psutil
 import pytest
 
 from cluster.consensus.errors import SafetyViolationError, StorageError
 from cluster.consensus.members import Member
 from cluster.consensus.storage import wal as wal_module
 from cluster.consensus.storage.files import Directory, DiskDirectory
-from cluster.consensus.storage.frames import encode_count
+from cluster.consensus.storage.frames import COUNT_BYTES, encode_count, read_frames
 from cluster.consensus.storage.headers import HEADER_BYTES
 from cluster.consensus.storage.wal import BOOTSTRAP_LOG, FILE_NAME, JOINER_LOG, Identity, Wal
-from tests.simulation.protocols.raft_disk import PowerCut, SimDirectory
+from tests.simulation.protocols.raft_disk import SECTOR, PowerCut, SimDirectory
 from tests.support.seeds import seeds
 
 KEY = bytes(range(32))
@@ -200,6 +203,7 @@ def test_large_log_survives_rewrite_in_several_frames(disk: SimDirectory) -> Non
         log.append(bytes(400_000), index, 1)
     log.drop_before(3)
 
+    assert len(list(read_frames(disk.read(FILE_NAME), HEADER_BYTES + COUNT_BYTES))) == 3
     assert reboot(disk).entries == log.entries
 
 
@@ -300,3 +304,102 @@ def test_torn_append_is_dropped_even_if_the_last_count_was_not_durable(
     data = with_count(disk.read(FILE_NAME), count)
     disk.create(FILE_NAME).append(data[:3072].ljust(len(data), b"\0"))
     assert Wal(disk, data_key=KEY).last_index == 3
+
+
+IDENTITY = Identity("n0", "c", "d", 0, ())
+FIRST, SECOND = (wal_module._Append(index, 1, b"") for index in (1, 2))
+INCONSISTENT_LOGS: dict[str, list[object]] = {
+    "gap": [IDENTITY, FIRST, wal_module._Append(3, 1, b"")],
+    "truncation-without-entries": [IDENTITY, wal_module._Truncate(1), FIRST],
+    "truncation-past-the-end": [IDENTITY, FIRST, SECOND, wal_module._Truncate(3)],
+    "no-identity": [FIRST],
+    "no-entries": [IDENTITY],
+    "commit-past-the-end": [IDENTITY, FIRST, wal_module._Commit(2)],
+    "unknown-record": [IDENTITY, FIRST, [99]],
+}
+
+
+@pytest.mark.parametrize("name", INCONSISTENT_LOGS)
+def test_authentic_but_inconsistent_log_is_not_loaded(disk: SimDirectory, name: str) -> None:
+    records: list[Any] = INCONSISTENT_LOGS[name]
+    if not isinstance(records[-1], wal_module._Commit):
+        records = [*records, wal_module._Commit(1)]  # ends the first write
+    wal_module._write_new(disk, KEY, records)
+    with pytest.raises(StorageError, match=r"the Raft log is corrupt: (?!it was truncated)"):
+        Wal(disk, data_key=KEY)
+
+
+def test_entries_are_durable_only_below_the_first_unsynced_change(disk: SimDirectory) -> None:
+    """A leader counts itself toward a quorum up to there."""
+    log = new_log(disk)
+    log.append(b"x", 3, 1)
+    log.append(b"x", 4, 1)
+    assert log.unsynced_from == 3
+    write = log.begin_sync()
+    assert write is not None
+    write()
+    assert log.unsynced_from == 5
+
+    log.set_commit_index(3)
+    log.append(b"x", 5, 1)
+    log.begin_sync()  # adds the commit index to the pending records
+    assert log.unsynced_from == 5
+
+
+def test_truncation_past_the_end_leaves_a_loadable_log(disk: SimDirectory) -> None:
+    log = new_log(disk)
+    log.truncate_from(3)
+    log.sync()
+    assert reboot(disk).entries == list(BOOTSTRAP_LOG)
+
+
+def test_truncating_compacted_entries_is_a_violation(disk: SimDirectory) -> None:
+    log = new_log(disk)
+    log.reset([(b"x", 7, 1), (b"x", 8, 1)])
+    log.set_commit_index(2)
+    with pytest.raises(SafetyViolationError):
+        log.truncate_from(7)
+
+
+def test_vote_is_durable_once_it_is_saved(disk: SimDirectory) -> None:
+    new_log(disk).save_vote(2, "n1")
+    again = reboot(disk)
+    assert (again.term, again.voted_for) == (2, "n1")
+
+
+def test_dropping_entries_that_are_gone_keeps_the_log(disk: SimDirectory) -> None:
+    log = new_log(disk)
+    log.drop_before(0)
+    assert log.entries == list(BOOTSTRAP_LOG)
+
+
+def test_compaction_and_closing_leave_no_descriptor_open(tmp_path: Path) -> None:
+    before = psutil.Process().num_fds()
+    log = new_log(DiskDirectory(tmp_path))
+    log.drop_before(2)
+    log.close()
+    assert psutil.Process().num_fds() <= before
+
+
+def test_torn_write_within_the_zero_fill_is_not_taken_for_a_truncation(disk: SimDirectory) -> None:
+    """The zeros ahead of the frames are renewed only when they are used up."""
+    log = new_log(disk)
+    for index in range(3, 6):
+        log.append(b"x" * 2000, index, 1)
+        log.sync()
+    data = with_count(disk.read(FILE_NAME), 1)
+    end = len(data.rstrip(b"\0"))
+    torn_at = end - end % SECTOR
+    disk.create(FILE_NAME).append(data[:torn_at].ljust(len(data), b"\0"))
+    assert Wal(disk, data_key=KEY).last_index == 4
+
+
+def test_log_that_is_truncated_within_its_first_write_raises(disk: SimDirectory) -> None:
+    log = new_log(disk)
+    for index in range(3, 6):
+        log.append(bytes(1024 * 1024), index, 1)  # one frame each
+    log.drop_before(2)
+    data = with_count(disk.read(FILE_NAME), 1)
+    disk.create(FILE_NAME).append(data[:1_500_000])
+    with pytest.raises(StorageError, match="truncated"):
+        Wal(disk, data_key=KEY)
