@@ -317,4 +317,4 @@ async def test_snapshot_at_any_index_gives_the_same_state_as_the_log() -> None:
             replica.apply(index, command)
             if index == cut:
                 replica.restore(replica.dump()())
-        assert replica.dump()() == managers.replica.dump()()
+        assert replica.snapshot() == managers.replica.snapshot()
