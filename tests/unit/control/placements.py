@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from cluster.model.task import TaskState, slot_name
+from cluster.control.standalone import containers
+from cluster.model.container import Mount, MountKind
+from cluster.model.ids import NodeId
+from cluster.model.task import Task, TaskState, slot_name
+from tests.unit.control.container_requests import make
 from tests.unit.control.world import World
 
 DB = "service db volumes=data"
@@ -33,3 +37,12 @@ def run(world: World, *commands: str) -> dict[str, str | None]:
         for task in world.tasks()
         if task.desired_state is TaskState.RUNNING and task.service != "filler"
     }
+
+
+def run_container(world: World, node: str, volume: str) -> Task:
+    """Start the standalone container `box`, which writes to a volume."""
+    create = make(mounts=(Mount(MountKind.VOLUME, "/data", volume),))
+    for request in (create, containers.RunContainer(create.id, 0)):
+        world.apply(containers.decide(world.snapshot, NodeId(node), request, world.now))
+        world.run()
+    return world.snapshot.tasks[create.id]

@@ -9,19 +9,28 @@ from random import Random
 import pytest
 
 from cluster.control.batch import decide_all
-from cluster.control.volumes.moves import LEASE_S, MoveLeases, check_move, volume_group
+from cluster.control.volumes.moves import LEASE_S, MoveLeases, check_move, stop_users, volume_group
 from cluster.control.volumes.removal import VolumeRemoval, decide_removal
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
-from cluster.model.volume import VolumeMove
-from cluster.state.changes import AdvanceMove, BeginMove, DeleteNode, MoveStep, ReleaseVolume
+from cluster.model.task import TaskState
+from cluster.model.volume import VolumeBinding, VolumeMove
+from cluster.state.changes import (
+    AdvanceMove,
+    BeginMove,
+    DeleteNode,
+    MoveStep,
+    PutTask,
+    PutVolumeBinding,
+    ReleaseVolume,
+)
 from cluster.state.codec import decode_snapshot, encode_snapshot
-from cluster.state.volumes import may_be_running
+from cluster.state.volumes import may_be_running, needs_confirmed_stop
 from tests.support.seeds import seeds
-from tests.unit.control.placements import DB, run
+from tests.unit.control.placements import DB, run, run_container
 from tests.unit.control.world import World
 
-A, B = NodeId("a"), NodeId("b")
+A, B, C = map(NodeId, "abc")
 MOVE = VolumeMove("move", ("data",), A, B, "b")
 HELD = "no suitable node (volume data is being moved)"
 
@@ -289,3 +298,148 @@ def test_move_keeps_the_bindings_of_other_nodes(world: World) -> None:
     advance(world, MoveStep.COMPLETE)
     bindings = world.snapshot.volumes["data"].values()
     assert {it.owner: it.node for it in bindings} == {"db.1": "b", "db.2": "c"}
+
+
+def test_container_blocks_a_move_and_is_not_stopped_for_it(world: World) -> None:
+    container = run_container(world, A, "data")
+    with pytest.raises(ConflictError, match="while container box is using it"):
+        check_move(world.snapshot, MOVE, world.now)
+    begin(world)  # as if the container had started after the check
+    assert world.snapshot.tasks[container.id].status.state is TaskState.RUNNING
+    with pytest.raises(ConflictError, match="still using"):
+        advance(world, MoveStep.COMPLETE)
+
+
+def test_other_users_of_the_source_node_do_not_block_a_move(world: World) -> None:
+    run(world, DB, "service agent mode=global", "service web volumes=www constraints=node.id==a")
+    container = run_container(world, A, "other")
+    check_move(world.snapshot, MOVE, world.now)
+    assert not may_be_running(container), "it is no replica"
+
+
+def test_replica_that_is_bound_to_a_third_node_does_not_affect_a_move(world: World) -> None:
+    run(world, f"{DB} constraints=node.id!=c", "node c")
+    run(world, "service other volumes=data,log replicas=0")
+    world.apply([PutVolumeBinding(VolumeBinding(it, "other", 1, C, "c")) for it in ("data", "log")])
+    run(world, "service other volumes=data,log constraints=node.id==c")
+    assert volume_group(world.snapshot, "data", A, set()) == ("data",)
+    check_move(world.snapshot, MOVE, world.now)
+
+
+def test_task_of_a_deleted_service_stops_without_a_replacement(world: World) -> None:
+    run(world, DB)
+    world.handle("delete service db")
+    world.apply([BeginMove(MOVE)])
+    assert not any(isinstance(it, PutTask) for it in stop_users(world.snapshot, 0, world.rng))
+    assert run(world, "run") == {}
+
+
+def test_move_during_a_start_first_update_gives_the_slot_one_new_task(world: World) -> None:
+    reader = "service web volumes=data:ro constraints=node.id==a update=order:start-first"
+    run(world, reader)
+    world.handle(f"{reader} image=v2\ndecide")
+    world.apply([BeginMove(MOVE)])
+    assert sum(isinstance(it, PutTask) for it in stop_users(world.snapshot, 0, world.rng)) == 1
+
+
+def test_unrelated_service_does_not_keep_a_volume_from_being_removed(world: World) -> None:
+    run(world, DB, "service web volumes=www", "delete service db")
+    permit, _ = decide_removal(world.snapshot, A, VolumeRemoval("data"))
+    assert not permit.is_stale
+
+
+def test_removal_of_a_current_copy_commits_nothing(world: World) -> None:
+    """Any worker may send this, and must not make the managers write."""
+    assert decide_removal(world.snapshot, A, VolumeRemoval("data", is_done=True))[1] == []
+
+
+def test_ended_task_needs_no_confirmed_stop(world: World) -> None:
+    run(world, DB)
+    assert needs_confirmed_stop(world.snapshot, world.tasks()[0])
+    world.handle("report db.1#1 FAILED")
+    assert not needs_confirmed_stop(world.snapshot, world.tasks()[0])
+
+
+def test_running_task_follows_the_current_labels_of_its_service(world: World) -> None:
+    run(world, "service db")
+    assert not needs_confirmed_stop(world.snapshot, world.tasks()[0])
+    world.handle("service db label.hivewire.at-most-one=true")
+    assert needs_confirmed_stop(world.snapshot, world.tasks()[0])
+
+
+def move_data(world: World, source: NodeId, target: NodeId) -> None:
+    world.apply([BeginMove(replace(MOVE, source=source, target=target, target_name=target))])
+    run(world, "run")
+    advance(world, MoveStep.COMPLETE)
+
+
+def test_every_stale_copy_points_to_the_current_one_until_its_node_is_removed(world: World) -> None:
+    run(world, DB, "node c", "node d")
+    move_data(world, A, B)
+    move_data(world, B, C)
+    assert world.snapshot.stale_copies == {"data": {"a": "c", "b": "c"}}
+    move_data(world, C, A)
+    assert world.snapshot.stale_copies == {"data": {"b": "a", "c": "a"}}
+    run(world, "remove b")
+    move_data(world, A, NodeId("d"))
+    assert world.snapshot.stale_copies == {"data": {"a": "d", "c": "d"}}
+
+
+def test_stale_copy_of_another_replica_keeps_its_successor(world: World) -> None:
+    assert run(world, f"{DB} replicas=2", "node c", "node d") == {"db.1": "a", "db.2": "b"}
+    move_data(world, A, C)
+    move_data(world, B, NodeId("d"))
+    assert world.snapshot.stale_copies == {"data": {"a": "c", "b": "d"}}
+
+
+def test_moves_of_different_volumes_are_independent(world: World) -> None:
+    other = replace(MOVE, id="other", volumes=("log",))
+    world.apply([BeginMove(other)])
+    version = world.snapshot.volume_versions["log"]
+    decide_removal(world.snapshot, A, VolumeRemoval("data"))
+    begin(world)
+    advance(world, MoveStep.COMPLETE)
+    assert list(world.snapshot.moves) == ["other"]
+    assert world.snapshot.volume_versions["log"] == version
+
+
+def test_removal_of_a_stale_copy_can_finish_after_another_volume_has_moved(world: World) -> None:
+    move_data(world, A, B)
+    assert not world.snapshot.volumes, "a move binds no volume that had no replica"
+    permit, _ = decide_removal(world.snapshot, A, VolumeRemoval("data"))
+    world.apply([BeginMove(replace(MOVE, volumes=("log",)))])
+    done = VolumeRemoval("data", is_done=True, version=permit.version)
+    world.apply(decide_removal(world.snapshot, A, done)[1])
+    assert not world.snapshot.stale_copies.get("data")
+
+
+@pytest.mark.parametrize("step", [MoveStep.RENEW, MoveStep.CONFIRM_STOP])
+def test_delayed_step_does_not_revive_an_aborted_move(world: World, step: MoveStep) -> None:
+    begin(world)
+    advance(world, MoveStep.ABORT)
+    advance(world, step)
+    assert not world.snapshot.moves
+
+
+def test_move_fails_when_its_source_was_removed(world: World) -> None:
+    begin(world)
+    world.apply([DeleteNode(A)])
+    with pytest.raises(ConflictError, match="was removed"):
+        advance(world, MoveStep.COMPLETE)
+
+
+def test_pending_task_of_a_global_service_does_not_delay_a_move(world: World) -> None:
+    begin(world)
+    run(world, "service agent mode=global volumes=data:ro")
+    assert [it.status.state for it in world.tasks()] == [TaskState.PENDING] * 2
+    advance(world, MoveStep.COMPLETE)
+
+
+def test_released_binding_stays_on_the_source(world: World) -> None:
+    """It keeps the managers from binding the replica again to the node of its earlier tasks."""
+    run(world, f"{DB} restart=none", "report db.1#1 FAILED")
+    world.apply([ReleaseVolume("data", A)])
+    move_data(world, A, B)
+    assert [(it.node, it.is_released) for it in world.snapshot.volumes["data"].values()] == [
+        (A, True)
+    ]

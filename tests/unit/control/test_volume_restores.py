@@ -10,9 +10,10 @@ from cluster.api.swarm.volume_bindings import release_changes
 from cluster.control.volumes.restores import plan_restore
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
-from cluster.model.volume import VolumeMove
-from cluster.state.changes import AdvanceMove, BeginMove, MoveStep
-from tests.unit.control.placements import DB, run
+from cluster.model.volume import RESTORED, VolumeBinding, VolumeMove
+from cluster.state.changes import AdvanceMove, BeginMove, MoveStep, PutVolumeBinding, ReleaseVolume
+from cluster.state.volumes import bindings_of
+from tests.unit.control.placements import DB, run, run_container
 from tests.unit.control.world import World
 
 RESTORE = VolumeMove("restore", ("data",), NodeId(""), NodeId(""), "", is_restore=True)
@@ -147,3 +148,52 @@ def test_restore_needs_no_removal_of_a_node_that_confirmed_the_stop(world: World
     run(world, DB, f"{DB} replicas=0", "node a state=down")
     restore(world, "c", *STEPS)
     assert run(world, DB) == {"db.1": "c"}
+
+
+def test_unknown_origin_is_refused_with_the_bound_nodes(world: World) -> None:
+    with pytest.raises(ConflictError, match="it is bound to no node"):
+        restore(world, "c", origin="b")
+    run(world, DB)
+    with pytest.raises(ConflictError, match=r"it is bound to a \(a\)"):
+        restore(world, "c", origin="b")
+
+
+def test_restore_replaces_only_the_targets_copy_of_a_global_service(world: World) -> None:
+    agent = "service agent mode=global volumes=data"
+    run(world, agent)
+    with pytest.raises(ConflictError, match="Remove agent first"):
+        restore(world, "c")
+    run(world, f"{agent} constraints=node.id!=c")
+    restore(world, "c", *STEPS)
+    assert world.snapshot.stale_copies == {}
+
+
+def test_restore_is_refused_while_a_container_uses_the_volume(world: World) -> None:
+    run_container(world, "c", "data")
+    with pytest.raises(ConflictError, match="Remove box first"):
+        restore(world, "c")
+
+
+def test_stopped_writer_and_other_services_do_not_block_a_restore(world: World) -> None:
+    run(world, f"{DB} restart=none", "service web volumes=www", "report db.1#1 FAILED")
+    world.apply([ReleaseVolume("data", NodeId("a"))])
+    restore(world, "c", *STEPS)
+    assert [it.node for it in bindings_of(world.snapshot, "data")] == ["c"]
+
+
+def test_restore_is_possible_as_soon_as_the_lost_node_is_removed(world: World) -> None:
+    run(world, DB)
+    world.handle("delete node a")  # the control loops have not ended its task yet
+    move = replace(RESTORE, target=NodeId("c"), target_name="c")
+    assert plan_restore(world.snapshot, move, "", world.now).source == "a"
+
+
+@pytest.mark.parametrize(("slot", "node"), [(0, "c"), (1, "a")])
+def test_restored_copy_is_bound_unless_a_replica_is_bound_to_it(
+    world: World, slot: int, node: str
+) -> None:
+    restore(world, "c")
+    world.apply([PutVolumeBinding(VolumeBinding("data", "other", slot, NodeId(node), node))])
+    world.apply([AdvanceMove(RESTORE.id, step) for step in STEPS])
+    bound = {(it.service, it.node) for it in bindings_of(world.snapshot, "data")}
+    assert bound == {("other", node), (RESTORED, "c")}

@@ -194,7 +194,7 @@ class World:
         desired = min(task.desired_state, TaskState.SHUTDOWN)
         if state >= desired:
             return None
-        return c.ReportStatus(task.id, node.id, TaskStatus(desired, self.now))
+        return c.ReportStatus(task.id, node.id, TaskStatus(desired, self.now, run=task.status.run))
 
     def tasks(self) -> list[Task]:
         """Return all tasks, sorted by name."""

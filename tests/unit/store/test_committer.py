@@ -11,12 +11,14 @@ import pytest
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.errors import ConflictError, ForbiddenError, UnavailableError
 from cluster.model.https.settings import Https
-from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId
+from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId, TaskId
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec, TaskSpec
+from cluster.model.task import Task
 from cluster.model.volume import VolumeBinding
 from cluster.state import changes as c
+from cluster.state.apply import apply
 from cluster.state.codec import encode_changes
 from cluster.state.snapshot import Snapshot
 from cluster.store.committer import FENCE, Decision
@@ -318,3 +320,22 @@ async def test_snapshot_at_any_index_gives_the_same_state_as_the_log() -> None:
             if index == cut:
                 replica.restore(replica.dump()())
         assert replica.snapshot() == managers.replica.snapshot()
+
+
+@virtual
+async def test_write_of_a_revoked_user_is_refused_even_if_no_user_is_left() -> None:
+    managers = Managers()
+    with pytest.raises(ForbiddenError):
+        await managers.writer()([c.ExpectUser("revoked"), service("backdoor")])
+    with pytest.raises(ForbiddenError):
+        apply(Snapshot(), [c.ExpectUser("revoked"), service("backdoor")], 1)
+
+
+@virtual
+async def test_tasks_of_the_control_loops_cause_no_retry() -> None:
+    managers = Managers()
+    await managers.writer()([service("web")])
+    task = Task(TaskId("t"), ServiceId("web"), "web", TaskSpec("a"), 1)
+    before = managers.replica.snapshot().specs_version
+    await managers.writer()([c.PutTask(task)])
+    assert managers.replica.snapshot().specs_version == before
