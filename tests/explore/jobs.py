@@ -96,7 +96,7 @@ class ClusterJob:
 
 @dataclass(frozen=True, slots=True)
 class FuzzJob:
-    """A short run of one fuzz target. libFuzzer draws its own seed."""
+    """A run of one fuzz target, for `duration_s` of CPU time. libFuzzer draws its own seed."""
 
     target: str
     duration_s: int
@@ -134,6 +134,13 @@ class Selection(StrEnum):
     PROPERTIES = "properties"
 
 
+class Clock(StrEnum):
+    """Measures a job's duration. On a busy host, real time would be up before any test has run."""
+
+    CPU = "cpu"
+    REAL = "real"
+
+
 class Outcome(msgspec.Struct, frozen=True):
     """A line of the file that `tests.explore.plugin` writes."""
 
@@ -157,6 +164,7 @@ class PytestJob:
     duration_s: float
     variables: Mapping[str, str]
     options: Sequence[str] = ()
+    clock: Clock = Clock.CPU
 
     def __str__(self) -> str:
         return " ".join(self.paths)
@@ -166,6 +174,7 @@ class PytestJob:
             "-ptests.explore.plugin",
             f"--explore-select={self.selection}",
             f"--explore-seconds={self.duration_s}",
+            f"--explore-clock={self.clock}",
             f"--explore-outcomes={directory / 'outcomes'}",
         )
         return self._pytest(*plugin, *self.paths)

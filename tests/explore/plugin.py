@@ -6,6 +6,7 @@ It records each outcome at once, so that a run that is stopped loses none.
 from __future__ import annotations
 
 import inspect
+import os
 import re
 import time
 from collections.abc import Generator
@@ -15,7 +16,7 @@ from random import Random
 import msgspec
 import pytest
 
-from tests.explore.jobs import Outcome, Selection
+from tests.explore.jobs import Clock, Outcome, Selection
 from tests.support.seeds import FIRST_SEED
 
 _SEEDS_MAX = 10_000
@@ -25,6 +26,7 @@ _SEEDS_MAX = 10_000
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--explore-select", type=Selection)
     parser.addoption("--explore-seconds", type=float)
+    parser.addoption("--explore-clock", type=Clock)
     parser.addoption("--explore-outcomes", type=Path)
 
 
@@ -37,17 +39,18 @@ class _Explorer:
         self._selection: Selection = config.option.explore_select
         self._duration_s: float = config.option.explore_seconds
         self._outcomes: Path = config.option.explore_outcomes
+        self._now = _cpu_s if config.option.explore_clock is Clock.CPU else time.monotonic
         self._deadline = 0.0
 
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         items[:] = [it for it in items if _is_selected(it, self._selection)]
         Random().shuffle(items)
-        self._deadline = time.monotonic() + self._duration_s
+        self._deadline = self._now() + self._duration_s
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
         result = yield
-        if time.monotonic() > self._deadline:
+        if self._now() > self._deadline:
             pytest.exit("the time is up", returncode=int(item.session.testsfailed > 0))
         return result
 
@@ -62,6 +65,11 @@ class _Explorer:
         outcome = Outcome(report.nodeid, report.outcome, reason)
         with self._outcomes.open("ab") as file:
             file.write(msgspec.json.encode(outcome) + b"\n")
+
+
+def _cpu_s() -> float:
+    times = os.times()
+    return times.user + times.system + times.children_user + times.children_system
 
 
 def _is_selected(item: pytest.Item, selection: Selection) -> bool:

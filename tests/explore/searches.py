@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import TypeVar
 
-from tests.explore.jobs import ClusterJob, FuzzJob, Job, PytestJob, Selection
+from tests.explore.jobs import Clock, ClusterJob, FuzzJob, Job, PytestJob, Selection
 from tests.fuzz.targets import TARGETS
 from tests.support.conda import MICROMAMBA
 from tests.support.prerequisites import KERNEL_NETWORKING, LOCAL_CLUSTER, NAMESPACES, Prerequisite
@@ -19,7 +19,7 @@ from tests.support.prerequisites import KERNEL_NETWORKING, LOCAL_CLUSTER, NAMESP
 T = TypeVar("T")
 
 SLICE_S = 20
-"""Outweighs the start of a job, and still lets one minute reach several searches."""
+"""CPU time that outweighs the start of a job, and still lets a minute reach several searches."""
 SEEDS = range(10**8, 10**9)
 """Distinct from the other numbers in a test's name, and valid as `PYTHONHASHSEED`."""
 SEEDS_PER_TEST = 50
@@ -124,12 +124,12 @@ def _compose_comparisons(_snapshot: Path, rng: Random) -> Iterator[Job]:
 def _comparison(file: str, count_variable: str, seed: int, minutes: float) -> Job:
     count = round(60 * minutes) + 1  # no seed takes less than a second
     variables = {"HIVEWIRE_FIRST_SEED": str(seed), count_variable: str(min(count, 5000))}
-    return PytestJob([file], Selection.SEEDED, 60 * minutes, variables)
+    return PytestJob([file], Selection.SEEDED, 60 * minutes, variables, clock=Clock.REAL)
 
 
 def _chaos(test: str, setup_minutes: float, seed: int, minutes: float) -> Job:
     variables = {"HIVEWIRE_SEED": str(seed), "HIVEWIRE_MINUTES": f"{minutes - setup_minutes:.1f}"}
-    return PytestJob([test], Selection.ALL, 60 * minutes, variables, [_SHOW_LOGS])
+    return PytestJob([test], Selection.ALL, 60 * minutes, variables, [_SHOW_LOGS], Clock.REAL)
 
 
 _DNS_COMPARISON = "tests/system/dns_comparison/test_conditions.py"

@@ -1,4 +1,4 @@
-"""Runs each fuzz target for a fixed time: `python -m tests.fuzz [--seconds N] [TARGET ...]`.
+"""Runs each fuzz target for a fixed CPU time: `python -m tests.fuzz [--seconds N] [TARGET ...]`.
 
 Exits with status 1 if an input fails. Such inputs are saved in `found/TARGET/`, from where the unit
 tests replay them. `python -m tests.fuzz TARGET --replay FILE` runs one input, without atheris.
@@ -31,7 +31,7 @@ def main() -> int:
     """Fuzz, print a line for each target, and return the exit status."""
     parser = argparse.ArgumentParser(prog="tests.fuzz", description=__doc__)
     parser.add_argument("targets", nargs="*", metavar="TARGET", help=", ".join(TARGETS))
-    parser.add_argument("--seconds", type=int, default=_SECONDS, help="fuzzing time per target")
+    parser.add_argument("--seconds", type=int, default=_SECONDS, help="CPU time per target")
     parser.add_argument("--found", type=Path, default=FOUND, help="save failing inputs here")
     parser.add_argument("--corpora", type=Path, help="keep each target's corpus here")
     parser.add_argument("--replay", type=Path, metavar="FILE", help="run only this input")
@@ -39,6 +39,8 @@ def main() -> int:
     unknown = set(arguments.targets) - TARGETS.keys()
     if unknown:
         parser.error(f"no such target: {', '.join(sorted(unknown))}")
+    if arguments.seconds < 1:
+        parser.error("invalid seconds: expected a positive number")
     if arguments.replay:
         if len(arguments.targets) != 1:
             parser.error("invalid option --replay: expected a single target")
@@ -66,9 +68,8 @@ def _fuzz(name: str, seconds: int, corpora: Path, failures: Path) -> bool:
     found = failures / name
     found.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryFile() as log:
-        command = [sys.executable, "-m", "tests.fuzz.worker", name, str(corpus)]
+        command = [sys.executable, "-m", "tests.fuzz.worker", name, str(corpus), str(seconds)]
         options = {
-            "max_total_time": seconds,
             "max_len": _INPUT_BYTES_MAX,
             "rss_limit_mb": MEMORY_MB,
             "timeout": _HUNG_S,

@@ -1,10 +1,11 @@
-"""Fuzzes one target: `python -m tests.fuzz.worker TARGET CORPUS [libFuzzer options]`.
+"""Fuzzes one target: `python -m tests.fuzz.worker TARGET CORPUS CPU_S [libFuzzer options]`.
 
 This is separate from `__main__` because atheris exits the process when the time is up.
 """
 
 from __future__ import annotations
 
+import signal
 import sys
 from pathlib import Path
 
@@ -18,11 +19,14 @@ with atheris.instrument_imports(include=["cluster", "gossip", "dataplane"]):
 
 def main(arguments: list[str]) -> None:
     """Fuzz until libFuzzer exits the process."""
-    name, corpus, *options = arguments
+    name, corpus, cpu_s, *options = arguments
     target = TARGETS[name]
     for number, data in enumerate(target.inputs(name)):
         (Path(corpus) / f"seed{number}").write_bytes(data)
     atheris.Setup([name, *options, corpus], with_cpu_limit(target.run))
+    # libFuzzer's own limit is in real time. It exits with its statistics on SIGUSR1.
+    signal.signal(signal.SIGVTALRM, lambda _number, _frame: signal.raise_signal(signal.SIGUSR1))
+    signal.setitimer(signal.ITIMER_VIRTUAL, float(cpu_s))
     atheris.Fuzz()
 
 
