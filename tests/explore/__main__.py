@@ -21,7 +21,7 @@ import psutil
 
 from tests.explore.budget import TIMED_SHARE, divide_minutes
 from tests.explore.report import Report, Totals
-from tests.explore.runner import Runner
+from tests.explore.runner import LOWEST_PRIORITY, Runner
 from tests.explore.searches import SEARCHES, TIMED_SEARCHES, Search, TimedSearch
 from tests.explore.snapshot import take_snapshot
 from tests.simulation.simulator.launcher import CHECKOUT
@@ -72,6 +72,9 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("names", nargs="*", metavar="SEARCH", help=", ".join(ALL))
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("-j", "--jobs", type=int, default=len(os.sched_getaffinity(0)))
+    parser.add_argument(
+        "--nice", type=int, default=LOWEST_PRIORITY, choices=range(20), metavar="0-19"
+    )
     options = parser.parse_args()
     if unknown := [it for it in options.names if it not in ALL]:
         parser.error(f"invalid search {unknown[0]!r}: expected one of {', '.join(ALL)}")
@@ -88,7 +91,7 @@ def main() -> int:
     directory.chmod(0o755)  # some tests run the snapshot's programs as other users
     snapshot = directory / "tree"
     report = Report(directory, snapshot)
-    runner = Runner(snapshot, directory, report, options.jobs)
+    runner = Runner(snapshot, directory, report, options.jobs, options.nice)
     has_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
     for number in (signal.SIGINT, signal.SIGTERM, *(() if has_nohup else (signal.SIGHUP,))):
         signal.signal(number, lambda _number, _frame: runner.is_interrupted.set())

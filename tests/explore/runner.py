@@ -24,6 +24,7 @@ CLEANUP_S = 120.0
 FAILURES_MAX = 100
 """Ends a search of a tree that is simply broken."""
 PROGRESS_S = 300.0
+LOWEST_PRIORITY = 19
 _POLL_S = 0.1
 
 
@@ -34,12 +35,20 @@ class Runner:
         is_interrupted: Once this is set, no job starts, and the methods return early.
     """
 
-    def __init__(self, snapshot: Path, directory: Path, report: Report, cpus: int) -> None:
+    def __init__(
+        self,
+        snapshot: Path,
+        directory: Path,
+        report: Report,
+        cpus: int,
+        niceness: int = LOWEST_PRIORITY,
+    ) -> None:
         self.is_interrupted = Event()
         self._snapshot = snapshot
         self._directory = directory
         self._report = report
         self._cpus = cpus
+        self._niceness = niceness
         self._rng = Random()
         self._running: dict[Process, Search | TimedSearch] = {}
         self._used_s = defaultdict[str, float](float)
@@ -80,7 +89,8 @@ class Runner:
 
     def _start(self, search: Search | TimedSearch, job: Job) -> None:
         directory = self._directory / f"{search.name}-{next(self._numbers)}"
-        process = Process(job, self._snapshot, directory, is_nice=isinstance(search, Search))
+        niceness = self._niceness if isinstance(search, Search) else 0
+        process = Process(job, self._snapshot, directory, niceness)
         self._running[process] = search
 
     def _finish(self, deadline: float) -> None:

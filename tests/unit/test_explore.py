@@ -17,9 +17,10 @@ import pytest
 
 from tests.explore.__main__ import explore
 from tests.explore.budget import divide_minutes, next_search
-from tests.explore.jobs import FuzzJob
+from tests.explore.jobs import ClusterJob, FuzzJob
+from tests.explore.process import Process
 from tests.explore.report import Report
-from tests.explore.runner import Runner
+from tests.explore.runner import LOWEST_PRIORITY, Runner
 from tests.explore.searches import SEARCHES, TIMED_SEARCHES, Search, TimedSearch
 from tests.simulation.simulator.launcher import CHECKOUT
 from tests.support.prerequisites import program
@@ -84,13 +85,10 @@ def tree(tmp_path: Path) -> Path:
 def test_planted_faults_are_replayed_after_an_edit_and_an_interrupt(
     tree: Path, tmp_path: Path
 ) -> None:
-    # At the lowest priority, the other tests would starve the jobs.
-    nice = tmp_path / "nice"
-    nice.write_text(f'#!/bin/sh\necho "$1" >{tmp_path}/priority; shift; exec "$@"\n')
-    nice.chmod(0o755)
     names = {"clusters", "simulations", "properties"}
-    variables = os.environ | {"TMPDIR": str(tmp_path), "PATH": f"{tmp_path}:{os.environ['PATH']}"}
-    command = [sys.executable, "-m", "tests.explore", "--minutes=60", "--jobs=1", *names]
+    variables = os.environ | {"TMPDIR": str(tmp_path)}
+    # At the lowest priority, the other tests would starve the jobs.
+    command = [sys.executable, "-m", "tests.explore", "--minutes=60", "-j1", "--nice=0", *names]
     with subprocess.Popen(
         command, cwd=tree, env=variables, stdout=subprocess.PIPE, text=True
     ) as run:
@@ -110,7 +108,6 @@ def test_planted_faults_are_replayed_after_an_edit_and_an_interrupt(
     assert run.returncode == 1, output
     assert re.search(r"\n\d+ failed and 0 passed, in .* CPU minutes\n", output)
     assert "not a search" not in output
-    assert (tmp_path / "priority").read_text() == "-n19\n"
     directories = (it.info["cwd"] or "" for it in psutil.process_iter(["cwd"]))
     assert not [it for it in directories if it.startswith(str(tmp_path))]
     for _, reason, log, replay in {it[0]: it for it in _FAILURE.findall(output)}.values():
@@ -119,6 +116,20 @@ def test_planted_faults_are_replayed_after_an_edit_and_an_interrupt(
         replayed = subprocess.run(["sh", "-c", replay], capture_output=True, text=True, check=False)
         assert replayed.returncode == 1
         assert f"{reason}\n" in replayed.stdout
+
+
+def test_job_yields_to_other_processes_and_sessions(tmp_path: Path) -> None:
+    python = tmp_path / ".venv/bin/python"
+    python.parent.mkdir(parents=True)
+    python.write_text("#!/bin/sh\nexec sleep 600\n")
+    python.chmod(0o755)
+    process = Process(ClusterJob(1), tmp_path, tmp_path / "job", LOWEST_PRIORITY)
+    try:
+        assert os.getpriority(os.PRIO_PROCESS, process.pid) == 19
+        autogroup = Path(f"/proc/{process.pid}/autogroup")
+        assert not os.access(autogroup, os.W_OK) or autogroup.read_text().endswith(" nice 19\n")
+    finally:
+        process.reap()
 
 
 def test_saved_fuzz_input_is_replayed(tree: Path, tmp_path: Path) -> None:
