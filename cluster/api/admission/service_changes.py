@@ -68,29 +68,27 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
 
-def create_change(
-    backend: StoreAndLocal,
-    body: Json,
-    snapshot: Snapshot,
-    images: LocalNames,
-    auth: str = "",
-    *,
-    service_id: ServiceId | None = None,
-) -> PutService:
-    """Validate a new service, and return the change that creates it. See `update_change`.
+def read_new_service(backend: StoreAndLocal, body: Json) -> Service:
+    """Parse the spec of a new service in Docker's JSON, and give the service a random ID.
 
-    The service gets a random ID, unless `service_id` has the one from an earlier validation.
+    Raises:
+        ClusterError: If the spec is invalid.
     """
-    service_id = service_id or ServiceId(new_id(backend.rng))
+    service_id = ServiceId(new_id(backend.rng))
     name = next((key for key in body if key.lower() == "name"), "Name")
     if not body.get(name):
         body[name] = f"service-{service_id[:8]}"
-    spec = _resolve(read_service_spec(body), snapshot)
-    spec = with_local_image(spec, snapshot, images)
+    return Service(id=service_id, spec=read_service_spec(body))
+
+
+def create_change(
+    requested: Service, snapshot: Snapshot, now: float, images: LocalNames, auth: str = ""
+) -> PutService:
+    """Validate a result of `read_new_service`, and return its change. See `update_change`."""
+    spec = with_local_image(_resolve(requested.spec, snapshot), snapshot, images)
     spec = _with_auth(spec, auth or _parent_auth(spec, snapshot))
-    now = backend.now()
-    check_spec(spec, service_id, snapshot, now)
-    service = Service(id=service_id, spec=spec, meta=Meta(created_at=now, updated_at=now))
+    check_spec(spec, requested.id, snapshot, now)
+    service = Service(id=requested.id, spec=spec, meta=Meta(created_at=now, updated_at=now))
     check_bound_data(service, snapshot)
     return PutService(service, expect=ABSENT)
 

@@ -27,6 +27,7 @@ from cluster.api.admission.egress_checks import running_task_warnings
 from cluster.api.admission.service_changes import (
     consent_fields,
     create_change,
+    read_new_service,
     spec_warnings,
     update_change,
 )
@@ -86,16 +87,17 @@ async def create(backend: StoreLocalAndRemote, request: web.Request) -> web.Resp
     images = await read_local_names(backend.images)
     snapshot = await fresh_snapshot(backend)
     auth = registry_auth(request)
-    change = create_change(backend, body, snapshot, images, auth)
+    requested = read_new_service(backend, body)
+
+    def validate(latest: Snapshot) -> PutService:
+        return create_change(requested, latest, backend.now(), images, auth)
+
+    change = validate(snapshot)
     spec = change.service.spec
     warnings = spec_warnings(spec, snapshot, backend.engine_info(), _deployed_with(request))
     warnings += unknown_key_warnings(body, SERVICE_SPEC)
     if query_flag(request, DRY_RUN):
         return _dry_run_response(spec, snapshot, warnings)
-
-    def validate(latest: Snapshot) -> PutService:
-        return create_change(backend, body, latest, images, auth, service_id=change.service.id)
-
     warnings += await _commit(backend, request, snapshot, change.service, validate)
     return json_response({"ID": change.service.id, "Warnings": warnings or None}, 201)
 

@@ -24,6 +24,7 @@ from cluster.api.admission.service_changes import (
     check_spec,
     consent_fields,
     create_change,
+    read_new_service,
     spec_warnings,
     update_change,
 )
@@ -179,7 +180,8 @@ async def _try_service(
             reference.raw()[f"{kind.title()}ID"] = find_file(snapshot, kind, name).id
     service = None if action == "create" else find_service(snapshot, step.text("Name"))
     if service is None:
-        change = create_change(backend, body.raw(), snapshot, images)
+        requested = read_new_service(backend, body.raw())
+        change = create_change(requested, snapshot, backend.now(), images)
     elif action == "update":
         change = update_change(service, body.raw(), snapshot, backend.now(), images=images)
         retired_secrets.check_switch(service.spec, change.service.spec, snapshot, before)
