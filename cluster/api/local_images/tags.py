@@ -11,7 +11,9 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
+from weakref import WeakKeyDictionary
 
+from cluster.aio.shared_read import SharedRead
 from cluster.aio.storage import StorageTimeoutError
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.images.catalog import Entry
@@ -34,6 +36,8 @@ SYNC_S = 15.0
 
 LocalNames = Mapping[Reference, ImageTag]
 """The local images in a manager's store, by tag and by digest. Some may not be recorded yet."""
+_READS = WeakKeyDictionary[ImageStore, SharedRead[LocalNames]]()
+"""Every write of a service needs the names, and hundreds may arrive at once."""
 
 
 async def publish_tags(
@@ -164,10 +168,13 @@ async def read_local_names(store: ImageStore) -> LocalNames:
             it.reference.pinned: tag for it in entries if (tag := _tag_of(store, NodeId(""), it))
         }
 
-    try:
-        return await store.disk.call(read)
-    except StorageTimeoutError:
-        return {}
+    async def read_unless_hung() -> LocalNames:
+        try:
+            return await store.disk.call(read)
+        except StorageTimeoutError:
+            return {}
+
+    return await _READS.setdefault(store, SharedRead()).result(read_unless_hung)
 
 
 def _stored_tag(store: ImageStore, node: NodeId, name: Reference) -> ImageTag | None:
