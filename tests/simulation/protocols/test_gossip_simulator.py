@@ -42,7 +42,7 @@ def eventful(seed: int) -> str:
 def test_same_seed_gives_the_same_trace_in_another_process(hash_seed: int) -> None:
     """The trace must not depend on set iteration order.
 
-    `make test-chaos-seeds` tries many hash seeds.
+    `make explore` tries many hash seeds.
     """
     code = (
         "from tests.simulation.protocols.test_gossip_simulator import eventful\nprint(eventful(0))"
