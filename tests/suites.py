@@ -185,18 +185,6 @@ SEARCH_SUITES = {
         "setup-test",
         f"HIVEWIRE_SEEDS=${{SEEDS-60}} {_PYTEST} tests/system/dns_comparison -n 4 --dist worksteal",
     ),
-    "chaos-seeds": Suite(
-        "The simulations, with many seeds (SEEDS=300)",
-        "setup-test",
-        f"HIVEWIRE_SEEDS=${{SEEDS-300}} {_PYTEST} tests/simulation/protocols "
-        "-n auto --timeout 3600",
-    ),
-    "chaos-examples": Suite(
-        "The property tests, with new examples",
-        "setup-test",
-        "HIVEWIRE_EXPLORE=1 HIVEWIRE_EXAMPLES=2000 "
-        f"{_PYTEST} tests/unit -m hypothesis -n auto --timeout 3600",
-    ),
     "chaos-daemons": Suite(
         "Real daemons under random faults (MINUTES=30)",
         "setup-test",
@@ -208,7 +196,7 @@ SEARCH_SUITES = {
         f"{_MINUTES} {_PYTEST} tests/system/status -k test_random_faults {_SHOW_LOGS}",
     ),
 }
-"""Suites that draw random inputs, and find more the longer they run."""
+"""Searches of `make explore` that can also run alone, without a snapshot."""
 
 PARTIAL_SUITES = {
     "unit": Suite("Single modules, and property tests", "setup-test", f"{_PYTEST} tests/unit"),
@@ -283,7 +271,7 @@ def main() -> None:
     if arguments.query == "list":
         _print_list("Parts of other suites", PARTIAL_SUITES)
         _print_list("\nSuites that `make check` names when their subject changes", SUBJECT_SUITES)
-        _print_list("\nSearches", SEARCH_SUITES)
+        _print_list("\nSearches, which `make explore` runs too", SEARCH_SUITES)
         _print_list("\nSuites of the release check", RELEASE_SUITES)
     elif suite := SUITES.get(arguments.name):
         sys.stdout.write(suite.setup if arguments.query == "setup" else suite.command)
