@@ -33,6 +33,8 @@ CLUSTERS_MAX = 8
 """Limit of the end-to-end workers, each of which runs a cluster with short timers."""
 _WAITING_WORKERS = 2
 """Workers beyond one per core, for tests that often wait."""
+_MANY_FILES = 100
+"""With fewer unit test files, the further workers cost more time to start than they save."""
 _CPU_MINUTES = {"pure": 11, "host": 18, "end-to-end": 7}
 """Cost of each complete part on a core with 2 GHz, without the slow tests."""
 _UNSHARE = ("unshare", "-Urnm")
@@ -93,6 +95,8 @@ def pytest_jobs(selected: set[str], tests: set[str], host: Host, markers: str) -
     """
     parts = _split(selected)
     workers = _workers(host.cores)
+    if len(parts["host"]) < _MANY_FILES and not matching(selected, NETNS_TESTS):
+        workers["host"] = min(workers["host"], host.cores)
     is_root = host.user_id == 0
     # pytest names its temporary directory after LOGNAME, and could not delete the files of other
     # runs from inside the namespace.

@@ -21,6 +21,12 @@ from tests.runner.importers import HELPER_DIRECTORIES, Importers
 
 _UNIT = "tests/unit"
 _PROTOCOLS = "tests/simulation/protocols"
+_VERSION_TESTS = f"{_UNIT}/formats/test_schema.py"
+_MANUAL_TESTS = (
+    f"{_UNIT}/runner/test_required_suites.py",
+    f"{_UNIT}/test_docs.py",
+    f"{_UNIT}/test_troubleshooting.py",
+)
 TABLE = {
     "cluster/api": (f"{_UNIT}/cli",),
     "cluster/client": (f"{_UNIT}/cli",),
@@ -33,17 +39,16 @@ TABLE = {
     "dataplane/kernel": ("tests/netns",),
     "dataplane/wireguard": ("tests/netns",),
     "gossip": (f"{_UNIT}/gossip", f"{_PROTOCOLS}/test_gossip_*"),
-    "README.md": (f"{_UNIT}/test_docs.py", f"{_UNIT}/test_release_check.py"),
-    "CHANGELOG.md": (f"{_UNIT}/formats/test_schema.py",),
-    "docs": (
-        f"{_UNIT}/formats/test_schema.py",
-        f"{_UNIT}/runner/test_required_suites.py",
-        f"{_UNIT}/test_docs.py",
-        f"{_UNIT}/test_reference.py",
-        f"{_UNIT}/test_release_check.py",
-        f"{_UNIT}/test_troubleshooting.py",
-    ),
+    "README.md": (*_MANUAL_TESTS, "tests/e2e/test_manual.py"),
+    "CHANGELOG.md": (_VERSION_TESTS,),
+    "docs": _MANUAL_TESTS,
+    "docs/tutorial.md": ("tests/e2e/test_manual.py",),
+    "docs/guides/canary.md": ("tests/e2e/clients/test_releases.py",),
+    "docs/guides/install.md": (_VERSION_TESTS,),
+    "docs/reference": (f"{_UNIT}/test_reference.py",),
+    "docs/reference/formats.md": (_VERSION_TESTS,),
     "docs/reference/guarantees.md": (f"{_UNIT}/test_mutations.py",),
+    "docs/reference/benchmarks.md": (f"{_UNIT}/test_benchmark_results.py",),
     "bench": (f"{_UNIT}/test_benchmark_results.py",),
     "tests/mutations": (f"{_UNIT}/test_mutants.py", f"{_UNIT}/test_mutations.py"),
 }

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from tests.release_check import CHECKOUT, RECORD, STAGES, make_target, outstanding_stages, run_stage
-from tests.suites import SUITES
 from tests.support.prerequisites import program, requires
 from tests.unit.runner.repositories import create_repository, git
 
@@ -43,14 +42,6 @@ def test_unknown_suite_fails() -> None:
     done = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, check=False)
     assert done.returncode != 0
     assert "invalid suite 'missing'" in done.stderr
-
-
-def test_targets_in_the_manual_and_in_ci_exist() -> None:
-    declared = re.findall(r"(?m)^\.PHONY: (.*)", (CHECKOUT / "Makefile").read_text())
-    targets = {*" ".join(declared).split(), *map(make_target, SUITES), "test-NAME"}
-    for path in (CHECKOUT / ".ci/run", CHECKOUT / "README.md", *CHECKOUT.glob("docs/**/*.md")):
-        cited = re.findall(r"(?:`|step |as_user )make (?!setup-)([a-z][\w.-]*)", path.read_text())
-        assert set(cited) <= targets, path
 
 
 def test_shards_run_each_test_once(monkeypatch: pytest.MonkeyPatch) -> None:

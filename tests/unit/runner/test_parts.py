@@ -54,6 +54,11 @@ def test_workers_grow_with_the_cores(cores: int, expected: list[int]) -> None:
     assert workers == expected
 
 
+def test_few_unit_tests_get_one_worker_per_core() -> None:
+    command = commands(matching(TESTS, ["tests/unit/volumes"]), ROOT)["host"]
+    assert command[command.index("-n") + 1] == "2"
+
+
 def test_every_listed_path_has_tests() -> None:
     files = [test.partition("::")[0] for test in ROOTLESS_TUN_TESTS]
     patterns = (*MAIN_SUITES, *PURE_TESTS, *IN_PROCESS_TESTS, *files)

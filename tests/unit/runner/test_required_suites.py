@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
+
 from tests.runner.files import CHECKOUT, MAIN_SUITES, find_tests, matching
 from tests.runner.required_suites import REQUIRED_SUITES, required_suites, suites_of
 from tests.runner.selection import select
-from tests.suites import SUBJECT_SUITES
+from tests.suites import SUBJECT_SUITES, SUITES
 
 
 def test_every_path_in_the_table_exists() -> None:
@@ -30,6 +32,15 @@ def test_manual_has_the_same_table() -> None:
     )
     page = (CHECKOUT / "docs/development/release-check.md").read_text()
     assert f"|---|---|\n{rows}\n" in page, rows
+
+
+def test_targets_in_the_manual_and_in_ci_exist() -> None:
+    declared = re.findall(r"(?m)^\.PHONY: (.*)", (CHECKOUT / "Makefile").read_text())
+    targets = {*" ".join(declared).split(), *(f"test-{name}" for name in SUITES), "test-NAME"}
+    assert set(REQUIRED_SUITES) <= targets
+    for path in (CHECKOUT / ".ci/run", CHECKOUT / "README.md", *CHECKOUT.glob("docs/**/*.md")):
+        cited = re.findall(r"(?:`|step |as_user )make (?!setup-)([a-z][\w.-]*)", path.read_text())
+        assert set(cited) <= targets, path
 
 
 def test_change_requires_the_suites_of_its_rows_and_of_its_tests() -> None:
