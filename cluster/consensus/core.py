@@ -210,6 +210,11 @@ class RaftCore:
         return self._election.leader_waits
 
     @property
+    def is_cut_off_leader(self) -> bool:
+        """Whether this manager led the current term until it reached too few hosts."""
+        return self._election.cut_off_term == self.term
+
+    @property
     def applied_index(self) -> int:
         """Index of the last applied entry."""
         return self._engine.applied_index()

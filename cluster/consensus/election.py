@@ -123,6 +123,8 @@ class Election:
         self.prevotes_started = 0
         self.leader_waits = 0
         """Number of election timeouts that were restarted because the leader was busy."""
+        self.cut_off_term: int | None = None
+        """The last term in which this leader resigned because it reached too few hosts."""
         self.is_transfer_election = False
         """Whether the current election was started by a leadership transfer."""
         self._engine = engine
@@ -257,6 +259,8 @@ class Election:
             # No other manager could lead a quorum that is this slow, so wait as long as possible.
             self._lag.record(now - self._quorum_at, now)
         else:
+            if not self._is_quorum(set(filter(self._is_host_up, self._voters.others))):
+                self.cut_off_term = self._engine.term()
             self._engine.resign()
 
     def step_leader(self, nodes: dict[str, MemberNode], connected: set[str]) -> None:

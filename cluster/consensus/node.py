@@ -251,6 +251,11 @@ class RaftNode:
         return self._core.leader_waits
 
     @property
+    def is_cut_off_leader(self) -> bool:
+        """Whether this manager led the current term until it reached too few hosts."""
+        return self._core.is_cut_off_leader
+
+    @property
     def was_removed(self) -> bool:
         """Whether Raft has stopped because a peer reported that this manager was removed."""
         return self._was_removed

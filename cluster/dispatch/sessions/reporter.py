@@ -33,7 +33,8 @@ restarts while Raft waits for a busy leader, which no other manager could reach 
 gives the nodes its allowance when it continues.
 
 An overloaded manager adds its allowance, because elections are then slow, and reconnecting would
-add to the load. Its reports have told the leader to wait that much longer too.
+add to the load. Its reports have told the leader to wait that much longer too. A leader that
+is cut off adds nothing: it has told no other manager, so its successor would not wait.
 """
 
 SendReport = Callable[[LivenessReport], Awaitable[None]]
@@ -50,6 +51,7 @@ class RaftStatus:
     term: int = 0
     leader_waits: int = 0
     slack_s: float = 0.0
+    is_cut_off_leader: bool = False
 
 
 class LivenessReporter:
@@ -105,7 +107,8 @@ class LivenessReporter:
                 )
                 if is_leader_busy or raft.term != before.term:
                     contact_at, before = loop.time(), raft
-                if loop.time() - contact_at >= ISOLATION_TIMEOUT_S + self._overload.allowance_s:
+                allowance_s = 0.0 if raft.is_cut_off_leader else self._overload.allowance_s
+                if loop.time() - contact_at >= ISOLATION_TIMEOUT_S + allowance_s:
                     self._isolate(error)
             else:
                 if self.is_isolated:

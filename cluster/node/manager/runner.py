@@ -186,7 +186,12 @@ class Manager:
             clock=clock,
             rng=rng,
             sessions_max=fd_budget.sessions,
-            raft=lambda: RaftStatus(self.raft.term, self.raft.leader_waits, self.raft.slack_s),
+            raft=lambda: RaftStatus(
+                self.raft.term,
+                self.raft.leader_waits,
+                self.raft.slack_s,
+                self.raft.is_cut_off_leader,
+            ),
             relay_challenge=lambda it, extra_s: peers.challenge(
                 self._reachable_managers(), it, extra_s
             ),

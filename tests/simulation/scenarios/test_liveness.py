@@ -233,3 +233,33 @@ def test_late_node_keeps_its_task_after_a_loss_of_quorum(lab: AnyLab) -> None:
     wait_for_state(m1, "ready", "w1")
     assert m1.tasks("single") == before
     assert_recovered(lab)
+
+
+@simulated
+def test_leader_that_is_cut_off_after_a_stall_releases_its_nodes(world: World) -> None:
+    """The stall extends its timeouts, but the next leader knows nothing of that."""
+    m1, m2, m3, w1 = machines = world.form_cluster(3, 1)
+
+    def has_session_with_m1() -> bool:
+        assert m1.node is not None
+        assert w1.agent is not None
+        return w1.agent.client.stats().manager == m1.node.membership().node
+
+    while not has_session_with_m1():
+        assert w1.agent is not None
+        world.run(w1.agent.client.disconnect())
+        time.sleep(0.5)
+    for machine in machines:
+        machine.pause_daemon()
+    time.sleep(6)
+    for machine in machines:
+        machine.resume_daemon()
+    time.sleep(1)
+    assert m1.is_leader
+    assert has_session_with_m1()
+
+    with world.partition([m1], [m2, m3]):
+        world.wait_until("w1 leaves m1", lambda: not has_session_with_m1(), within_s=10)
+        for _ in range(35):
+            time.sleep(1)
+            assert m2.client.get("/nodes/w1").text("Status.State") == "ready"
