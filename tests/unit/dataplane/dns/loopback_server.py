@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-import dns.asyncquery
-import dns.flags
 import dns.message
 import dns.rcode
 

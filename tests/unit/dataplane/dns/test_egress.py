@@ -10,7 +10,6 @@ from typing import cast
 import dns.edns
 import dns.flags
 import dns.message
-import dns.rrset
 import msgspec
 import pytest
 

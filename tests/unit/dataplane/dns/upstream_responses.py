@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import dns.edns
-import dns.flags
 import dns.message
 import dns.rrset
 
