@@ -18,6 +18,7 @@ from tests.simulation.simulator.random_faults.run import Run
 from tests.simulation.simulator.random_faults.workloads import (
     containers,
     invalid_requests,
+    keys,
     nodes,
     races,
     services,
@@ -70,6 +71,7 @@ def test_short_lived_services_and_containers_have_their_outcomes(world: World) -
         containers.run_container,
         stateful.move_shard,
         stateful.rename_stateful_service,
+        keys.change_autolock,
     )
     world.run(*(action(operator) for action in actions))
 

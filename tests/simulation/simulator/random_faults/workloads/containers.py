@@ -32,6 +32,16 @@ async def run_container(operator: Operator) -> None:
     settings = {"NetworkMode": name, "PortBindings": operator.rng.choice((ports, {}))}
     spec = _COMMAND | {"HostConfig": settings}
     create = partial(operator.call, "POST", f"/containers/create?name={name}", spec)
+
+    async def is_created() -> bool:
+        with allowing("409 .*is already in use"):
+            await create(machine=host)
+            return True
+        # A failed attempt has left a container, which its node may not have received yet.
+        with allowing("404 No such container"):
+            await operator.call("DELETE", f"/containers/{name}?force=true", machine=host)
+        return False
+
     with operator.share("members"):
         operator.note(f"run the container {name} on {host}")
         node_id = (await operator.call("GET", f"/nodes/{host}")).text("ID")
@@ -42,7 +52,7 @@ async def run_container(operator: Operator) -> None:
         with suppress(FaultError):
             await expect_refusal(create(machine=other), "403 .*does not meet its constraint")
         with allowing("400 .*paused or drained"):
-            await operator.apply_once(partial(create, machine=host), "is already in use")
+            await operator.expect(f"{name} is created", is_created)
             with suppress(FaultError):
                 await expect_refusal(create(machine=host), "409 .*is already in use")
                 await _use(operator, host, name)

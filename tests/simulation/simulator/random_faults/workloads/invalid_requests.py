@@ -80,21 +80,13 @@ def _remove(path: str) -> _Send:
     return lambda operator: operator.call("DELETE", path)
 
 
-def _of_own_node(method: str, path: str, body: Spec | None = None) -> _Send:
-    """Return a request to a manager in which `{node}` is that manager."""
-
-    async def send(operator: Operator) -> None:
-        with operator.claim("members"):
-            nodes = (await operator.call("GET", "/nodes")).items()
-            names = {it.text("Description.Hostname") for it in nodes if _is_manager(it)}
-            manager = operator.rng.choice([it for it in operator.machines if it.name in names])
-            await operator.call(method, path.format(node=manager), body, machine=manager)
-
-    return send
-
-
-def _is_manager(node: JsonObject) -> bool:
-    return node.text("Spec.Role") == "manager" and bool(node.fields("ManagerStatus"))
+async def _remove_manager(operator: Operator) -> None:
+    with operator.claim("members"):
+        await operator.fence()
+        nodes = (await operator.call("GET", "/nodes")).items()
+        voters = [it for it in nodes if it.text("ManagerStatus.Reachability") == "reachable"]
+        manager = operator.rng.choice([it for it in voters if it.text("Spec.Role") == "manager"])
+        await operator.call("DELETE", f"/nodes/{manager.text('ID')}")
 
 
 _BAD_KEY = base64.b64encode(b"no certificate").decode()
@@ -157,7 +149,7 @@ ANY_TIME: dict[str, Invalid] = {
     ),
     "remove a secret in use": Invalid(_remove("/secrets/password"), "400 .*is in use"),
     "use an unknown role": Invalid(_update("/nodes/m1", {"Role": "boss"}), f"400 |{NODE_IS_GONE}"),
-    "remove a manager": Invalid(_of_own_node("DELETE", "/nodes/{node}"), "400 .*must be demoted"),
+    "remove a manager": Invalid(_remove_manager, "400 .*must be demoted"),
     "sign with a malformed CA": Invalid(
         _update("/swarm", {"CAConfig": {"SigningCACert": _BAD_KEY, "SigningCAKey": _BAD_KEY}}),
         "400 |501 ",

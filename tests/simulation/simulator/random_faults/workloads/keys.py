@@ -64,6 +64,15 @@ async def rotate_ca(operator: Operator) -> None:
 
 async def change_autolock(operator: Operator) -> None:
     is_enabled = operator.rng.random() < 0.7
-    operator.note(f"turn autolock {'on, with a new key' if is_enabled else 'off'}")
     changes: Spec = {"EncryptionConfig": {"AutoLockManagers": is_enabled}}
-    await operator.update("/swarm", changes, "&rotateManagerUnlockKey=true" if is_enabled else "")
+    query = "&rotateManagerUnlockKey=true" if is_enabled else ""
+
+    def have_keys_followed() -> bool:
+        roots = [it.config.data_root for it in operator.machines if it.is_manager]
+        keys = [key.read_bytes() for root in roots for key in root.glob("*/node.key")]
+        return {b"ENCRYPTED" in it for it in keys} == {is_enabled}
+
+    with operator.claim("autolock"):
+        operator.note(f"turn autolock {'on, with a new key' if is_enabled else 'off'}")
+        await operator.update("/swarm", changes, query)
+        await operator.observe("the managers' keys follow the autolock setting", have_keys_followed)

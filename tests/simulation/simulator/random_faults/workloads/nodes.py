@@ -57,6 +57,7 @@ async def change_role(operator: Operator) -> None:
 async def replace_node(operator: Operator) -> None:
     """Remove a worker that has or has not left, and join its host again as a new node."""
     with operator.claim("members", "db", "copies"):
+        await operator.fence()
         roles = await _read_roles(operator)
         workers = [
             it for it in operator.machines if roles[it.name] == "worker" and not it.is_manager
@@ -69,12 +70,12 @@ async def replace_node(operator: Operator) -> None:
 
 async def check_replacement(operator: Operator, worker: Machine, *, has_left: bool) -> None:
     path = f"/nodes/{(await operator.call('GET', f'/nodes/{worker}')).text('ID')}"
-    # The new version rejects a promotion that has timed out, but may still be on its way.
-    await operator.update(path, {"Role": "worker"})
     operator.note(f"remove {worker}, which {'leaves first' if has_left else 'has not left'}")
     if has_left:
         await leave(operator, worker)
-    await operator.remove(f"{path}?force=true")
+        await asyncio.sleep(operator.rng.uniform(0, 5))
+    if not await _is_removed_without_force(operator, path):
+        await operator.remove(f"{path}?force=true")
     await operator.retry(lambda: expect_refusal(operator.call("GET", path), "404 "))
     if not has_left:
 
@@ -86,6 +87,16 @@ async def check_replacement(operator: Operator, worker: Machine, *, has_left: bo
         await leave(operator, worker)
     await join(operator, worker, "Worker")
     await restore_lost_volume(operator)
+
+
+async def _is_removed_without_force(operator: Operator, path: str) -> bool:
+    """Try to remove a node, which must be refused if it has the database's volume."""
+    with allowing("400 .*is not down", "400 .*use --force"):
+        await operator.remove(path)
+        states = [it.text("NodeState") for it in await bindings_of(operator, VOLUME)]
+        assert "removed" not in states, "the node of a bound volume was removed without --force"
+        return True
+    return False
 
 
 async def leave(operator: Operator, machine: Machine) -> None:

@@ -186,14 +186,18 @@ class Operator:
 
     async def create(self, kind: str, spec: Spec) -> JsonObject:
         """Create one of the `services`, `networks`, ... despite faults, and return it."""
-        await self.apply_once(lambda: self.call("POST", f"/{kind}/create", spec), "already exists")
+        await self._apply_once(lambda: self.call("POST", f"/{kind}/create", spec), "already exists")
         return await self.get(f"/{kind}/{spec['Name']}")
 
     async def remove(self, path: str, machine: Machine | None = None) -> None:
         """Remove an object despite faults."""
-        await self.apply_once(
-            lambda: self.call("DELETE", path, machine=machine), "not found|No such"
+        await self._apply_once(
+            lambda: self.call("DELETE", path, machine=machine), "not found|[Nn]o such"
         )
+
+    async def fence(self) -> None:
+        """Commit a write, so that no request which has timed out earlier can still commit."""
+        await self.create("configs", {"Name": f"fence{self.new_number()}", "Data": "eA=="})
 
     async def get(self, path: str, machine: Machine | None = None) -> JsonObject:
         """Read an object despite faults."""
@@ -233,7 +237,7 @@ class Operator:
 
         return await self.expect(description, check_now)
 
-    async def apply_once(self, attempt: Callable[[], Awaitable[object]], if_done: str) -> None:
+    async def _apply_once(self, attempt: Callable[[], Awaitable[object]], if_done: str) -> None:
         """Retry a request. Only after a failure may it be refused with the message `if_done`."""
         with suppress(FaultError):
             await attempt()

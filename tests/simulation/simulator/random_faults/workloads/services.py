@@ -58,10 +58,8 @@ async def deploy_and_remove(operator: Operator) -> None:
             await _rotate_secret(operator, name)
         await asyncio.sleep(rng.expovariate(1 / 10))
         for kind, used in (("networks", network), ("secrets", name)):
-            with suppress(FaultError):  # the ID is that of the object which is in use now
-                found = await operator.call("GET", f"/{kind}/{used}")
-                path = f"/{kind}/{found.text('ID') or found.text('Id')}"
-                await expect_refusal(operator.call("DELETE", path), "400 .*is in use|404 ")
+            with suppress(FaultError):
+                await expect_refusal(operator.call("DELETE", f"/{kind}/{used}"), "400 .*is in use")
                 await operator.call("GET", f"/{kind}/{used}")
     await operator.remove(f"/secrets/{name}")
     await remove_network(operator, name)

@@ -62,6 +62,7 @@ async def roll_back(operator: Operator) -> None:
     name = operator.rng.choice(("web", "db"))
     path = f"/services/{name}"
     with operator.claim(name):
+        await operator.fence()
         before = (await operator.call("GET", path)).at("Spec")
         operator.note(f"update {name}, and roll it back")
         await operator.update(path, _good_spec(operator, name, _draw_pace(operator)))
@@ -80,6 +81,7 @@ async def check_failing_update(operator: Operator, name: str, flaw: str, action:
     """Update `web` or `db` to a flawed spec, expect the failure action, and repair the service."""
     path = f"/services/{name}"
     with operator.claim(name):
+        await operator.fence()
         before = (await operator.call("GET", path)).at("Spec")
         await expect_running(operator, before)
         order = operator.rng.choice(ORDERS)

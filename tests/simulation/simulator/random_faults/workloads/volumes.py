@@ -38,6 +38,7 @@ MOVE_REFUSALS = (
     "Not running yet",
 )
 """The results of a move that another operator's action explains."""
+_ENDED = ("complete", "shutdown", "failed", "rejected", "orphaned")
 
 
 async def move_volume(operator: Operator) -> None:
@@ -122,17 +123,12 @@ async def _scale_db(operator: Operator, replicas: int) -> None:
 
 
 async def _has_db_stopped(operator: Operator) -> bool:
-    """Return whether the managers accept a restore, after which no task can add a row."""
-    (binding, *_) = await bindings_of(operator, VOLUME)
-    nodes = [it.text("ID") for it in (await operator.call("GET", "/nodes")).items()]
-    target = binding.text("NodeID") if binding.text("NodeID") in nodes else nodes[0]
-    with (
-        operator.involving_all_nodes(),
-        allowing("has not confirmed", "is using it", *MOVE_REFUSALS),
-    ):
-        await operator.call("GET", f"{RESTORES}?volume={VOLUME}&to={target}")
-        return True
-    return False
+    """Return whether all tasks with the volume have ended, so that none can add a row."""
+    return all(
+        it.text("Status.State") in _ENDED
+        for it in (await operator.call("GET", "/tasks")).items()
+        if any(mount.text("Source") == VOLUME for mount in it.items("Spec.ContainerSpec.Mounts"))
+    )
 
 
 async def _export(operator: Operator) -> bytes:
