@@ -140,7 +140,7 @@ class NodeProxy:
         return replace(route, handler=handler)
 
     def _node_of_container(self, name: str) -> Node | None:
-        with suppress(NotFoundError):
+        with suppress(NotFoundError, UnavailableError):
             find_container(self._backend, name)
             return None
         snapshot = self._backend.snapshot()

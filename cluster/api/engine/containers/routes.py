@@ -15,6 +15,7 @@ from aiohttp import web
 
 from cluster.aio.waiting import poll_until
 from cluster.api.backend.local_node import LocalNode, LocalTasks, assigned_tasks
+from cluster.api.backend.node_context import LocalState
 from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.backend.starting import wait_while_starting
 from cluster.api.docker_json.container import (
@@ -41,6 +42,7 @@ from cluster.model.errors import (
     ConflictError,
     InvalidArgumentError,
     NotFoundError,
+    UnavailableError,
     UnimplementedError,
 )
 from cluster.model.ids import NodeId, TaskId
@@ -55,6 +57,7 @@ POLL_S = 0.02
 """The polling interval while waiting for a container's state to change."""
 _DELIVERIES = PerServer(dict[TaskId, asyncio.Future[bool]])
 _CUT = {"Message": "lost the connection to the container: its input or output is incomplete"}
+_STATES_WITHOUT_CONTAINERS = (LocalState.INACTIVE, LocalState.JOINING, LocalState.ERROR)
 
 routes = RouteTable()
 
@@ -291,9 +294,17 @@ def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
     Raises:
         NotFoundError: If no container matches.
         InvalidArgumentError: If several containers match.
+        UnavailableError: If the node does not know its containers now. They may be running, and
+            clients take the status 404 for proof that one is gone.
     """
     if (agent := backend.agent()) is None:
-        raise NotFoundError(f"No such container: {text}")
+        state = backend.membership().state
+        if state in _STATES_WITHOUT_CONTAINERS:
+            raise NotFoundError(f"No such container: {text}")
+        raise UnavailableError(
+            f"failed to look up container {text}: this node's state is '{state}'. Try again when "
+            "`hivewire info` shows it as active"
+        )
     local = agent.local_tasks()
     tasks = [task for task in local.assignment.tasks.values() if container_state(task)]
     running = [task for task in tasks if container_state(task) is ContainerState.RUNNING]
