@@ -5,11 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
-from cluster.model.errors import ConflictError, ForbiddenError, UnavailableError
+from cluster.model.errors import (
+    ClusterError,
+    ConflictError,
+    ForbiddenError,
+    InvalidArgumentError,
+    UnavailableError,
+)
 from cluster.model.https.settings import Https
 from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId, TaskId
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
@@ -21,9 +28,9 @@ from cluster.state import changes as c
 from cluster.state.apply import apply
 from cluster.state.codec import encode_changes
 from cluster.state.snapshot import Snapshot
-from cluster.store.committer import FENCE, Decision
-from cluster.store.proposer import Proposer
-from cluster.store.replica import Replica
+from cluster.store.committer import ATTEMPTS_MAX, FENCE, Decision
+from cluster.store.proposer import COMMAND_BYTES_MAX, Proposer
+from cluster.store.replica import Replica, read_outcome
 from cluster.store.turns import TURN_S_MAX
 from tests.fakes.committer import committing, transact_alone
 from tests.fakes.consensus import LocalConsensus
@@ -339,3 +346,140 @@ async def test_tasks_of_the_control_loops_cause_no_retry() -> None:
     before = managers.replica.snapshot().specs_version
     await managers.writer()([c.PutTask(task)])
     assert managers.replica.snapshot().specs_version == before
+
+
+@virtual
+async def test_request_that_is_canceled_before_its_batch_changes_nothing() -> None:
+    managers = Managers()
+    async with committing(managers.replica, managers.writer(delay_s=1.0)) as committer:
+
+        async def impatient() -> None:
+            await asyncio.sleep(0.1)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(committer.transact(always(service("canceled"))), 0.1)
+            await committer.transact(always(service("b")))
+
+        await asyncio.gather(committer.transact(always(service("a"))), impatient())
+    assert managers.names() == ["a", "b"]
+
+
+@virtual
+async def test_refusal_of_a_canceled_request_does_not_stop_the_committer() -> None:
+    managers = Managers()
+    async with committing(managers.replica, managers.writer(delay_s=1.0)) as committer:
+        outcomes = await asyncio.gather(
+            committer.transact(always(service("a"))),
+            asyncio.wait_for(committer.transact(only_first(service("b"))), 0.5),
+            return_exceptions=True,
+        )
+        await committer.transact(always(service("c")))
+    assert [type(it) for it in outcomes] == [type(None), TimeoutError]
+
+
+@virtual
+async def test_request_without_changes_writes_nothing() -> None:
+    managers = Managers()
+    FENCE.set((c.ExpectUser("revoked"),))
+    assert await managers.transact(always())
+    assert len(managers.log) == 1
+
+
+@virtual
+async def test_rejection_in_an_unchanged_state_is_not_repeated() -> None:
+    propose = AsyncMock(side_effect=ConflictError("rejected"))
+    with pytest.raises(ConflictError, match="rejected"):
+        await transact_alone(Managers().replica, propose, always(service("a")))
+    propose.assert_called_once()
+
+
+@virtual
+async def test_request_that_always_loses_fails_instead_of_starving_the_others() -> None:
+    managers = Managers(level=2)
+
+    async def lose(_changes: Sequence[c.Change]) -> int:
+        await managers.writer()([bound("data")])
+        raise ConflictError("another write came first")
+
+    with pytest.raises(UnavailableError, match="too many simultaneous changes"):
+        await transact_alone(managers.replica, lose, always(service("a")))
+    assert asyncio.get_running_loop().time() == pytest.approx(ATTEMPTS_MAX * COMMIT_S)
+
+
+@virtual
+async def test_request_fails_if_its_manager_cannot_ask_for_a_turn() -> None:
+    managers = Managers()
+    await managers.writer()([c.SetTurn(NodeId("other"), is_waiting=True)])
+    propose = AsyncMock(side_effect=UnavailableError("no leader"))
+    with pytest.raises(UnavailableError, match="no leader"):
+        await transact_alone(managers.replica, propose, always(service("a")))
+
+
+@virtual
+async def test_reports_of_nodes_do_not_wait_for_a_turn() -> None:
+    managers = Managers()
+    await managers.writer()([c.SetTurn(NodeId("other"), is_waiting=True)])
+    await managers.writer()([c.SetNodeState(NODE, NodeState.DOWN, "")])
+    assert managers.replica.snapshot().turns == ("other",)
+
+
+@virtual
+async def test_command_that_a_manager_could_not_apply_never_reaches_the_log() -> None:
+    managers = Managers(level=2)
+    with pytest.raises(InvalidArgumentError, match="request too large"):
+        await managers.writer()([file("large", bytes(COMMAND_BYTES_MAX))])
+    with pytest.raises(ClusterError, match="upgrade"):
+        await managers.writer()([c.SetTurn(NODE, is_waiting=True)])
+    assert len(managers.log) == 1
+
+
+def test_corrupt_command_is_rejected_without_stopping_the_replica() -> None:
+    with pytest.raises(InvalidArgumentError, match="failed to decode"):
+        read_outcome(Managers().replica.apply(2, b"garbage"))
+
+
+def test_installed_snapshot_wakes_only_the_current_watchers() -> None:
+    replica = Replica()
+    with replica.watch() as former:
+        pass
+    with replica.watch() as current:
+        replica.restore(Managers().replica.dump()())
+    assert (former.is_set(), current.is_set()) == (False, True)
+
+
+UPDATES: dict[str, tuple[c.Change, bool]] = {
+    "same hostname": (site("site"), False),
+    "no hostname": (service("site"), False),
+    "secret without a certificate": (file("password", b"secret"), False),
+    "config with a certificate": (
+        c.PutFile(replace(certificate("config").file, kind=FileKind.CONFIG)),
+        False,
+    ),
+    "labels of a secret": (c.RelabelFile(FileId("cert"), "cert", {}, 0.0), False),
+    "name of a secret": (c.RelabelFile(FileId("cert"), "other", {}, 0.0), True),
+    "same role": (member("a"), False),
+    "other role": (c.PutNode(node(ord("a"), level=2, role=Role.WORKER)), True),
+}
+
+
+@pytest.mark.parametrize("name", UPDATES)
+@virtual
+async def test_update_is_ordered_during_an_upgrade_only_if_it_can_conflict(name: str) -> None:
+    """Each rewrite of the cluster object fails a concurrent `swarm update`."""
+    change, can_conflict = UPDATES[name]
+    managers = Managers(level=2)
+    await managers.writer()([site("site"), certificate("cert"), member("a")])
+    before = managers.replica.snapshot().cluster
+    assert await managers.transact(always(change))
+    assert (managers.replica.snapshot().cluster != before) == can_conflict
+
+
+@virtual
+async def test_request_that_replaces_the_cluster_object_is_not_undone_during_an_upgrade() -> None:
+    managers = Managers(level=2)
+    cluster = managers.replica.snapshot().cluster
+    assert cluster is not None
+    changed = replace(cluster, join_tokens=JoinTokens("new", "new"))
+    assert await managers.transact(always(c.PutCluster(changed), member("a")))
+    stored = managers.replica.snapshot().cluster
+    assert stored is not None
+    assert stored.join_tokens == changed.join_tokens

@@ -1,0 +1,86 @@
+"""The wrappers that log, repeat and fence a request, around a handler of the test's own."""
+
+from __future__ import annotations
+
+import logging
+from unittest.mock import AsyncMock
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
+
+from cluster.api.http.access import (
+    FINGERPRINT_HEADER,
+    ROLE_HEADER,
+    USER_HEADER,
+    authorized,
+    delayed,
+)
+from cluster.api.http.fencing import fenced
+from cluster.api.http.routes import Route
+from cluster.model.errors import AgentStoppedError, FailedPreconditionError, ForbiddenError
+from cluster.model.ids import FileId
+from cluster.model.secret_config import FileKind, SecretOrConfig
+from cluster.model.stack.release import LOCK_HEADER, LOCK_LABEL
+from cluster.state.changes import PutFile
+from cluster.state.snapshot import Snapshot
+from cluster.store.committer import FENCE
+from tests.fakes.backend import MemoryBackend
+
+
+async def call(route: Route, headers: dict[str, str]) -> web.StreamResponse:
+    return await route.handler(make_mocked_request(route.method, route.path, headers))
+
+
+def route(method: str, path: str = "/services") -> Route:
+    return Route(method, path, AsyncMock(return_value=web.Response()))
+
+
+async def test_audit_log_has_every_request_of_a_user_except_for_ordinary_reads(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO, "cluster.api.http.access")
+    ann = {USER_HEADER: "ann", ROLE_HEADER: "admin"}
+    await call(authorized(route("GET")), ann)
+    await call(authorized(route("POST")), {})
+    await call(authorized(route("GET", "/swarm")), ann)
+    with pytest.raises(ForbiddenError):
+        await call(authorized(route("POST")), {USER_HEADER: "rob", ROLE_HEADER: "read-only"})
+    assert caplog.messages == [
+        "API request: user=ann method=GET path='/swarm' allowed=True",
+        "API request: user=rob method=POST path='/services' allowed=False",
+    ]
+
+
+async def test_request_is_repeated_if_the_agent_stops_meanwhile(backend: MemoryBackend) -> None:
+    response = web.Response()
+    handler = AsyncMock(side_effect=[AgentStoppedError("stopped"), response])
+    assert (
+        await call(delayed(backend, Route("POST", "/containers/x/stop", handler)), {}) is response
+    )
+
+
+async def test_fence_does_not_outlast_its_request(backend: MemoryBackend) -> None:
+    await call(fenced(backend, route("POST")), {FINGERPRINT_HEADER: "00"})
+    assert FENCE.get() == ()
+
+
+@pytest.mark.usefixtures("api")
+async def test_only_a_write_needs_the_lock_that_it_names(backend: MemoryBackend) -> None:
+    config = SecretOrConfig(FileId("config"), FileKind.CONFIG, "config", b"x")
+    await backend.commit([PutFile(config)])
+    for named in ("deleted", config.id):
+        await call(fenced(backend, route("GET")), {LOCK_HEADER: named})
+        with pytest.raises(FailedPreconditionError, match="lost the stack's lock"):
+            await call(fenced(backend, route("POST")), {LOCK_HEADER: named})
+
+
+@pytest.mark.usefixtures("api")
+async def test_lagging_manager_accepts_a_new_lock(
+    backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock = SecretOrConfig(FileId("lock"), FileKind.CONFIG, "lock", b"x", labels={LOCK_LABEL: "s"})
+    await backend.commit([PutFile(lock)])
+    monkeypatch.setattr(backend, "fresh_snapshot", AsyncMock(return_value=backend.snapshot()))
+    monkeypatch.setattr(backend, "snapshot", Snapshot)
+    await call(fenced(backend, route("POST")), {LOCK_HEADER: lock.id})
