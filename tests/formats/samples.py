@@ -42,7 +42,7 @@ STACK = """
 services:
   db:
     image: host
-    command: [sh, -c, "echo started; exec sleep 600"]
+    command: [sh, -c, "echo started; exec python3 -m http.server 80"]
     volumes: [data:/mnt]
     secrets: [password]
     ports: ["8080:80"]

@@ -1491,6 +1491,7 @@ cluster.model.volume.VolumeBinding:
   is_released: [bool, true, 0]
   node: [str, false, 0]
   node_name: [str, false, 0]
+  restored_since: [vartuple(str), true, 3]
   service: [str, false, 0]
   slot: [int, false, 0]
   volume: [str, false, 0]
