@@ -27,6 +27,7 @@ _WORD_PART = re.compile(
 )
 _WORD = re.compile(rf"(?:{_WORD_PART.pattern})+ | (?P<invalid>\S)", _WORD_PART.flags)
 _ESCAPES = {"n": "\n", "t": "\t"}
+_DIGIT_SEPARATOR = re.compile(r"(?<=\d)_(?=\d)")
 _NUMERAL = re.compile(r"(?<![\d.])(^\+)?(\d++\.?\d*+|\.\d++)([eE][-+]?\d{1,2})?(?![\d.])")
 
 
@@ -92,12 +93,12 @@ def duration_ns(text: str) -> int:
 
 def size_bytes(text: str) -> int:
     """Parse a size of a Compose file, or raise `ValueError`. -1 means no limit, and becomes 0."""
-    return 0 if text == "-1" else parse_size_bytes(_decimals(text))
+    return 0 if text == "-1" else parse_size_bytes(_go_float(text))
 
 
 def nano_cpus(text: str) -> int:
     """Parse a CPU count of a Compose file, or raise `ValueError`."""
-    return parse_nano_cpus(re.sub(r"(\.\d{9})\d+", r"\1", _decimals(text)))
+    return parse_nano_cpus(re.sub(r"(\.\d{9})\d+", r"\1", _go_float(text)))
 
 
 def fraction(text: str) -> float:
@@ -106,6 +107,11 @@ def fraction(text: str) -> float:
         if 0 <= (value := float(text)) <= 1:
             return value
     raise ValueError(f"must be a number from 0 to 1, not {text!r}")
+
+
+def _go_float(text: str) -> str:
+    """Rewrite a numeral of Go's `ParseFloat`, which unlike a duration may be `1_000`."""
+    return _decimals(_DIGIT_SEPARATOR.sub("", text))
 
 
 def _decimals(text: str) -> str:
