@@ -72,8 +72,8 @@ def _container(**fields: object) -> _Send:
     return _create("services", with_container(service_spec("invalid"), **fields))
 
 
-def _update(path: str, changes: Spec) -> _Send:
-    return lambda operator: operator.update(path, _marked(changes))
+def _update(path: str, changes: Spec, query: str = "") -> _Send:
+    return lambda operator: operator.update(path, _marked(changes), query)
 
 
 def _remove(path: str) -> _Send:
@@ -128,7 +128,7 @@ ANY_TIME: dict[str, Invalid] = {
         _post("/secrets/password/update?version=1", _marked({"Name": "password"})), OUT_OF_SEQUENCE
     ),
     "roll back a service without an update": Invalid(
-        lambda operator: operator.update("/services/seed", {}, "&rollback=previous"),
+        _update("/services/seed", {}, "&rollback=previous"),
         "400 .*does not have a previous spec",
     ),
     "remove a missing service": Invalid(_remove("/services/missing"), "404 .*not found"),
@@ -203,9 +203,7 @@ AGAINST_BOUND_DATA: dict[str, Invalid] = {
         _remount(Mounts=[*mounts("empty"), *mounts(VOLUME, "/old")]), _LOSES_DATA
     ),
     "unbind the volume": Invalid(
-        lambda operator: operator.update(
-            "/services/db", _marked({"Labels": {NODE_BOUND_LABEL: "false"}})
-        ),
+        _update("/services/db", {"Labels": {NODE_BOUND_LABEL: "false"}}),
         _LOSES_DATA,
     ),
     "run a job on another volume": Invalid(

@@ -57,7 +57,8 @@ async def rename_stateful_service(operator: Operator) -> None:
     """Check that the successor gets the volume after a slow stop, and that nobody can delete it."""
     old = f"old{operator.new_number()}"
     new = f"new{operator.new_number()}"
-    container = Pace(stop_s=operator.rng.choice((0, 20))).container(0) | {"Mounts": mounts(old)}
+    pace = Pace(stop_s=operator.rng.choice((0, 20)))
+    spec = service_spec(old, Mounts=mounts(old), **pace.container(0))
 
     def check_start(machine: Machine, task: RunSpec) -> None:
         if task.name.startswith(f"{new}.") and (machine is not host or operator.processes(old)):
@@ -65,10 +66,10 @@ async def rename_stateful_service(operator: Operator) -> None:
 
     with operator.share("members"):
         operator.note(f"deploy {old}, and rename it to {new}")
-        async with deployed(operator, service_spec(old, **container)):
+        async with deployed(operator, spec):
             (host,) = await _expect_hosts(operator, old, 1)
         operator.world.start_observers.append(check_start)
-        async with deployed(operator, service_spec(new, **container)):
+        async with deployed(operator, spec | {"Name": new}):
             with suppress(FaultError):
                 removal = operator.call("DELETE", f"/volumes/{old}", machine=host)
                 await expect_refusal(removal, "409 .*is in use")
