@@ -47,6 +47,7 @@ from cluster.model.task import (
     is_ended,
     is_stopping,
 )
+from cluster.model.volume import is_node_bound
 from cluster.runtime.base import (
     AwaitsStorageError,
     Exec,
@@ -68,6 +69,8 @@ RETRY_AFTER_S = 1.0
 """Delay before retrying after an unexpected runtime error."""
 STORAGE_RETRY_S = 2.0
 """Interval between attempts to start a task whose disk is missing, replaced or hung."""
+UNSAVED_S = 10.0
+"""Time for which a replica waits for a state file that cannot be written."""
 _LOST = 128 + SIGKILL
 
 
@@ -164,6 +167,30 @@ class TaskRunner:
         self._status.set_error(error, Reason.STORAGE)
         await wait_for_event(self._wake, STORAGE_RETRY_S)
 
+    async def _await_record(self, step: machine.AwaitRecord) -> None:
+        """Wait for the next attempt to write the state file, or let the task fail."""
+        self._status.explain(step)
+        if self._should_start_elsewhere():
+            self.local.failure = Failure(self.local.status.error)
+        else:
+            await self._wake.wait()
+
+    def _should_start_elsewhere(self) -> bool:
+        """Return whether a replica has long been unsaved, and a failure would only move it.
+
+        Any other task keeps waiting, because it needs this node or would not be replaced.
+        """
+        task = self.local.task
+        status = self.local.status
+        is_movable = (
+            bool(task.slot)
+            and task.spec.restart.condition is not RestartCondition.NONE
+            and not is_node_bound(task.spec, task.service_settings)
+            and self._context.may_restart(task)
+        )
+        is_overdue = bool(status.error) and self._context.now() - status.timestamp >= UNSAVED_S
+        return is_movable and is_overdue
+
     def _next_step(self) -> machine.Step:
         return machine.next_step(self._view())
 
@@ -254,7 +281,9 @@ class TaskRunner:
                 await self._prepare()
             case machine.AwaitSandbox():
                 await self._await_sandbox()
-            case machine.AwaitRecord() | machine.AwaitFiles():
+            case machine.AwaitRecord():
+                await self._await_record(step)
+            case machine.AwaitFiles():
                 self._status.explain(step)
                 await self._wake.wait()
             case machine.Start():

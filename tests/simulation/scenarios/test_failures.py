@@ -6,8 +6,12 @@ import json
 
 import pytest
 
+from cluster.linux.atomic_file import next_of
 from cluster.model.errors import ClusterError
 from tests.e2e.lab import states, wait_until
+from tests.simulation.simulator.launcher import simulated
+from tests.simulation.simulator.specs import service_spec
+from tests.simulation.simulator.world import World
 from tests.support.clusters.base import Host
 from tests.support.clusters.scenario import (
     AnyCluster,
@@ -132,3 +136,21 @@ def test_cluster_recovers_when_all_daemons_and_tasks_are_killed(cluster: AnyClus
         node.start_daemon()
     wait_until_served(cluster["m1"], REPLICAS, cluster["w1"])
     assert_recovered(cluster)
+
+
+@simulated
+def test_replica_leaves_a_node_that_cannot_save_it(world: World) -> None:
+    """The disk fills up after the task has been prepared, and stays full."""
+    m1, w1 = world.form_cluster(1, 1)
+    m1.client.post("/services/create", body=service_spec("first"))
+    world.wait_until("a task runs", lambda: m1.runtime.running() or w1.runtime.running())
+    healthy, full = (m1, w1) if m1.runtime.running() else (w1, m1)
+    full.disk.failing_files = {next_of(full.config.data_root / "worker" / "state")}
+    m1.client.post("/services/create", body=service_spec("second"))
+
+    def errors() -> str:
+        return " ".join(it.text("Status.Err") for it in m1.client.get("/tasks").items())
+
+    world.wait_until("the task waits", lambda: "failed to save the task" in errors())
+    full.set_disk_full(is_full=True)
+    world.wait_until("both run", lambda: len(healthy.runtime.running()) == 2, within_s=30)
