@@ -31,6 +31,8 @@ class MountEntry(NamedTuple):
     kind: str = ""
     """File system type, such as `ext4` or `nfs4`."""
     is_read_only: bool = False
+    is_of_other_user: bool = False
+    """Whether it is a FUSE mount that denies access to all but its owner, who is not root."""
 
 
 _UNLISTED_ROOT = MountEntry("", "", "", "/", "/")
@@ -97,4 +99,7 @@ def _parse_mount(line: str) -> MountEntry:
     kind, *source_and_options = of_file_system.split(" ")
     options = ",".join([*mount_options[:1], *source_and_options[1:]]).split(",")
     is_read_only = not _READ_ONLY_OPTIONS.isdisjoint(options)
-    return MountEntry(mount_id, parent, device, unescape(root), unescape(point), kind, is_read_only)
+    is_restricted = kind.startswith("fuse") and "allow_other" not in options
+    is_of_other_user = is_restricted and "user_id=0" not in options
+    paths = (unescape(root), unescape(point))
+    return MountEntry(mount_id, parent, device, *paths, kind, is_read_only, is_of_other_user)

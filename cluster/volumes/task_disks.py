@@ -400,8 +400,8 @@ class TaskDisks:
 
 
 def _may_hold_data(mount: MountEntry) -> bool:
-    """Return whether a replica could write files to a mount, unlike to a snapshot."""
-    return mount.kind not in _WITHOUT_DATA and not mount.is_read_only
+    """Return whether a replica could write to a mount, unlike to a snapshot or a user's sshfs."""
+    return not (mount.kind in _WITHOUT_DATA or mount.is_read_only or mount.is_of_other_user)
 
 
 def _is_name_of(name: str, disk: str) -> bool:

@@ -305,6 +305,18 @@ def test_temporary_mount_below_a_bound_directory_may_disappear(daemon: Daemon) -
     assert (daemon.start(mount) / "rows").read_text() == "rows"
 
 
+def test_private_mount_of_a_user_below_a_bound_directory_is_ignored(daemon: Daemon) -> None:
+    """Not even root can look into a user's FUSE mount, such as that of sshfs."""
+    directory, mount = daemon.lay_out("bind")
+    (private := directory / "private").mkdir(parents=True)
+    with Path("/dev/fuse").open("r+b", buffering=0) as device:
+        options = f"fd={device.fileno()},rootmode=40000,user_id=1000,group_id=1000"
+        syscalls.mount("sshfs", str(private), "fuse.sshfs", 0, options)
+        (daemon.start(mount) / "rows").write_text("rows")
+    subprocess.run(["umount", private], check=True)
+    assert (daemon.start(mount) / "rows").read_text() == "rows"
+
+
 def test_late_disk_of_all_volumes_keeps_their_options(daemon: Daemon) -> None:
     mount_point, _ = daemon.lay_out("at all volumes")
     options = {"type": "none", "o": "bind", "device": "/srv/pg"}
