@@ -53,6 +53,7 @@ class _Container(msgspec.Struct, rename="pascal"):
 @dataclass(frozen=True, slots=True, order=True)
 class _AnonymousVolume:
     path: str
+    slot: int
     node: NodeId
     name: str
 
@@ -78,7 +79,7 @@ async def check_anonymous_volumes(
     answers = await asyncio.gather(*(_containers_of(backend, it, stored) for it in nodes))
     containers = {node.id: it for node, it in zip(nodes, answers, strict=True) if it is not None}
     replaced = {
-        _AnonymousVolume(normpath(mount.destination), node, mount.name)
+        _AnonymousVolume(normpath(mount.destination), task.slot, node, mount.name)
         for task in running
         if (node := task.node) is not None
         for container in containers.get(node, ())
@@ -126,24 +127,34 @@ async def _containers_of(
     return None
 
 
+def _replica_suffix(spec: ServiceSpec, volume: _AnonymousVolume) -> tuple[str, str]:
+    """Return the end of the name of one replica's copy, and the template that expands to it."""
+    if spec.mode.is_global:
+        return f".{volume.node}", ".{{.Node.ID}}"
+    if spec.replicas > 1:
+        return f".{volume.slot}", ".{{.Task.Slot}}"
+    return "", ""
+
+
 def _refusal(spec: ServiceSpec, volumes: list[_AnonymousVolume]) -> str:
     is_replicated = spec.mode is ServiceMode.REPLICATED
     stop = f"service scale {spec.name}=0" if is_replicated else f"service rm {spec.name}"
     # Creating a volume that exists keeps it when its task is removed.
     keep = [f"volume create --node {it.node} {it.name}" for it in volumes]
     keep.append(stop)
-    places: list[str] = []
-    for number, it in enumerate(volumes, 1):
-        placeholder = NEW_VOLUME if len(volumes) == 1 else f"{NEW_VOLUME}_{number}"
-        keep.append(copy_command(it.node, it.name, placeholder))
-        places.append(f"{placeholder} at {safe_identifier(it.path)}")
-    paths = ", ".join(dict.fromkeys(safe_identifier(it.path) for it in volumes))
+    paths = list(dict.fromkeys(it.path for it in volumes))
+    places: dict[str, str] = {}
+    for it in volumes:
+        stem = NEW_VOLUME if len(paths) == 1 else f"{NEW_VOLUME}_{paths.index(it.path) + 1}"
+        suffix, template = _replica_suffix(spec, it)
+        keep.append(copy_command(it.node, it.name, stem + suffix))
+        places[it.path] = f"{stem}{template} at {safe_identifier(it.path)}"
     return (
         f"{spec.name} would start without its data: a new mount replaces its anonymous volume at "
-        f"{paths}."
+        f"{', '.join(map(safe_identifier, paths))}."
         "\n  To keep the data, choose an unused name for each new volume and, with it, run:"
         f"\n{script(keep)}"
-        f"\n  Then mount {', '.join(places)}."
+        f"\n  Then mount {', '.join(places.values())}."
         f"\n  To give up the data, run:\n{script([stop])}"
         "\n  After these commands, apply the change again, with the replicas that you need."
     )

@@ -162,6 +162,34 @@ def test_docker_does_not_replace_an_anonymous_volume_that_is_in_use(project: Pro
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("mode", ["replicated", "global"])
+def test_each_replica_keeps_the_rows_of_its_own_anonymous_volume(
+    project: Project, layout: Layout, mode: str
+) -> None:
+    manager = project.manager
+    project = replace(project, name=f"each{mode}")
+    count = len(layout.nodes)
+    deploy = {"mode": mode} if mode == "global" else {"replicas": count}
+    hostname = "{{.Node.ID}}" if mode == "global" else "slot{{.Task.Slot}}"
+
+    def in_each_replica(script: str) -> None:
+        for task in manager.wait_running(project.service, count):
+            manager.hivewire(f"exec {task.id} -- sh -c '{script}'")
+
+    project.write(deploy=deploy, hostname=hostname)
+    project.deploy("docker")
+    in_each_replica("cat /etc/hostname >/data/rows")
+
+    project.write(deploy=deploy, hostname=hostname, volumes=["data:/data"])
+    refusal = project.deploy("docker", status=1).replace("NEW_VOLUME", f"{project.name}-kept")
+    project.follow(refusal, "To keep the data")
+    (source,) = re.findall(r"(\S+) at /data", refusal.partition("Then mount")[2])
+    project.write({"name": source}, deploy=deploy, hostname=hostname, volumes=["data:/data"])
+    project.deploy("docker")
+    in_each_replica("grep -xf /etc/hostname /data/rows")
+
+
+@pytest.mark.slow
 def test_anonymous_volume_below_a_new_one_is_given_up(project: Project) -> None:
     project.write(image="test/nested-volume")
     project.deploy("docker")
