@@ -55,13 +55,16 @@ _SCTP_ENDPOINTS = Path("/proc/thread-self/net/sctp/eps")
 def open_ports(namespace: Path | None) -> set[tuple[str, int]]:
     """Return the (protocol, port) pairs of a task's listening and unconnected UDP sockets.
 
+    Sockets on loopback are omitted, because no client reaches them.
+
     Args:
         namespace: Path of the network namespace, or None for the caller's own.
 
     Raises:
         OSError: If the namespace does not exist, or the kernel lacks tcp_diag or udp_diag.
     """
-    return {(it.protocol, it.port) for it in run_in_namespace(namespace, task_listeners)}
+    found = run_in_namespace(namespace, task_listeners)
+    return {(it.protocol, it.port) for it in found if not it.address.is_loopback}
 
 
 def has_tcp_connection() -> bool:

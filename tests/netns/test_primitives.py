@@ -282,11 +282,12 @@ def test_open_ports_lists_only_listening_sockets(place: Path) -> None:
     def open_some() -> list[socket.socket]:
         with Channel() as channel:
             channel.request(set_link(1))
-        listening = socket.create_server(("127.0.0.1", 80), family=socket.AF_INET)
+        listening = socket.create_server(("0.0.0.0", 80), family=socket.AF_INET)
+        unreachable = socket.create_server(("127.0.0.1", 81), family=socket.AF_INET)
         client = socket.create_connection(("127.0.0.1", 80))
         datagrams = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         datagrams.bind(("0.0.0.0", 53))
-        return [listening, client, datagrams]
+        return [listening, unreachable, client, datagrams]
 
     with ExitStack() as stack:
         for opened in netns.run_in_namespace(place, open_some):

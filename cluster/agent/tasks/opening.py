@@ -42,7 +42,6 @@ async def await_open_ports(context: TaskContext, local: LocalTask, *, awaits_hea
     while local.has_process and local.health.health not in passing:  # noqa: ASYNC110
         await asyncio.sleep(pause_s_max)
     deadline = clock() + (OPENING_TIMEOUT_S if declared else UNDECLARED_S)
-    listens = False
     while local.has_process and clock() < deadline:
         found = await context.network.open_ports(local.task.id)
         if found is None:
@@ -57,23 +56,25 @@ async def await_open_ports(context: TaskContext, local: LocalTask, *, awaits_hea
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, pause_s_max)
     if local.has_process and not local.is_draining:
-        message = _opened_message(local, missing, listens=listens)
+        message = _opened_message(local, declared, missing)
         local.status = replace(local.status, is_opening=False, message=message)
         context.changed(local.task.id)
 
 
-def _opened_message(local: LocalTask, missing: AbstractSet[Port], *, listens: bool) -> str:
+def _opened_message(
+    local: LocalTask, declared: AbstractSet[Port], missing: AbstractSet[Port]
+) -> str:
     """Return the status message of a task whose wait for its ports has ended.
 
     Args:
         local: The task.
-        missing: The declared ports that are not open.
-        listens: Whether it has opened another port.
+        declared: The target ports of its service.
+        missing: Those that are not open.
     """
     if not missing:
         return "started"
-    has_timed_out = not listens and not is_standalone(local.task)
-    if has_timed_out and (closed := closed_ports(local, missing, found=frozenset())):
+    is_unreachable = missing == declared and not is_standalone(local.task)
+    if is_unreachable and (closed := closed_ports(local, missing, found=frozenset())):
         return NOT_LISTENING + closed  # until `ListenerWatch` says so, it would seem to serve
     closed = ", ".join(f"{number}/{protocol}" for protocol, number in sorted(missing))
     return f"started, but nothing listens on {closed}"

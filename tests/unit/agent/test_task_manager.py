@@ -910,8 +910,13 @@ async def test_traffic_is_withheld_briefly_without_declared_ports(tmp_path: Path
 
 
 @virtual
-@pytest.mark.parametrize("open_port", [80, 5432])
-async def test_task_serves_once_one_declared_port_listens(tmp_path: Path, open_port: int) -> None:
+@pytest.mark.parametrize(
+    ("open_port", "phase", "message"),
+    [(80, Phase.SERVING, "nothing listens on "), (5432, Phase.NOT_LISTENING, "not listening on ")],
+)
+async def test_wait_for_ports_ends_once_one_listens(
+    tmp_path: Path, open_port: int, phase: Phase, message: str
+) -> None:
     """Another declared port may never open, for example that of a disabled dashboard."""
     bench = Bench(tmp_path)
     bench.driver.listening = {("tcp", open_port)}
@@ -921,10 +926,10 @@ async def test_task_serves_once_one_declared_port_listens(tmp_path: Path, open_p
         task_manager.set_assignment(assignment(ONE, services=(service(EndpointMode.VIP, *ports),)))
         await wait_until(lambda: S.RUNNING in bench.states(ONE.id))
         assert bench.status(ONE.id).is_opening  # the managers' rollout waits for it
-        assert await wait_until(lambda: phase_of(bench) is Phase.SERVING) < 2
+        assert await wait_until(lambda: phase_of(bench) is phase) < 2
         status = bench.status(ONE.id)
         assert not status.is_opening
-        assert "nothing listens on " in status.message
+        assert message in status.message
         assert "443/tcp" in status.message
 
 
