@@ -126,9 +126,12 @@ class StackMonitor:
             watch.observe(service, _own(service, tasks), nodes, now, _own(service, outdated))
             if parent_of(service.at("Spec")) and any(is_stopping(it, nodes) for it in tasks):
                 watch.excuse_pending()  # its parent may be about to release a volume
-        if any(map(_may_be_awaited, self._watches.values())):
-            for watch in self._watches.values():
+        awaited = {name for name, it in self._watches.items() if _may_be_awaited(it)}
+        for name, watch in self._watches.items():
+            if awaited:
                 watch.excuse_crashes(now)
+            if awaited - {name}:
+                watch.excuse_closed_ports(now)
         self._show(is_final=False)
 
     def has_reached(self, name: str, condition: Condition) -> bool:

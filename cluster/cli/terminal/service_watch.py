@@ -6,6 +6,7 @@ it for one service, and `cluster.cli.stack.progress` for a stack. Times are mono
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -82,7 +83,8 @@ class ServiceWatch:
         self._vacant_since: float | None = None
         self._diskless_since: float | None = None
         self._crashing_since: float | None = None
-        self._closed_since: float | None = None
+        self._closed_since: dict[str, float] = {}
+        """When each task of `_closed` was first seen in it. In an update, their times overlap."""
         self._opening: list[JsonObject] = []
         """The replicas that run, but do not accept connections on their target ports."""
         self._starting_since: dict[str, float] = {}
@@ -107,7 +109,8 @@ class ServiceWatch:
         self._vacant_since = _since(self._vacant_since, now, holds=self._has_vacant_slot(nodes))
         self._diskless_since = _since(self._diskless_since, now, holds=bool(self._diskless()))
         self._opening = [] if self.status.is_job else [it for it in tasks if is_opening(it, nodes)]
-        self._closed_since = _since(self._closed_since, now, holds=bool(self._closed()))
+        closed = (it.text("ID") for it in self._closed())
+        self._closed_since = {it: self._closed_since.get(it, now) for it in closed}
         for task in self._failures(tasks):
             if task.text("ID") not in self._past:
                 self.failed[task.text("ID")] = task
@@ -122,12 +125,16 @@ class ServiceWatch:
     @property
     def has_closed_ports(self) -> bool:
         """Whether a replica has not opened its target ports in the time that its node allows."""
-        return self._closed_since is not None
+        return bool(self._closed_since)
 
     def excuse_crashes(self, now: float) -> None:
         """Restart the time for which tasks may crash, because a dependency is still starting."""
         if self._crashing_since is not None:
             self._crashing_since = now
+
+    def excuse_closed_ports(self, now: float) -> None:
+        """Restart the time in which tasks must listen, because a dependency is still starting."""
+        self._closed_since = dict.fromkeys(self._closed_since, now)
 
     def excuse_pending(self) -> None:
         """Restart the time for which a task may wait for a node."""
@@ -200,11 +207,12 @@ class ServiceWatch:
 
     def _stuck_replica(self, now: float) -> Failure | None:
         """Return the failure of a replica that has waited too long for something."""
+        closed_since = min(self._closed_since.values(), default=None)
         waits = (
             (Verdict.UNSCHEDULABLE, self._pending_since, CHANGE_TIMEOUT_S, self._unscheduled),
             (Verdict.AWAITS_STORAGE, self._diskless_since, CHANGE_TIMEOUT_S, self._diskless),
             # Like one that crashes, a server that does not listen may be waiting for its database.
-            (Verdict.NOT_LISTENING, self._closed_since, DEPENDENCY_WAIT_S, self._closed),
+            (Verdict.NOT_LISTENING, closed_since, DEPENDENCY_WAIT_S, self._closed),
         )
         for verdict, since, limit_s, waiting_tasks in waits:
             if since is not None and now - since >= limit_s:
@@ -254,8 +262,9 @@ class ServiceWatch:
         return list(filter(awaits_storage, needed))
 
     def _closed(self) -> list[JsonObject]:
-        """Return the replicas whose node has stopped waiting for them to listen."""
-        return [it for it in self._opening if it.text("Status.TargetPorts") == "closed"]
+        """Return the replicas whose node has stopped waiting for them to listen, earliest first."""
+        closed = (it for it in self._opening if it.text("Status.TargetPorts") == "closed")
+        return sorted(closed, key=lambda it: self._closed_since.get(it.text("ID"), math.inf))
 
     def _is_looping(self) -> bool:
         # A crashing job gets all the attempts of its restart policy. The managers report the last.
