@@ -112,7 +112,6 @@ def test_sctp_port_is_balanced_and_restricted(cluster: Cluster) -> None:
     tasks = manager.run(f"curl -s --unix-socket {SOCKET} http://x/tasks")
     assert "nothing listens" not in tasks
     assert "not listening" not in tasks
-    assert "not listening" not in tasks
     for sources, count in (("192.0.2.99", 0), (f"192.0.2.99,{client}", 2)):
         label = f"hivewire.port.9000.from={sources}"
         docker(manager, "service", "update", "-q", "-d", "--label-add", label, "sctp")
