@@ -82,12 +82,12 @@ class Outages:
 
     def _send_requests(self, latest: Snapshot) -> None:
         has_loss = any(link.loss for link in self._world.network.links.values())
-        services = {it.spec.name: it.id for it in latest.services.values()}
+        services = {it.spec.name: it.id for it in latest.services.values() if it.spec.replicas}
         previous, self._services = self._services, services
         for machine in self._machines:
             for service, port in PORTS.items():
                 answers = (machine.request(port) for _ in range(REQUESTS))
-                # A removal ends the outage, even if a new service has taken the name since.
+                # Scaling to 0 ends the outage. So does a removal, even if the name is taken again.
                 is_kept = service in services and services[service] == previous.get(service)
                 is_expected = machine.is_on and is_kept and is_member(machine, latest)
                 if (any if has_loss else all)(answers) or not is_expected:

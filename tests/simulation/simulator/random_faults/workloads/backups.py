@@ -15,14 +15,8 @@ from tests.simulation.simulator.random_faults.workloads.nodes import (
     remove_namesakes,
     restore_lost_volume,
 )
-from tests.simulation.simulator.random_faults.workloads.operator import (
-    Operator,
-    expect_refusal,
-)
-from tests.simulation.simulator.random_faults.workloads.specs import (
-    VOLUME,
-    Spec,
-)
+from tests.simulation.simulator.random_faults.workloads.operator import Operator, expect_refusal
+from tests.simulation.simulator.random_faults.workloads.specs import VOLUME, Spec
 from tests.simulation.simulator.random_faults.workloads.volumes import bindings_of
 from tests.simulation.simulator.specs import service_spec
 

@@ -15,9 +15,7 @@ from tests.simulation.simulator.random_faults.workloads.operator import (
     expect_refusal,
 )
 from tests.simulation.simulator.random_faults.workloads.services import remove_network
-from tests.simulation.simulator.random_faults.workloads.specs import (
-    network_spec,
-)
+from tests.simulation.simulator.random_faults.workloads.specs import network_spec
 
 FIRST_PORT = 20_000
 _COMMAND = {"Image": "host", "Cmd": ["sleep", "infinity"]}

@@ -2,15 +2,8 @@
 
 from __future__ import annotations
 
-from tests.simulation.simulator.random_faults.workloads.operator import (
-    Operator,
-    count_successes,
-)
-from tests.simulation.simulator.random_faults.workloads.specs import (
-    ONE_RUN,
-    job_spec,
-    mounts,
-)
+from tests.simulation.simulator.random_faults.workloads.operator import Operator, count_successes
+from tests.simulation.simulator.random_faults.workloads.specs import ONE_RUN, job_spec, mounts
 from tests.simulation.simulator.specs import service_spec
 
 

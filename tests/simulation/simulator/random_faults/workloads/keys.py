@@ -5,12 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import NamedTuple
 
-from tests.simulation.simulator.random_faults.workloads.operator import (
-    Operator,
-)
-from tests.simulation.simulator.random_faults.workloads.specs import (
-    Spec,
-)
+from tests.simulation.simulator.random_faults.workloads.operator import Operator, allowing
+from tests.simulation.simulator.random_faults.workloads.specs import Spec
 
 
 class _Key(NamedTuple):
@@ -59,7 +55,8 @@ class Keys:
 async def rotate_ca(operator: Operator) -> None:
     operator.note("rotate the CA and a join token")
     changes: Spec = {"CAConfig": {"ForceRotate": operator.new_number()}}
-    await operator.update("/swarm", changes, "&rotateWorkerToken=true")
+    with allowing("400 .*rotation is already in progress"):
+        await operator.update("/swarm", changes, "&rotateWorkerToken=true")
 
 
 async def change_autolock(operator: Operator) -> None:

@@ -5,10 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from tests.simulation.simulator.random_faults.workloads.operator import (
-    FaultError,
-    Operator,
-)
+from tests.simulation.simulator.random_faults.workloads.operator import FaultError, Operator
 
 ENTRIES_MAX = 6
 

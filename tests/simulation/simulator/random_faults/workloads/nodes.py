@@ -14,9 +14,7 @@ from tests.simulation.simulator.random_faults.workloads.operator import (
     allowing,
     expect_refusal,
 )
-from tests.simulation.simulator.random_faults.workloads.specs import (
-    VOLUME,
-)
+from tests.simulation.simulator.random_faults.workloads.specs import VOLUME
 from tests.simulation.simulator.random_faults.workloads.volumes import (
     bindings_of,
     export_and_restore,

@@ -15,11 +15,7 @@ from tests.simulation.simulator.random_faults.workloads.operator import (
     expect_refusal,
 )
 from tests.simulation.simulator.random_faults.workloads.services import deployed
-from tests.simulation.simulator.random_faults.workloads.specs import (
-    Pace,
-    Spec,
-    mounts,
-)
+from tests.simulation.simulator.random_faults.workloads.specs import Pace, Spec, mounts
 from tests.simulation.simulator.random_faults.workloads.updates import expect_end_of_update
 from tests.simulation.simulator.random_faults.workloads.volumes import (
     MOVE_REFUSALS,

@@ -7,10 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from cluster.client.json_object import JsonObject
-from tests.simulation.simulator.random_faults.workloads.operator import (
-    Operator,
-    allowing,
-)
+from tests.simulation.simulator.random_faults.workloads.operator import Operator, allowing
 from tests.simulation.simulator.random_faults.workloads.specs import (
     Pace,
     Spec,

@@ -17,11 +17,7 @@ from tests.simulation.simulator.random_faults.workloads.operator import (
     allowing,
     count_successes,
 )
-from tests.simulation.simulator.random_faults.workloads.specs import (
-    VOLUME,
-    Spec,
-    db_spec,
-)
+from tests.simulation.simulator.random_faults.workloads.specs import VOLUME, Spec, db_spec
 
 BINDINGS = "/hivewire/volume-bindings"
 RESTORES = "/hivewire/volume-restores"
