@@ -64,12 +64,15 @@ class Shop:
 
     lab: Lab
     directory: Path
+    client_code: Path | None = None
+    """The directory from which the client imports hivewire, instead of this checkout."""
 
     def shell(self, script: str, status: int = 0) -> str:
         environment = (
             f"PATH={sys.prefix}/bin:{os.environ['PATH']}",
             f"DOCKER_CERT_PATH={self.directory.with_name('ada')}",
             f"HIVEWIRE_HOST=tcp://{self.lab['m1'].address}:2376",
+            f"PYTHONPATH={self.client_code or ''}",
         )
         return run("env", "-C", self.directory, *environment, "sh", "-c", script, status=status)
 
@@ -142,7 +145,7 @@ def test_data_survives_a_kill_an_update_and_a_reboot(tmp_path: Path) -> None:
         shop.kill(*ACCESS)
         shop.assert_has_data()
         with shop.replacing(*ACCESS), shop.lab.registry_down():
-            shop.shell("RELEASE=2 hivewire stack deploy")
+            shop.shell("RELEASE=2 hivewire stack deploy --resolve-image changed")
         shop.assert_has_data()
         with shop.replacing(*ACCESS):
             shop.lab["w1"].reboot()
@@ -162,8 +165,8 @@ def test_anonymous_volumes_survive_two_upgrades(tmp_path: Path) -> None:
         override = shop.directory / "compose.override.yaml"
         override.write_text("services: {scratch: {image: redis}}")
         with shop.lab.scheduling_only_on("w1"):  # that release has no patience for a slow start
-            shop.shell(f"PYTHONPATH={old} INTERVAL=30s hivewire stack deploy")
-        shop.write()
+            replace(shop, client_code=old).shell("INTERVAL=30s hivewire stack deploy")
+        replace(shop, client_code=old).write()
 
         def reported() -> int:
             return shop.shell("hivewire doctor || true").count("anonymous-volume")
@@ -173,7 +176,8 @@ def test_anonymous_volumes_survive_two_upgrades(tmp_path: Path) -> None:
                 node.stop_daemon()
                 node.environment = environment
                 node.start_daemon()
-                shop.assert_has_data()
+                # Only this client talks to all three releases.
+                replace(shop, client_code=previous).assert_has_data()
             wait_until("doctor names the volumes", lambda: reported() == 5)
         # The data must also outlast its task, if that ends before the next deployment.
         shop.lab["m1"].docker("swarm update --task-history-limit 0")
