@@ -30,3 +30,5 @@ def test_locked_node_does_not_deny_its_running_container(world: World) -> None:
     with pytest.raises(ApiError, match="this node's state is 'locked'") as raised:
         m1.client.post("/containers/box/stop")
     assert raised.value.status == HTTPStatus.SERVICE_UNAVAILABLE
+    with pytest.raises(ApiError, match="failed to list containers"):
+        m1.client.get("/containers/json")

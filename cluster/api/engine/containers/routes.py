@@ -69,6 +69,7 @@ async def list_containers(backend: LocalNode, request: web.Request) -> web.Strea
     selection = ContainerFilter(filters, lambda text: find_container(backend, text)[1])
     limit = query_integer(request, "limit")
     if (agent := backend.agent()) is None:
+        _check_has_no_containers(backend, "list containers")
         return json_response([])
     local = agent.local_tasks()
     is_all = query_flag(request, "all") or limit > 0 or bool(filters.values("status"))
@@ -283,6 +284,16 @@ def stop_signal(local: LocalTasks, task: Task) -> str:
     return "SIGTERM"
 
 
+def _check_has_no_containers(backend: LocalNode, action: str) -> None:
+    """Raise UnavailableError if a node without an agent may have containers that still run."""
+    state = backend.membership().state
+    if state not in _STATES_WITHOUT_CONTAINERS:
+        raise UnavailableError(
+            f"failed to {action}: this node's state is '{state}'. Try again when `hivewire info` "
+            "shows it as active"
+        )
+
+
 def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
     """Find a container on this node by ID, name or ID prefix.
 
@@ -298,13 +309,8 @@ def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
             clients take the status 404 for proof that one is gone.
     """
     if (agent := backend.agent()) is None:
-        state = backend.membership().state
-        if state in _STATES_WITHOUT_CONTAINERS:
-            raise NotFoundError(f"No such container: {text}")
-        raise UnavailableError(
-            f"failed to look up container {text}: this node's state is '{state}'. Try again when "
-            "`hivewire info` shows it as active"
-        )
+        _check_has_no_containers(backend, f"look up container {text}")
+        raise NotFoundError(f"No such container: {text}")
     local = agent.local_tasks()
     tasks = [task for task in local.assignment.tasks.values() if container_state(task)]
     running = [task for task in tasks if container_state(task) is ContainerState.RUNNING]
