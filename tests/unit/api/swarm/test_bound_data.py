@@ -14,8 +14,16 @@ from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.labels import JOB_OF_LABEL, NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL, read_settings
 from cluster.model.service import Placement, Service, ServiceMode, ServiceSpec, TaskSpec
-from cluster.model.volume import VolumeMove
-from cluster.state.changes import AdvanceMove, BeginMove, MoveStep, PutService
+from cluster.model.task import TaskState, TaskStatus
+from cluster.model.volume import CURRENT_COPIES, VolumeMove
+from cluster.state.changes import (
+    AdvanceMove,
+    BeginMove,
+    DeleteService,
+    MoveStep,
+    PutService,
+    ReportStatus,
+)
 from cluster.state.volumes import bindings_of
 from tests.support.remedies import printed_commands
 from tests.unit.control.world import World
@@ -240,6 +248,68 @@ def test_outdated_copy_stays_so_unless_its_next_restore_completes() -> None:
     assert OUTDATED in refusal(world, service(volume("new")))
     end_restore(world, MoveStep.ABORT)
     assert OUTDATED in refusal(world, service(volume("new")))
+
+
+@pytest.mark.parametrize("writer", [service(DATA), job(DATA)])
+def test_copy_is_outdated_if_its_original_was_in_use_when_it_began(writer: Service) -> None:
+    """The writer's last task ends by itself, so no later task shows that the volume was used."""
+    world = running(service(DATA), service(DATA, replicas=0))
+    world.apply([PutService(writer)])
+    while not any(it.status.state is TaskState.RUNNING for it in world.tasks()):
+        assert world.step()
+    restore(world, "new")
+    world.apply([DeleteService(writer.id)])
+    world.run()
+    deploy(world, service(DATA, replicas=0))
+    assert OUTDATED in refusal(world, service(volume("new")))
+
+
+def test_copy_is_outdated_by_a_restore_of_its_original() -> None:
+    world = running(service(DATA), service(DATA, replicas=0))
+    restore(world, "new")
+    restore(world, "data")
+    assert OUTDATED in refusal(world, service(volume("new")))
+
+
+def test_copy_stays_current_while_the_next_volume_is_copied() -> None:
+    logs = volume("logs", "/logs")
+    world = running(service(DATA, logs), service(DATA, logs, replicas=0))
+    restore(world, "new")
+    restore(world, "new-logs")
+    deploy(world, service(volume("new"), volume("new-logs", "/logs")))
+
+
+def test_restore_on_another_node_does_not_refresh_an_outdated_copy() -> None:
+    on_a = ("node.id==a",)
+    world = running(service(DATA, constraints=on_a), nodes="ab")
+    restore(world, "new")
+    deploy(world, service(DATA, replicas=0))
+    restore(world, "new", NodeId("b"))
+    assert "without its data" in refusal(world, service(volume("new")))
+
+
+def test_ended_task_does_not_outdate_a_copy() -> None:
+    world = running(service(DATA), service(DATA, replicas=0), job(DATA))
+    (task,) = (it for it in world.tasks() if it.service == "job")
+    world.apply([ReportStatus(task.id, NODE, TaskStatus(TaskState.COMPLETE, world.now))])
+    restore(world, "new")
+    deploy(world, service(volume("new")))
+
+
+def test_move_of_two_volumes_begins_and_is_aborted_without_a_record_of_copies() -> None:
+    world = running(service(DATA, volume("logs", "/logs"), constraints=("node.id==a",)), nodes="ab")
+    before = world.snapshot.volumes
+    world.apply([BeginMove(VolumeMove("move", ("data", "logs"), NODE, NodeId("b"), "b"))])
+    world.apply([AdvanceMove("move", MoveStep.ABORT)])
+    assert world.snapshot.volumes == before
+
+
+def test_managers_of_the_previous_release_get_the_same_bindings_from_a_restore() -> None:
+    world = running(service(DATA), service(DATA, replicas=0))
+    world.snapshot = replace(world.snapshot, level=CURRENT_COPIES.level - 1)
+    before = world.snapshot.volumes
+    begin_restore(world, "new")
+    assert world.snapshot.volumes == before
 
 
 def test_reader_of_the_original_does_not_outdate_its_copy() -> None:
