@@ -23,7 +23,7 @@ from pathlib import Path
 from cluster.aio.process_output import read_output
 from cluster.images.image import ImageError
 from cluster.images.locks import locked
-from cluster.images.threads import entered, in_thread
+from cluster.images.threads import entered, in_thread, open_binary
 from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
 from cluster.linux.damage import read_derived
@@ -211,7 +211,7 @@ async def _run_unpacker(
 async def _run_helper(source: Path, arguments: Sequence[str], locks: Sequence[int] = ()) -> str:
     """Run `unpack.main` with the file `source` as its input, and return its output."""
     command = helper_command("cluster.images.unpack", *arguments)
-    async with entered(source.open, "rb") as blob:
+    async with entered(open_binary, source) as blob:
         process = await asyncio.create_subprocess_exec(
             *command, stdin=blob, pass_fds=locks, env={},
             stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,

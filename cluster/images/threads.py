@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import ParamSpec, TypeVar
+from typing import BinaryIO, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
 
 THREADS_MAX = 32
@@ -67,6 +67,11 @@ async def entered(
         await in_thread(stack.__exit__, type(error), error, error.__traceback__)
         raise
     await in_thread(stack.close)
+
+
+def open_binary(path: Path) -> BinaryIO:
+    """Open a file for reading. This blocks, so pass it to `entered`."""
+    return path.open("rb")
 
 
 async def read_start(path: Path, size_bytes_max: int) -> bytes:

@@ -21,7 +21,7 @@ from cluster.images.manifest import IMAGE_TYPE
 from cluster.images.reference import Reference, parse_reference
 from cluster.images.staging import Staging
 from cluster.images.store import ImageStore
-from cluster.images.threads import entered, in_thread
+from cluster.images.threads import entered, in_thread, open_binary
 from cluster.images.transfer.layout import (
     CHUNK_BYTES,
     DOCKER_INDEX,
@@ -124,7 +124,7 @@ async def tar_stream(files: Mapping[str, bytes | Path]) -> AsyncIterator[bytes]:
         if isinstance(source, bytes):
             yield source
         else:
-            async with entered(source.open, "rb") as file:
+            async with entered(open_binary, source) as file:
                 while chunk := await in_thread(file.read, CHUNK_BYTES):
                     yield chunk
         yield bytes(-header.size % tarfile.BLOCKSIZE)
