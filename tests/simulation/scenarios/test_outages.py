@@ -79,11 +79,11 @@ def test_restarted_manager_names_a_dead_node_while_leaders_change(world: World) 
     w1.power_off()
     managers[2].stop_daemon()
     managers[2].start_daemon()  # its gossip has never seen w1
-    for _ in range(4):
+    for _ in range(2):  # a shorter stall would cause no election
         world.wait_until("a leader", lambda: any(it.is_leader for it in world.machines.values()))
         leader = next(it for it in world.machines.values() if it.is_leader)
         leader.pause_daemon()
-        time.sleep(NAMED_S / 6)
+        time.sleep(NAMED_S * 0.4)
         leader.resume_daemon()
         time.sleep(1)
     kinds = [it.kind for it in observer.problems() if it.subject == "node w1"]
