@@ -33,7 +33,7 @@ from tests.simulation.simulator.world import World
 def test_random_faults_pass_and_replay_in_another_process() -> None:
     result = simulate(BRIEF, seed=1)
     digest = result.digest
-    assert re.match(r"(?s)operations: \w+, .*\nfaults: \w+, ", result.timeline)
+    assert re.match(r"(?s)faults: \w+, .*\noperations: \w+, ", result.timeline)
     command = [sys.executable, "-m", "tests.simulation.simulator", "1", BRIEF]
     assert subprocess.check_output(command, cwd=CHECKOUT, text=True).split()[-1] == digest
 
