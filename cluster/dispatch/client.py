@@ -36,6 +36,7 @@ from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
 from cluster.dispatch.inbox import AssignmentInbox
 from cluster.dispatch.messages import NODE_ALLOWANCE_S_MAX, DialBack, ManagerAddress, Registration
 from cluster.dispatch.outbox import StatusOutbox
+from cluster.dispatch.own_manager import OwnManager
 from cluster.dispatch.snapshot_view import managers_in
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import ClusterError
@@ -169,6 +170,7 @@ class SessionClient:
         self._restarting = asyncio.Event()
         self._assigned_at: float | None = None
         """Monotonic time of the session's first assignment, or None if none has arrived."""
+        self.own_manager = OwnManager()
         self.removed = asyncio.Event()
         """Set when a manager closes the session because this node was removed."""
         self.refused = asyncio.Event()
@@ -257,7 +259,9 @@ class SessionClient:
     async def _keep_session(self) -> None:
         current = _Round()
         while not self.refused.is_set():
-            choice = [m for m in self._managers if m.node not in current.tried]
+            own = self.own_manager.take_turn()
+            untried = [m for m in self._managers if m.node not in current.tried]
+            choice = [m for m in self._managers if m.node == own] or untried
             if not choice:
                 current = await self._pause(current)
                 continue
@@ -303,7 +307,8 @@ class SessionClient:
 
     async def _session(self, manager: ManagerAddress, extra_s: float) -> SessionLostError:
         try:
-            channel = await self._connect(manager, max(extra_s, self._overload.allowance_s))
+            async with self.own_manager.connecting_to(manager.node):
+                channel = await self._connect(manager, max(extra_s, self._overload.allowance_s))
         except ClusterError as error:
             lost = SessionLostError(str(error))
         else:
@@ -351,4 +356,5 @@ class SessionClient:
 
     def _on_assignment(self) -> None:
         self._assigned_at = self._assigned_at or self._loop.time()
+        self.own_manager.note_session()
         self._has_updates.set()

@@ -60,6 +60,7 @@ SAVE_RETRY_S = 5.0
 """Delay before a failed write of the membership file is retried."""
 FIRST_SESSION_S = 3.0
 """Time after which a worker without a session counts as disconnected rather than as starting."""
+_SESSIONS_POLL_S = 0.05
 ADMISSION_TIMEOUT_S = 20.0
 """Maximum wait for an accepted host to start, which first completes its current challenge."""
 ADMISSION_POLL_S = 0.05
@@ -199,6 +200,7 @@ class ClusterMember:
                     self.board,
                 )
                 self._supervisor_task = group.create_task(self._supervisor.run())
+                group.create_task(self._offer_session(self._supervisor, self.agent))
                 if plan := self._config.backups:
                     paths = ConfiguredPaths(self._config.data_root, self._volumes.storage)
                     group.create_task(
@@ -412,6 +414,16 @@ class ClusterMember:
             self._restart_member()
 
         group.create_task(restart())
+
+    async def _offer_session(self, supervisor: ManagerSupervisor, agent: Agent) -> None:
+        """Tell the agent when this node's own manager accepts one."""
+
+        def accepts_sessions() -> bool:
+            return self.manager is not None and not self.manager.sessions.is_isolated
+
+        await supervisor.ready.wait()
+        await poll_until(accepts_sessions, START_WAIT_S, _SESSIONS_POLL_S)
+        agent.client.own_manager.set_ready(self.record.node)
 
     async def _restart_when_refused(self, agent: Agent) -> None:
         await self._guard.watch(self.record, agent.client)
