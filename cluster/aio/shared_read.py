@@ -13,7 +13,9 @@ class SharedRead(Generic[T]):
     """Runs one read at a time. Those who call during a read share the next one."""
 
     def __init__(self) -> None:
-        self._lock = asyncio.Lock()
+        self._is_idle = asyncio.Event()
+        """Unlike a lock, it wakes all callers at once, so that their next steps can be batched."""
+        self._is_idle.set()
         self._begun = 0
         """The number of reads that have begun."""
         self._latest: tuple[int, T] | None = None
@@ -22,8 +24,14 @@ class SharedRead(Generic[T]):
     async def result(self, read: Callable[[], Awaitable[T]]) -> T:
         """Return the result of a `read` that began after this call. Errors are not shared."""
         begun_before = self._begun
-        async with self._lock:
-            if self._latest is None or self._latest[0] <= begun_before:
-                self._begun += 1
+        while self._latest is None or self._latest[0] <= begun_before:
+            if not self._is_idle.is_set():
+                await self._is_idle.wait()
+                continue
+            self._is_idle.clear()
+            self._begun += 1
+            try:
                 self._latest = (self._begun, await read())
-            return self._latest[1]
+            finally:
+                self._is_idle.set()
+        return self._latest[1]
