@@ -137,9 +137,7 @@ class GarbageCollector:
 
     def prune(self, predicate: Callable[[StoredImage], bool]) -> RemovalResult:
         """Remove all images that no task uses and for which `predicate` returns True."""
-        used = self._store.used_ids()
-        images = self._store.stored()
-        return self._remove_all([it for it in images if it.id not in used and predicate(it)])
+        return self._remove_all([it for it in self._store.unused() if predicate(it)])
 
     def _remove_abandoned(self, now: float) -> None:
         self._store.staging.remove_abandoned(now)
