@@ -31,7 +31,7 @@ class Diagnosis:
     reason: Reason = Reason.NONE
 
 
-def slots_of(tasks: Group) -> Slots:
+def tasks_with_predecessors(tasks: Group) -> Slots:
     """Return each live task, or else its slot's last task, with the task that preceded it."""
     slots: dict[SlotKey, Slots] = {}
     for task in sorted(tasks.values(), key=lambda it: it.meta.created_at):

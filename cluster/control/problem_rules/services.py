@@ -15,7 +15,7 @@ from cluster.control.problem_rules.replicas import (
     Slots,
     filled_count,
     replica_problems,
-    slots_of,
+    tasks_with_predecessors,
 )
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import accepts_traffic, creation_time, exited_replicas, should_run
@@ -59,7 +59,7 @@ def service_problems(
     if spec.is_scheduled:
         yield from _run_problems(service, snapshot, seen.now, lost)
         return
-    slots = snapshot.tasks.by_service.get(service.id, NO_TASKS).derive(slots_of)
+    slots = snapshot.tasks.by_service.get(service.id, NO_TASKS).derive(tasks_with_predecessors)
     by_kind: dict[str, list[Diagnosis]] = {}
     outage = _overdue_outage(service, snapshot, seen.now, lost)
     for found in replica_problems(service, slots, snapshot, seen, lost, is_down=bool(outage)):
