@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId
 
-PATIENCE_S = 1.0
+OTHER_MANAGER_TIMEOUT_S = 1.0
 """Time for which another manager may take to connect, once the node's own one is ready."""
 
 
@@ -24,7 +24,7 @@ class OwnManager:
         self._node: NodeId | None = None
         self._is_spent = False
         self._attempt: tuple[NodeId, float, asyncio.Timeout] | None = None
-        """The manager, the start time and the time limit of the attempt in progress."""
+        """The manager, the start time and the timeout of the attempt in progress."""
         self._is_next = False
 
     def set_ready(self, node: NodeId) -> None:
@@ -69,4 +69,4 @@ class OwnManager:
             return
         manager, began_at, limit = self._attempt
         if manager != self._node and limit.when() is None:
-            limit.reschedule(began_at + PATIENCE_S)
+            limit.reschedule(began_at + OTHER_MANAGER_TIMEOUT_S)

@@ -25,7 +25,7 @@ class Request(msgspec.Struct):
     """Runs tests in one new sandbox, until the first failure.
 
     Attributes:
-        limits_s: The time limit of each test, by node ID, in the order in which they run.
+        limits_s: The timeout of each test, by node ID, in the order in which they run.
         mutant: The number of the mutant to turn on.
     """
 

@@ -35,7 +35,7 @@ MOVE_TIMEOUT_S = 240.0
 RETRY_S = 2.0
 OUTCOME_S = 150.0
 """Time without a fault in which an operation must have its outcome."""
-PATIENCE_S = 600.0
+WAIT_TIMEOUT_S = 600.0
 """Time after which an operator stops waiting for the faults to end."""
 OUT_OF_SEQUENCE = "update out of sequence"
 NODE_IS_GONE = "node .* (not found|is ambiguous)"
@@ -208,7 +208,7 @@ class Operator:
 
     async def retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat an idempotent operation for as long as faults fail it."""
-        deadline = self.now + PATIENCE_S
+        deadline = self.now + WAIT_TIMEOUT_S
         while self.now < deadline:
             with suppress(FaultError):
                 return await attempt()
