@@ -13,9 +13,9 @@ from collections.abc import Mapping
 
 import click
 
-from cluster.cli.terminal.go_flags import translate_flags
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.model.version import VERSION
+from cluster.terminal.go_flags import translate_flags
 
 _COMMANDS: Mapping[str, tuple[str, str]] = {
     "address": ("cluster.cli.commands.networks.address", "address"),

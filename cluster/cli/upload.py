@@ -24,7 +24,6 @@ from cluster.cli.image_source import (
     open_source,
     read_images,
 )
-from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display, short
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.images.image import ImageError
@@ -32,6 +31,7 @@ from cluster.images.layer_archive import GZIP_MAGIC
 from cluster.images.transfer.layout import ZSTD_MAGIC, blob_name, read_names_untrusted
 from cluster.images.transfer.tar_file import ArchiveError
 from cluster.model.syntax.units import human_size
+from cluster.terminal.output import Bar, DrawBars, echo, progress_display, short
 
 GZIP_LEVEL = 1
 """The fastest level. The default takes three times as long, for layers that are 10% smaller."""

@@ -23,6 +23,7 @@ IN_PROCESS_TESTS = (
     "tests/unit/gossip",
     "tests/unit/store",
     "tests/unit/swarm_import",
+    "tests/unit/terminal",
     "tests/unit/test_*",
 )
 """Tests of code that needs no privilege, and uses only loopback and the test's own files."""

@@ -9,11 +9,11 @@ from typing import BinaryIO, TextIO
 import click
 
 from cluster.cli.commands.volume import BINDINGS_PATH, all_copies
-from cluster.cli.terminal.options import client
-from cluster.cli.terminal.output import echo
-from cluster.cli.terminal.output_file import output_file
 from cluster.client.api import Client
 from cluster.model.syntax.text import printable
+from cluster.terminal.options import client
+from cluster.terminal.output import echo
+from cluster.terminal.output_file import output_file
 
 _KEY_HEADER = "Hivewire-Backup-Key"
 """Request header that carries the backup key. See `cluster.api.admin.backups`."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import click
 
-from cluster.cli.terminal.options import format_option
-from cluster.cli.terminal.output import Table, echo, show
 from cluster.client import contexts
 from cluster.client.api import Client
 from cluster.client.errors import CliError
+from cluster.terminal.options import format_option
+from cluster.terminal.output import Table, echo, show
 
 _HEADERS = {"Name": "NAME", "Current": "CURRENT", "Managers": "MANAGERS"}
 

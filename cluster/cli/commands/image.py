@@ -10,8 +10,12 @@ from urllib.parse import urlencode
 
 import click
 
-from cluster.cli.terminal.options import client, format_option, list_options
-from cluster.cli.terminal.output import (
+from cluster.client.api import segment
+from cluster.client.errors import CliError, for_each
+from cluster.client.json_object import JsonObject, decode
+from cluster.model.syntax.units import human_size
+from cluster.terminal.options import client, format_option, list_options
+from cluster.terminal.output import (
     Bar,
     DrawBars,
     Table,
@@ -22,12 +26,8 @@ from cluster.cli.terminal.output import (
     show_objects,
     time_fields,
 )
-from cluster.cli.terminal.output_file import output_file
-from cluster.cli.terminal.values import filters as parse_filters
-from cluster.client.api import segment
-from cluster.client.errors import CliError, for_each
-from cluster.client.json_object import JsonObject, decode
-from cluster.model.syntax.units import human_size
+from cluster.terminal.output_file import output_file
+from cluster.terminal.values import filters as parse_filters
 
 _HEADERS = {
     "Repository": "REPOSITORY", "Tag": "TAG", "ImageID": "IMAGE ID", "Created": "CREATED",

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import click
 
-from cluster.cli.terminal.output import echo
 from cluster.client.api import Client, segment
 from cluster.client.endpoint import resolve_host
 from cluster.client.errors import ApiError, CliError, DaemonUnreachableError
@@ -15,6 +14,7 @@ from cluster.client.ssh_address import parse_ssh_address
 from cluster.linux.atomic_file import write_private
 from cluster.model.errors import ClusterError
 from cluster.swarm_import.bundle import GUIDE, SCRIPT, ImportBundle, bundle_untrusted
+from cluster.terminal.output import echo
 
 _KINDS = ("swarm", "nodes", "services", "networks", "secrets", "configs")
 _DOCKER = "unix:///var/run/docker.sock"

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import click
 
-from cluster.cli.terminal.logs import LogStyle, print_logs
-from cluster.cli.terminal.options import client, list_options
-from cluster.cli.terminal.output import Table, echo, short, show, time_fields, with_problems
-from cluster.cli.terminal.service_status import JOB_ENDED
-from cluster.cli.terminal.task_wait import NodeDownError, UnschedulableError, wait_for_task
-from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_ERROR, EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.label_names import SCHEDULE_LABEL
+from cluster.terminal.logs import LogStyle, print_logs
+from cluster.terminal.options import client, list_options
+from cluster.terminal.output import Table, echo, short, show, time_fields, with_problems
+from cluster.terminal.service_status import JOB_ENDED
+from cluster.terminal.task_wait import NodeDownError, UnschedulableError, wait_for_task
+from cluster.terminal.values import filters as parse_filters
 
 _HEADERS = {
     "Name": "NAME", "Schedule": "SCHEDULE", "State": "STATE", "LastRun": "LAST RUN",

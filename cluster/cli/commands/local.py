@@ -9,7 +9,6 @@ from pathlib import Path
 
 import click
 
-from cluster.cli.terminal.output import Table, echo, is_terminal, show
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.local.control import ControlRequest, ControlResponse, ports_at, send_request
@@ -24,6 +23,7 @@ from cluster.local.layout import (
 )
 from cluster.local.lifecycle import NOT_FORWARDED, is_forwarded, start, stop
 from cluster.model.errors import ClusterError
+from cluster.terminal.output import Table, echo, is_terminal, show
 
 RESPONSE_TIMEOUT_S = 2.0
 """Timeout of a status request to a node's daemon.

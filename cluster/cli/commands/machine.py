@@ -31,14 +31,14 @@ from cluster.cli.commands.volume import BINDINGS_PATH
 from cluster.cli.provision import drain, host, members, packages
 from cluster.cli.provision.host import print_step
 from cluster.cli.provision.ssh import RemoteShell, connect
-from cluster.cli.terminal.options import client, context_name
-from cluster.cli.terminal.output import echo
-from cluster.cli.terminal.values import duration_ns, key_values
 from cluster.client import contexts, fallback
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.client.ssh_address import parse_ssh_address, url_of
+from cluster.terminal.options import client, context_name
+from cluster.terminal.output import echo
+from cluster.terminal.values import duration_ns, key_values
 
 _IN_A_CLUSTER = (
     "the host is already in a cluster, and was not changed. Connect to that cluster with "

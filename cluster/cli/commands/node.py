@@ -8,14 +8,14 @@ from collections.abc import Mapping
 import click
 
 from cluster.cli.commands.tasks.task import show_tasks
-from cluster.cli.terminal.options import client, format_option, list_options
-from cluster.cli.terminal.output import Table, echo, show, show_objects, with_problems
-from cluster.cli.terminal.values import duration_ns, key_values
-from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client import contexts
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError, for_each
 from cluster.client.json_object import JsonObject
+from cluster.terminal.options import client, format_option, list_options
+from cluster.terminal.output import Table, echo, show, show_objects, with_problems
+from cluster.terminal.values import duration_ns, key_values
+from cluster.terminal.values import filters as parse_filters
 
 _HEADERS = {
     "ID": "ID", "Hostname": "HOSTNAME", "Status": "STATUS", "Availability": "AVAILABILITY",

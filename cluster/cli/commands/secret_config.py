@@ -7,15 +7,15 @@ from typing import BinaryIO
 
 import click
 
-from cluster.cli.terminal.options import client, detach_options, format_option, list_options
-from cluster.cli.terminal.output import Table, echo, short, show, show_objects, time_fields
-from cluster.cli.terminal.progress import wait_until_converged
-from cluster.cli.terminal.values import filters as parse_filters
-from cluster.cli.terminal.values import key_values
 from cluster.client.api import segment
 from cluster.client.errors import for_each
 from cluster.client.json_object import JsonObject
 from cluster.model.stack.release import LOCK_LABEL, RELEASE_LABEL
+from cluster.terminal.options import client, detach_options, format_option, list_options
+from cluster.terminal.output import Table, echo, short, show, show_objects, time_fields
+from cluster.terminal.progress import wait_until_converged
+from cluster.terminal.values import filters as parse_filters
+from cluster.terminal.values import key_values
 
 _HEADERS = {"ID": "ID", "Name": "NAME", "Created": "CREATED", "Updated": "UPDATED"}
 

@@ -14,16 +14,20 @@ from cluster.cli.service_options.document import Options, Spec, texts
 from cluster.cli.service_options.file_reference import with_references
 from cluster.cli.service_options.publish import format_port
 from cluster.cli.service_options.spec import changed_spec, new_spec
-from cluster.cli.terminal.access_log import print_access_log
-from cluster.cli.terminal.hostnames import format_hostnames
-from cluster.cli.terminal.logs import LogStyle, log_options, print_logs
-from cluster.cli.terminal.options import (
+from cluster.client.api import Client, segment
+from cluster.client.errors import ApiError, CliError, for_each
+from cluster.client.json_object import JsonObject
+from cluster.model.label_names import MANUAL, SCHEDULE_LABEL
+from cluster.terminal.access_log import print_access_log
+from cluster.terminal.hostnames import format_hostnames
+from cluster.terminal.logs import LogStyle, log_options, print_logs
+from cluster.terminal.options import (
     client,
     detach_options,
     format_option,
     list_options,
 )
-from cluster.cli.terminal.output import (
+from cluster.terminal.output import (
     Table,
     echo,
     image_name,
@@ -32,13 +36,9 @@ from cluster.cli.terminal.output import (
     show_objects,
     with_problems,
 )
-from cluster.cli.terminal.progress import POLL_PERIOD_S, wait_until_converged
-from cluster.cli.terminal.target import find_task
-from cluster.cli.terminal.values import filters as parse_filters
-from cluster.client.api import Client, segment
-from cluster.client.errors import ApiError, CliError, for_each
-from cluster.client.json_object import JsonObject
-from cluster.model.label_names import MANUAL, SCHEDULE_LABEL
+from cluster.terminal.progress import POLL_PERIOD_S, wait_until_converged
+from cluster.terminal.target import find_task
+from cluster.terminal.values import filters as parse_filters
 
 _HEADERS = {
     "ID": "ID", "Name": "NAME", "Mode": "MODE", "Replicas": "REPLICAS", "Image": "IMAGE",

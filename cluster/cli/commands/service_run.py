@@ -16,13 +16,13 @@ from cluster.cli.commands.tasks.execute import (
     relay,
     resize,
 )
-from cluster.cli.terminal.options import client
-from cluster.cli.terminal.output import echo
-from cluster.cli.terminal.service_status import JOB_ENDED
-from cluster.cli.terminal.task_wait import NodeDownError, UnschedulableError, wait_for_task
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
+from cluster.terminal.options import client
+from cluster.terminal.output import echo
+from cluster.terminal.service_status import JOB_ENDED
+from cluster.terminal.task_wait import NodeDownError, UnschedulableError, wait_for_task
 
 _PREFIX_LENGTH_MAX = 50
 """Limit on the part of a job's name that is taken from its service. A name has up to 63 bytes."""

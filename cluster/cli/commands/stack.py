@@ -18,14 +18,14 @@ from cluster.cli.commands.service import show_services
 from cluster.cli.commands.stack_logs import logs
 from cluster.cli.commands.tasks.task import show_tasks
 from cluster.cli.stack.lock import UNKNOWN_START, check_not_overtaken, locked, read_start
-from cluster.cli.terminal.options import client, detach_options, format_option, list_options
-from cluster.cli.terminal.output import Table, echo, image_name, show, time_fields
-from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.release import RELEASE_LABEL
+from cluster.terminal.options import client, detach_options, format_option, list_options
+from cluster.terminal.output import Table, echo, image_name, show, time_fields
+from cluster.terminal.values import filters as parse_filters
 
 if TYPE_CHECKING:
     from cluster.cli.stack.deploy import Deployment

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
-from cluster.cli.terminal.logs import LogStyle, log_options, print_logs
-from cluster.cli.terminal.options import client
 from cluster.client.api import segment
+from cluster.terminal.logs import LogStyle, log_options, print_logs
+from cluster.terminal.options import client
 
 
 @click.command()

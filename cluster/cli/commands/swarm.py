@@ -12,12 +12,12 @@ import click
 from click.core import ParameterSource
 
 from cluster.cli.commands.backup import backup, backup_key, print_revocations, restore
-from cluster.cli.terminal.options import client
-from cluster.cli.terminal.output import echo
-from cluster.cli.terminal.values import duration_ns
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
+from cluster.terminal.options import client
+from cluster.terminal.output import echo
+from cluster.terminal.values import duration_ns
 
 _LISTEN = "0.0.0.0:2377"
 _ROLES = click.Choice(["worker", "manager"])

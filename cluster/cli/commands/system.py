@@ -7,14 +7,14 @@ from datetime import UTC, datetime
 
 import click
 
-from cluster.cli.terminal import template
-from cluster.cli.terminal.options import client, format_option, time_option
-from cluster.cli.terminal.output import echo
-from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.errors import DaemonUnreachableError
 from cluster.client.json_object import JsonObject, decode
 from cluster.model.syntax.units import human_size
 from cluster.model.version import VERSION, release_of
+from cluster.terminal import template
+from cluster.terminal.options import client, format_option, time_option
+from cluster.terminal.output import echo
+from cluster.terminal.values import filters as parse_filters
 
 
 @click.command()

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import click
 
-from cluster.cli.terminal.options import client, format_option
-from cluster.cli.terminal.output import Table, echo, show
-from cluster.cli.terminal.values import duration_ns
 from cluster.client.api import segment
 from cluster.client.endpoint import CA_FILE, CERTIFICATE_FILE, KEY_FILE, TLS_PORT
 from cluster.client.errors import CliError, for_each
 from cluster.linux.atomic_file import write_private
 from cluster.model.cluster import UserRole
 from cluster.model.syntax.host_port import host_port
+from cluster.terminal.options import client, format_option
+from cluster.terminal.output import Table, echo, show
+from cluster.terminal.values import duration_ns
 
 _PATH = "/hivewire/users"
 _HEADERS = {"Name": "NAME", "Role": "ROLE", "ExpiresAt": "EXPIRES"}

@@ -14,8 +14,13 @@ from pathlib import Path
 
 import click
 
-from cluster.cli.terminal.options import client, format_option, list_options
-from cluster.cli.terminal.output import (
+from cluster.client.api import Client, segment
+from cluster.client.errors import CliError, DaemonUnreachableError, for_each
+from cluster.client.json_object import JsonObject, decode
+from cluster.model.syntax.text import printable
+from cluster.model.syntax.units import human_size
+from cluster.terminal.options import client, format_option, list_options
+from cluster.terminal.output import (
     Bar,
     DrawBars,
     Table,
@@ -24,13 +29,8 @@ from cluster.cli.terminal.output import (
     show,
     show_objects,
 )
-from cluster.cli.terminal.values import filters as parse_filters
-from cluster.cli.terminal.values import key_values
-from cluster.client.api import Client, segment
-from cluster.client.errors import CliError, DaemonUnreachableError, for_each
-from cluster.client.json_object import JsonObject, decode
-from cluster.model.syntax.text import printable
-from cluster.model.syntax.units import human_size
+from cluster.terminal.values import filters as parse_filters
+from cluster.terminal.values import key_values
 from cluster.volumes.record import EXTENT_BYTES_MAX
 from cluster.volumes.tar_format import ArchiveReader
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 
 from cluster.cli.service_options.document import Options, texts
-from cluster.cli.terminal.values import key_values
 from cluster.client.api import Client, segment
+from cluster.terminal.values import key_values
 
 _KEYS = {"source", "src", "target", "uid", "gid", "mode"}
 _MODE = 0o444

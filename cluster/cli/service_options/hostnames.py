@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import click
 
-from cluster.cli.terminal.values import key_values
 from cluster.model.label_names import HTTPS_LABEL
+from cluster.terminal.values import key_values
 
 _PORT = "443"
 _AUTOMATIC = "auto"

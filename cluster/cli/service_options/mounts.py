@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping
 import click
 
 from cluster.cli.service_options.document import Spec, put
-from cluster.cli.terminal.values import boolean, key_values, size_bytes
 from cluster.client.json_object import JsonObject
+from cluster.terminal.values import boolean, key_values, size_bytes
 
 
 def _mode(text: str) -> int:

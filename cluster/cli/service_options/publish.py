@@ -6,7 +6,6 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import click
 
-from cluster.cli.terminal.values import bound_ports
 from cluster.client.json_object import JsonObject
 from cluster.model.port_labels import (
     ADDRESS,
@@ -15,6 +14,7 @@ from cluster.model.port_labels import (
     split_port_label,
     with_addresses,
 )
+from cluster.terminal.values import bound_ports
 
 Port = dict[str, object]
 

@@ -23,9 +23,9 @@ from cluster.cli.service_options.document import (
     texts,
 )
 from cluster.cli.service_options.mounts import read_mount
-from cluster.cli.terminal.values import key_values
 from cluster.client.json_object import JsonObject
 from cluster.model.port_labels import without_brackets
+from cluster.terminal.values import key_values
 
 _Edit = Callable[[JsonObject, Sequence[str], Sequence[str]], object]
 """Returns a field's new value, given its current one, the values to add and those to remove."""

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 import click
 
 from cluster.cli.service_options.document import CONTAINER, PLACEMENT, RESOURCES, Options, Spec, put
-from cluster.cli.terminal.values import duration_ns, nano_cpus, size_bytes
 from cluster.client.json_object import JsonObject
+from cluster.terminal.values import duration_ns, nano_cpus, size_bytes
 
 _HEALTH = f"{CONTAINER}.Healthcheck"
 _RESTART = "TaskTemplate.RestartPolicy"

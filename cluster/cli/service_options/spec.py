@@ -14,8 +14,8 @@ from cluster.cli.service_options.hostnames import split_hostnames, with_hostname
 from cluster.cli.service_options.publish import read_publish, updated_port_labels
 from cluster.cli.service_options.repeated import apply_repeated_options
 from cluster.cli.service_options.single import apply_single_options
-from cluster.cli.terminal.values import key_values, networks
 from cluster.client.json_object import JsonObject
+from cluster.terminal.values import key_values, networks
 
 _LABELS = "Labels"
 _NETWORKS = "TaskTemplate.Networks"

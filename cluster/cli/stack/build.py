@@ -16,8 +16,6 @@ from cluster.cli.stack.builders import find_builder
 from cluster.cli.stack.images import NODE_TIMEOUT_S, ImageUse, image_uses, stable_digest
 from cluster.cli.stack.project_files import build_link_problems
 from cluster.cli.stack.report import relative_location
-from cluster.cli.terminal.output import echo
-from cluster.cli.terminal.progress import POLL_PERIOD_S
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
@@ -30,6 +28,8 @@ from cluster.images.reference import parse_reference
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.node import go_architecture
+from cluster.terminal.output import echo
+from cluster.terminal.progress import POLL_PERIOD_S
 
 if TYPE_CHECKING:
     from cluster.cli.upload import Uploaded

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cluster.cli.terminal.service_status import is_job, purpose_of_spec, status_of
 from cluster.client.api import Client
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import awaited_jobs
@@ -20,6 +19,7 @@ from cluster.compose.stack import Stack
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.problems import CLEAN_EXIT_REMEDY
 from cluster.model.stack.purpose import FINAL_CONDITIONS, Purpose
+from cluster.terminal.service_status import is_job, purpose_of_spec, status_of
 
 _POLICY = "TaskTemplate.RestartPolicy"
 _CONDITION = f"{_POLICY}.Condition"

@@ -36,12 +36,12 @@ from cluster.cli.stack.report import Report
 from cluster.cli.stack.service_steps import ServicePlanner
 from cluster.cli.stack.shared_volumes import with_shared_volumes
 from cluster.cli.stack.stages import Stages, Step, with_pre_start_jobs
-from cluster.cli.terminal.output import echo, progress_display
 from cluster.client.api import Client
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.plan import StackAction, StackChange, render
 from cluster.compose.stack import Stack
+from cluster.terminal.output import echo, progress_display
 
 
 def plan_deployment(

@@ -27,8 +27,6 @@ from cluster.cli.stack.releases import (
     expired,
     image_of,
 )
-from cluster.cli.terminal.service_status import is_job, purpose_of_spec
-from cluster.cli.terminal.service_watch import STOPPED_UPDATES, past_events
 from cluster.client.api import Client, Query
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode
@@ -37,6 +35,8 @@ from cluster.model.label_names import STACK_LABEL
 from cluster.model.local_image import digest_of
 from cluster.model.stack.purpose import Purpose
 from cluster.model.stack.release import RELEASE_KEEPS_LABEL, RELEASE_LABEL
+from cluster.terminal.service_status import is_job, purpose_of_spec
+from cluster.terminal.service_watch import STOPPED_UPDATES, past_events
 
 FORMAT = "1"
 """Version of a release's config. Increment it for anything that an older client must not ignore."""

@@ -9,11 +9,11 @@ from functools import partial
 from pathlib import Path
 
 from cluster.cli.stack.project_files import link_error, read_project_file
-from cluster.cli.terminal.output import echo
 from cluster.client.errors import CliError
 from cluster.compose.environment import dotenv, read_env_files
 from cluster.compose.project import Project, load, refers_to_name
 from cluster.compose.tree import Location, Problems, YamlNode
+from cluster.terminal.output import echo
 
 _FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml",
           "docker-stack.yml", "docker-stack.yaml", "stack.yml", "stack.yaml")  # fmt: skip

@@ -24,13 +24,13 @@ from collections.abc import Generator, Iterable
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 
-from cluster.cli.terminal.output import echo
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.client.termination import unwind_on_termination
 from cluster.model.stack.release import LOCK_HEADER, LOCK_LABEL, LOCK_LOST
 from cluster.model.syntax.text import printable
+from cluster.terminal.output import echo
 
 RENEWAL_PERIOD_S = 5.0
 EXPIRY_S = 30.0

@@ -7,7 +7,6 @@ from contextlib import suppress
 
 from cluster.cli.stack.images import NODE_TIMEOUT_S, ImageResolver
 from cluster.cli.stack.stages import Step
-from cluster.cli.terminal.output import echo
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
@@ -16,6 +15,7 @@ from cluster.compose.plan import StackAction
 from cluster.model.problems import NEW_SOURCE_REMEDY, REMEDIES, task_remedy
 from cluster.model.syntax.text import printable
 from cluster.model.task import Reason, missing_source_reason
+from cluster.terminal.output import echo
 
 
 def run_trial(daemon: Client, stack: str, steps: Sequence[Step]) -> list[JsonObject]:

@@ -6,23 +6,23 @@ import time
 from collections.abc import Collection
 
 from cluster.cli.stack.derived_jobs import parent_of
-from cluster.cli.terminal.output import DrawBars, echo, progress_display
-from cluster.cli.terminal.progress import (
-    MONITOR_S,
-    POLL_PERIOD_S,
-    fetch_tasks,
-    node_states,
-    status_ages,
-)
-from cluster.cli.terminal.service_status import is_one_off, is_scheduled, is_stopping
-from cluster.cli.terminal.service_watch import Failure, ServiceWatch, StatusAges, Verdict
-from cluster.cli.terminal.task_failure import failure_lines
 from cluster.client.api import Client
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import Condition
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.syntax.text import printable
+from cluster.terminal.output import DrawBars, echo, progress_display
+from cluster.terminal.progress import (
+    MONITOR_S,
+    POLL_PERIOD_S,
+    fetch_tasks,
+    node_states,
+    status_ages,
+)
+from cluster.terminal.service_status import is_one_off, is_scheduled, is_stopping
+from cluster.terminal.service_watch import Failure, ServiceWatch, StatusAges, Verdict
+from cluster.terminal.task_failure import failure_lines
 
 _STARTED_STATES = ("starting", "running", "complete", "failed")
 

@@ -15,12 +15,12 @@ from cluster.cli.stack.images import ImageResolver
 from cluster.cli.stack.progress import ServiceFailedError
 from cluster.cli.stack.releases import CONTAINER, Result, image_of
 from cluster.cli.stack.rollback import perform_reverts, plan_reverts
-from cluster.cli.terminal.output import echo
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.stack import Stack
 from cluster.model.syntax.text import short_image
+from cluster.terminal.output import echo
 
 GIT_TIMEOUT_S = 10.0
 _MOVE_TAG = (

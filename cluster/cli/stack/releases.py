@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from cluster.cli.stack.derived_jobs import is_job_spec
-from cluster.cli.terminal.service_status import purpose_of_spec
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
 from cluster.compose.plan import differences
@@ -27,6 +26,7 @@ from cluster.model.labels import (
     SHARED_VOLUMES_LABEL,
 )
 from cluster.model.stack.purpose import PURPOSE_LABEL, Purpose
+from cluster.terminal.service_status import purpose_of_spec
 
 RELEASES_MAX = 5
 """Number of releases that are kept for each stack."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from cluster.cli.terminal.output import echo
 from cluster.client.errors import CliError, without_grpc_status
 from cluster.compose.plan import StackAction, StackChange
 from cluster.compose.stack import Stack
+from cluster.terminal.output import echo
 
 _Warning = tuple[str, str]
 """The name of a service, and a text about it."""

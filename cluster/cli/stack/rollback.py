@@ -16,7 +16,6 @@ from cluster.cli.stack.history import History
 from cluster.cli.stack.images import NODE_TIMEOUT_S, login_header
 from cluster.cli.stack.progress import wait_until_up
 from cluster.cli.stack.releases import CONTAINER, Release, Specs, default_target, image_of, risks
-from cluster.cli.terminal.output import echo
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
@@ -24,6 +23,7 @@ from cluster.compose.plan import StackAction, StackChange, differences, render
 from cluster.model.access import LOOSENED_WARNING
 from cluster.model.container import is_container_image
 from cluster.model.stack.release import PEERS_HEADER
+from cluster.terminal.output import echo
 
 _MISSING = "failed to roll back {name}: missing {missing}. Nothing was rolled back."
 

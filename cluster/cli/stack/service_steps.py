@@ -24,7 +24,6 @@ from cluster.cli.stack.service_writes import (
 )
 from cluster.cli.stack.shared_volumes import contested_volumes
 from cluster.cli.stack.stages import Step
-from cluster.cli.terminal.service_status import is_job
 from cluster.client.api import Client, segment
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import awaited_jobs
@@ -33,6 +32,7 @@ from cluster.compose.plan import StackAction, StackChange, differences
 from cluster.compose.stack import Stack
 from cluster.model.label_names import DEVICES_LABEL
 from cluster.model.stack.release import PEERS_HEADER
+from cluster.terminal.service_status import is_job
 
 _REPLICAS = "Mode.Replicated.Replicas"
 _RECREATED = "Mode: changes to or from a job, so the service is removed and created again"

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cluster.cli.terminal.service_status import is_job, status_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
 from cluster.compose.plan import differences
+from cluster.terminal.service_status import is_job, status_of
 
 _ACTIVE = ("assigned", "accepted", "preparing", "ready", "starting", "running")
 _RUNS = "TaskTemplate.ForceUpdate"

@@ -15,8 +15,6 @@ from dataclasses import dataclass, field, replace
 from cluster.cli.stack.derived_jobs import derived_job
 from cluster.cli.stack.progress import ServiceFailedError, StackMonitor
 from cluster.cli.stack.service_writes import NotYetError
-from cluster.cli.terminal.output import echo
-from cluster.cli.terminal.progress import POLL_PERIOD_S
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import (
@@ -29,6 +27,8 @@ from cluster.compose.dependencies import (
 from cluster.compose.fields import MOUNTS, Json
 from cluster.compose.plan import StackAction, StackChange
 from cluster.compose.stack import Stack
+from cluster.terminal.output import echo
+from cluster.terminal.progress import POLL_PERIOD_S
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,6 @@ import pytest
 
 from cluster.cli.stack import progress
 from cluster.cli.stack.prediction import missing_source_error
-from cluster.cli.terminal import service_watch
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.model.access import AccessPolicy, access_policy, service_names
@@ -19,6 +18,7 @@ from cluster.model.service import ServiceSpec, UpdateState, UpdateStatus
 from cluster.model.templates import expand
 from cluster.state.changes import PutService
 from cluster.state.secrets_configs import references
+from cluster.terminal import service_watch
 from tests.unit.cli.conftest import Shell
 
 FIRST = """

@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.api.docker_json.formats import read_until_filter_untrusted
-from cluster.cli.terminal import values
 from cluster.model.labels import (
     STOP_DELAY_LABEL,
     read_settings,
 )
 from cluster.model.syntax import units
+from cluster.terminal import values
 from tests.unit.compose.stack_files import container, deploy
 
 UNITS_NS = {

@@ -10,10 +10,10 @@ import sys
 
 import click
 
-from cluster.cli.terminal.options import client, context_name, format_option
-from cluster.cli.terminal.output import Table, echo, show
 from cluster.client.errors import EXIT_ERROR, DaemonUnreachableError
 from cluster.linux.default_paths import default_data_root
+from cluster.terminal.options import client, context_name, format_option
+from cluster.terminal.output import Table, echo, show
 
 _HEADERS = {"Severity": "SEVERITY", "Node": "NODE", "Check": "CHECK", "Text": "FINDING"}
 _FAILED = "error"

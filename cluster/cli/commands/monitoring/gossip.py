@@ -10,11 +10,11 @@ from datetime import UTC, datetime
 
 import click
 
-from cluster.cli.terminal.options import client, format_option
-from cluster.cli.terminal.output import Table, show, time_fields
 from cluster.client.api import segment
 from cluster.client.json_object import JsonObject
 from cluster.model.syntax.units import human_duration
+from cluster.terminal.options import client, format_option
+from cluster.terminal.output import Table, show, time_fields
 
 _API = "/hivewire/gossip"
 _MEMBERS = {

@@ -9,11 +9,11 @@ from collections.abc import Callable
 
 import click
 
-from cluster.cli.terminal.options import client, format_option
-from cluster.cli.terminal.output import Table, is_terminal, short, show
 from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.client.json_object import JsonObject, decode
 from cluster.model.syntax.units import human_size
+from cluster.terminal.options import client, format_option
+from cluster.terminal.output import Table, is_terminal, short, show
 
 SILENCE_S_MAX = 20.0
 """How long old values stay on the screen if the daemon stops responding."""

@@ -21,14 +21,14 @@ from typing import Any
 
 import click
 
-from cluster.cli.terminal.console import full_screen
-from cluster.cli.terminal.options import client
-from cluster.cli.terminal.output import is_terminal
 from cluster.client.api import Client
 from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.client.termination import unwind_on_termination
 from cluster.model.syntax.text import printable
 from cluster.model.syntax.units import human_duration
+from cluster.terminal.console import full_screen
+from cluster.terminal.options import client
+from cluster.terminal.output import is_terminal
 
 Row = dict[str, Any]
 Tables = defaultdict[str, dict[str, Row]]

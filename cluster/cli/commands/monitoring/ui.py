@@ -26,9 +26,9 @@ from typing import ClassVar, cast
 
 import click
 
-from cluster.cli.terminal.options import client
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
+from cluster.terminal.options import client
 
 PREFIX = "/hivewire/ui"
 TOKEN_HEADER = "X-Hivewire-Token"  # noqa: S105  (a header's name)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import click
 
-from cluster.cli.terminal.options import client, format_option
-from cluster.cli.terminal.output import Row, Table, echo, show, show_objects
 from cluster.client.api import segment
 from cluster.client.errors import for_each
 from cluster.client.json_object import JsonObject
+from cluster.terminal.options import client, format_option
+from cluster.terminal.output import Row, Table, echo, show, show_objects
 
 _PATH = "/hivewire/addresses"
 _HEADERS = {

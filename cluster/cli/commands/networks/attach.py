@@ -9,12 +9,12 @@ import click
 
 from cluster.cli.guests import wg_quick
 from cluster.cli.service_options.publish import format_port, read_publish
-from cluster.cli.terminal import values
-from cluster.cli.terminal.options import client, format_option
-from cluster.cli.terminal.output import Table, echo, show
 from cluster.client.api import segment
 from cluster.client.errors import for_each
 from cluster.client.json_object import JsonObject
+from cluster.terminal import values
+from cluster.terminal.options import client, format_option
+from cluster.terminal.output import Table, echo, show
 
 _PATH = "/hivewire/attachments"
 _HEADERS = {

@@ -9,8 +9,6 @@ from itertools import groupby
 
 import click
 
-from cluster.cli.terminal.options import client, format_option
-from cluster.cli.terminal.output import Table, echo, show, time_fields
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import service_name
@@ -18,6 +16,8 @@ from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL, has_compose_defaults
 from cluster.model.syntax.text import printable
 from cluster.model.syntax.units import human_duration
+from cluster.terminal.options import client, format_option
+from cluster.terminal.output import Table, echo, show, time_fields
 
 _HEADERS = {
     "Source": "SOURCE", "Destination": "DESTINATION", "Port": "PORT", "Verdict": "VERDICT",

@@ -7,14 +7,14 @@ import click
 from cluster.cli.commands.networks.attach import attach, attachments, detach
 from cluster.cli.commands.networks.flows import flows
 from cluster.cli.commands.networks.ipam import ipam_config
-from cluster.cli.terminal.options import client, format_option, list_options
-from cluster.cli.terminal.output import Table, echo, short, show, show_objects
-from cluster.cli.terminal.values import filters as parse_filters
-from cluster.cli.terminal.values import key_values
 from cluster.client.api import segment
 from cluster.client.errors import EXIT_ERROR, ApiError, for_each
 from cluster.client.json_object import JsonObject
 from cluster.model.network import NetworkSpec
+from cluster.terminal.options import client, format_option, list_options
+from cluster.terminal.output import Table, echo, short, show, show_objects
+from cluster.terminal.values import filters as parse_filters
+from cluster.terminal.values import key_values
 
 _HEADERS = {
     "ID": "NETWORK ID", "Name": "NAME", "Driver": "DRIVER", "Scope": "SCOPE", "Subnet": "SUBNET",

@@ -16,12 +16,12 @@ from typing import IO
 
 import click
 
-from cluster.cli.terminal.options import client
-from cluster.cli.terminal.target import container_path
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode
 from cluster.linux.tar_stream import PIECE_BYTES, Destination, pack, top_of, unpack_untrusted
+from cluster.terminal.options import client
+from cluster.terminal.target import container_path
 
 _GO_MODE_DIRECTORY = 1 << 31
 

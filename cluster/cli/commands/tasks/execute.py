@@ -16,11 +16,11 @@ from typing import Any, TypeVar
 
 import click
 
-from cluster.cli.terminal.options import client
-from cluster.cli.terminal.streams import receive_output, send_input
-from cluster.cli.terminal.target import container_path
 from cluster.client.api import Client
 from cluster.client.errors import CliError, DaemonUnreachableError
+from cluster.terminal.options import client
+from cluster.terminal.streams import receive_output, send_input
+from cluster.terminal.target import container_path
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 

@@ -6,8 +6,6 @@ covers the storage that has no binding, by looking at a running replica.
 
 from __future__ import annotations
 
-from cluster.cli.terminal.output import echo
-from cluster.cli.terminal.target import find_task
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
@@ -15,6 +13,8 @@ from cluster.compose.fields import Json
 from cluster.model.stack.image_volumes import is_random_name
 from cluster.model.syntax.text import printable
 from cluster.model.volume import is_node_directory, is_system_path
+from cluster.terminal.output import echo
+from cluster.terminal.target import find_task
 
 
 def with_same_files(daemon: Client, parent: str, job: Json, *, is_required: bool) -> Json:

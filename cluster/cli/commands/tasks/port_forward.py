@@ -10,14 +10,14 @@ from contextlib import ExitStack, suppress
 
 import click
 
-from cluster.cli.terminal.options import client
-from cluster.cli.terminal.output import echo
-from cluster.cli.terminal.streams import receive_output, send_input
-from cluster.cli.terminal.target import container_path
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
 from cluster.model.confirmed_stream import FINISH_ON_CLOSE, RESET_ON_CLOSE
 from cluster.model.syntax.host_port import PORT_MAX, host_port
+from cluster.terminal.options import client
+from cluster.terminal.output import echo
+from cluster.terminal.streams import receive_output, send_input
+from cluster.terminal.target import container_path
 
 CONNECTIONS_MAX = 24
 """Maximum number of connections that `port-forward` forwards at once. Additional ones wait.

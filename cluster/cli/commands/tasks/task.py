@@ -6,12 +6,12 @@ from collections.abc import Mapping
 
 import click
 
-from cluster.cli.terminal.options import client, format_option, list_options
-from cluster.cli.terminal.output import Table, ago, image_name, short, show, show_objects
-from cluster.cli.terminal.service_status import slot_of
-from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
 from cluster.client.json_object import JsonObject
+from cluster.terminal.options import client, format_option, list_options
+from cluster.terminal.output import Table, ago, image_name, short, show, show_objects
+from cluster.terminal.service_status import slot_of
+from cluster.terminal.values import filters as parse_filters
 
 _HEADERS = {
     "ID": "ID", "Name": "NAME", "Image": "IMAGE", "Node": "NODE", "DesiredState": "DESIRED STATE",

@@ -11,7 +11,6 @@ import pytest
 
 from cluster.agent.plan.https_routes import plan_proxy_ports
 from cluster.api.admission.tls_checks import admission_warnings
-from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.client.json_object import JsonObject
 from cluster.dispatch.snapshot_view import cluster_info
 from cluster.model.https.settings import Https
@@ -24,6 +23,7 @@ from cluster.model.service import (
     UpdateState,
 )
 from cluster.state.changes import Change, PutService
+from cluster.terminal.hostnames import format_hostnames
 from dataplane.memo import Memo
 from dataplane.proxy.table import RouteTable
 from tests.fakes.backend import MemoryBackend, make_node

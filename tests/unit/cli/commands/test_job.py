@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from cluster.cli.terminal import task_wait
 from cluster.control import batch
 from cluster.model.task import TaskState, TaskStatus
 from cluster.runtime.base import LogLine
 from cluster.runtime.logs import read_logs
 from cluster.runtime.shim.log_format import STDOUT, LogWriter
 from cluster.state.changes import Change, ReportStatus
+from cluster.terminal import task_wait
 from tests.unit.cli.conftest import Shell
 
 CREATE = "service create --name j --mode replicated-job"

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from cluster.cli.terminal import progress
 from cluster.model.ids import TaskId
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.changes import Change, DeleteTask, PutTask
+from cluster.terminal import progress
 from tests.unit.cli.conftest import Shell
 
 

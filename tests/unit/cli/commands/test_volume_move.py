@@ -17,7 +17,6 @@ from hypothesis import strategies as st
 
 from cluster.api.http.node_client import NodeApi
 from cluster.cli.commands.volume import show_move
-from cluster.cli.terminal.console import progress_bars
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.linux.confinement import helper_command
@@ -29,6 +28,7 @@ from cluster.state.changes import (
     Change,
     MoveStep,
 )
+from cluster.terminal.console import progress_bars
 from cluster.volumes.catalog import Volume, VolumeRequest, data_directory
 from cluster.volumes.record import Record
 from cluster.volumes.store import VolumeStore

@@ -8,13 +8,13 @@ from collections.abc import Callable, Mapping
 import pytest
 
 from cluster.cli.stack.progress import wait_until_up
-from cluster.cli.terminal.progress import wait_until_converged
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.problems import task_remedy
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.task import Reason
+from cluster.terminal.progress import wait_until_converged
 from tests.unit.cli.stack.slow_database import RESTART_DELAY_S, Cluster
 
 

@@ -18,8 +18,6 @@ from hypothesis import strategies as st
 from cluster.cli.stack import progress, rollback
 from cluster.cli.stack.history import History
 from cluster.cli.stack.releases import RELEASES_MAX, Release, Result, expired
-from cluster.cli.terminal import service_watch
-from cluster.cli.terminal.target import find_task
 from cluster.client.api import Client
 from cluster.client.json_object import JsonObject
 from cluster.images.store import ImageStore
@@ -33,6 +31,8 @@ from cluster.state.changes import (
     ReportStatus,
     RollBackService,
 )
+from cluster.terminal import service_watch
+from cluster.terminal.target import find_task
 from deploy.demo.registry.images import image_of
 from deploy.demo.registry.packing import archive
 from deploy.demo.registry.server import Registry

@@ -7,20 +7,20 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime
 
-from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display
-from cluster.cli.terminal.service_status import BEFORE_RUNNING, ServiceProgress
-from cluster.cli.terminal.service_watch import (
+from cluster.client.api import Client, segment
+from cluster.client.errors import EXIT_INTERRUPTED, CliError
+from cluster.client.json_object import JsonObject
+from cluster.model.syntax.text import printable
+from cluster.terminal.output import Bar, DrawBars, echo, progress_display
+from cluster.terminal.service_status import BEFORE_RUNNING, ServiceProgress
+from cluster.terminal.service_watch import (
     Failure,
     ServiceWatch,
     StatusAges,
     Verdict,
     past_events,
 )
-from cluster.cli.terminal.task_failure import failure_lines
-from cluster.client.api import Client, segment
-from cluster.client.errors import EXIT_INTERRUPTED, CliError
-from cluster.client.json_object import JsonObject
-from cluster.model.syntax.text import printable
+from cluster.terminal.task_failure import failure_lines
 
 POLL_PERIOD_S = 0.2
 """Interval between status requests, the same as in the Docker CLI."""

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.cli.terminal.output_file import output_file
 from cluster.client.errors import CliError
 from cluster.linux import syscalls
+from cluster.terminal.output_file import output_file
 from tests.support.disks import private_mounts
 from tests.support.prerequisites import NAMESPACES, requires
 from tests.unit.power_loss import SyncedFiles

@@ -5,12 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection
 
-from cluster.cli.terminal.progress import POLL_PERIOD_S, node_states
-from cluster.cli.terminal.service_status import awaits_storage, is_stopping
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.thresholds import CHANGE_TIMEOUT_S
+from cluster.terminal.progress import POLL_PERIOD_S, node_states
+from cluster.terminal.service_status import awaits_storage, is_stopping
 
 _UNSCHEDULED = ("", "new", "pending")
 

@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from cluster.cli.terminal.service_status import JOB_ENDED
-from cluster.cli.terminal.task_wait import NodeDownError, UnschedulableError, wait_for_task
 from cluster.client.json_object import JsonObject
+from cluster.terminal.service_status import JOB_ENDED
+from cluster.terminal.task_wait import NodeDownError, UnschedulableError, wait_for_task
 from tests.unit.cli.stack.slow_database import Cluster
 
 PARENT_STOPS_AT = 100

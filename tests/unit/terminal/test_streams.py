@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.api.engine import hijack
-from cluster.cli.terminal.streams import receive_output, send_input
 from cluster.client.errors import CliError
 from cluster.model.confirmed_stream import END, STDIN, STDOUT, frame
+from cluster.terminal.streams import receive_output, send_input
 
 # pyright: reportPrivateUsage=false
 

@@ -7,9 +7,9 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
-from cluster.cli.terminal.logs import read_frames
 from cluster.client.errors import DaemonUnreachableError
 from cluster.model.confirmed_stream import END, INPUT_BYTES_MAX, STDIN, frame
+from cluster.terminal.logs import read_frames
 
 
 def send_input(connection: socket.socket, read: Callable[[int], bytes]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import pytest
 
-from cluster.cli.terminal import values
+from cluster.terminal import values
 
 
 @pytest.mark.parametrize(

@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.swarm.logs import frame
 from cluster.cli.main import main
-from cluster.cli.terminal.logs import read_lines
 from cluster.client.errors import CliError
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.task import LogStream
 from cluster.runtime.base import LogLine
+from cluster.terminal.logs import read_lines
 
 
 def line(stream: LogStream, text: bytes) -> TaskLogLine:

@@ -16,10 +16,10 @@ from datetime import UTC, datetime
 
 import click
 
-from cluster.cli.terminal import template
 from cluster.client.json_object import JsonObject
 from cluster.model.syntax.text import printable, short_image
 from cluster.model.syntax.units import human_duration
+from cluster.terminal import template
 
 ID_LENGTH_SHORT = 12
 STYLED_ROWS_MAX = 60
@@ -81,7 +81,7 @@ def progress_display(
     """
     if quiet or not is_terminal(err=err):
         return nullcontext()
-    from cluster.cli.terminal.console import progress_bars  # noqa: PLC0415  (imports rich)
+    from cluster.terminal.console import progress_bars  # noqa: PLC0415  (imports rich)
 
     return progress_bars(err=err)
 
@@ -109,7 +109,7 @@ def show(table: Table, style: str, *, quiet: bool = False) -> None:
         lines = [list(table.headers.values())]
         lines += [[row.get(column, "") for column in columns] for row in table.rows]
         if is_terminal() and len(table.rows) <= STYLED_ROWS_MAX:
-            from cluster.cli.terminal.console import print_table  # noqa: PLC0415  (imports rich)
+            from cluster.terminal.console import print_table  # noqa: PLC0415  (imports rich)
 
             print_table(columns, lines)
         else:

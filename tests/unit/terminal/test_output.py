@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 import click
 import pytest
 
-from cluster.cli.terminal import template
-from cluster.cli.terminal.output import Table, ago, image_name, show, show_objects
 from cluster.client.json_object import JsonObject
+from cluster.terminal import template
+from cluster.terminal.output import Table, ago, image_name, show, show_objects
 
 TABLE = Table(
     {"ID": "ID", "Name": "NAME"},

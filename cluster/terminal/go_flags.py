@@ -10,7 +10,7 @@ from itertools import islice
 
 import click
 
-from cluster.cli.terminal.values import boolean
+from cluster.terminal.values import boolean
 
 
 def translate_flags(

@@ -9,10 +9,10 @@ from typing import Any, Protocol
 
 import click
 
-from cluster.cli.terminal.options import time_option
-from cluster.cli.terminal.service_status import slot_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
+from cluster.terminal.options import time_option
+from cluster.terminal.service_status import slot_of
 
 _HEADER_BYTES = 8
 _STDERR, _ERROR = 2, 3

@@ -10,14 +10,14 @@ import re
 from contextlib import suppress
 from itertools import islice
 
-from cluster.cli.terminal.logs import read_frames
-from cluster.cli.terminal.service_status import failure_limit, is_job, slot_of
-from cluster.cli.terminal.service_watch import Failure, ServiceWatch, Verdict
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.stack.purpose import FINAL_CONDITIONS
 from cluster.model.syntax.text import loggable
+from cluster.terminal.logs import read_frames
+from cluster.terminal.service_status import failure_limit, is_job, slot_of
+from cluster.terminal.service_watch import Failure, ServiceWatch, Verdict
 
 LOG_LINES_MAX = 10
 LOG_TIMEOUT_S = 10.0

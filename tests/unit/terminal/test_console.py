@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from cluster.cli.commands.image import show_pull
-from cluster.cli.terminal.output import Bar, Table, echo, progress_display, show
 from cluster.client.json_object import JsonObject
+from cluster.terminal.output import Bar, Table, echo, progress_display, show
 
 STYLE = re.compile(r"\x1b\[[\d;]*m")
 HOSTILE = "[red]x[/bad] :smile: \x1b]0;title\x07\x9b2J"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.cli.terminal.service_status import status_of
 from cluster.client.json_object import JsonObject
+from cluster.terminal.service_status import status_of
 
 WEB = JsonObject({"Spec": {"Mode": {"Replicated": {"Replicas": 2}}}})
 GLOBAL = JsonObject({"Spec": {"Mode": {"Global": {}}}})

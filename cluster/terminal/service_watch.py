@@ -1,6 +1,6 @@
 """Decides from successive observations whether a service has converged or failed (pure).
 
-Every command that waits for a service uses this verdict. `cluster.cli.terminal.progress` displays
+Every command that waits for a service uses this verdict. `cluster.terminal.progress` displays
 it for one service, and `cluster.cli.stack.progress` for a stack. Times are monotonic seconds.
 """
 
@@ -12,7 +12,11 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from cluster.cli.terminal.service_status import (
+from cluster.client.json_object import JsonObject
+from cluster.model.stack.compose_defaults import START_PERIOD_S, has_compose_defaults
+from cluster.model.stack.purpose import FINAL_CONDITIONS
+from cluster.model.thresholds import CHANGE_TIMEOUT_S, DEPENDENCY_WAIT_S, FAILURES_MAX, RECENT_S
+from cluster.terminal.service_status import (
     FAILED,
     ServiceProgress,
     awaits_storage,
@@ -23,10 +27,6 @@ from cluster.cli.terminal.service_status import (
     slot_of,
     status_of,
 )
-from cluster.client.json_object import JsonObject
-from cluster.model.stack.compose_defaults import START_PERIOD_S, has_compose_defaults
-from cluster.model.stack.purpose import FINAL_CONDITIONS
-from cluster.model.thresholds import CHANGE_TIMEOUT_S, DEPENDENCY_WAIT_S, FAILURES_MAX, RECENT_S
 
 _RUNNING_UPDATES = ("updating", "rollback_started")
 _PAUSED_UPDATES = ("paused", "rollback_paused")

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 
 import click
 
-from cluster.cli.terminal.logs import FRAME_BYTES_MAX, LogStyle
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.syntax.text import printable
+from cluster.terminal.logs import FRAME_BYTES_MAX, LogStyle
 
 _MILLISECONDS_END = len("2026-01-01T00:00:00.000")
 

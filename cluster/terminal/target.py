@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 from http import HTTPStatus
 
-from cluster.cli.terminal.service_status import slot_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.ids import ID_LENGTH
+from cluster.terminal.service_status import slot_of
 
 
 def container_path(daemon: Client, name: str) -> str:

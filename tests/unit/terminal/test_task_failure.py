@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.cli.terminal.task_failure import inert_line
 from cluster.model.syntax.text import LOGGED_LENGTH_MAX
+from cluster.terminal.task_failure import inert_line
 
 
 def test_colors_are_removed_and_other_sequences_are_neutralized() -> None:
